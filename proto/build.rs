@@ -1,5 +1,8 @@
 //! Compiles the schemas with protox, so that no protoc is needed.
-#![allow(clippy::disallowed_methods, reason = "a build script reads and writes files")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a build script reads and writes files"
+)]
 
 use std::path::{Path, PathBuf};
 
@@ -11,8 +14,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     files.sort();
     let set = protox::compile(&files, [root])?;
     // These hold secrets, so `lib.rs` implements Debug for them by hand.
-    let secret =
-        [".causeway.signing.v1.Authority", ".causeway.acl.v1.BootstrapRequest", ".causeway.acl.v1.LoginRequest"];
+    let secret = [
+        ".causeway.signing.v1.Authority",
+        ".causeway.acl.v1.BootstrapRequest",
+        ".causeway.acl.v1.LoginRequest",
+    ];
     // Boxed, since most records have none, and that of a check is as large as the rest of it.
     let rare = [
         ".causeway.catalog.v1.Check.definition",
@@ -22,26 +28,39 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Log entries are forwarded and stored without a copy.
     let entry = ".causeway.raft.v1.Entry.command";
     let types = tonic_prost_build::configure().btree_map(".").bytes(entry);
-    let types = rare.into_iter().fold(types, tonic_prost_build::Builder::boxed);
+    let types = rare
+        .into_iter()
+        .fold(types, tonic_prost_build::Builder::boxed);
     types.skip_debug(secret).compile_fds(set)?;
     for entry in std::fs::read_dir(std::env::var("OUT_DIR")?)? {
         let path = entry?.path();
         let text = std::fs::read_to_string(&path)?;
-        std::fs::write(&path, unary(&text).ok_or_else(|| format!("{}: unary calls look otherwise", path.display()))?)?;
+        std::fs::write(
+            &path,
+            unary(&text)
+                .ok_or_else(|| format!("{}: unary calls look otherwise", path.display()))?,
+        )?;
     }
     Ok(())
 }
 
-/// Makes generated clients and services use `src/call/unary.rs` for unary calls. `None`: the generated code does not look as expected.
+/// Makes generated clients and services use `src/call/unary.rs` for unary calls. `None`: the
+/// generated code does not look as expected.
 fn unary(text: &str) -> Option<String> {
     const CODEC: &str = "tonic_prost::ProstCodec::default()";
     let calls = text.matches("self.inner.unary(").count();
     let client_call = "self.inner.unary(req, path, codec)";
     let server_call = "grpc.unary(method, req)";
-    if [client_call, server_call].iter().any(|of| text.matches(of).count() != calls) {
+    if [client_call, server_call]
+        .iter()
+        .any(|of| text.matches(of).count() != calls)
+    {
         return None;
     }
-    let text = text.replace(client_call, "crate::call::unary::client_call(&mut self.inner, req, path, codec)");
+    let text = text.replace(
+        client_call,
+        "crate::call::unary::client_call(&mut self.inner, req, path, codec)",
+    );
     let (mut out, mut rest) = (String::new(), text.as_str());
     while let Some((before, after)) = rest.split_once(server_call) {
         // The codec of a call is the last one before it.

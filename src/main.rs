@@ -1,4 +1,5 @@
-//! Causeway: service discovery for many datacenters behind many firewalls. The executable chooses the allocator and runs a command.
+//! Causeway: service discovery for many datacenters behind many firewalls. The executable chooses
+//! the allocator and runs a command.
 
 use std::process::ExitCode;
 

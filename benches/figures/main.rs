@@ -1,7 +1,9 @@
-//! The measurements of docs/benchmarks.md, for Causeway and, if `CONSUL_BIN` is set, Consul, in alternating rounds.
+//! The measurements of docs/benchmarks.md, for Causeway and, if `CONSUL_BIN` is set, Consul, in
+//! alternating rounds.
 //!
-//! `CONSUL_BIN=/path/to/consul cargo bench --bench figures [-- ROW ...]`; rows: dns http cold failover start memory elsewhere floods.
-//! Requires dnsperf and wrk; Knot is included if it is installed. `ROUNDS=5` sets the number of rounds, of which medians are printed, and
+//! `CONSUL_BIN=/path/to/consul cargo bench --bench figures [-- ROW ...]`; rows: dns http cold
+//! failover start memory elsewhere floods. Requires dnsperf and wrk; Knot is included if it is
+//! installed. `ROUNDS=5` sets the number of rounds, of which medians are printed, and
 //! `CONNECTIONS=10000` the number of idle connections for `floods`, which needs `ulimit -n 20000`.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
@@ -25,15 +27,24 @@ const KILLS: usize = 20;
 
 fn main() {
     bare::serve_if_selected();
-    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let selected: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|a| !a.starts_with('-'))
+        .collect();
     let on = |row: &str| selected.is_empty() || selected.iter().any(|w| w == row);
-    let rounds: usize = std::env::var("ROUNDS").ok().and_then(|r| r.parse().ok()).unwrap_or(5);
+    let rounds: usize = std::env::var("ROUNDS")
+        .ok()
+        .and_then(|r| r.parse().ok())
+        .unwrap_or(5);
     let consul = std::env::var("CONSUL_BIN").ok();
     if consul.is_none() {
         println!("CONSUL_BIN is not set: the peer's columns stay empty");
     }
     for tool in ["dnsperf", "wrk"] {
-        assert!(load::have(tool), "{tool} is missing: apt-get install dnsperf wrk");
+        assert!(
+            load::have(tool),
+            "{tool} is missing: apt-get install dnsperf wrk"
+        );
     }
     let mut table = Table::new(&["causeway", "consul", "knot", "floor"]);
     let make = |round: usize| -> Vec<Subject> {
@@ -48,7 +59,13 @@ fn main() {
         for round in 0..rounds {
             for mut subject in make(round) {
                 let took = subject.start();
-                table.add("18 start to a leader in both sites, linked", "s", false, subject.kind(), took.as_secs_f64());
+                table.add(
+                    "18 start to a leader in both sites, linked",
+                    "s",
+                    false,
+                    subject.kind(),
+                    took.as_secs_f64(),
+                );
             }
         }
     }
@@ -77,7 +94,11 @@ fn main() {
                 }
             }
             times.sort_by(f64::total_cmp);
-            assert!(times.len() >= 55, "{} of 60 cold queries were answered", times.len());
+            assert!(
+                times.len() >= 55,
+                "{} of 60 cold queries were answered",
+                times.len()
+            );
             table.add(
                 "7 first remote query of a name, p50 (round trip ~0)",
                 "ms",
@@ -86,7 +107,13 @@ fn main() {
                 median(&times),
             );
             let p99 = times[times.len() * 99 / 100];
-            table.add("7 first remote query of a name, p99 (round trip ~0)", "ms", false, subject.kind(), p99);
+            table.add(
+                "7 first remote query of a name, p99 (round trip ~0)",
+                "ms",
+                false,
+                subject.kind(),
+                p99,
+            );
         }
     }
 
@@ -106,7 +133,13 @@ fn main() {
                 subject.kind(),
                 mb(subject.agent("dc1").pid()),
             );
-            table.add("memory of the leader after this", "MB", false, subject.kind(), mb(subject.leader("dc1").pid()));
+            table.add(
+                "memory of the leader after this",
+                "MB",
+                false,
+                subject.kind(),
+                mb(subject.leader("dc1").pid()),
+            );
         }
     }
 
@@ -118,14 +151,22 @@ fn main() {
                 subject.node_mut(&leader).kill();
                 let began = Instant::now();
                 let agent = subject.agent("dc1");
-                let took = wait("a write after the leader's death", Duration::from_secs(30), || {
-                    agent.put("/v1/kv/failover", "x").ok().map(|_| began.elapsed())
-                });
+                let took = wait(
+                    "a write after the leader's death",
+                    Duration::from_secs(30),
+                    || {
+                        agent
+                            .put("/v1/kv/failover", "x")
+                            .ok()
+                            .map(|_| began.elapsed())
+                    },
+                );
                 times.push(took.as_secs_f64());
                 subject.restart(&leader);
             }
             for (name, share) in [("median", 0.5), ("worst", 1.0)] {
-                let row = format!("15 leader killed to the next write acknowledged, {name} of {KILLS}");
+                let row =
+                    format!("15 leader killed to the next write acknowledged, {name} of {KILLS}");
                 table.add(&row, "s", false, subject.kind(), quantile(&times, share));
             }
         }

@@ -17,7 +17,10 @@ const SERVICES: usize = 20;
 impl Subject {
     /// Two Causeway datacenters.
     pub fn causeway(name: &str) -> Self {
-        Self { federation: Federation::prepare(name, 2, 3), consul: None }
+        Self {
+            federation: Federation::prepare(name, 2, 3),
+            consul: None,
+        }
     }
 
     /// Two Consul datacenters.
@@ -26,9 +29,19 @@ impl Subject {
         let mut nodes = Vec::new();
         for dc in ["dc1", "dc2"] {
             for s in 1..=3 {
-                nodes.push(Node::new(&format!("{dc}-server-{s}"), dc, NodeKind::Server, &dir.0));
+                nodes.push(Node::new(
+                    &format!("{dc}-server-{s}"),
+                    dc,
+                    NodeKind::Server,
+                    &dir.0,
+                ));
             }
-            nodes.push(Node::new(&format!("{dc}-agent"), dc, NodeKind::Agent, &dir.0));
+            nodes.push(Node::new(
+                &format!("{dc}-agent"),
+                dc,
+                NodeKind::Agent,
+                &dir.0,
+            ));
         }
 
         for node in &nodes {
@@ -57,15 +70,23 @@ impl Subject {
             }
             node.write_config(&config);
         }
-        Self { federation: Federation { nodes, dir }, consul: Some(bin.to_owned()) }
+        Self {
+            federation: Federation { nodes, dir },
+            consul: Some(bin.to_owned()),
+        }
     }
 
     /// The column in the table.
     pub fn kind(&self) -> &'static str {
-        if self.consul.is_some() { "consul" } else { "causeway" }
+        if self.consul.is_some() {
+            "consul"
+        } else {
+            "causeway"
+        }
     }
 
-    /// Starts all processes; returns the time until both datacenters have a leader and can query each other.
+    /// Starts all processes; returns the time until both datacenters have a leader and can query
+    /// each other.
     pub fn start(&mut self) -> Duration {
         let began = Instant::now();
         let bin = self.consul.clone();
@@ -76,7 +97,10 @@ impl Subject {
             let agent = self.federation.agent(dc);
             wait("leaders and a link", Duration::from_secs(60), || {
                 agent.get("/v1/catalog/nodes").ok()?;
-                agent.get(&format!("/v1/catalog/nodes?dc={other}")).ok().map(|_| ())
+                agent
+                    .get(&format!("/v1/catalog/nodes?dc={other}"))
+                    .ok()
+                    .map(|_| ())
             });
         }
         let took = began.elapsed();
@@ -100,12 +124,19 @@ impl Subject {
                     body["SkipNodeUpdate"] = json!(false);
                 }
                 wait("a registration", Duration::from_secs(10), || {
-                    agent.put("/v1/catalog/register", &body.to_string()).ok().map(|_| ())
+                    agent
+                        .put("/v1/catalog/register", &body.to_string())
+                        .ok()
+                        .map(|_| ())
                 });
             };
             for service in 0..SERVICES {
                 for node in 0..10 {
-                    register(&format!("bench-{service}"), node, format!("10.{service}.0.{node}"));
+                    register(
+                        &format!("bench-{service}"),
+                        node,
+                        format!("10.{service}.0.{node}"),
+                    );
                 }
             }
             if dc == "dc2" {
@@ -114,13 +145,17 @@ impl Subject {
                 }
             }
             let value = "v".repeat(256);
-            wait("a key", Duration::from_secs(10), || agent.put("/v1/kv/bench", &value).ok().map(|_| ()));
+            wait("a key", Duration::from_secs(10), || {
+                agent.put("/v1/kv/bench", &value).ok().map(|_| ())
+            });
         }
     }
 
     /// The names of the services in a domain.
     pub fn names(&self, domain: &str) -> Vec<String> {
-        (0..SERVICES).map(|i| format!("bench-{i}.{domain}")).collect()
+        (0..SERVICES)
+            .map(|i| format!("bench-{i}.{domain}"))
+            .collect()
     }
 
     /// The client agent of a datacenter.
@@ -154,9 +189,18 @@ impl Subject {
         let bin = self.consul.clone();
         launch(bin.as_deref(), self.federation.node_mut(name));
         wait("a leader that stays", Duration::from_secs(30), || {
-            let raft = self.agent("dc1").get("/v1/operator/raft/configuration").json()?;
-            let voters = raft["Servers"].as_array().map_or(0, |s| s.iter().filter(|s| s["Voter"] == true).count());
-            if voters == 3 { Ok(()) } else { Err(format!("{voters} voters")) }
+            let raft = self
+                .agent("dc1")
+                .get("/v1/operator/raft/configuration")
+                .json()?;
+            let voters = raft["Servers"]
+                .as_array()
+                .map_or(0, |s| s.iter().filter(|s| s["Voter"] == true).count());
+            if voters == 3 {
+                Ok(())
+            } else {
+                Err(format!("{voters} voters"))
+            }
         });
     }
 }

@@ -1,4 +1,5 @@
-//! Reads of services, with their latency. Callers must be in the network namespace of the node; threads that are started here inherit it.
+//! Reads of services, with their latency. Callers must be in the network namespace of the node;
+//! threads that are started here inherit it.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +8,8 @@ use std::time::{Duration, Instant};
 use causeway_testkit::harness::{dns, http};
 use hickory_proto::rr::RecordType;
 
-/// Client timeout for DNS, the same as for HTTP in the test harness: long enough for Consul's own timeouts to expire first.
+/// Client timeout for DNS, the same as for HTTP in the test harness: long enough for Consul's own
+/// timeouts to expire first.
 const DNS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a read.
@@ -40,15 +42,30 @@ pub fn by_http(port: u16, path: &str) -> ReadResult {
         200 if !good => "200 without it".to_owned(),
         0 => unanswered(took, &text),
         200 => "200".to_owned(),
-        code => format!("{code} {}", text.chars().take(120).collect::<String>().trim().replace('|', "/")),
+        code => format!(
+            "{code} {}",
+            text.chars()
+                .take(120)
+                .collect::<String>()
+                .trim()
+                .replace('|', "/")
+        ),
     };
-    let summary = match (answer.header("x-causeway-view-age"), answer.header("x-causeway-reason")) {
+    let summary = match (
+        answer.header("x-causeway-view-age"),
+        answer.header("x-causeway-reason"),
+    ) {
         (Some(age), Some(reason)) => format!("{summary}, age {age} ms, {reason}"),
         (Some(age), None) => format!("{summary}, age {age} ms"),
         (None, Some(reason)) => format!("{summary}, {reason}"),
         (None, None) => summary,
     };
-    ReadResult { took, good, is_old: answer.header("x-causeway-reason").is_some(), summary }
+    ReadResult {
+        took,
+        good,
+        is_old: answer.header("x-causeway-reason").is_some(),
+        summary,
+    }
 }
 
 /// Reads a service over DNS.
@@ -59,18 +76,37 @@ pub fn by_dns(port: u16, name: &str) -> ReadResult {
     match reply {
         Ok(reply) => {
             let n = reply.answers.len();
-            ReadResult { took, good: n > 0, is_old: false, summary: format!("{:?}, {n} addresses", reply.code) }
+            ReadResult {
+                took,
+                good: n > 0,
+                is_old: false,
+                summary: format!("{:?}, {n} addresses", reply.code),
+            }
         }
-        Err(e) => ReadResult { took, good: false, is_old: false, summary: unanswered(took, &e) },
+        Err(e) => ReadResult {
+            took,
+            good: false,
+            is_old: false,
+            summary: unanswered(took, &e),
+        },
     }
 }
 
 fn unanswered(took: Duration, reason: &str) -> String {
-    if took >= DNS_TIMEOUT { format!("none in {} s", DNS_TIMEOUT.as_secs()) } else { format!("no answer: {reason}") }
+    if took >= DNS_TIMEOUT {
+        format!("none in {} s", DNS_TIMEOUT.as_secs())
+    } else {
+        format!("no answer: {reason}")
+    }
 }
 
-/// Runs concurrent readers for this time, each with at least one read; `read` gets the number of the reader.
-pub fn at_once(readers: usize, time: Duration, read: impl Fn(usize) -> ReadResult + Sync) -> Vec<ReadResult> {
+/// Runs concurrent readers for this time, each with at least one read; `read` gets the number of
+/// the reader.
+pub fn at_once(
+    readers: usize,
+    time: Duration,
+    read: impl Fn(usize) -> ReadResult + Sync,
+) -> Vec<ReadResult> {
     let read = &read;
     let start = &std::sync::Barrier::new(readers);
     std::thread::scope(|scope| {
@@ -87,11 +123,14 @@ pub fn at_once(readers: usize, time: Duration, read: impl Fn(usize) -> ReadResul
                 })
             })
             .collect();
-        all.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+        all.into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .collect()
     })
 }
 
-/// Reads at a fixed rate, independent of the responses, until `stop` is set; returns each result with the time when it arrived.
+/// Reads at a fixed rate, independent of the responses, until `stop` is set; returns each result
+/// with the time when it arrived.
 pub fn steadily(
     every: Duration,
     stop: &AtomicBool,
@@ -118,7 +157,10 @@ pub fn steadily(
 /// Waits.
 pub fn pass(time: Duration) {
     let end = Instant::now() + time;
-    while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+    while let Some(left) = end
+        .checked_duration_since(Instant::now())
+        .filter(|left| !left.is_zero())
+    {
         std::thread::park_timeout(left);
     }
 }
@@ -127,7 +169,10 @@ pub fn pass(time: Duration) {
 pub fn percentile(times: &[f64], percent: usize) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort_by(f64::total_cmp);
-    sorted.get((sorted.len() * percent / 100).min(sorted.len().saturating_sub(1))).copied().unwrap_or(f64::NAN)
+    sorted
+        .get((sorted.len() * percent / 100).min(sorted.len().saturating_sub(1)))
+        .copied()
+        .unwrap_or(f64::NAN)
 }
 
 /// Measures the median round trip of UDP packets to a peer that echoes them, in ms.
@@ -135,7 +180,9 @@ pub fn echo(near: &UdpSocket, packets: usize) -> f64 {
     near.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let trip = |_| {
         let begun = Instant::now();
-        near.send(b"echo").and_then(|_| near.recv(&mut [0; 64])).ok()?;
+        near.send(b"echo")
+            .and_then(|_| near.recv(&mut [0; 64]))
+            .ok()?;
         Some(begun.elapsed().as_secs_f64() * 1e3)
     };
     percentile(&(0..packets).filter_map(trip).collect::<Vec<_>>(), 50)

@@ -23,7 +23,8 @@ pub struct Table {
     rows: BTreeMap<String, Row>,
 }
 
-/// A measurement: its row number in `docs/benchmarks.md`, name, unit and goal. Lower values are better.
+/// A measurement: its row number in `docs/benchmarks.md`, name, unit and goal. Lower values are
+/// better.
 #[derive(Clone, Copy)]
 pub struct Figure<'a> {
     pub number: u8,
@@ -35,14 +36,30 @@ pub struct Figure<'a> {
 impl Table {
     /// Adds the value of a round; `summary` is a summary of the responses, or empty.
     pub fn add(&mut self, figure: Figure<'_>, kind: Kind, value: f64, summary: &str) {
-        let Figure { number, name, unit, goal } = figure;
+        let Figure {
+            number,
+            name,
+            unit,
+            goal,
+        } = figure;
         let key = format!("{number} {name}");
         if !self.rows.contains_key(&key) {
             self.order.push(key.clone());
         }
-        let row = self.rows.entry(key).or_insert_with(|| Row { number, unit, goal, values: BTreeMap::new() });
-        row.values.entry(kind).or_default().push((value, summary.to_owned()));
-        println!("  {:<9} {number:>2} {name:<64} {value:>12.2} {unit:<22} {summary}", kind.name());
+        let row = self.rows.entry(key).or_insert_with(|| Row {
+            number,
+            unit,
+            goal,
+            values: BTreeMap::new(),
+        });
+        row.values
+            .entry(kind)
+            .or_default()
+            .push((value, summary.to_owned()));
+        println!(
+            "  {:<9} {number:>2} {name:<64} {value:>12.2} {unit:<22} {summary}",
+            kind.name()
+        );
     }
 
     /// Prints the table as Markdown.
@@ -64,14 +81,22 @@ impl Table {
             let ratio = match (&ours, &theirs) {
                 (Some((a, _)), Some((b, _))) if *a > 0.0 && *b > 0.0 => {
                     let ratio = a / b;
-                    let shown = if ratio < 0.01 { "< 0.01".to_owned() } else { format!("{ratio:.2}") };
+                    let shown = if ratio < 0.01 {
+                        "< 0.01".to_owned()
+                    } else {
+                        format!("{ratio:.2}")
+                    };
                     format!("{shown}x{}", if a > b { " (more)" } else { "" })
                 }
                 _ => "–".to_owned(),
             };
             println!(
                 "| {} | {name} | {} | {} | {} | {ratio} | {} |",
-                if row.number == 0 { "–".to_owned() } else { row.number.to_string() },
+                if row.number == 0 {
+                    "–".to_owned()
+                } else {
+                    row.number.to_string()
+                },
                 row.unit,
                 text(&ours),
                 text(&theirs),

@@ -1,4 +1,5 @@
-//! Row 17b of docs/benchmarks.md: the cost of one change on an agent must not grow with its other services.
+//! Row 17b of docs/benchmarks.md: the cost of one change on an agent must not grow with its other
+//! services.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::subject::Datacenter;
 /// Changes of a check's status for one figure.
 const CHANGES: usize = 500;
 
-/// The agent's CPU time from a change of a check's status until the catalog has it, beside few services and beside many.
+/// The agent's CPU time from a change of a check's status until the catalog has it, beside few
+/// services and beside many.
 pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let agent = datacenter.agent();
     let leader = datacenter.leader();
@@ -25,14 +27,32 @@ pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
             ("/v1/agent/service/register".to_owned(), body.to_string().into_bytes())
         }));
         registered = services;
-        wait("all checks in the catalog", Duration::from_secs(300), || {
-            let checks = leader.get(&format!("/v1/health/node/{}", agent.name)).json()?;
-            let count = checks.as_array().map_or(0, Vec::len);
-            if count > services { Ok(()) } else { Err(format!("{count} checks")) }
+        wait(
+            "all checks in the catalog",
+            Duration::from_secs(300),
+            || {
+                let checks = leader
+                    .get(&format!("/v1/health/node/{}", agent.name))
+                    .json()?;
+                let count = checks.as_array().map_or(0, Vec::len);
+                if count > services {
+                    Ok(())
+                } else {
+                    Err(format!("{count} checks"))
+                }
+            },
+        );
+        let ((), cpu) = usage::measured(&[agent.pid()], || {
+            runtime.block_on(flap(agent.http, leader.http))
         });
-        let ((), cpu) = usage::measured(&[agent.pid()], || runtime.block_on(flap(agent.http, leader.http)));
         let row = format!("17b CPU of an agent with {services} services for a change of one check");
-        table.add(&row, "ms", false, datacenter.kind(), cpu * 1e3 / CHANGES as f64);
+        table.add(
+            &row,
+            "ms",
+            false,
+            datacenter.kind(),
+            cpu * 1e3 / CHANGES as f64,
+        );
     }
 }
 
@@ -40,11 +60,21 @@ async fn flap(agent: u16, leader: u16) {
     let mut writer = Conn::open(agent).await.expect("a connection");
     let mut reader = Conn::open(leader).await.expect("a connection");
     let path = "/v1/health/service/s-0";
-    let mut index = reader.call("GET", path, b"").await.expect("an answer").index;
+    let mut index = reader
+        .call("GET", path, b"")
+        .await
+        .expect("an answer")
+        .index;
     for status in ["warn", "pass"].into_iter().cycle().take(CHANGES) {
-        let written = writer.call("PUT", &format!("/v1/agent/check/{status}/service:s-0"), b"").await;
+        let written = writer
+            .call("PUT", &format!("/v1/agent/check/{status}/service:s-0"), b"")
+            .await;
         assert_eq!(written.expect("an answer").code, 200);
-        let seen = reader.call("GET", &format!("{path}?index={index}&wait=60s"), b"").await.expect("an answer").index;
+        let seen = reader
+            .call("GET", &format!("{path}?index={index}&wait=60s"), b"")
+            .await
+            .expect("an answer")
+            .index;
         assert_ne!(seen, index, "the change does not reach the catalog");
         index = seen;
     }

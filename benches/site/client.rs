@@ -30,13 +30,19 @@ impl Conn {
     pub async fn open(port: u16) -> io::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.set_nodelay(true)?;
-        Ok(Self { stream, buffered: Vec::new() })
+        Ok(Self {
+            stream,
+            buffered: Vec::new(),
+        })
     }
 
     /// Sends a request; returns the response.
     pub async fn call(&mut self, method: &str, path: &str, body: &[u8]) -> io::Result<Answer> {
-        let mut request =
-            format!("{method} {path} HTTP/1.1\r\nHost: bench\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
+        let mut request = format!(
+            "{method} {path} HTTP/1.1\r\nHost: bench\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        )
+        .into_bytes();
         request.extend_from_slice(body);
         self.stream.write_all(&request).await?;
         self.answer().await
@@ -58,15 +64,28 @@ impl Conn {
         };
         let head = String::from_utf8_lossy(&self.buffered[..end]).to_ascii_lowercase();
         let field = |name: &str| {
-            head.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(':').map(|v| v.trim().to_owned()))
+            head.lines().find_map(|l| {
+                l.strip_prefix(name)?
+                    .strip_prefix(':')
+                    .map(|v| v.trim().to_owned())
+            })
         };
-        let code = head.split(' ').nth(1).and_then(|c| c.parse().ok()).ok_or_else(|| bad("no status"))?;
-        let index = field("x-consul-index").and_then(|v| v.parse().ok()).unwrap_or(0);
+        let code = head
+            .split(' ')
+            .nth(1)
+            .and_then(|c| c.parse().ok())
+            .ok_or_else(|| bad("no status"))?;
+        let index = field("x-consul-index")
+            .and_then(|v| v.parse().ok())
+            .unwrap_or(0);
         let whole = match field("content-length").and_then(|v| v.parse::<usize>().ok()) {
             Some(length) => end + length,
             // Chunked encoding. The response bodies of the benchmarks do not contain these bytes.
             None => loop {
-                match self.buffered[end..].windows(5).position(|w| w == b"0\r\n\r\n") {
+                match self.buffered[end..]
+                    .windows(5)
+                    .position(|w| w == b"0\r\n\r\n")
+                {
                     Some(at) => break end + at + 5,
                     None => self.more().await?,
                 }
@@ -76,11 +95,16 @@ impl Conn {
             self.more().await?;
         }
         self.buffered.drain(..whole);
-        Ok(Answer { code, index, bytes: whole })
+        Ok(Answer {
+            code,
+            index,
+            bytes: whole,
+        })
     }
 }
 
-/// Runs this number of clients concurrently, each with its number; returns requests per second and the latency of each request in ms.
+/// Runs this number of clients concurrently, each with its number; returns requests per second and
+/// the latency of each request in ms.
 pub async fn at_once<F, T>(clients: usize, client: F) -> (f64, Vec<f64>)
 where
     F: Fn(usize) -> T,
@@ -95,7 +119,8 @@ where
     (all.len() as f64 / began.elapsed().as_secs_f64(), all)
 }
 
-/// Sends PUT requests one after the other as long as `on` returns true for the next number; `next` returns the path and body for a number.
+/// Sends PUT requests one after the other as long as `on` returns true for the next number; `next`
+/// returns the path and body for a number.
 async fn put<F>(
     port: u16,
     numbers: std::iter::StepBy<std::ops::RangeFrom<usize>>,
@@ -117,13 +142,19 @@ where
     times
 }
 
-/// Runs concurrent clients that send PUT requests for this time; returns requests per second and the latency of each in ms.
+/// Runs concurrent clients that send PUT requests for this time; returns requests per second and
+/// the latency of each in ms.
 pub async fn puts<F>(port: u16, clients: usize, time: Duration, next: F) -> (f64, Vec<f64>)
 where
     F: Fn(usize) -> (String, Vec<u8>) + Clone + Send + 'static,
 {
     let began = Instant::now();
-    at_once(clients, |n| put(port, (n..).step_by(clients), next.clone(), move |_| began.elapsed() < time)).await
+    at_once(clients, |n| {
+        put(port, (n..).step_by(clients), next.clone(), move |_| {
+            began.elapsed() < time
+        })
+    })
+    .await
 }
 
 /// Sends this number of PUT requests from concurrent clients; returns requests per second.
@@ -131,5 +162,11 @@ pub async fn put_all<F>(port: u16, clients: usize, count: usize, next: F) -> f64
 where
     F: Fn(usize) -> (String, Vec<u8>) + Clone + Send + 'static,
 {
-    at_once(clients, |n| put(port, (n..).step_by(clients), next.clone(), move |number| number < count)).await.0
+    at_once(clients, |n| {
+        put(port, (n..).step_by(clients), next.clone(), move |number| {
+            number < count
+        })
+    })
+    .await
+    .0
 }

@@ -32,10 +32,21 @@ pub struct Etcd {
 
 async fn put(channel: &Channel, key: String, value: Vec<u8>) -> Result<(), tonic::Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
-    grpc.ready().await.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
+    grpc.ready()
+        .await
+        .map_err(|e| tonic::Status::unavailable(e.to_string()))?;
     let codec = tonic_prost::ProstCodec::<Put, Done>::default();
     let path = http::uri::PathAndQuery::from_static("/etcdserverpb.KV/Put");
-    grpc.unary(tonic::Request::new(Put { key: key.into_bytes(), value }), path, codec).await.map(|_| ())
+    grpc.unary(
+        tonic::Request::new(Put {
+            key: key.into_bytes(),
+            value,
+        }),
+        path,
+        codec,
+    )
+    .await
+    .map(|_| ())
 }
 
 impl Etcd {
@@ -48,13 +59,34 @@ impl Etcd {
         let dir = Dir::new("etcd");
         let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let cluster: Vec<String> = ports.iter().enumerate().map(|(n, p)| format!("m{n}={}", url(p.1))).collect();
+        let cluster: Vec<String> = ports
+            .iter()
+            .enumerate()
+            .map(|(n, p)| format!("m{n}={}", url(p.1)))
+            .collect();
         let member = |n: usize| {
             let (client, peer) = ports[n];
             Command::new("etcd")
-                .args(["--name", &format!("m{n}"), "--log-level", "error", "--initial-cluster", &cluster.join(",")])
-                .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
-                .args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)])
+                .args([
+                    "--name",
+                    &format!("m{n}"),
+                    "--log-level",
+                    "error",
+                    "--initial-cluster",
+                    &cluster.join(","),
+                ])
+                .args([
+                    "--listen-client-urls",
+                    &url(client),
+                    "--advertise-client-urls",
+                    &url(client),
+                ])
+                .args([
+                    "--listen-peer-urls",
+                    &url(peer),
+                    "--initial-advertise-peer-urls",
+                    &url(peer),
+                ])
                 .arg("--data-dir")
                 .arg(dir.0.join(format!("m{n}")))
                 .stdout(Stdio::null())
@@ -62,16 +94,29 @@ impl Etcd {
                 .spawn()
         };
         let members: Vec<Child> = (0..3).map_while(|n| member(n).ok()).collect();
-        let mut etcd = Self { members, leader: ports[0].0, _dir: dir };
+        let mut etcd = Self {
+            members,
+            leader: ports[0].0,
+            _dir: dir,
+        };
 
-        // Use the member with the lowest latency, which is the leader: clients that know the cluster would choose it.
+        // Use the member with the lowest latency, which is the leader: clients that know the
+        // cluster would choose it.
         let mut best = f64::MAX;
         for (port, _) in ports {
             let began = Instant::now();
-            while runtime.block_on(async { put(&channel(port).await?, "a".into(), b"b".to_vec()).await }).is_err() {
-                assert!(began.elapsed() < Duration::from_secs(30), "etcd does not answer");
+            while runtime
+                .block_on(async { put(&channel(port).await?, "a".into(), b"b".to_vec()).await })
+                .is_err()
+            {
+                assert!(
+                    began.elapsed() < Duration::from_secs(30),
+                    "etcd does not answer"
+                );
             }
-            let times = runtime.block_on(load_of(port, 1, Duration::from_millis(500))).1;
+            let times = runtime
+                .block_on(load_of(port, 1, Duration::from_millis(500)))
+                .1;
             let middle = causeway_testkit::table::median(&times);
             if middle < best {
                 (best, etcd.leader) = (middle, port);
@@ -80,7 +125,8 @@ impl Etcd {
         Some(etcd)
     }
 
-    /// Runs concurrent clients that put 256 bytes at a time; returns requests per second and the latency of each in ms.
+    /// Runs concurrent clients that put 256 bytes at a time; returns requests per second and the
+    /// latency of each in ms.
     pub fn puts(&self, runtime: &Runtime, clients: usize, time: Duration) -> (f64, Vec<f64>) {
         runtime.block_on(load_of(self.leader, clients, time))
     }
@@ -92,8 +138,13 @@ impl Etcd {
 }
 
 async fn channel(port: u16) -> Result<Channel, tonic::Status> {
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).expect("an address").tcp_nodelay(true);
-    endpoint.connect().await.map_err(|e| tonic::Status::unavailable(e.to_string()))
+    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}"))
+        .expect("an address")
+        .tcp_nodelay(true);
+    endpoint
+        .connect()
+        .await
+        .map_err(|e| tonic::Status::unavailable(e.to_string()))
 }
 
 async fn load_of(port: u16, clients: usize, time: Duration) -> (f64, Vec<f64>) {
@@ -104,7 +155,9 @@ async fn load_of(port: u16, clients: usize, time: Duration) -> (f64, Vec<f64>) {
         let mut number = client;
         while began.elapsed() < time {
             let at = Instant::now();
-            put(&channel, format!("bench/{number}"), vec![b'v'; 256]).await.expect("an answer");
+            put(&channel, format!("bench/{number}"), vec![b'v'; 256])
+                .await
+                .expect("an answer");
             times.push(at.elapsed().as_secs_f64() * 1e3);
             number += clients;
         }

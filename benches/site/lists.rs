@@ -25,11 +25,19 @@ const PATHS: [&str; 7] = [
 ];
 
 fn term(datacenter: &Datacenter) -> f64 {
-    let own = datacenter.leader().get("/v1/agent/self").json().expect("the leader's own state");
-    own["Stats"]["raft"]["term"].as_str().and_then(|term| term.parse().ok()).expect("a term")
+    let own = datacenter
+        .leader()
+        .get("/v1/agent/self")
+        .json()
+        .expect("the leader's own state");
+    own["Stats"]["raft"]["term"]
+        .as_str()
+        .and_then(|term| term.parse().ok())
+        .expect("a term")
 }
 
-/// Measures the latency of the slowest client, the number of successful responses, and the number of elections meanwhile.
+/// Measures the latency of the slowest client, the number of successful responses, and the number
+/// of elections meanwhile.
 pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
     let services = setting("SERVICES", 5_000);
     let instances = services * 3;
@@ -52,13 +60,34 @@ pub fn rows(runtime: &Runtime, table: &mut Table, datacenter: &Datacenter) {
             let began = Instant::now();
             let answer = conn.call("GET", path, b"").await;
             let answered = answer.is_ok_and(|answer| answer.code == 200);
-            answered.then(|| began.elapsed().as_secs_f64()).into_iter().collect()
+            answered
+                .then(|| began.elapsed().as_secs_f64())
+                .into_iter()
+                .collect()
         }));
         let row = format!("{CLIENTS} times {path} of {services} services at once");
-        table.add(&format!("{row}: answered"), "", true, datacenter.kind(), times.len() as f64);
+        table.add(
+            &format!("{row}: answered"),
+            "",
+            true,
+            datacenter.kind(),
+            times.len() as f64,
+        );
         if !times.is_empty() {
-            table.add(&format!("{row}: the last"), "s", false, datacenter.kind(), quantile(&times, 1.0));
+            table.add(
+                &format!("{row}: the last"),
+                "s",
+                false,
+                datacenter.kind(),
+                quantile(&times, 1.0),
+            );
         }
-        table.add(&format!("{row}: elections"), "", false, datacenter.kind(), term(datacenter) - before);
+        table.add(
+            &format!("{row}: elections"),
+            "",
+            false,
+            datacenter.kind(),
+            term(datacenter) - before,
+        );
     }
 }

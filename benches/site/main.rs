@@ -1,5 +1,5 @@
-//! The measurements of a single datacenter with much data or load, for Causeway and, if available, Consul (`CONSUL_BIN`), etcd and Knot, in
-//! alternating rounds.
+//! The measurements of a single datacenter with much data or load, for Causeway and, if available,
+//! Consul (`CONSUL_BIN`), etcd and Knot, in alternating rounds.
 //!
 //! ```text
 //! CONSUL_BIN=/path/to/consul cargo bench --bench site [-- ROW ...]
@@ -10,9 +10,10 @@
 //! HISTORY_MB=4096     for `history`: data written to a datacenter of 100,000 keys, before it is compared with a new one
 //! ```
 //!
-//! A server accepts connections up to a quarter of its open file limit (`ulimit -n`), and a third of the readers connect to each. Requires
-//! dnsperf and perf. `overload` requires root and cgroups version 1 to limit the CPU of the server, because a load generator on two cores
-//! cannot overload a server that can use one of them.
+//! A server accepts connections up to a quarter of its open file limit (`ulimit -n`), and a third
+//! of the readers connect to each. Requires dnsperf and perf. `overload` requires root and cgroups
+//! version 1 to limit the CPU of the server, because a load generator on two cores cannot overload
+//! a server that can use one of them.
 #![allow(clippy::disallowed_methods, reason = "a benchmark touches the world")]
 #![allow(unreachable_pub, reason = "a benchmark is a crate of its own")]
 
@@ -33,21 +34,33 @@ use subject::Datacenter;
 
 /// A number from an environment variable.
 fn setting(name: &str, otherwise: usize) -> usize {
-    std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(otherwise)
+    std::env::var(name)
+        .ok()
+        .and_then(|v| v.parse().ok())
+        .unwrap_or(otherwise)
 }
 
 fn main() {
     bare::serve_if_selected();
-    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
+    let selected: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|a| !a.starts_with('-'))
+        .collect();
     let on = |row: &str| selected.is_empty() || selected.iter().any(|w| w == row);
     let rounds = setting("ROUNDS", 5);
     let consul = std::env::var("CONSUL_BIN").ok();
     if consul.is_none() {
         println!("CONSUL_BIN is not set: the peer's column stays empty");
     }
-    assert!(load::have("dnsperf"), "dnsperf is missing: apt-get install dnsperf");
+    assert!(
+        load::have("dnsperf"),
+        "dnsperf is missing: apt-get install dnsperf"
+    );
 
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let mut table = Table::new(&["causeway", "consul", "etcd", "knot", "floor"]);
     let make = |name: &str| -> Vec<Datacenter> {
         let mut datacenters = vec![Datacenter::causeway(&format!("{name}-ours"), 1)];
@@ -56,7 +69,10 @@ fn main() {
         }
         datacenters
     };
-    if ["names", "overload", "writes", "syncs", "change"].into_iter().any(on) {
+    if ["names", "overload", "writes", "syncs", "change"]
+        .into_iter()
+        .any(on)
+    {
         let mut datacenters = make("site");
         for datacenter in &mut datacenters {
             datacenter.start();
@@ -72,7 +88,9 @@ fn main() {
         if on("overload") {
             names::overload(&mut table, &datacenters);
         }
-        let etcd = (on("writes") || on("syncs")).then(|| etcd::Etcd::start(&runtime)).flatten();
+        let etcd = (on("writes") || on("syncs"))
+            .then(|| etcd::Etcd::start(&runtime))
+            .flatten();
         if on("writes") {
             writes::rows(&runtime, &mut table, &datacenters, etcd.as_ref(), rounds);
         }

@@ -22,7 +22,9 @@ const LARGE_SERVICE_INSTANCES: usize = 5_000;
 
 /// The same names as [`Knot::names`].
 fn names() -> Vec<String> {
-    (0..20).map(|i| format!("bench-{i}.service.consul")).collect()
+    (0..20)
+        .map(|i| format!("bench-{i}.service.consul"))
+        .collect()
 }
 
 /// Registers twenty services with ten instances each, and one with five thousand.
@@ -33,19 +35,39 @@ pub fn fill(runtime: &Runtime, datacenter: &Datacenter) {
             "Node": format!("ext-{node}"), "Address": "10.200.0.1", "SkipNodeUpdate": node >= 100_000,
             "Service": {"ID": format!("{service}-{node}"), "Service": service, "Address": address, "Port": 80},
         });
-        ("/v1/catalog/register".to_owned(), body.to_string().into_bytes())
+        (
+            "/v1/catalog/register".to_owned(),
+            body.to_string().into_bytes(),
+        )
     };
     runtime.block_on(put_all(port, 16, 200, move |n| {
-        one(format!("bench-{}", n / 10), n % 10, format!("10.{}.0.{}", n / 10, n % 10))
+        one(
+            format!("bench-{}", n / 10),
+            n % 10,
+            format!("10.{}.0.{}", n / 10, n % 10),
+        )
     }));
     runtime.block_on(put_all(port, 16, LARGE_SERVICE_INSTANCES, move |n| {
-        one("large".to_owned(), n % 100, format!("10.100.{}.{}", n / 250, n % 250)).with_id(n)
+        one(
+            "large".to_owned(),
+            n % 100,
+            format!("10.100.{}.{}", n / 250, n % 250),
+        )
+        .with_id(n)
     }));
     let agent = datacenter.agent();
-    for name in names().iter().map(String::as_str).chain(["large.service.consul"]) {
+    for name in names()
+        .iter()
+        .map(String::as_str)
+        .chain(["large.service.consul"])
+    {
         wait(name, Duration::from_secs(30), || {
             let reply = agent.dig(&format!("{name}."), hickory_proto::rr::RecordType::A)?;
-            if reply.answers.is_empty() { Err(format!("{reply:?}")) } else { Ok(()) }
+            if reply.answers.is_empty() {
+                Err(format!("{reply:?}"))
+            } else {
+                Ok(())
+            }
         });
     }
 }
@@ -66,7 +88,8 @@ impl WithId for (String, Vec<u8>) {
 /// Rows 3 and 5.
 pub fn rows(table: &mut Table, datacenters: &[Datacenter], rounds: usize) {
     let knot = Knot::start();
-    let queries_of = |kind: &str| -> Vec<String> { names().iter().map(|n| format!("{n} {kind}")).collect() };
+    let queries_of =
+        |kind: &str| -> Vec<String> { names().iter().map(|n| format!("{n} {kind}")).collect() };
     let large = vec!["large.service.consul A".to_owned()];
     for _ in 0..rounds {
         for datacenter in datacenters {
@@ -75,18 +98,47 @@ pub fn rows(table: &mut Table, datacenters: &[Datacenter], rounds: usize) {
                 dnsperf(agent.dns, questions, 1, options);
                 let (DnsperfResult { rate, lost, .. }, cpu) =
                     usage::measured(&[agent.pid()], || dnsperf(agent.dns, questions, 5, options));
-                table.add(row, "answers per CPU-second", true, datacenter.kind(), rate * 5.0 / cpu);
-                table.add(&format!("{row}: lost"), "questions", false, datacenter.kind(), lost);
+                table.add(
+                    row,
+                    "answers per CPU-second",
+                    true,
+                    datacenter.kind(),
+                    rate * 5.0 / cpu,
+                );
+                table.add(
+                    &format!("{row}: lost"),
+                    "questions",
+                    false,
+                    datacenter.kind(),
+                    lost,
+                );
                 rate * 5.0 / cpu
             };
-            measure("3 DNS SRV of 10 targets, EDNS, client agent", &queries_of("SRV"), &["-e"]);
-            measure("3 DNS A over TCP, client agent", &queries_of("A"), &["-m", "tcp"]);
-            // Few concurrent queries, because Consul takes 0.1 s for each: with a hundred, all of them would time out.
+            measure(
+                "3 DNS SRV of 10 targets, EDNS, client agent",
+                &queries_of("SRV"),
+                &["-e"],
+            );
+            measure(
+                "3 DNS A over TCP, client agent",
+                &queries_of("A"),
+                &["-m", "tcp"],
+            );
+            // Few concurrent queries, because Consul takes 0.1 s for each: with a hundred, all of
+            // them would time out.
             let few = ["-q", "4"];
             let ten = measure("5 DNS A of 10 instances", &queries_of("A"), &few);
             let many = measure("5 DNS A of 5,000 instances", &large, &few);
-            table.add("5 cost of 5,000 instances over that of 10", "times", false, datacenter.kind(), ten / many);
-            let times: Vec<f64> = (0..50).map(|_| whole(agent.dns, "large.service.consul")).collect();
+            table.add(
+                "5 cost of 5,000 instances over that of 10",
+                "times",
+                false,
+                datacenter.kind(),
+                ten / many,
+            );
+            let times: Vec<f64> = (0..50)
+                .map(|_| whole(agent.dns, "large.service.consul"))
+                .collect();
             table.add(
                 "5 5,000 instances over TCP, as many as fit",
                 "ms",
@@ -97,8 +149,16 @@ pub fn rows(table: &mut Table, datacenters: &[Datacenter], rounds: usize) {
         }
         if let Some(knot) = &knot {
             let questions: Vec<String> = knot.names().iter().map(|n| format!("{n} A")).collect();
-            let (rate, cpu) = usage::measured(&[knot.pid()], || dnsperf(knot.port, &questions, 5, &["-m", "tcp"]).rate);
-            table.add("3 DNS A over TCP, client agent", "answers per CPU-second", true, "knot", rate * 5.0 / cpu);
+            let (rate, cpu) = usage::measured(&[knot.pid()], || {
+                dnsperf(knot.port, &questions, 5, &["-m", "tcp"]).rate
+            });
+            table.add(
+                "3 DNS A over TCP, client agent",
+                "answers per CPU-second",
+                true,
+                "knot",
+                rate * 5.0 / cpu,
+            );
         }
     }
 }
@@ -114,7 +174,9 @@ fn whole(port: u16, name: &str) -> f64 {
     let began = Instant::now();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_nodelay(true).unwrap();
-    stream.write_all(&u16::try_from(question.len()).unwrap().to_be_bytes()).unwrap();
+    stream
+        .write_all(&u16::try_from(question.len()).unwrap().to_be_bytes())
+        .unwrap();
     stream.write_all(&question).unwrap();
     let mut length = [0; 2];
     stream.read_exact(&mut length).unwrap();
@@ -146,7 +208,10 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         // Move the processes back to the root cgroup.
-        for pid in fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default().lines() {
+        for pid in fs::read_to_string(self.0.join("cgroup.procs"))
+            .unwrap_or_default()
+            .lines()
+        {
             let _ = fs::write("/sys/fs/cgroup/cpu/cgroup.procs", pid);
         }
         let _ = fs::remove_dir(&self.0);
@@ -162,9 +227,18 @@ pub fn overload(table: &mut Table, datacenters: &[Datacenter]) {
         // Half of the maximum rate, limited to what the load generator can sustain.
         let half = (load::dns(agent.dns, &names, 3) / 2.0).min(40_000.0);
         let echo = Echo::start();
-        let bare = quantile(&paced::send_queries(echo.port, &names, half, time).times, 0.99);
+        let bare = quantile(
+            &paced::send_queries(echo.port, &names, half, time).times,
+            0.99,
+        );
         let ours = paced::send_queries(agent.dns, &names, half, time);
-        table.add("4 DNS at half the greatest rate, p99", "ms", false, datacenter.kind(), quantile(&ours.times, 0.99));
+        table.add(
+            "4 DNS at half the greatest rate, p99",
+            "ms",
+            false,
+            datacenter.kind(),
+            quantile(&ours.times, 0.99),
+        );
         table.add(
             "4 the same over that of a UDP echo",
             "times",
@@ -180,9 +254,31 @@ pub fn overload(table: &mut Table, datacenters: &[Datacenter]) {
         let max_rate = load::dns(agent.dns, &names, 5);
         let over = paced::send_queries(agent.dns, &names, 3.0 * max_rate, Duration::from_secs(10));
         let good = over.good(Duration::from_secs(2)) / max_rate;
-        println!("  {} greatest {max_rate:.0}/s of 15 % of a core, offered {:.0}/s", datacenter.kind(), over.offered);
-        table.add("4 goodput at 3 times the greatest rate", "of the greatest", true, datacenter.kind(), good);
-        table.add("4 the oldest answer then", "ms", false, datacenter.kind(), quantile(&over.times, 1.0));
-        table.add("4 p99 of the answers then", "ms", false, datacenter.kind(), quantile(&over.times, 0.99));
+        println!(
+            "  {} greatest {max_rate:.0}/s of 15 % of a core, offered {:.0}/s",
+            datacenter.kind(),
+            over.offered
+        );
+        table.add(
+            "4 goodput at 3 times the greatest rate",
+            "of the greatest",
+            true,
+            datacenter.kind(),
+            good,
+        );
+        table.add(
+            "4 the oldest answer then",
+            "ms",
+            false,
+            datacenter.kind(),
+            quantile(&over.times, 1.0),
+        );
+        table.add(
+            "4 p99 of the answers then",
+            "ms",
+            false,
+            datacenter.kind(),
+            quantile(&over.times, 0.99),
+        );
     }
 }

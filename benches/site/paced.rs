@@ -1,4 +1,5 @@
-//! DNS queries at a fixed rate, independent of the responses (an open-loop load), which is the only way to measure queueing delays.
+//! DNS queries at a fixed rate, independent of the responses (an open-loop load), which is the only
+//! way to measure queueing delays.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -61,7 +62,11 @@ pub fn send_queries(port: u16, names: &[String], rate: f64, time: Duration) -> P
         if !running && now - last > RESPONSE_TIMEOUT {
             break;
         }
-        let due = if running { ((now - began).as_secs_f64() * rate) as usize } else { number };
+        let due = if running {
+            ((now - began).as_secs_f64() * rate) as usize
+        } else {
+            number
+        };
         // Read responses in between, even if sending is behind schedule.
         let until = due.min(number + 64);
         while number < until {
@@ -88,10 +93,15 @@ pub fn send_queries(port: u16, names: &[String], rate: f64, time: Duration) -> P
             }
         }
     }
-    Paced { offered: number as f64 / time.as_secs_f64(), times, time }
+    Paced {
+        offered: number as f64 / time.as_secs_f64(),
+        times,
+        time,
+    }
 }
 
-/// A UDP server that sends each packet back, marked as having an answer: the lower bound for the latency of a DNS server. Stops on drop.
+/// A UDP server that sends each packet back, marked as having an answer: the lower bound for the
+/// latency of a DNS server. Stops on drop.
 pub struct Echo {
     pub port: u16,
     stop: std::sync::Arc<std::sync::atomic::AtomicBool>,
@@ -102,7 +112,9 @@ impl Echo {
     /// Starts on a free port.
     pub fn start() -> Self {
         let socket = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
-        socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_millis(100)))
+            .unwrap();
         let port = socket.local_addr().unwrap().port();
         let stop = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
         let stop_flag = stop.clone();
@@ -115,7 +127,11 @@ impl Echo {
                 }
             }
         });
-        Self { port, stop, thread: Some(thread) }
+        Self {
+            port,
+            stop,
+            thread: Some(thread),
+        }
     }
 }
 

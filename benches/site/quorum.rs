@@ -1,4 +1,5 @@
-//! The limit of a write's latency: three threads that only write, sync and acknowledge, as Raft's servers must.
+//! The limit of a write's latency: three threads that only write, sync and acknowledge, as Raft's
+//! servers must.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -52,7 +53,12 @@ fn follow(mut leader: TcpStream, mut log: Log, acknowledge: SocketAddr) {
 }
 
 /// Answers each entry once it is on its own disk and on that of the faster follower.
-fn lead(mut client: TcpStream, mut log: Log, mut followers: [TcpStream; 2], acknowledged: &UdpSocket) {
+fn lead(
+    mut client: TcpStream,
+    mut log: Log,
+    mut followers: [TcpStream; 2],
+    acknowledged: &UdpSocket,
+) {
     let (mut entry, mut end) = ([0; ENTRY_BYTES], [0; 8]);
     while client.read_exact(&mut entry).is_ok() {
         for follower in &mut followers {

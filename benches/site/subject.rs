@@ -1,4 +1,5 @@
-//! The systems under test: a datacenter of Causeway or Consul with three servers and several agents.
+//! The systems under test: a datacenter of Causeway or Consul with three servers and several
+//! agents.
 
 use std::time::Duration;
 
@@ -19,27 +20,44 @@ impl Datacenter {
     pub fn causeway(name: &str, agents: usize) -> Self {
         let mut federation = Federation::prepare(name, 1, 3);
         for n in 2..=agents {
-            let node = Node::new(&format!("dc1-agent-{n}"), "dc1", NodeKind::Agent, &federation.dir.0);
+            let node = Node::new(
+                &format!("dc1-agent-{n}"),
+                "dc1",
+                NodeKind::Agent,
+                &federation.dir.0,
+            );
             let mut config = federation.agent("dc1").config();
             node.set_identity(&mut config);
             node.write_config(&config);
             federation.nodes.push(node);
         }
         federation.configure(|_| json!({"limits": {"http_max_conns_per_client": 19_000}}));
-        Self { federation, consul: None }
+        Self {
+            federation,
+            consul: None,
+        }
     }
 
     /// A Consul datacenter.
     pub fn consul(bin: &str, name: &str, agents: usize) -> Self {
         let dir = Dir::new(name);
-        let mut nodes: Vec<Node> =
-            (1..=3).map(|n| Node::new(&format!("dc1-server-{n}"), "dc1", NodeKind::Server, &dir.0)).collect();
+        let mut nodes: Vec<Node> = (1..=3)
+            .map(|n| Node::new(&format!("dc1-server-{n}"), "dc1", NodeKind::Server, &dir.0))
+            .collect();
         nodes.push(Node::new("dc1-agent", "dc1", NodeKind::Agent, &dir.0));
         for n in 2..=agents {
-            nodes.push(Node::new(&format!("dc1-agent-{n}"), "dc1", NodeKind::Agent, &dir.0));
+            nodes.push(Node::new(
+                &format!("dc1-agent-{n}"),
+                "dc1",
+                NodeKind::Agent,
+                &dir.0,
+            ));
         }
-        let servers: Vec<String> =
-            nodes.iter().filter(|n| n.role == NodeKind::Server).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
+        let servers: Vec<String> = nodes
+            .iter()
+            .filter(|n| n.role == NodeKind::Server)
+            .map(|n| format!("127.0.0.1:{}", n.serf))
+            .collect();
         for node in &nodes {
             let mut config = json!({
                 "node_name": node.name, "datacenter": "dc1", "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1",
@@ -53,12 +71,19 @@ impl Datacenter {
             }
             node.write_config(&config);
         }
-        Self { federation: Federation { nodes, dir }, consul: Some(bin.to_owned()) }
+        Self {
+            federation: Federation { nodes, dir },
+            consul: Some(bin.to_owned()),
+        }
     }
 
     /// The column in the table.
     pub fn kind(&self) -> &'static str {
-        if self.consul.is_some() { "consul" } else { "causeway" }
+        if self.consul.is_some() {
+            "consul"
+        } else {
+            "causeway"
+        }
     }
 
     /// Starts all processes, and waits until each node knows all others.
@@ -74,9 +99,20 @@ impl Datacenter {
         for node in self.nodes() {
             wait(&format!("{} to know all", node.name), START_TIMEOUT, || {
                 let members = node.get("/v1/agent/members").ok()?.json()?;
-                let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
-                let known = node.get("/v1/catalog/nodes").ok()?.json()?.as_array().map_or(0, Vec::len);
-                if alive == size && known == size { Ok(()) } else { Err(format!("{alive} alive, {known} nodes")) }
+                let alive = members
+                    .as_array()
+                    .map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
+                let known = node
+                    .get("/v1/catalog/nodes")
+                    .ok()?
+                    .json()?
+                    .as_array()
+                    .map_or(0, Vec::len);
+                if alive == size && known == size {
+                    Ok(())
+                } else {
+                    Err(format!("{alive} alive, {known} nodes"))
+                }
             });
         }
     }
@@ -117,11 +153,18 @@ impl Datacenter {
     /// A follower.
     pub fn follower(&self) -> &Node {
         let leader = self.leader().name.clone();
-        self.nodes().iter().find(|n| n.role == NodeKind::Server && n.name != leader).unwrap()
+        self.nodes()
+            .iter()
+            .find(|n| n.role == NodeKind::Server && n.name != leader)
+            .unwrap()
     }
 
     /// The process IDs of the servers.
     pub fn server_pids(&self) -> Vec<u32> {
-        self.nodes().iter().filter(|n| n.role == NodeKind::Server).map(Node::pid).collect()
+        self.nodes()
+            .iter()
+            .filter(|n| n.role == NodeKind::Server)
+            .map(Node::pid)
+            .collect()
     }
 }

@@ -8,10 +8,10 @@
 //! * **Certificates in use.** [`material`] holds the certificate, the key, the trusted certificate
 //!   authorities (CAs) and the revocation lists of a process, and reloads them.
 //! * **Issuing.** [`authority`] is the CA. It issues [`certificates`] for each role, signs
-//!   certificate signing [`requests`], and renews and revokes certificates. [`agents`] has the rules
-//!   for the certificates that servers issue to agents (`auto_encrypt`).
-//! * **Signatures.** [`signed_statement`] signs and verifies data with these keys, and [`succession`]
-//!   uses that for the rotation of the CA.
+//!   certificate signing [`requests`], and renews and revokes certificates. [`agents`] has the
+//!   rules for the certificates that servers issue to agents (`auto_encrypt`).
+//! * **Signatures.** [`signed_statement`] signs and verifies data with these keys, and
+//!   [`succession`] uses that for the rotation of the CA.
 //! * **The `causeway tls` command.** [`tls_command`] creates the files of CAs and certificates.
 //!
 //! This crate opens no sockets. `causeway-rpc` and `causeway-gateway` make the connections.

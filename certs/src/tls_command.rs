@@ -1,5 +1,5 @@
-//! Implements `causeway tls ca create`, `causeway tls cert create` and `causeway tls cert revoke`, with Consul's file names, numbers and
-//! texts.
+//! Implements `causeway tls ca create`, `causeway tls cert create` and `causeway tls cert revoke`,
+//! with Consul's file names, numbers and texts.
 //!
 //! The TLS configurations of connections are in [`crate::tls_config`].
 
@@ -44,7 +44,8 @@ pub struct CaOptions {
     pub domain: String,
     /// `-days`, from now on.
     pub days: u32,
-    /// `-name-constraint`: the authority may issue only for `domain`, `localhost` and the additional names.
+    /// `-name-constraint`: the authority may issue only for `domain`, `localhost` and the
+    /// additional names.
     pub name_constraint: bool,
     /// `-additional-name-constraint`; only with `name_constraint`.
     pub additional_name_constraints: Vec<String>,
@@ -108,7 +109,9 @@ pub fn kind(server: bool, client: bool, cli: bool, gateway: bool) -> Result<Kind
         (false, true, false, false) => Ok(Kind::Client),
         (false, false, true, false) => Ok(Kind::Cli),
         (false, false, false, true) => Ok(Kind::Gateway),
-        _ => Err(TlsError::Usage("Please provide either -server, -client, -cli, or -gateway".to_owned())),
+        _ => Err(TlsError::Usage(
+            "Please provide either -server, -client, -cli, or -gateway".to_owned(),
+        )),
     }
 }
 
@@ -135,7 +138,11 @@ fn warning(kind: Kind) -> Vec<String> {
 /// Refuses values that cannot be part of a file name and a DNS name.
 fn check_label(what: &str, value: &str, dots: bool) -> Result<(), TlsError> {
     let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_' || (dots && c == '.');
-    if value.is_empty() || value.len() > 128 || !value.chars().all(fits) || value.starts_with(['.', '-']) {
+    if value.is_empty()
+        || value.len() > 128
+        || !value.chars().all(fits)
+        || value.starts_with(['.', '-'])
+    {
         return Err(TlsError::Usage(format!(
             "{what} {value:?}: only letters, digits, - and _ can be in a name of a certificate"
         )));
@@ -153,15 +160,26 @@ fn check(options: &CertOptions) -> Result<CertOptions, TlsError> {
     if let Some(node) = &options.node {
         check_label("-node", node, true)?;
     }
-    Ok(CertOptions { datacenter: options.datacenter.to_ascii_lowercase(), ..options.clone() })
+    Ok(CertOptions {
+        datacenter: options.datacenter.to_ascii_lowercase(),
+        ..options.clone()
+    })
 }
 
 fn ca_files(domain: &str) -> (String, String) {
-    (format!("{domain}-agent-ca.pem"), format!("{domain}-agent-ca-key.pem"))
+    (
+        format!("{domain}-agent-ca.pem"),
+        format!("{domain}-agent-ca-key.pem"),
+    )
 }
 
 fn cert_files(options: &CertOptions, number: u32) -> (String, String) {
-    let stem = format!("{}-{}-{}-{number}", options.datacenter, options.kind.as_str(), options.domain);
+    let stem = format!(
+        "{}-{}-{}-{number}",
+        options.datacenter,
+        options.kind.as_str(),
+        options.domain
+    );
     (format!("{stem}.pem"), format!("{stem}-key.pem"))
 }
 

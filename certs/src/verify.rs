@@ -10,7 +10,8 @@ use rustls::crypto::CryptoProvider;
 use rustls::{CertificateError, Error, OtherError};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// Tolerance for the validity of certificates: datacenters whose clocks differ by half an hour must stay connected.
+/// Tolerance for the validity of certificates: datacenters whose clocks differ by half an hour must
+/// stay connected.
 pub const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3600);
 
 /// Methods of a rustls verifier that verify handshake signatures.
@@ -37,7 +38,9 @@ macro_rules! signature_methods {
         }
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-            crate::verify::provider().signature_verification_algorithms.supported_schemes()
+            crate::verify::provider()
+                .signature_verification_algorithms
+                .supported_schemes()
         }
     };
 }
@@ -82,24 +85,37 @@ impl std::fmt::Debug for NameMismatch {
 
 /// Identities in a peer's certificate. `chain` must have passed a handshake, leaf first.
 pub fn peer_identities(chain: &[CertificateDer<'_>], domain: &str) -> Vec<Identity> {
-    chain.first().map(|leaf| identities_of(leaf, domain)).unwrap_or_default()
+    chain
+        .first()
+        .map(|leaf| identities_of(leaf, domain))
+        .unwrap_or_default()
 }
 
 pub(crate) fn identities_of(leaf: &CertificateDer<'_>, domain: &str) -> Vec<Identity> {
     let domain = domain.to_ascii_lowercase();
-    dns_names(leaf).iter().filter_map(|name| Identity::parse(name, &domain)).collect()
+    dns_names(leaf)
+        .iter()
+        .filter_map(|name| Identity::parse(name, &domain))
+        .collect()
 }
 
 /// DNS names of a certificate, in lower case.
 fn dns_names(leaf: &CertificateDer<'_>) -> Vec<String> {
     match webpki::EndEntityCert::try_from(leaf) {
-        Ok(cert) => cert.valid_dns_names().map(str::to_ascii_lowercase).collect(),
+        Ok(cert) => cert
+            .valid_dns_names()
+            .map(str::to_ascii_lowercase)
+            .collect(),
         Err(_) => Vec::new(),
     }
 }
 
-/// Repeats a verification that failed only for the time, an hour ([`CLOCK_SKEW_TOLERANCE`]) earlier or later.
-pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<(), Error>) -> Result<(), Error> {
+/// Repeats a verification that failed only for the time, an hour ([`CLOCK_SKEW_TOLERANCE`]) earlier
+/// or later.
+pub(crate) fn with_tolerance(
+    now: UnixTime,
+    verify: impl Fn(UnixTime) -> Result<(), Error>,
+) -> Result<(), Error> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     let first = match verify(now) {
         Ok(()) => return Ok(()),
@@ -114,9 +130,13 @@ pub(crate) fn with_tolerance(now: UnixTime, verify: impl Fn(UnixTime) -> Result<
         }
         _ => return Err(first),
     };
-    verify(UnixTime::since_unix_epoch(Duration::from_secs(seconds))).map_err(|_| match InvalidTime::of(&first, now) {
-        Some(error) => Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))),
-        None => first,
+    verify(UnixTime::since_unix_epoch(Duration::from_secs(seconds))).map_err(|_| {
+        match InvalidTime::of(&first, now) {
+            Some(error) => {
+                Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error))))
+            }
+            None => first,
+        }
     })
 }
 
@@ -148,15 +168,26 @@ impl std::fmt::Debug for InvalidTime {
 impl InvalidTime {
     fn of(error: &Error, now: UnixTime) -> Option<Self> {
         use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
-        let Error::InvalidCertificate(plain) = error else { return None };
+        let Error::InvalidCertificate(plain) = error else {
+            return None;
+        };
         let (early, when) = match plain {
-            ExpiredContext { not_after, .. } => (false, format!("(it ended {})", format_time(*not_after))),
-            NotValidYetContext { not_before, .. } => (true, format!("(it begins {})", format_time(*not_before))),
+            ExpiredContext { not_after, .. } => {
+                (false, format!("(it ended {})", format_time(*not_after)))
+            }
+            NotValidYetContext { not_before, .. } => {
+                (true, format!("(it begins {})", format_time(*not_before)))
+            }
             Expired => (false, String::new()),
             NotValidYet => (true, String::new()),
             _ => return None,
         };
-        Some(Self { early, when, now: format_time(now), plain: plain.clone() })
+        Some(Self {
+            early,
+            when,
+            now: format_time(now),
+            plain: plain.clone(),
+        })
     }
 
     /// A time within the certificate's validity.
@@ -176,7 +207,8 @@ pub fn format_time(time: UnixTime) -> String {
         .map_or_else(|_| format!("{seconds} s after 1970"), |t| t.to_string())
 }
 
-/// Checks the names of a verified certificate against the rule. `dialled`: the host name that the client dialled.
+/// Checks the names of a verified certificate against the rule. `dialled`: the host name that the
+/// client dialled.
 pub(crate) fn verify_names(
     rule: &Rule,
     leaf: &CertificateDer<'_>,
@@ -186,29 +218,45 @@ pub(crate) fn verify_names(
     let needed = match rule {
         Rule::Authority => return Ok(()),
         Rule::Host(instead) => {
-            let Some(name) = instead.as_ref().or(dialled) else { return Ok(()) };
+            let Some(name) = instead.as_ref().or(dialled) else {
+                return Ok(());
+            };
             let parsed = rustls::server::ParsedCertificate::try_from(leaf)?;
             return rustls::client::verify_server_name(&parsed, name);
         }
         Rule::Identity(expect) => {
-            if identities_of(leaf, &expect.domain).iter().any(|i| is_same_identity(i, expect)) {
+            if identities_of(leaf, &expect.domain)
+                .iter()
+                .any(|i| is_same_identity(i, expect))
+            {
                 return Ok(());
             }
             expect.dns_name()
         }
         Rule::Gateway(datacenter) => {
             let is_match = |i: &Identity| {
-                i.role == Role::Gateway && datacenter.as_ref().is_none_or(|dc| i.datacenter.eq_ignore_ascii_case(dc))
+                i.role == Role::Gateway
+                    && datacenter
+                        .as_ref()
+                        .is_none_or(|dc| i.datacenter.eq_ignore_ascii_case(dc))
             };
             if identities_of(leaf, domain).iter().any(is_match) {
                 return Ok(());
             }
-            format!("gateway.{}.{domain}", datacenter.as_deref().unwrap_or("<datacenter>"))
+            format!(
+                "gateway.{}.{domain}",
+                datacenter.as_deref().unwrap_or("<datacenter>")
+            )
         }
     };
 
-    let error = NameMismatch { has: dns_names(leaf).join(", "), needed };
-    Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
+    let error = NameMismatch {
+        has: dns_names(leaf).join(", "),
+        needed,
+    };
+    Err(Error::InvalidCertificate(CertificateError::Other(
+        OtherError(Arc::new(error)),
+    )))
 }
 
 /// The certificate is valid, but names only other datacenters.
@@ -230,36 +278,51 @@ impl std::fmt::Debug for DatacenterMismatch {
     }
 }
 
-/// Refuses a certificate that has roles only in other datacenters than `own`. Certificates without such names, as of an operator's own
-/// PKI, are accepted.
-pub(crate) fn verify_datacenter(leaf: &CertificateDer<'_>, domain: &str, own: &str) -> Result<(), DatacenterMismatch> {
+/// Refuses a certificate that has roles only in other datacenters than `own`. Certificates without
+/// such names, as of an operator's own PKI, are accepted.
+pub(crate) fn verify_datacenter(
+    leaf: &CertificateDer<'_>,
+    domain: &str,
+    own: &str,
+) -> Result<(), DatacenterMismatch> {
     let has = datacenters_of(leaf, domain);
     if has.is_empty() || has.iter().any(|dc| dc.eq_ignore_ascii_case(own)) {
         return Ok(());
     }
-    Err(DatacenterMismatch { has: has.join(", "), own: own.to_owned() })
+    Err(DatacenterMismatch {
+        has: has.join(", "),
+        own: own.to_owned(),
+    })
 }
 
 /// Datacenters in which a certificate has roles, in lower case.
 pub fn datacenters_of(leaf: &CertificateDer<'_>, domain: &str) -> Vec<String> {
     let domain = domain.to_ascii_lowercase();
     let names = dns_names(leaf);
-    let mut has: Vec<String> =
-        names.iter().filter_map(|name| datacenter_of(name, &domain)).map(str::to_owned).collect();
+    let mut has: Vec<String> = names
+        .iter()
+        .filter_map(|name| datacenter_of(name, &domain))
+        .map(str::to_owned)
+        .collect();
     has.sort_unstable();
     has.dedup();
     has
 }
 
-/// The datacenter in a name of the form `role.datacenter.domain`, as `tls cert create` writes it here and in Consul; for servers also
-/// with a node in front.
+/// The datacenter in a name of the form `role.datacenter.domain`, as `tls cert create` writes it
+/// here and in Consul; for servers also with a node in front.
 fn datacenter_of<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
-    let (role, datacenter) = name.strip_suffix(domain)?.strip_suffix('.')?.rsplit_once('.')?;
+    let (role, datacenter) = name
+        .strip_suffix(domain)?
+        .strip_suffix('.')?
+        .rsplit_once('.')?;
     let role = role.rsplit('.').next()?;
     matches!(role, "server" | "gateway" | "agent" | "client" | "cli").then_some(datacenter)
 }
 
 /// DNS names are case-insensitive.
 fn is_same_identity(a: &Identity, b: &Identity) -> bool {
-    a.role == b.role && a.datacenter.eq_ignore_ascii_case(&b.datacenter) && a.domain.eq_ignore_ascii_case(&b.domain)
+    a.role == b.role
+        && a.datacenter.eq_ignore_ascii_case(&b.datacenter)
+        && a.domain.eq_ignore_ascii_case(&b.domain)
 }

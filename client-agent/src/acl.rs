@@ -1,4 +1,5 @@
-//! Access control for data of this agent: services, members and events. The servers check all other requests.
+//! Access control for data of this agent: services, members and events. The servers check all other
+//! requests.
 
 mod permissions;
 mod resolver;
@@ -6,7 +7,9 @@ mod resolver;
 use std::sync::Arc;
 use std::time::Duration;
 
-use causeway_proto::access::{Access, Authorizer, DefaultPolicy, Kind, NOT_BOOTSTRAPPED, Ruleset, Tokens};
+use causeway_proto::access::{
+    Access, Authorizer, DefaultPolicy, Kind, NOT_BOOTSTRAPPED, Ruleset, Tokens,
+};
 use causeway_proto::rejection::Reason;
 pub use permissions::{Authorizers, Permissions, TokenState};
 pub use resolver::Acls;
@@ -55,7 +58,8 @@ pub enum AclError {
     /// The token does not exist, since access control has not been bootstrapped.
     #[error("{NOT_BOOTSTRAPPED}")]
     NotBootstrapped,
-    /// No server answered, and the token is not cached. Contains reason and text, since another token would not help.
+    /// No server answered, and the token is not cached. Contains reason and text, since another
+    /// token would not help.
     #[error("{1}")]
     Unanswered(Reason, String),
     /// The servers have no access control.
@@ -69,5 +73,9 @@ fn recovery(node: &str) -> Arc<TokenIdentity> {
     rules.add_rule(Kind::Agent, false, node, Access::Write);
     rules.add_rule(Kind::Node, true, "", Access::Read);
     let authorizer = Authorizer::new(&rules, DefaultPolicy::Deny);
-    Arc::new(TokenIdentity { accessor: String::new(), local: true, authorizer })
+    Arc::new(TokenIdentity {
+        accessor: String::new(),
+        local: true,
+        authorizer,
+    })
 }

@@ -31,7 +31,10 @@ pub struct Outcome {
 
 impl Outcome {
     fn new(status: Status, output: impl Into<String>) -> Self {
-        Self { status, output: output.into() }
+        Self {
+            status,
+            output: output.into(),
+        }
     }
 
     fn critical(output: impl Into<String>) -> Self {

@@ -1,7 +1,9 @@
-//! User events: fired in this or another datacenter, spread by gossip. Each agent keeps the latest [`ring::MAX_EVENTS`] that match it.
+//! User events: fired in this or another datacenter, spread by gossip. Each agent keeps the latest
+//! [`ring::MAX_EVENTS`] that match it.
 //!
-//! The firing agent validates the [`filter`]s, so that the user sees mistakes. Each receiving agent applies them to its own name
-//! and its current services. [`receiver::Events`] is the interface for the rest of the agent.
+//! The firing agent validates the [`filter`]s, so that the user sees mistakes. Each receiving agent
+//! applies them to its own name and its current services. [`receiver::Events`] is the interface for
+//! the rest of the agent.
 
 pub mod filter;
 pub mod receiver;

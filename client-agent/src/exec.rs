@@ -1,9 +1,10 @@
-//! Remote execution on the agent. An event refers to a job, which is a key in the KV store, and its results are written beside
-//! it. The job's session holds each key, so once the client has ended it, no more is written and the process is killed. The keys
-//! are Consul's: `PREFIX/SESSION/job`, and for each node `NODE/ack`, `NODE/out/00000` and so on, `NODE/exit`.
+//! Remote execution on the agent. An event refers to a job, which is a key in the KV store, and its
+//! results are written beside it. The job's session holds each key, so once the client has ended
+//! it, no more is written and the process is killed. The keys are Consul's: `PREFIX/SESSION/job`,
+//! and for each node `NODE/ack`, `NODE/out/00000` and so on, `NODE/exit`.
 //!
-//! Off unless the configuration sets `disable_remote_exec = false`, since it lets anyone who may write keys and fire events run
-//! programs as the agent's user. The client is the command `exec`.
+//! Off unless the configuration sets `disable_remote_exec = false`, since it lets anyone who may
+//! write keys and fire events run programs as the agent's user. The client is the command `exec`.
 
 mod output;
 mod runner;
@@ -21,11 +22,18 @@ enum JobError {
     #[error("the job at {key} cannot be read: {reason}")]
     Garbled { key: String, reason: ExecJobError },
     #[error("key {key} cannot be {what}: {reason}")]
-    Store { key: String, what: &'static str, reason: String },
+    Store {
+        key: String,
+        what: &'static str,
+        reason: String,
+    },
     #[error("key {0} was not written: the job's session has ended")]
     Over(String),
     #[error("{what}: {source}")]
-    Start { what: String, source: std::io::Error },
+    Start {
+        what: String,
+        source: std::io::Error,
+    },
 }
 
 #[cfg(test)]
@@ -47,9 +55,15 @@ mod tests {
 
     #[test]
     fn keys_of_a_call() {
-        let call = Call { prefix: "_rexec".into(), session: "s".into() };
+        let call = Call {
+            prefix: "_rexec".into(),
+            session: "s".into(),
+        };
         assert_eq!(
-            (call.job_key().as_str(), call.node_key("n1", "out/00000").as_str()),
+            (
+                call.job_key().as_str(),
+                call.node_key("n1", "out/00000").as_str()
+            ),
             ("_rexec/s/job", "_rexec/s/n1/out/00000")
         );
     }

@@ -1,8 +1,10 @@
-//! Failover between datacenters for plain service names. A service without a healthy instance here is served from the nearest
-//! datacenter that has one, and from here again once it has been healthy for a while.
+//! Failover between datacenters for plain service names. A service without a healthy instance here
+//! is served from the nearest datacenter that has one, and from here again once it has been healthy
+//! for a while.
 //!
-//! Definitions (config entries of kind `service-resolver`) determine the services and the order of datacenters. The views of the
-//! own and the next datacenters stay open, so failover costs no network: [`machine`] decides from their content.
+//! Definitions (config entries of kind `service-resolver`) determine the services and the order of
+//! datacenters. The views of the own and the next datacenters stay open, so failover costs no
+//! network: [`machine`] decides from their content.
 
 pub mod definition;
 pub mod machine;
@@ -30,9 +32,18 @@ pub struct KnownDatacenter {
     pub linked: bool,
 }
 
-/// Whether an instance qualifies: it has all tags (in lower case) and no critical check; with `strict` all its checks pass.
+/// Whether an instance qualifies: it has all tags (in lower case) and no critical check; with
+/// `strict` all its checks pass.
 pub fn is_suitable(instance: &ServiceHealth, tags: &[String], strict: bool) -> bool {
-    let healthy = instance.checks.iter().all(|c| c.status == "passing" || (!strict && c.status == "warning"));
-    let has = |tag: &String| instance.service.as_ref().is_some_and(|service| service_ports::matches_tag(service, tag));
+    let healthy = instance
+        .checks
+        .iter()
+        .all(|c| c.status == "passing" || (!strict && c.status == "warning"));
+    let has = |tag: &String| {
+        instance
+            .service
+            .as_ref()
+            .is_some_and(|service| service_ports::matches_tag(service, tag))
+    };
     healthy && tags.iter().all(has)
 }

@@ -1,5 +1,6 @@
-//! The agent on every machine. It registers services, checks their health, and keeps the catalog in sync. Its
-//! [`views`], [`failover`] and [`tunnel`] are what the crates for DNS and HTTP answer from.
+//! The agent on every machine. It registers services, checks their health, and keeps the catalog in
+//! sync. Its [`views`], [`failover`] and [`tunnel`] are what the crates for DNS and HTTP answer
+//! from.
 
 pub mod acl;
 pub mod checks;

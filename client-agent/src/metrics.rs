@@ -1,5 +1,5 @@
-//! Metrics in Consul's formats: JSON with the gauges, counters and samples of the last interval, and Prometheus' text format with
-//! totals since the start.
+//! Metrics in Consul's formats: JSON with the gauges, counters and samples of the last interval,
+//! and Prometheus' text format with totals since the start.
 
 pub mod names;
 
@@ -20,8 +20,8 @@ pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 /// Length of an interval in seconds.
 pub const INTERVAL_SECONDS: u64 = 10;
 
-/// Consul's names of our metrics, as in its JSON. In Prometheus' names, `_` replaces all other characters than letters and
-/// digits.
+/// Consul's names of our metrics, as in its JSON. In Prometheus' names, `_` replaces all other
+/// characters than letters and digits.
 const NAMES: &[&str] = &[
     "consul.catalog.deregister",
     "consul.catalog.register",
@@ -74,7 +74,9 @@ struct MetricsSnapshot {
 fn line(text: &str) -> Option<(&str, BTreeMap<String, String>, f64)> {
     let (head, value) = text.rsplit_once(' ')?;
     let value = value.parse().ok()?;
-    let Some((name, labels)) = head.split_once('{') else { return Some((head, BTreeMap::new(), value)) };
+    let Some((name, labels)) = head.split_once('{') else {
+        return Some((head, BTreeMap::new(), value));
+    };
     let labels = labels
         .strip_suffix('}')?
         .split("\",")
@@ -84,7 +86,11 @@ fn line(text: &str) -> Option<(&str, BTreeMap<String, String>, f64)> {
     Some((name, labels, value))
 }
 
-#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates; counts are whole")]
+#[allow(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "`as` saturates; counts are whole"
+)]
 fn whole(value: f64) -> u64 {
     value as u64
 }
@@ -105,7 +111,10 @@ impl MetricsSnapshot {
                 continue;
             }
 
-            let Some((name, mut labels, value)) = line(row).filter(|_| !row.starts_with('#')) else { continue };
+            let Some((name, mut labels, value)) = line(row).filter(|_| !row.starts_with('#'))
+            else {
+                continue;
+            };
             match kinds.get(name).copied() {
                 Some("gauge") => {
                     reading.gauges.insert((name.to_owned(), labels), value);
@@ -115,7 +124,10 @@ impl MetricsSnapshot {
                 }
                 Some(_) => {
                     let quantile = labels.remove("quantile");
-                    let sample = reading.samples.entry((name.to_owned(), labels)).or_default();
+                    let sample = reading
+                        .samples
+                        .entry((name.to_owned(), labels))
+                        .or_default();
                     match quantile.as_deref() {
                         Some("0") => sample.min = value,
                         Some("1") => sample.max = value,
@@ -124,10 +136,18 @@ impl MetricsSnapshot {
                 }
                 None => match name.rsplit_once('_') {
                     Some((base, "sum")) => {
-                        reading.samples.entry((base.to_owned(), labels)).or_default().sum = value;
+                        reading
+                            .samples
+                            .entry((base.to_owned(), labels))
+                            .or_default()
+                            .sum = value;
                     }
                     Some((base, "count")) => {
-                        reading.samples.entry((base.to_owned(), labels)).or_default().count = whole(value);
+                        reading
+                            .samples
+                            .entry((base.to_owned(), labels))
+                            .or_default()
+                            .count = whole(value);
                     }
                     _ => {}
                 },
@@ -136,8 +156,8 @@ impl MetricsSnapshot {
         reading
     }
 
-    /// Metrics with another name or unit in Consul: the durations of requests by method and path, and of DNS queries, both in
-    /// milliseconds.
+    /// Metrics with another name or unit in Consul: the durations of requests by method and path,
+    /// and of DNS queries, both in milliseconds.
     fn consuls(&self) -> Vec<(String, SummaryMetric)> {
         let mut http: BTreeMap<String, SummaryMetric> = BTreeMap::new();
         let mut dns = SummaryMetric::default();
@@ -146,22 +166,34 @@ impl MetricsSnapshot {
                 "consul_http_request_seconds" => {
                     let label = |name| labels.get(name).map_or("", String::as_str);
                     let path = label("path").trim_start_matches('/');
-                    let parts = path.split('/').map(|part| if part.is_empty() { "_" } else { part });
+                    let parts = path
+                        .split('/')
+                        .map(|part| if part.is_empty() { "_" } else { part });
                     let path = parts.collect::<Vec<_>>().join(".");
-                    http.entry(format!("consul.http.{}.{path}", label("method"))).or_default()
+                    http.entry(format!("consul.http.{}.{path}", label("method")))
+                        .or_default()
                 }
                 "consul_dns_query_seconds" => &mut dns,
                 _ => continue,
             };
-            sum.min = if sum.count == 0 { sample.min * 1e3 } else { sum.min.min(sample.min * 1e3) };
+            sum.min = if sum.count == 0 {
+                sample.min * 1e3
+            } else {
+                sum.min.min(sample.min * 1e3)
+            };
             sum.max = sum.max.max(sample.max * 1e3);
             sum.count += sample.count;
             sum.sum += sample.sum * 1e3;
         }
 
         if dns.count > 0 {
-            // The duration is measured once for a batch of queries, but the count has to be that of queries.
-            let queries = self.counters.iter().filter(|((name, _), _)| name == "consul_dns_queries").map(|(_, n)| n);
+            // The duration is measured once for a batch of queries, but the count has to be that of
+            // queries.
+            let queries = self
+                .counters
+                .iter()
+                .filter(|((name, _), _)| name == "consul_dns_queries")
+                .map(|(_, n)| n);
             let measured = float(dns.count);
             let queries = queries.sum::<f64>();
             dns.sum = dns.sum / measured * queries;
@@ -174,12 +206,17 @@ impl MetricsSnapshot {
 
 /// A name as in Prometheus' format.
 fn underscored(name: &str) -> String {
-    name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
+    name.chars()
+        .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
+        .collect()
 }
 
 /// A name as in Consul's JSON, if Consul has it.
 fn dotted(name: &str) -> &str {
-    NAMES.iter().find(|known| underscored(known) == name).unwrap_or(&name)
+    NAMES
+        .iter()
+        .find(|known| underscored(known) == name)
+        .unwrap_or(&name)
 }
 
 /// The metrics of one interval in Consul's JSON format.
@@ -262,7 +299,11 @@ impl Measurement {
             sum: self.sum,
             min: self.min,
             max: self.max,
-            mean: if self.kind == Kind::Counter { 1.0 } else { self.sum / count },
+            mean: if self.kind == Kind::Counter {
+                1.0
+            } else {
+                self.sum / count
+            },
             stddev: 0.0,
             labels: self.labels,
         }
@@ -270,14 +311,22 @@ impl Measurement {
 }
 
 /// The metrics of the interval between two snapshots, by kind and name.
-fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames) -> Vec<Measurement> {
+fn between(
+    before: &MetricsSnapshot,
+    now: &MetricsSnapshot,
+    naming: &MetricNames,
+) -> Vec<Measurement> {
     let none = BTreeMap::new();
     let figure = |kind, name: &str, labels: &BTreeMap<String, String>, count, sum, (min, max)| {
         let name = dotted(name);
         let gauge = kind == Kind::Gauge;
         naming.shows(name, gauge).then(|| Measurement {
             kind,
-            name: if gauge { naming.gauge(name) } else { naming.plain(name) },
+            name: if gauge {
+                naming.gauge(name)
+            } else {
+                naming.plain(name)
+            },
             plain: naming.plain(name),
             labels: labels.clone(),
             count,
@@ -287,18 +336,33 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
         })
     };
 
-    let gauges = now.gauges.iter().filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
+    let gauges = now
+        .gauges
+        .iter()
+        .filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
     let counters = now.counters.iter().filter_map(|(key, total)| {
         let sum = total - before.counters.get(key).copied().unwrap_or(0.0);
-        (sum > 0.0).then(|| figure(Kind::Counter, &key.0, &key.1, whole(sum), sum, (1.0, 1.0))).flatten()
+        (sum > 0.0)
+            .then(|| figure(Kind::Counter, &key.0, &key.1, whole(sum), sum, (1.0, 1.0)))
+            .flatten()
     });
-    let sampled = |name: &str, labels: &BTreeMap<String, String>, now: SummaryMetric, before: SummaryMetric| {
+    let sampled = |name: &str,
+                   labels: &BTreeMap<String, String>,
+                   now: SummaryMetric,
+                   before: SummaryMetric| {
         let count = now.count.saturating_sub(before.count);
         let sum = now.sum - before.sum;
-        (count > 0).then(|| figure(Kind::Sample, name, labels, count, sum, (now.min, now.max))).flatten()
+        (count > 0)
+            .then(|| figure(Kind::Sample, name, labels, count, sum, (now.min, now.max)))
+            .flatten()
     };
     let own = now.samples.iter().filter_map(|(key, sample)| {
-        sampled(&key.0, &key.1, *sample, before.samples.get(key).copied().unwrap_or_default())
+        sampled(
+            &key.0,
+            &key.1,
+            *sample,
+            before.samples.get(key).copied().unwrap_or_default(),
+        )
     });
     let known: BTreeMap<String, SummaryMetric> = before.consuls().into_iter().collect();
     let consuls = now.consuls().into_iter().filter_map(|(name, sample)| {
@@ -312,10 +376,17 @@ fn between(before: &MetricsSnapshot, now: &MetricsSnapshot, naming: &MetricNames
 
 /// The format of `agent/metrics`. `began`: seconds since 1970.
 fn show(all: Vec<Measurement>, began: u64) -> MetricsJson {
-    let mut shown = MetricsJson { timestamp: utc(began), ..MetricsJson::default() };
+    let mut shown = MetricsJson {
+        timestamp: utc(began),
+        ..MetricsJson::default()
+    };
     for one in all {
         match one.kind {
-            Kind::Gauge => shown.gauges.push(Gauge { name: one.name, value: one.sum, labels: one.labels }),
+            Kind::Gauge => shown.gauges.push(Gauge {
+                name: one.name,
+                value: one.sum,
+                labels: one.labels,
+            }),
             Kind::Counter => shown.counters.push(one.sampled()),
             Kind::Sample => shown.samples.push(one.sampled()),
         }
@@ -352,8 +423,17 @@ struct State {
 impl Metrics {
     /// `now`: seconds since 1970.
     pub fn new(render: RenderMetrics, naming: MetricNames, now: u64) -> Self {
-        let state = State { began: now - now % INTERVAL_SECONDS, before: MetricsSnapshot::default(), ended: None };
-        Self { render, naming: ArcSwap::from_pointee(naming), state: Mutex::new(state), followers: Mutex::default() }
+        let state = State {
+            began: now - now % INTERVAL_SECONDS,
+            before: MetricsSnapshot::default(),
+            ended: None,
+        };
+        Self {
+            render,
+            naming: ArcSwap::from_pointee(naming),
+            state: Mutex::new(state),
+            followers: Mutex::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -390,7 +470,8 @@ impl Metrics {
         followers.retain(|(write, follower)| follower.try_send(write(&shown)).is_ok());
     }
 
-    /// Receives each completed interval in the format of [`Self::shown`]; `None`: too many clients already.
+    /// Receives each completed interval in the format of [`Self::shown`]; `None`: too many clients
+    /// already.
     pub fn follow(&self, write: Write) -> Option<mpsc::Receiver<Bytes>> {
         let mut followers = self.followers.lock();
         followers.retain(|(_, follower)| !follower.is_closed());
@@ -408,18 +489,27 @@ impl Metrics {
             (state.ended.clone(), state.began)
         };
         let first = || {
-            (between(&MetricsSnapshot::default(), &MetricsSnapshot::of(&(self.render)()), &self.naming.load()), began)
+            (
+                between(
+                    &MetricsSnapshot::default(),
+                    &MetricsSnapshot::of(&(self.render)()),
+                    &self.naming.load(),
+                ),
+                began,
+            )
         };
         let (all, began) = ended.unwrap_or_else(first);
         show(all, began)
     }
 
-    /// Prometheus' text format, with Consul's names in addition to ours, and a HELP line for each metric as in Consul.
+    /// Prometheus' text format, with Consul's names in addition to ours, and a HELP line for each
+    /// metric as in Consul.
     pub fn prometheus(&self) -> String {
         let naming = self.naming.load();
         let text = (self.render)();
         let mut out = String::with_capacity(text.len() * 2);
-        // The exporter's help text for the next family, the current family, and the name to show it by, if any.
+        // The exporter's help text for the next family, the current family, and the name to show it
+        // by, if any.
         let mut help = None;
         let mut family = "";
         let mut shown = None;
@@ -429,7 +519,10 @@ impl Metrics {
                 help = rest.split_once(' ').map(|(_, words)| words);
                 continue;
             }
-            if let Some((name, kind)) = row.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
+            if let Some((name, kind)) = row
+                .strip_prefix("# TYPE ")
+                .and_then(|rest| rest.split_once(' '))
+            {
                 family = name;
                 let is_shown = naming.shows(dotted(name), kind == "gauge");
                 shown = is_shown.then(|| underscored(&naming.plain(dotted(name))));
@@ -475,7 +568,10 @@ mod tests {
         consul_http_request_seconds_count{method=\"GET\",path=\"/v1/kv/\",code=\"4xx\"} 1\n";
 
     fn metrics(text: Arc<Mutex<String>>) -> Metrics {
-        let naming = MetricNames { host: "h".into(), ..MetricNames::default() };
+        let naming = MetricNames {
+            host: "h".into(),
+            ..MetricNames::default()
+        };
         Metrics::new(Arc::new(move || text.lock().clone()), naming, 1_795_289_525)
     }
 
@@ -487,10 +583,17 @@ mod tests {
         metrics.tick(110);
         let line = lines.try_recv().unwrap();
         let shown: serde_json::Value = serde_json::from_slice(&line).unwrap();
-        assert!(shown["Gauges"].as_array().is_some_and(|gauges| !gauges.is_empty()));
+        assert!(
+            shown["Gauges"]
+                .as_array()
+                .is_some_and(|gauges| !gauges.is_empty())
+        );
         (0..=FOLLOWER_QUEUE_CAPACITY).for_each(|_| drop(metrics.tick(120)));
         assert!((0..FOLLOWER_QUEUE_CAPACITY).all(|_| lines.try_recv().is_ok()));
-        assert_eq!(lines.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+        assert_eq!(
+            lines.try_recv(),
+            Err(mpsc::error::TryRecvError::Disconnected)
+        );
         let all: Vec<_> = (0..MAX_FOLLOWERS).map(|_| metrics.follow(write)).collect();
         assert!(all.iter().all(Option::is_some) && metrics.follow(write).is_none());
     }
@@ -501,7 +604,13 @@ mod tests {
         let metrics = metrics(text.clone());
         let show = || serde_json::to_value(metrics.shown()).unwrap();
         let named = |all: &serde_json::Value, kind: &str, name: &str| {
-            all[kind].as_array().unwrap().iter().find(|m| m["Name"] == name).cloned().unwrap_or_default()
+            all[kind]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|m| m["Name"] == name)
+                .cloned()
+                .unwrap_or_default()
         };
         let running = show();
         assert_eq!(running["Timestamp"], "2026-11-21 19:32:00 +0000 UTC");
@@ -511,16 +620,29 @@ mod tests {
             .replace("consul_raft_apply 3", "consul_raft_apply 8")
             .replace("c_sum 10", "c_sum 16")
             .replace("c_count 4", "c_count 6");
-        assert_eq!(show(), running, "the interval that ended, whatever came since");
+        assert_eq!(
+            show(),
+            running,
+            "the interval that ended, whatever came since"
+        );
         metrics.tick(1_795_289_540);
 
         let next = show();
         assert_eq!(next["Timestamp"], "2026-11-21 19:32:10 +0000 UTC");
         let apply = named(&next, "Counters", "consul.raft.apply");
-        assert_eq!((&apply["Count"], &apply["Rate"], &apply["Mean"]), (&5.into(), &0.5.into(), &1.0.into()));
+        assert_eq!(
+            (&apply["Count"], &apply["Rate"], &apply["Mean"]),
+            (&5.into(), &0.5.into(), &1.0.into())
+        );
         assert_eq!(named(&next, "Samples", "c")["Mean"], 3.0);
-        assert!(named(&next, "Counters", "b").is_null(), "what did not happen is not shown");
-        assert_eq!(named(&next, "Gauges", "consul.h.runtime.sys_bytes")["Value"], 7.0);
+        assert!(
+            named(&next, "Counters", "b").is_null(),
+            "what did not happen is not shown"
+        );
+        assert_eq!(
+            named(&next, "Gauges", "consul.h.runtime.sys_bytes")["Value"],
+            7.0
+        );
         assert_eq!(named(&next, "Gauges", "a")["Value"], 1.5);
     }
 
@@ -529,31 +651,59 @@ mod tests {
         let metrics = metrics(Arc::new(Mutex::new(TEXT.to_owned())));
         let shown = serde_json::to_value(metrics.shown()).unwrap();
         let samples = shown["Samples"].as_array().unwrap();
-        let kv = samples.iter().find(|m| m["Name"] == "consul.http.GET.v1.kv._").unwrap();
+        let kv = samples
+            .iter()
+            .find(|m| m["Name"] == "consul.http.GET.v1.kv._")
+            .unwrap();
         assert_eq!((&kv["Count"], &kv["Sum"]), (&6.into(), &600.0.into()));
         let text = metrics.prometheus();
-        assert!(text.contains("# TYPE consul_http_GET_v1_kv__ summary\nconsul_http_GET_v1_kv___sum 600\n"), "{text}");
-        assert!(text.contains("# HELP a x\n# TYPE a gauge") && text.contains("# HELP b b\n# TYPE b counter"), "{text}");
+        assert!(
+            text.contains(
+                "# TYPE consul_http_GET_v1_kv__ summary\nconsul_http_GET_v1_kv___sum 600\n"
+            ),
+            "{text}"
+        );
+        assert!(
+            text.contains("# HELP a x\n# TYPE a gauge")
+                && text.contains("# HELP b b\n# TYPE b counter"),
+            "{text}"
+        );
         let types = text.lines().filter(|l| l.starts_with("# TYPE ")).count();
-        assert_eq!(text.lines().filter(|l| l.starts_with("# HELP ")).count(), types);
+        assert_eq!(
+            text.lines().filter(|l| l.starts_with("# HELP ")).count(),
+            types
+        );
     }
 
     #[test]
     fn what_is_not_wanted_is_not_shown_and_names_begin_as_configured() {
         let metrics = metrics(Arc::new(Mutex::new(TEXT.to_owned())));
         let rules = vec![("dc.http".into(), false), ("a".into(), false)];
-        metrics.set_naming(MetricNames { prefix: "dc".into(), rules, ..MetricNames::default() });
+        metrics.set_naming(MetricNames {
+            prefix: "dc".into(),
+            rules,
+            ..MetricNames::default()
+        });
         let text = metrics.prometheus();
         assert!(
             text.contains("# HELP dc_raft_apply dc_raft_apply\n# TYPE dc_raft_apply counter\ndc_raft_apply 3\n"),
             "{text}"
         );
-        assert!(!text.contains("dc_http_GET") && !text.contains("\na 1.5") && !text.contains("HELP a "), "{text}");
+        assert!(
+            !text.contains("dc_http_GET") && !text.contains("\na 1.5") && !text.contains("HELP a "),
+            "{text}"
+        );
         let shown = serde_json::to_string(&metrics.shown()).unwrap();
-        assert!(shown.contains("dc.raft.apply") && !shown.contains("dc.http.GET"), "{shown}");
+        assert!(
+            shown.contains("dc.raft.apply") && !shown.contains("dc.http.GET"),
+            "{shown}"
+        );
         let measured = metrics.tick(1_795_289_530);
         let apply = measured.iter().find(|m| m.name == "dc.raft.apply").unwrap();
-        assert_eq!((apply.kind, apply.count, apply.sum), (Kind::Counter, 3, 3.0));
+        assert_eq!(
+            (apply.kind, apply.count, apply.sum),
+            (Kind::Counter, 3, 3.0)
+        );
     }
 
     #[test]

@@ -6,13 +6,19 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Child;
 
-/// Kills the process group on drop: at a timeout, when the check is removed, and when the agent stops.
+/// Kills the process group on drop: at a timeout, when the check is removed, and when the agent
+/// stops.
 pub(crate) struct Group(Option<Pid>);
 
 impl Group {
     /// The group of a process that was started as its leader.
     pub(crate) fn of(child: &Child) -> Self {
-        Self(child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw))
+        Self(
+            child
+                .id()
+                .and_then(|id| i32::try_from(id).ok())
+                .and_then(Pid::from_raw),
+        )
     }
 
     /// Does not kill the group.
@@ -40,12 +46,18 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, tail: VecDeque::new(), total: 0 }
+        Self {
+            limit,
+            tail: VecDeque::new(),
+            total: 0,
+        }
     }
 
     pub(crate) fn write(&mut self, bytes: &[u8]) {
         self.total += bytes.len() as u64;
-        let bytes = bytes.get(bytes.len().saturating_sub(self.limit)..).unwrap_or_default();
+        let bytes = bytes
+            .get(bytes.len().saturating_sub(self.limit)..)
+            .unwrap_or_default();
         let excess = (self.tail.len() + bytes.len()).saturating_sub(self.limit);
         self.tail.drain(..excess.min(self.tail.len()));
         self.tail.extend(bytes);
@@ -64,7 +76,12 @@ impl Tail {
     /// As [`Tail::text`], with a note if output was dropped, as in Consul.
     pub(crate) fn captured(&self) -> String {
         if self.total > self.limit as u64 {
-            format!("Captured {} of {} bytes\n...\n{}", self.limit, self.total, self.text())
+            format!(
+                "Captured {} of {} bytes\n...\n{}",
+                self.limit,
+                self.total,
+                self.text()
+            )
         } else {
             self.text()
         }
@@ -106,7 +123,11 @@ mod tests {
 
     #[test]
     fn the_tail_is_kept() {
-        for chunks in [vec!["abcdefghij"], vec!["abc", "defgh", "ij"], vec!["a", "", "bcdefghi", "j"]] {
+        for chunks in [
+            vec!["abcdefghij"],
+            vec!["abc", "defgh", "ij"],
+            vec!["a", "", "bcdefghi", "j"],
+        ] {
             let mut tail = Tail::new(4);
             chunks.iter().for_each(|p| tail.write(p.as_bytes()));
             assert_eq!(tail.captured(), "Captured 4 of 10 bytes\n...\nghij");

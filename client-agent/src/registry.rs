@@ -8,10 +8,13 @@ pub mod state;
 pub mod validate;
 
 pub use causeway_api::definition::{
-    CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Source, Status,
+    CheckDefinition, CheckKind, CheckTls, CheckType, HttpCheck, ScriptCheck, Secret,
+    ServiceDefinition, Source, Status,
 };
 pub use file::Subdirectory;
-pub use handle::{DefinitionError, OpenError, Registration, Registry, RunRequest, check_definitions, save_all};
+pub use handle::{
+    DefinitionError, OpenError, Registration, Registry, RunRequest, check_definitions, save_all,
+};
 pub use policy::Policy;
 pub use state::{ChangeError, Local, LocalCheck, LocalService, RegisterError};
 pub use validate::meta as check_meta;

@@ -14,23 +14,23 @@
 //!
 //! # The path of a connection
 //!
-//! 1. A datacenter exports a service with `connect` ([`grants`]). When a program looks that service,
-//!    or one of its nodes, up in DNS, [`Tunnel`] gives it a virtual loopback address ([`address`]) and
-//!    listens there on the service's own ports ([`listeners`]). Datacenters to which this machine has
-//!    a route keep their real addresses.
+//! 1. A datacenter exports a service with `connect` ([`grants`]). When a program looks that
+//!    service, or one of its nodes, up in DNS, [`Tunnel`] gives it a virtual loopback address
+//!    ([`address`]) and listens there on the service's own ports ([`listeners`]). Datacenters to
+//!    which this machine has a route keep their real addresses.
 //! 2. Each accepted connection becomes a flow. The agent opens a channel to a gateway of its own
 //!    datacenter, and sends [`frame::Frame::Open`] on it.
-//! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]). It forwards
-//!    the bytes, undecoded, to a gateway of the other datacenter.
-//! 4. There [`TunnelServer`] passes the channel on to the agent beside a healthy instance, if one has
-//!    registered with it. Otherwise the flow ends at the gateway itself.
+//! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]). It
+//!    forwards the bytes, undecoded, to a gateway of the other datacenter.
+//! 4. There [`TunnelServer`] passes the channel on to the agent beside a healthy instance, if one
+//!    has registered with it. Otherwise the flow ends at the gateway itself.
 //! 5. The end of the flow checks the exports, their limits and the address of the instance
 //!    ([`destination`]), and connects to it. It checks the exports again while the flow lasts.
 //!
-//! The two ends keep the bytes that the other has not acknowledged, so a TCP flow survives the loss of
-//! a link, or of any gateway that is not its end: the calling agent opens another channel, and both
-//! continue where the other stopped. [`flow`] describes that protocol. UDP sessions use the same
-//! channels, but are neither acknowledged nor resumed.
+//! The two ends keep the bytes that the other has not acknowledged, so a TCP flow survives the loss
+//! of a link, or of any gateway that is not its end: the calling agent opens another channel, and
+//! both continue where the other stopped. [`flow`] describes that protocol. UDP sessions use the
+//! same channels, but are neither acknowledged nor resumed.
 //!
 //! # Where the parts are
 //!
@@ -58,6 +58,7 @@ mod simulation;
 pub mod window;
 
 pub use runtime::{
-    Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts, LocalServices,
-    RegisteredService, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, UnknownTarget, admitting,
+    Addressing, AdmissionParts, Counts, Gateways, GatewaysByName, ListenerStatus, LocalPorts,
+    LocalServices, RegisteredService, Tunnel, TunnelParts, TunnelServer, TunnelServerParts,
+    UnknownTarget, admitting,
 };

@@ -1,8 +1,8 @@
 //! Views: live copies of catalog topics in the agent's memory, so that repeated lookups cost no
 //! network, and still have an answer while a datacenter cannot be reached.
 //!
-//! A view holds one topic of one datacenter: the instances of a service, one node, or the names of all
-//! services. A server sends it a snapshot, and then deltas and heartbeats on the same stream.
+//! A view holds one topic of one datacenter: the instances of a service, one node, or the names of
+//! all services. A server sends it a snapshot, and then deltas and heartbeats on the same stream.
 //!
 //! ```text
 //! server --events--> task of the view --publishes--> Slot in a Table <--reads-- Views <-- DNS, HTTP
@@ -18,15 +18,16 @@
 //!
 //! # The life of a view
 //!
-//! 1. **Opened.** The first lookup inserts a slot, starts the view's task, and waits for the snapshot.
-//!    Concurrent lookups wait for the same slot. The first lookup of a service opens the list of names
-//!    as well, which from then on answers for services that do not exist, without a stream for each.
+//! 1. **Opened.** The first lookup inserts a slot, starts the view's task, and waits for the
+//!    snapshot. Concurrent lookups wait for the same slot. The first lookup of a service opens the
+//!    list of names as well, which from then on answers for services that do not exist, without a
+//!    stream for each.
 //! 2. **Current.** Lookups read the slot, and never wait for the network.
-//! 3. **Stale.** The stream is silent or down, or its server lags behind its leader. Readers get the
-//!    last content with its age, while the task subscribes again if the stream is down.
-//! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its subject
-//!    does not exist, it failed for good, or the agent got another token. Stale views are not dropped
-//!    as idle while they may be served, since they could not be fetched again.
+//! 3. **Stale.** The stream is silent or down, or its server lags behind its leader. Readers get
+//!    the last content with its age, while the task subscribes again if the stream is down.
+//! 4. **Dropped.** The view was idle ([`Limits::idle`]), it was evicted from a full table, its
+//!    subject does not exist, it failed for good, or the agent got another token. Stale views are
+//!    not dropped as idle while they may be served, since they could not be fetched again.
 //!
 //! # Guarantees
 //!
@@ -34,13 +35,14 @@
 //!   process is paused or the machine is suspended.
 //! - Content of another datacenter is never served beyond the stale limit ([`ViewError::TooOld`]).
 //!   That of the agent's own datacenter has no such limit.
-//! - A view that is opened after a write of this agent includes that write ([`Views::record_write`]).
+//! - A view that is opened after a write of this agent includes that write
+//!   ([`Views::record_write`]).
 //!
 //! # Failures and timeouts
 //!
-//! A view with content retries with a backoff from 50 ms to 5 s. While a datacenter is unreachable its
-//! views take turns, so that an outage costs the same for one view as for thousands. A view fails for
-//! good, and its readers get the [`ViewError`], in these cases:
+//! A view with content retries with a backoff from 50 ms to 5 s. While a datacenter is unreachable
+//! its views take turns, so that an outage costs the same for one view as for thousands. A view
+//! fails for good, and its readers get the [`ViewError`], in these cases:
 //!
 //! | case | reason |
 //! |---|---|
@@ -128,20 +130,24 @@ impl ViewError {
     fn of(dc: &str, status: &tonic::Status) -> Self {
         match Reason::from_status(status) {
             Reason::NoPath => Self::NoPath(dc.to_owned()),
-            // Only our servers set this header. Without it, the code comes from the gRPC library: a broken connection to a
-            // server, which may recover.
+            // Only our servers set this header. Without it, the code comes from the gRPC library: a
+            // broken connection to a server, which may recover.
             Reason::Unreachable if status.metadata().contains_key("causeway-reason") => {
                 Self::Unreachable(dc.to_owned())
             }
             Reason::Denied => Self::Denied,
-            reason => Self::Other { reason, text: status.message().to_owned() },
+            reason => Self::Other {
+                reason,
+                text: status.message().to_owned(),
+            },
         }
     }
 
     /// Whether the datacenter may still answer: it was not reached in time, which is no refusal.
     pub fn is_transient(&self) -> bool {
         let reasons = [Reason::Deadline, Reason::Draining, Reason::Unreachable];
-        matches!(self, Self::Deadline) || matches!(self, Self::Other { reason, .. } if reasons.contains(reason))
+        matches!(self, Self::Deadline)
+            || matches!(self, Self::Other { reason, .. } if reasons.contains(reason))
     }
 
     /// Reason for the HTTP response.

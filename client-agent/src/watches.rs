@@ -1,7 +1,11 @@
-//! Watches: run a handler when the result of a read changes. [`causeway_api::watch`] defines them and tracks their progress.
+//! Watches: run a handler when the result of a read changes. [`causeway_api::watch`] defines them
+//! and tracks their progress.
 //!
 //! Runs watches and their handlers.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and processes")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the one file of this feature that touches tasks, clock and processes"
+)]
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -68,11 +72,21 @@ enum HandlerError {
     #[error("it names no program")]
     NoProgram,
     #[error("fork/exec {program}: {source}")]
-    Start { program: String, source: std::io::Error },
+    Start {
+        program: String,
+        source: std::io::Error,
+    },
     #[error("waiting for {program}: {source}")]
-    Wait { program: String, source: std::io::Error },
+    Wait {
+        program: String,
+        source: std::io::Error,
+    },
     #[error("{program}: {status}; it said {output:?}")]
-    Exit { program: String, status: std::process::ExitStatus, output: String },
+    Exit {
+        program: String,
+        status: std::process::ExitStatus,
+        output: String,
+    },
     #[error("TLS cannot be set up")]
     Tls,
     /// The request failed. This is its output, without the path of the URL.
@@ -88,20 +102,33 @@ struct HandlerContext {
 }
 
 impl Watches {
-    /// Starts without watches. `ca_files`: CAs that HTTP handlers trust in addition to the system's.
+    /// Starts without watches. `ca_files`: CAs that HTTP handlers trust in addition to the
+    /// system's.
     pub fn new(send_request: SendRequest, ca_files: Vec<PathBuf>) -> Self {
-        let handlers = Arc::new(HandlerContext { ca_files, tls: OnceLock::new() });
-        Self { send_request, handlers, running: Mutex::default() }
+        let handlers = Arc::new(HandlerContext {
+            ca_files,
+            tls: OnceLock::new(),
+        });
+        Self {
+            send_request,
+            handlers,
+            running: Mutex::default(),
+        }
     }
 
-    /// Replaces the watches. Call it inside a Tokio runtime. Unchanged watches continue; the handlers of removed ones are killed.
+    /// Replaces the watches. Call it inside a Tokio runtime. Unchanged watches continue; the
+    /// handlers of removed ones are killed.
     pub fn set(&self, plans: Vec<Plan>) {
         let mut running = self.running.lock();
         let mut before = std::mem::take(&mut running.plans);
         for plan in plans {
             let handle = match before.iter().position(|(other, _)| *other == plan) {
                 Some(at) => before.swap_remove(at).1,
-                None => running.tasks.spawn(follow(plan.clone(), self.send_request.clone(), self.handlers.clone())),
+                None => running.tasks.spawn(follow(
+                    plan.clone(),
+                    self.send_request.clone(),
+                    self.handlers.clone(),
+                )),
             };
             running.plans.push((plan, handle));
         }
@@ -128,13 +155,22 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
     loop {
         let began = Instant::now();
         let before = progress.index();
-        let request = send_request(plan.watch.path(before, BLOCKING_QUERY_WAIT), plan.watch.token.clone());
+        let request = send_request(
+            plan.watch.path(before, BLOCKING_QUERY_WAIT),
+            plan.watch.token.clone(),
+        );
         let answer = match timeout(QUERY_TIMEOUT, request).await {
             Ok(answer) => answer,
             Err(_) => Err("no answer in time".to_owned()),
         };
-        let data =
-            answer.and_then(|a| Ok((a.index, plan.watch.data(a.status, &a.body).map_err(|error| error.to_string())?)));
+        let data = answer.and_then(|a| {
+            Ok((
+                a.index,
+                plan.watch
+                    .data(a.status, &a.body)
+                    .map_err(|error| error.to_string())?,
+            ))
+        });
         match data {
             Err(error) => {
                 let wait = progress.on_failure();
@@ -142,10 +178,13 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
                 sleep(wait).await;
             }
             Ok((index, data)) => {
-                // Without an index the server cannot wait for a change, so the next query follows soon.
+                // Without an index the server cannot wait for a change, so the next query follows
+                // soon.
                 match progress.on_response(&plan.watch, index.max(1), data) {
                     Some(data) => handlers.handle(&plan, index, &data).await,
-                    None if index <= before => sleep(MIN_QUERY_INTERVAL.saturating_sub(began.elapsed())).await,
+                    None if index <= before => {
+                        sleep(MIN_QUERY_INTERVAL.saturating_sub(began.elapsed())).await
+                    }
                     None => {}
                 }
             }
@@ -163,12 +202,18 @@ impl HandlerContext {
                 Some((program, args)) => script(program, args, index, &input).await,
                 None => Err(HandlerError::NoProgram),
             },
-            Handler::Shell(line) => script("/bin/sh", &["-c".to_owned(), line.clone()], index, &input).await,
+            Handler::Shell(line) => {
+                script("/bin/sh", &["-c".to_owned(), line.clone()], index, &input).await
+            }
             Handler::Http { request, timeout } => self.http(request, *timeout, index, input).await,
         };
         match outcome {
             Ok(output) => tracing::debug!(?kind, output, "watch handler output"),
-            Err(error) => tracing::error!(?kind, error = error.to_string(), "failed to run watch handler"),
+            Err(error) => tracing::error!(
+                ?kind,
+                error = error.to_string(),
+                "failed to run watch handler"
+            ),
         }
     }
 
@@ -180,22 +225,40 @@ impl HandlerContext {
         body: String,
     ) -> Result<String, HandlerError> {
         let made = || Tls::new(&checks::authorities(&self.ca_files)).ok();
-        let Some(tls) = self.tls.get_or_init(made) else { return Err(HandlerError::Tls) };
-        let mut request = HttpCheck { body, ..request.clone() };
-        for (name, value) in [("Content-Type", "application/json".to_owned()), ("X-Consul-Index", index.to_string())] {
+        let Some(tls) = self.tls.get_or_init(made) else {
+            return Err(HandlerError::Tls);
+        };
+        let mut request = HttpCheck {
+            body,
+            ..request.clone()
+        };
+        for (name, value) in [
+            ("Content-Type", "application/json".to_owned()),
+            ("X-Consul-Index", index.to_string()),
+        ] {
             if !request.header.keys().any(|k| k.eq_ignore_ascii_case(name)) {
                 request.header.insert(name.to_owned(), vec![value]);
             }
         }
 
-        if !request.header.keys().any(|k| k.eq_ignore_ascii_case("user-agent")) {
-            request.header.insert("User-Agent".to_owned(), vec!["Consul Watch".to_owned()]);
+        if !request
+            .header
+            .keys()
+            .any(|k| k.eq_ignore_ascii_case("user-agent"))
+        {
+            request
+                .header
+                .insert("User-Agent".to_owned(), vec!["Consul Watch".to_owned()]);
         }
 
         // The output goes to the log, and the path of a webhook is often its password.
-        let without_path = |output: String| output.replace(&redact::url(&request.url), &redact::origin(&request.url));
+        let without_path = |output: String| {
+            output.replace(&redact::url(&request.url), &redact::origin(&request.url))
+        };
         match timeout(within, checks::http::run(&request, MAX_OUTPUT_BYTES, tls)).await {
-            Err(_) => Err(HandlerError::Http(without_path(checks::http::timed_out(&request)))),
+            Err(_) => Err(HandlerError::Http(without_path(checks::http::timed_out(
+                &request,
+            )))),
             Ok(outcome) if outcome.status == Status::Passing => Ok(without_path(outcome.output)),
             Ok(outcome) => Err(HandlerError::Http(without_path(outcome.output))),
         }
@@ -203,12 +266,23 @@ impl HandlerContext {
 }
 
 /// Runs a handler until it ends. Its process group is killed if this future is dropped earlier.
-async fn script(program: &str, args: &[String], index: u64, input: &str) -> Result<String, HandlerError> {
+async fn script(
+    program: &str,
+    args: &[String],
+    index: u64,
+    input: &str,
+) -> Result<String, HandlerError> {
     let mut command = Command::new(program);
     command.args(args).env("CONSUL_INDEX", index.to_string());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|source| HandlerError::Start { program: program.to_owned(), source })?;
+    let mut child = command.spawn().map_err(|source| HandlerError::Start {
+        program: program.to_owned(),
+        source,
+    })?;
     let group = Group::of(&child);
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
@@ -222,10 +296,21 @@ async fn script(program: &str, args: &[String], index: u64, input: &str) -> Resu
     };
 
     tokio::join!(write_input, read_both(stdout, stderr, &mut tail));
-    let status = child.wait().await.map_err(|source| HandlerError::Wait { program: program.to_owned(), source })?;
+    let status = child.wait().await.map_err(|source| HandlerError::Wait {
+        program: program.to_owned(),
+        source,
+    })?;
     group.release();
     let output = tail.captured();
-    if status.success() { Ok(output) } else { Err(HandlerError::Exit { program: program.to_owned(), status, output }) }
+    if status.success() {
+        Ok(output)
+    } else {
+        Err(HandlerError::Exit {
+            program: program.to_owned(),
+            status,
+            output,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -247,7 +332,11 @@ mod tests {
             let next = answers.lock().pop_front();
             Box::pin(async move {
                 match next {
-                    Some((index, body)) => Ok(Answer { status: 200, index, body: Bytes::from_static(body.as_bytes()) }),
+                    Some((index, body)) => Ok(Answer {
+                        status: 200,
+                        index,
+                        body: Bytes::from_static(body.as_bytes()),
+                    }),
                     None => std::future::pending().await,
                 }
             })
@@ -272,7 +361,10 @@ mod tests {
         let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap_or_default();
         until("both answers", || read(&out) == "3\n[1]\n5\n[2]\n").await;
         for index in [0, 3, 4, 5] {
-            assert_eq!(paths.recv().await.unwrap(), format!("/v1/catalog/nodes?index={index}&wait=300s"));
+            assert_eq!(
+                paths.recv().await.unwrap(),
+                format!("/v1/catalog/nodes?index={index}&wait=300s")
+            );
         }
 
         // Setting the same watch again starts no new query.
@@ -282,13 +374,17 @@ mod tests {
         // A hanging handler is killed when its watch ends.
         let (send_request, _paths) = fake(&[(3, "[]")]);
         let watches = Watches::new(send_request, Vec::new());
-        watches.set(vec![plan(&format!("echo $$ > {}; sleep 600", pid.display()))]);
+        watches.set(vec![plan(&format!(
+            "echo $$ > {}; sleep 600",
+            pid.display()
+        ))]);
         until("the handler to start", || read(&pid).ends_with('\n')).await;
 
         let child = read(&pid).trim().to_owned();
         watches.set(Vec::new());
         until("the handler to be killed", || {
-            std::fs::read_to_string(format!("/proc/{child}/stat")).map_or(true, |stat| stat.contains(") Z "))
+            std::fs::read_to_string(format!("/proc/{child}/stat"))
+                .map_or(true, |stat| stat.contains(") Z "))
         })
         .await;
         watches.stop().await;

@@ -1,4 +1,5 @@
-//! Consensus among the servers of a datacenter: openraft with our own log, state machine and network.
+//! Consensus among the servers of a datacenter: openraft with our own log, state machine and
+//! network.
 
 #[cfg(test)]
 mod cluster_tests;

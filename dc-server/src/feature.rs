@@ -1,13 +1,14 @@
 //! Feature levels: which log entries a release can apply.
 //!
-//! A server that skipped an entry would diverge from its peers. So every kind of command has a level ([`needed`]). The
-//! datacenter's level is recorded in its log: entries of a higher level are written only once every server supports them. Release
-//! 0.1.0 supports [`FIRST`] and does not know of levels. It cannot decode higher entries ([`encode`]) and stops with "upgrade
-//! this server".
+//! A server that skipped an entry would diverge from its peers. So every kind of command has a
+//! level ([`needed`]). The datacenter's level is recorded in its log: entries of a higher level are
+//! written only once every server supports them. Release 0.1.0 supports [`FIRST`] and does not know
+//! of levels. It cannot decode higher entries ([`encode`]) and stops with "upgrade this server".
 //!
-//! To add a kind of command, or a field that changes a command's effect: increment [`KNOWN`], and return that from [`needed`] for
-//! such commands. The first write of one raises the datacenter's level, and from then on earlier releases cannot join as servers.
-//! So the leader writes one on its own initiative only if [`State::feature_level`](crate::store::State::feature_level) already
+//! To add a kind of command, or a field that changes a command's effect: increment [`KNOWN`], and
+//! return that from [`needed`] for such commands. The first write of one raises the datacenter's
+//! level, and from then on earlier releases cannot join as servers. So the leader writes one on its
+//! own initiative only if [`State::feature_level`](crate::store::State::feature_level) already
 //! allows it. Operators raise the level once a downgrade is no longer needed.
 
 use std::collections::HashMap;
@@ -22,12 +23,13 @@ use prost::encoding::{decode_varint, encode_varint};
 
 /// The level of release 0.1.0.
 pub const FIRST: u32 = 1;
-/// The level of this release. 2: feature levels; copies of tokens with a derived key instead of their secret. 3: services with
-/// several ports; locality of nodes and services; TLS settings of checks in the catalog; templated policies, and binding rules
-/// that grant policies; names of tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`].
+/// The level of this release. 2: feature levels; copies of tokens with a derived key instead of
+/// their secret. 3: services with several ports; locality of nodes and services; TLS settings of
+/// checks in the catalog; templated policies, and binding rules that grant policies; names of
+/// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`].
 pub const KNOWN: u32 = 4;
-/// The level from which the federation's state has a table of its own. No write needs it: the state moves when an operator raises the
-/// level, and until then servers can go back to release 0.2.0.
+/// The level from which the federation's state has a table of its own. No write needs it: the state
+/// moves when an operator raises the level, and until then servers can go back to release 0.2.0.
 pub const FEDERATION_TABLE: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
@@ -41,14 +43,19 @@ pub fn of_tag(tag: &str) -> u32 {
     tag.parse().unwrap_or(FIRST)
 }
 
-/// The level that a server must support to apply this command. Must never change for commands that a release has written.
+/// The level that a server must support to apply this command. Must never change for commands that
+/// a release has written.
 pub fn needed(command: &Command) -> u32 {
     match &command.command {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
         // The restored state may have a higher level than this datacenter.
         Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
-        Some(Kind::Register(request)) if registration::needs_feature_level_3(request) => registration::FEATURE_LEVEL,
-        Some(Kind::Txn(txn)) if registration::txn_needs_feature_level_3(txn) => registration::FEATURE_LEVEL,
+        Some(Kind::Register(request)) if registration::needs_feature_level_3(request) => {
+            registration::FEATURE_LEVEL
+        }
+        Some(Kind::Txn(txn)) if registration::txn_needs_feature_level_3(txn) => {
+            registration::FEATURE_LEVEL
+        }
         Some(Kind::Acl(change)) if change.set.iter().any(needs_feature_level_3) => 3,
         Some(Kind::Acl(change)) if change.set.iter().any(is_derived) => 2,
         Some(
@@ -71,7 +78,8 @@ pub fn needed(command: &Command) -> u32 {
     }
 }
 
-/// Whether an item is a token copied without its secret. An earlier release would take all of these for the same token.
+/// Whether an item is a token copied without its secret. An earlier release would take all of these
+/// for the same token.
 fn is_derived(item: &Item) -> bool {
     matches!(&item.item, Some(item::Item::Token(token)) if !token.derived.is_empty())
 }
@@ -91,17 +99,23 @@ pub fn as_first(item: &mut Item) {
 /// The level in a snapshot's header. [`FIRST`] if the header is incomplete: the store checks again.
 fn of_snapshot(bytes: &[u8]) -> u32 {
     match SnapshotRecord::decode_length_delimited(bytes) {
-        Ok(SnapshotRecord { record: Some(snapshot_record::Record::Header(header)) }) => header.version.max(FIRST),
+        Ok(SnapshotRecord {
+            record: Some(snapshot_record::Record::Header(header)),
+        }) => header.version.max(FIRST),
         _ => FIRST,
     }
 }
 
 /// The command that raises the datacenter's level.
 pub fn raise(level: u32) -> Command {
-    Command { call: None, command: Some(Kind::FeatureLevel(FeatureLevel { level })) }
+    Command {
+        call: None,
+        command: Some(Kind::FeatureLevel(FeatureLevel { level })),
+    }
 }
 
-/// Tag of field 1 as a number. In a command this field is a message, so release 0.1.0 refuses the entry.
+/// Tag of field 1 as a number. In a command this field is a message, so release 0.1.0 refuses the
+/// entry.
 const LEVEL_TAG: u8 = 0x08;
 
 /// Encodes a command for the log. If its level is above [`FIRST`], that comes first.
@@ -140,8 +154,8 @@ pub fn decode(mut bytes: bytes::Bytes) -> Result<Command, EntryError> {
     Ok(Command::decode(bytes)?)
 }
 
-/// Explains why the level cannot be raised: names each server that does not support it, and the remedy. Empty: it can. `servers`:
-/// Raft IDs and names.
+/// Explains why the level cannot be raised: names each server that does not support it, and the
+/// remedy. Empty: it can. `servers`: Raft IDs and names.
 pub fn objections<'a>(
     level: u32,
     own: u64,
@@ -149,11 +163,17 @@ pub fn objections<'a>(
     known: &HashMap<u64, u32>,
 ) -> Vec<String> {
     let objection = |(id, name): (u64, &str)| {
-        let knows = if id == own { Some(KNOWN) } else { known.get(&id).copied() };
+        let knows = if id == own {
+            Some(KNOWN)
+        } else {
+            known.get(&id).copied()
+        };
         match knows {
             Some(knows) if knows >= level => None,
             Some(knows) => Some(format!("{name} knows {knows}: upgrade it")),
-            None => Some(format!("{name} is not among the members: start it, or remove it")),
+            None => Some(format!(
+                "{name} is not among the members: start it, or remove it"
+            )),
         }
     };
     servers.filter_map(objection).collect()
@@ -162,7 +182,9 @@ pub fn objections<'a>(
 #[cfg(test)]
 mod tests {
     use causeway_proto::acl::{BindingRule, Change, TemplatedPolicy, Token};
-    use causeway_proto::catalog::{Check, CheckDefinition, Locality, Node, RegisterRequest, Service, ServicePort};
+    use causeway_proto::catalog::{
+        Check, CheckDefinition, Locality, Node, RegisterRequest, Service, ServicePort,
+    };
     use causeway_proto::command::SnapshotHeader;
     use causeway_proto::kv::ApplyRequest;
     use causeway_proto::snapshot::RestoreRequest;
@@ -170,7 +192,10 @@ mod tests {
     use super::*;
 
     fn kv() -> Command {
-        Command { call: None, command: Some(Kind::Kv(ApplyRequest::default())) }
+        Command {
+            call: None,
+            command: Some(Kind::Kv(ApplyRequest::default())),
+        }
     }
 
     #[test]
@@ -185,45 +210,119 @@ mod tests {
         assert_eq!(decode(entry.clone().into()), Ok(raise(KNOWN)));
         // As release 0.1.0 decodes it: it must not take the entry for an empty command.
         assert!(Command::decode(entry.as_slice()).is_err());
-        assert_eq!(decode(encode(&raise(KNOWN + 1)).into()), Err(EntryError::Level(u64::from(KNOWN) + 1)));
-        assert!(matches!(decode(vec![LEVEL_TAG].into()), Err(EntryError::Malformed(_))));
+        assert_eq!(
+            decode(encode(&raise(KNOWN + 1)).into()),
+            Err(EntryError::Level(u64::from(KNOWN) + 1))
+        );
+        assert!(matches!(
+            decode(vec![LEVEL_TAG].into()),
+            Err(EntryError::Malformed(_))
+        ));
     }
 
     #[test]
     fn what_earlier_releases_would_leave_out_has_a_level() {
         let register = |service, check| {
-            let request = RegisterRequest { service: Some(service), checks: vec![check], ..RegisterRequest::default() };
-            needed(&Command { call: None, command: Some(Kind::Register(request)) })
+            let request = RegisterRequest {
+                service: Some(service),
+                checks: vec![check],
+                ..RegisterRequest::default()
+            };
+            needed(&Command {
+                call: None,
+                command: Some(Kind::Register(request)),
+            })
         };
         let set = |item| {
-            let change = Change { set: vec![Item { item: Some(item) }], ..Change::default() };
-            needed(&Command { call: None, command: Some(Kind::Acl(change)) })
+            let change = Change {
+                set: vec![Item { item: Some(item) }],
+                ..Change::default()
+            };
+            needed(&Command {
+                call: None,
+                command: Some(Kind::Acl(change)),
+            })
         };
-        let service = |ports| Service { name: "web".into(), port: 80, ports, ..Service::default() };
+        let service = |ports| Service {
+            name: "web".into(),
+            port: 80,
+            ports,
+            ..Service::default()
+        };
         let check = |tcp_use_tls| {
-            let definition = CheckDefinition { tcp: "a:1".into(), tcp_use_tls, ..CheckDefinition::default() };
-            Check { definition: Some(definition.into()), ..Check::default() }
+            let definition = CheckDefinition {
+                tcp: "a:1".into(),
+                tcp_use_tls,
+                ..CheckDefinition::default()
+            };
+            Check {
+                definition: Some(definition.into()),
+                ..Check::default()
+            }
         };
-        let rule =
-            |kind: &str| item::Item::BindingRule(BindingRule { bind_type: kind.into(), ..BindingRule::default() });
+        let rule = |kind: &str| {
+            item::Item::BindingRule(BindingRule {
+                bind_type: kind.into(),
+                ..BindingRule::default()
+            })
+        };
         assert_eq!(register(service(vec![]), check(false)), FIRST);
-        assert_eq!(register(service(vec![ServicePort::default()]), check(false)), 3);
+        assert_eq!(
+            register(service(vec![ServicePort::default()]), check(false)),
+            3
+        );
         assert_eq!(register(service(vec![]), check(true)), 3);
 
-        let here = Some(Locality { region: "r".into(), zone: String::new() }.into());
-        assert_eq!(register(Service { locality: here.clone(), ..service(vec![]) }, check(false)), 3);
-        let node = Node { name: "n".into(), locality: here, ..Node::default() };
-        let request =
-            RegisterRequest { node: Some(node), service: None, checks: vec![check(true)], skip_node_update: false };
-        let level = |request| needed(&Command { call: None, command: Some(Kind::Register(request)) });
+        let here = Some(
+            Locality {
+                region: "r".into(),
+                zone: String::new(),
+            }
+            .into(),
+        );
         assert_eq!(
-            [registration::without_level_3_fields(&request).map(level), Some(level(request))],
+            register(
+                Service {
+                    locality: here.clone(),
+                    ..service(vec![])
+                },
+                check(false)
+            ),
+            3
+        );
+        let node = Node {
+            name: "n".into(),
+            locality: here,
+            ..Node::default()
+        };
+        let request = RegisterRequest {
+            node: Some(node),
+            service: None,
+            checks: vec![check(true)],
+            skip_node_update: false,
+        };
+        let level = |request| {
+            needed(&Command {
+                call: None,
+                command: Some(Kind::Register(request)),
+            })
+        };
+        assert_eq!(
+            [
+                registration::without_level_3_fields(&request).map(level),
+                Some(level(request))
+            ],
             [Some(FIRST), Some(3)]
         );
         assert_eq!([set(rule("service")), set(rule("policy"))], [FIRST, 3]);
 
-        let token = Token { templated_policies: vec![TemplatedPolicy::default()], ..Token::default() };
-        let mut token = Item { item: Some(item::Item::Token(token)) };
+        let token = Token {
+            templated_policies: vec![TemplatedPolicy::default()],
+            ..Token::default()
+        };
+        let mut token = Item {
+            item: Some(item::Item::Token(token)),
+        };
         assert_eq!(token.item.clone().map(set), Some(3));
         as_first(&mut token);
         assert_eq!(token.item.map(set), Some(FIRST));
@@ -232,26 +331,55 @@ mod tests {
     #[test]
     fn snapshot_needs_its_own_level() {
         let chunk = |version, offset| {
-            let header = SnapshotHeader { version, last_index: 7, ..SnapshotHeader::default() };
-            let record = SnapshotRecord { record: Some(snapshot_record::Record::Header(header)) };
+            let header = SnapshotHeader {
+                version,
+                last_index: 7,
+                ..SnapshotHeader::default()
+            };
+            let record = SnapshotRecord {
+                record: Some(snapshot_record::Record::Header(header)),
+            };
             let bytes = record.encode_length_delimited_to_vec();
-            let request = RestoreRequest { id: "r".into(), offset, bytes, last: false };
-            Command { call: None, command: Some(Kind::Restore(request)) }
+            let request = RestoreRequest {
+                id: "r".into(),
+                offset,
+                bytes,
+                last: false,
+            };
+            Command {
+                call: None,
+                command: Some(Kind::Restore(request)),
+            }
         };
-        assert_eq!([chunk(1, 0), chunk(2, 0), chunk(9, 0), chunk(9, 5)].map(|c| needed(&c)), [1, 2, 9, 1]);
+        assert_eq!(
+            [chunk(1, 0), chunk(2, 0), chunk(9, 0), chunk(9, 5)].map(|c| needed(&c)),
+            [1, 2, 9, 1]
+        );
     }
 
     #[test]
     fn level_is_raised_once_every_server_knows_it() {
         let servers = [(1, "s1"), (2, "s2"), (3, "s3")];
-        let objections_to =
-            |level, known: &[(u64, u32)]| objections(level, 1, servers.into_iter(), &known.iter().copied().collect());
+        let objections_to = |level, known: &[(u64, u32)]| {
+            objections(
+                level,
+                1,
+                servers.into_iter(),
+                &known.iter().copied().collect(),
+            )
+        };
         assert_eq!(objections_to(2, &[(2, 2), (3, 3)]), Vec::<String>::new());
         assert_eq!(
             objections_to(2, &[(2, 1)]),
-            ["s2 knows 1: upgrade it", "s3 is not among the members: start it, or remove it"]
+            [
+                "s2 knows 1: upgrade it",
+                "s3 is not among the members: start it, or remove it"
+            ]
         );
-        assert_eq!(objections_to(KNOWN + 1, &[(2, 9), (3, 9)]), [format!("s1 knows {KNOWN}: upgrade it")]);
+        assert_eq!(
+            objections_to(KNOWN + 1, &[(2, 9), (3, 9)]),
+            [format!("s1 knows {KNOWN}: upgrade it")]
+        );
         assert_eq!([of_tag(""), of_tag("2")], [1, 2]);
     }
 }

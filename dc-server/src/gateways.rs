@@ -11,13 +11,18 @@ pub use client::Gateways;
 
 /// Minimum interval of blocking queries to a source that has changed each time.
 const CHANGED_QUERY_INTERVAL: Duration = Duration::from_millis(20);
-/// Minimum interval of blocking queries to a source that returns without a change, instead of waiting for one.
+/// Minimum interval of blocking queries to a source that returns without a change, instead of
+/// waiting for one.
 const UNCHANGED_QUERY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Delay before the next blocking query to a datacenter, so that it is never polled in a tight loop. `after`, `index`: the index
-/// before and after the last one.
+/// Delay before the next blocking query to a datacenter, so that it is never polled in a tight
+/// loop. `after`, `index`: the index before and after the last one.
 pub(crate) fn query_delay(after: u64, index: u64) -> Duration {
-    if index == 0 || index == after { UNCHANGED_QUERY_INTERVAL } else { CHANGED_QUERY_INTERVAL }
+    if index == 0 || index == after {
+        UNCHANGED_QUERY_INTERVAL
+    } else {
+        CHANGED_QUERY_INTERVAL
+    }
 }
 
 /// Whether to try another gateway after this refusal. `repeat`: the call may be repeated.
@@ -30,8 +35,8 @@ pub(crate) fn may_try_another(reason: Reason, repeat: bool) -> bool {
     }
 }
 
-/// Priority of a refusal when several gateways refuse: an unknown outcome stays unknown whatever the others say, and a datacenter
-/// that one of them knows exists.
+/// Priority of a refusal when several gateways refuse: an unknown outcome stays unknown whatever
+/// the others say, and a datacenter that one of them knows exists.
 pub(crate) fn priority(reason: Reason) -> u8 {
     match reason {
         Reason::OutcomeUnknown => 2,
@@ -46,8 +51,14 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_always_answers_at_once_is_left_alone_for_a_moment() {
-        assert_eq!([query_delay(0, 7), query_delay(7, 8), query_delay(8, 7)], [CHANGED_QUERY_INTERVAL; 3]);
-        assert_eq!([query_delay(0, 0), query_delay(7, 0), query_delay(7, 7)], [UNCHANGED_QUERY_INTERVAL; 3]);
+        assert_eq!(
+            [query_delay(0, 7), query_delay(7, 8), query_delay(8, 7)],
+            [CHANGED_QUERY_INTERVAL; 3]
+        );
+        assert_eq!(
+            [query_delay(0, 0), query_delay(7, 0), query_delay(7, 7)],
+            [UNCHANGED_QUERY_INTERVAL; 3]
+        );
     }
 
     #[test]
@@ -59,7 +70,14 @@ mod tests {
             (Reason::Denied, false, false),
             (Reason::Overloaded, false, false),
         ] {
-            assert_eq!((may_try_another(reason, false), may_try_another(reason, true)), (once, repeat), "{reason:?}");
+            assert_eq!(
+                (
+                    may_try_another(reason, false),
+                    may_try_another(reason, true)
+                ),
+                (once, repeat),
+                "{reason:?}"
+            );
         }
         assert!(priority(Reason::OutcomeUnknown) > priority(Reason::Unreachable));
         assert!(priority(Reason::Unreachable) > priority(Reason::NoPath));

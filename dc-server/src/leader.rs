@@ -1,4 +1,5 @@
-//! Duties of the leader: reconciles the catalog with gossip, adapts the Raft configuration to the servers, expires sessions.
+//! Duties of the leader: reconciles the catalog with gossip, adapts the Raft configuration to the
+//! servers, expires sessions.
 //!
 //! [`reconcile`], [`peers`] and [`expiry`] decide; [`leadership`] performs.
 

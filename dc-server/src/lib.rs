@@ -1,7 +1,8 @@
 //! The servers of a datacenter: storage, replication, and the calls that they answer.
 //!
-//! [`server::Server`] assembles the parts. A replicated log ([`consensus`]) feeds the [`store`], [`leader`] has the leader's
-//! duties, and every call enters through [`route`], which decides who answers it.
+//! [`server::Server`] assembles the parts. A replicated log ([`consensus`]) feeds the [`store`],
+//! [`leader`] has the leader's duties, and every call enters through [`route`], which decides who
+//! answers it.
 
 pub mod access;
 pub mod consensus;
@@ -23,7 +24,12 @@ const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 fn proptest_config(cases: u32) -> proptest::test_runner::Config {
     use proptest::test_runner::{Config, RngSeed};
 
-    Config { cases, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+    Config {
+        cases,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..Config::default()
+    }
 }
 
 pub use rpc::config::validate::check as check_config_entry;

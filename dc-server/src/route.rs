@@ -1,13 +1,13 @@
 //! Routes calls to this server, to the leader or to another datacenter.
 //!
-//! The router stands in front of a server's gRPC services, so that no service has forwarding code of
-//! its own. It chooses the destination of a call from its path, its headers and its sender. The body
-//! is forwarded as the bytes that arrived, and is decoded here only to authorise the call, to estimate
-//! the size of its response or to choose among gateways.
+//! The router stands in front of a server's gRPC services, so that no service has forwarding code
+//! of its own. It chooses the destination of a call from its path, its headers and its sender. The
+//! body is forwarded as the bytes that arrived, and is decoded here only to authorise the call, to
+//! estimate the size of its response or to choose among gateways.
 //!
-//! [`decide`] is sans-I/O: it maps a call and this server's state to a [`decide::Route`]. [`router`]
-//! drives it, and owns the clock, the limits and the retries. Nothing is remembered between calls
-//! except what counts towards the limits.
+//! [`decide`] is sans-I/O: it maps a call and this server's state to a [`decide::Route`].
+//! [`router`] drives it, and owns the clock, the limits and the retries. Nothing is remembered
+//! between calls except what counts towards the limits.
 //!
 //! # States of a call
 //!
@@ -24,14 +24,15 @@
 //! * **Admitting.** The router identifies the sender, takes the call's slots and receives its whole
 //!   body, so that the call can be sent more than once.
 //! * **Routing.** [`decide::decide`] runs before every attempt, since the leader may have changed.
-//! * **Answering here.** The call is authorised by `exports` if it comes from another datacenter, and
-//!   by its token if ACLs are enabled. A read then waits for its [`decide::Proof`] of leadership.
+//! * **Answering here.** The call is authorised by `exports` if it comes from another datacenter,
+//!   and by its token if ACLs are enabled. A read then waits for its [`decide::Proof`] of
+//!   leadership.
 //! * **Forwarding.** The call goes on with its hop count increased, and with the time that remains
 //!   as its timeout. A stream is forwarded without a timeout.
 //! * **Holding.** The call waits for a change of leadership, or for a short time.
 //!
-//! Calls among servers, such as Raft's, are only checked for their sender. They take no slots and are
-//! never forwarded.
+//! Calls among servers, such as Raft's, are only checked for their sender. They take no slots and
+//! are never forwarded.
 //!
 //! # Invariants
 //!
@@ -39,8 +40,8 @@
 //!   blocking query proves it again before it responds.
 //! * Every write has an idempotency key before its first attempt, and keeps it in all retries. The
 //!   store therefore applies it at most once (see `store/dedup.rs`).
-//! * A call from another datacenter is never forwarded to a third one, and a call that has made more
-//!   than `MAX_HOPS` hops is refused.
+//! * A call from another datacenter is never forwarded to a third one, and a call that has made
+//!   more than `MAX_HOPS` hops is refused.
 //! * A call keeps its slots until its response has been sent or dropped. Short calls, long calls
 //!   (blocking queries and streams) and the calls to each remote datacenter have separate slots, so
 //!   an unresponsive datacenter cannot use up those of local calls.
@@ -48,8 +49,8 @@
 //! # Timeouts
 //!
 //! * The **deadline** limits the time until the response begins: see [`decide::deadline`].
-//! * The **hold timeout** ([`Limits::hold`], 7 s by default) is long enough for an election. It counts
-//!   from the arrival of the call, and never ends after the deadline.
+//! * The **hold timeout** ([`Limits::hold`], 7 s by default) is long enough for an election. It
+//!   counts from the arrival of the call, and never ends after the deadline.
 //! * The **body timeout** (10 s) keeps a sender that stalls from occupying a slot for the long
 //!   deadline of a blocking query.
 //!

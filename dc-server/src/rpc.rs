@@ -1,4 +1,5 @@
-//! gRPC services that read and change the store. The router has decided that this server answers the call.
+//! gRPC services that read and change the store. The router has decided that this server answers
+//! the call.
 
 mod acl;
 pub mod blocking;
@@ -75,9 +76,12 @@ pub struct Contact {
 
 /// The replicated log as the handlers use it.
 pub trait Log: Send + Sync + 'static {
-    /// Writes a command to the log and returns once it is applied to this server's store. Sets the elapsed time of a command with
-    /// an idempotency key.
-    fn propose(&self, command: command::Command) -> impl Future<Output = Result<Outcome, Status>> + Send;
+    /// Writes a command to the log and returns once it is applied to this server's store. Sets the
+    /// elapsed time of a command with an idempotency key.
+    fn propose(
+        &self,
+        command: command::Command,
+    ) -> impl Future<Output = Result<Outcome, Status>> + Send;
     /// Current contact with the leader.
     fn contact(&self) -> Contact;
     /// Raft's current term, for display.
@@ -92,9 +96,11 @@ pub trait Log: Send + Sync + 'static {
     }
     /// Renews a session's TTL; only on the leader.
     fn renew_session(&self, id: &str) -> impl Future<Output = Result<(), Status>> + Send;
-    /// All datacenters by distance, this one first. `None`: there are gateways, but none has responded since this server started.
+    /// All datacenters by distance, this one first. `None`: there are gateways, but none has
+    /// responded since this server started.
     fn datacenters(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
-    /// The other datacenters by distance, reachable ones first; `None`: there are gateways, but none responds.
+    /// The other datacenters by distance, reachable ones first; `None`: there are gateways, but
+    /// none responds.
     fn others(&self) -> impl Future<Output = Option<Vec<String>>> + Send;
     /// Network coordinates of the datacenters and their servers.
     fn datacenter_coordinates(&self) -> impl Future<Output = Vec<Datacenter>> + Send {
@@ -118,7 +124,10 @@ pub trait Log: Send + Sync + 'static {
         async { Err(Reason::NoLeader.status(NO_LEADER)) }
     }
     /// Removes a server from the Raft configuration.
-    fn remove_peer(&self, _request: &RemovePeerRequest) -> impl Future<Output = Result<(), Status>> + Send {
+    fn remove_peer(
+        &self,
+        _request: &RemovePeerRequest,
+    ) -> impl Future<Output = Result<(), Status>> + Send {
         async { Err(Reason::NoLeader.status(NO_LEADER)) }
     }
     /// Transfers leadership to the server with this UUID, or to any if it is empty.
@@ -149,7 +158,11 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { max_value: 512 << 10, session_ttl_min_ms: 10_000, max_topics: 65_536 }
+        Self {
+            max_value: 512 << 10,
+            session_ttl_min_ms: 10_000,
+            max_topics: 65_536,
+        }
     }
 }
 
@@ -168,7 +181,8 @@ pub struct Handlers<L> {
     pub limits: Limits,
     /// Generates UUIDs and jitter; see [`publishers::random`].
     pub random: Random,
-    /// Publishers of views. The creator of the handlers must stop them with [`ViewPublishers::stop`].
+    /// Publishers of views. The creator of the handlers must stop them with
+    /// [`ViewPublishers::stop`].
     pub publishers: Arc<ViewPublishers>,
     /// Autopilot configuration until the leader has written one.
     pub autopilot: Autopilot,
@@ -188,13 +202,21 @@ pub struct Handlers<L> {
 
 impl<L> std::fmt::Debug for Handlers<L> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Handlers").field("datacenter", &self.datacenter).finish_non_exhaustive()
+        f.debug_struct("Handlers")
+            .field("datacenter", &self.datacenter)
+            .finish_non_exhaustive()
     }
 }
 
 impl<L: Log> Handlers<L> {
-    /// Handlers with random numbers and default limits. `stop` ends blocking queries, views and their tasks.
-    pub fn new(store: Arc<Store>, log: Arc<L>, datacenter: String, stop: CancellationToken) -> Self {
+    /// Handlers with random numbers and default limits. `stop` ends blocking queries, views and
+    /// their tasks.
+    pub fn new(
+        store: Arc<Store>,
+        log: Arc<L>,
+        datacenter: String,
+        stop: CancellationToken,
+    ) -> Self {
         let publishers = Arc::new(ViewPublishers::new(Arc::clone(&store), stop.clone()));
         Self {
             store,
@@ -215,7 +237,9 @@ impl<L: Log> Handlers<L> {
 
     /// Refuses to write a replicated key. `tree`: the write affects all keys with this prefix.
     fn may_write(&self, key: &str, tree: bool) -> Result<(), Status> {
-        let Some(job) = self.copies.find(key, tree) else { return Ok(()) };
+        let Some(job) = self.copies.find(key, tree) else {
+            return Ok(());
+        };
         Err(Reason::Refused.status(format!(
             "{key:?} is copied from {} (kv_replication): write {:?} there, with -datacenter {}",
             job.from, job.source, job.from
@@ -223,8 +247,17 @@ impl<L: Log> Handlers<L> {
     }
 
     fn answer(&self, index: u64) -> ResponseMeta {
-        let Contact { known_leader, last_contact, .. } = self.log.contact();
-        ResponseMeta { index, known_leader, last_contact, filtered: false }
+        let Contact {
+            known_leader,
+            last_contact,
+            ..
+        } = self.log.contact();
+        ResponseMeta {
+            index,
+            known_leader,
+            last_contact,
+            filtered: false,
+        }
     }
 
     /// Reads, as a blocking query if the request's headers ask for one.
@@ -248,16 +281,32 @@ impl<L: Log> Handlers<L> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
         // A fraction from 53 random bits; only blocking queries need one.
-        let jitter =
-            if meta.min_index > 0 { ((self.random)() >> 75) as u64 as f64 / (1_u64 << 53) as f64 } else { 0.0 };
-        let (value, index) =
-            blocking::block(&self.store, &meta, topics, beside, read, time_left(headers), jitter, &self.stop).await;
+        let jitter = if meta.min_index > 0 {
+            ((self.random)() >> 75) as u64 as f64 / (1_u64 << 53) as f64
+        } else {
+            0.0
+        };
+        let (value, index) = blocking::block(
+            &self.store,
+            &meta,
+            topics,
+            beside,
+            read,
+            time_left(headers),
+            jitter,
+            &self.stop,
+        )
+        .await;
         Ok(self.answer(index).response(value))
     }
 
-    /// Writes a command; refusals of the store have Consul's texts. With an idempotency key it is applied once, so a handler may
-    /// propose only one command.
-    async fn write(&self, call: Option<KeyedWrite>, command: command::command::Command) -> Result<Outcome, Status> {
+    /// Writes a command; refusals of the store have Consul's texts. With an idempotency key it is
+    /// applied once, so a handler may propose only one command.
+    async fn write(
+        &self,
+        call: Option<KeyedWrite>,
+        command: command::command::Command,
+    ) -> Result<Outcome, Status> {
         let command = match (command, &self.acls) {
             (command::command::Command::Acl(change), Some(acls)) => {
                 command::command::Command::Acl(acls.with_term(change)?)
@@ -268,9 +317,18 @@ impl<L: Log> Handlers<L> {
             id: call.id.to_be_bytes().to_vec(),
             age_ms: u64::try_from(call.age.as_millis()).unwrap_or(u64::MAX),
             elapsed_ms: 0,
-            asked: call.digest.map(|digest| digest.0.to_vec()).unwrap_or_default(),
+            asked: call
+                .digest
+                .map(|digest| digest.0.to_vec())
+                .unwrap_or_default(),
         });
-        let outcome = self.log.propose(command::Command { call, command: Some(command) }).await?;
+        let outcome = self
+            .log
+            .propose(command::Command {
+                call,
+                command: Some(command),
+            })
+            .await?;
         match outcome.error.as_str() {
             "" => Ok(outcome),
             _ if outcome.unknown => Err(Reason::OutcomeUnknown.status(outcome.error)),
@@ -278,7 +336,8 @@ impl<L: Log> Handlers<L> {
         }
     }
 
-    /// Whether this write was already applied or refused, so that the handler must not validate it against the current state.
+    /// Whether this write was already applied or refused, so that the handler must not validate it
+    /// against the current state.
     fn is_retry(&self, call: Option<KeyedWrite>) -> bool {
         call.is_some_and(|call| {
             let digest = call.digest.as_ref().map_or(&[][..], |digest| &digest.0);
@@ -290,10 +349,15 @@ impl<L: Log> Handlers<L> {
 /// A write's idempotency key and digest.
 fn call_id<Q>(request: &Request<Q>) -> Option<KeyedWrite> {
     let IdempotencyKey { id, age } = IdempotencyKey::from_headers(request.metadata().as_ref())?;
-    Some(KeyedWrite { id, age, digest: request.extensions().get().copied() })
+    Some(KeyedWrite {
+        id,
+        age,
+        digest: request.extensions().get().copied(),
+    })
 }
 
-/// Time left for a response by the call's `grpc-timeout`, minus a tenth (at most half a second) for its transmission.
+/// Time left for a response by the call's `grpc-timeout`, minus a tenth (at most half a second) for
+/// its transmission.
 fn time_left(headers: &HeaderMap) -> Option<Duration> {
     let timeout = grpc_timeout(headers)?;
     Some(timeout.saturating_sub((timeout / 10).min(Duration::from_millis(500))))
@@ -316,7 +380,8 @@ impl<L> std::ops::Deref for Service<L> {
     }
 }
 
-/// The services Acl, Catalog, Config, Coordinates, Health, Kv, Operator, Queries, Sessions, Snapshots, Txn and Views.
+/// The services Acl, Catalog, Config, Coordinates, Health, Kv, Operator, Queries, Sessions,
+/// Snapshots, Txn and Views.
 pub fn services<L: Log>(handlers: Arc<Handlers<L>>) -> Services {
     let service = Service(handlers);
     macro_rules! limited {

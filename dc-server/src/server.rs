@@ -95,8 +95,18 @@ impl Server {
     /// Opens the data and starts all parts. Returns before there is a leader.
     ///
     /// Boxed, so that it is compiled with this crate and not again with each program that uses it.
-    pub fn start(config: ServerConfig, dependencies: Dependencies) -> BoxFuture<'static, Result<Self, StartError>> {
-        let Dependencies { members, dialer, local_gateway, events, keyring, large_reads } = dependencies;
+    pub fn start(
+        config: ServerConfig,
+        dependencies: Dependencies,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        let Dependencies {
+            members,
+            dialer,
+            local_gateway,
+            events,
+            keyring,
+            large_reads,
+        } = dependencies;
         let to_servers = dialer.clone();
         let to_gateways = dialer;
         let channels: Channels = Arc::new(move |address| to_servers.channel(address, Role::Server));
@@ -105,7 +115,17 @@ impl Server {
             dial: Arc::new(move |address| to_gateways.channel(address, Role::Gateway)),
             local: local_gateway,
         };
-        Box::pin(Self::start_with(config, members, channels, gateways, Agent { events, keyring, large_reads }))
+        Box::pin(Self::start_with(
+            config,
+            members,
+            channels,
+            gateways,
+            Agent {
+                events,
+                keyring,
+                large_reads,
+            },
+        ))
     }
 
     /// Starts a server with the given channels.
@@ -135,10 +155,20 @@ impl Server {
             let timers = timers.clone();
             Arc::new(move |events| timers.apply_events(events))
         };
-        let consensus = Arc::new(Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?);
-        let primary = config.primary_datacenter.filter(|dc| *dc != config.datacenter);
+        let consensus = Arc::new(
+            Consensus::open(settings, store.clone(), channels, addresses.clone(), hook).await?,
+        );
+        let primary = config
+            .primary_datacenter
+            .filter(|dc| *dc != config.datacenter);
         let acls = config.acl.map(|settings| {
-            Acls::new(settings, config.datacenter.clone(), primary.clone(), store.clone(), gateways.clone())
+            Acls::new(
+                settings,
+                config.datacenter.clone(),
+                primary.clone(),
+                store.clone(),
+                gateways.clone(),
+            )
         });
         // The gateways for calls of clients, and those for the server's own replications.
         let (gateways, copying) = match &acls {
@@ -154,7 +184,11 @@ impl Server {
         };
 
         let copying = copying.with(acl::outbound::require_complete);
-        let pilot = Arc::new(Pilot::new(consensus.clone(), members.clone(), config.datacenter.clone()));
+        let pilot = Arc::new(Pilot::new(
+            consensus.clone(),
+            members.clone(),
+            config.datacenter.clone(),
+        ));
         let coordinates = Arc::new(PendingCoordinates::default());
         let node = Arc::new(Node {
             pilot: pilot.clone(),
@@ -168,11 +202,18 @@ impl Server {
         });
 
         let stop = CancellationToken::new();
-        let mut handlers = Handlers::new(store.clone(), node.clone(), config.datacenter.clone(), stop.child_token());
+        let mut handlers = Handlers::new(
+            store.clone(),
+            node.clone(),
+            config.datacenter.clone(),
+            stop.child_token(),
+        );
         handlers.limits = config.write_limits;
         handlers.acls = acls.clone();
         handlers.autopilot = config.autopilot.clone();
-        let queries = primary.clone().filter(|_| config.replicate_prepared_queries);
+        let queries = primary
+            .clone()
+            .filter(|_| config.replicate_prepared_queries);
         let copy = primary.map(|primary| Arc::new(ConfigReplica::of(primary)));
         handlers.copy = copy.clone();
 
@@ -201,10 +242,13 @@ impl Server {
         let draining = watch::Sender::new(false);
         let router = Router::new(
             consensus.clone(),
-            Channel::new(tower::ServiceExt::<Request>::map_request(services, move |request: Request| {
-                requests.increment(1);
-                request
-            })),
+            Channel::new(tower::ServiceExt::<Request>::map_request(
+                services,
+                move |request: Request| {
+                    requests.increment(1);
+                    request
+                },
+            )),
             gateways.clone(),
             config.datacenter.clone(),
             config.tls,
@@ -223,10 +267,14 @@ impl Server {
             store: store.clone(),
             gateways: copying.clone(),
             datacenter: config.datacenter.clone(),
-            has_token_for: acls.clone().map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
+            has_token_for: acls
+                .clone()
+                .map(|acls| -> HasToken { Arc::new(move |to| acls.is_primary(to)) }),
         };
 
-        let signs = config.sign_agents.map(|lifetime| (config.datacenter.clone(), config.domain.clone(), lifetime));
+        let signs = config
+            .sign_agents
+            .map(|lifetime| (config.datacenter.clone(), config.domain.clone(), lifetime));
         let leader = Leader {
             replicator,
             consensus,
@@ -235,7 +283,11 @@ impl Server {
             members,
             addresses,
             datacenter: config.datacenter,
-            own: Peer { node: config.node_name, uuid: config.node_uuid, address: config.rpc_addr.to_string() },
+            own: Peer {
+                node: config.node_name,
+                uuid: config.node_uuid,
+                address: config.rpc_addr.to_string(),
+            },
             bootstrap: config.bootstrap,
             expect: config.bootstrap_expect,
             gateways: copying,
@@ -254,7 +306,19 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(leader.run(stop.child_token()));
         let channel = router.clone().channel();
-        Ok(Self { node, uuid, channel, router, in_process, draining, exports, copies, signs, stop, tasks })
+        Ok(Self {
+            node,
+            uuid,
+            channel,
+            router,
+            in_process,
+            draining,
+            exports,
+            copies,
+            signs,
+            stop,
+            tasks,
+        })
     }
 
     /// The channel to this server: routing and services.
@@ -267,13 +331,21 @@ impl Server {
         self.in_process.clone()
     }
 
-    /// The service that issues certificates to agents that prove to know a gossip key, if enabled. The channel serves nothing else.
+    /// The service that issues certificates to agents that prove to know a gossip key, if enabled.
+    /// The channel serves nothing else.
     pub fn signing(&self, proven: ProofCheck) -> Option<Channel> {
         let (datacenter, domain, lifetime) = self.signs.as_ref()?;
-        Some(signing::signer::channel(self.node.store.clone(), datacenter, domain, *lifetime, proven))
+        Some(signing::signer::channel(
+            self.node.store.clone(),
+            datacenter,
+            domain,
+            *lifetime,
+            proven,
+        ))
     }
 
-    /// Trust anchors for agents' certificates, also for those that another server of this datacenter issued.
+    /// Trust anchors for agents' certificates, also for those that another server of this
+    /// datacenter issued.
     pub fn agents(&self) -> Agents {
         signing::signer::agents(self.node.store.clone())
     }
@@ -288,7 +360,8 @@ impl Server {
         self.copies.clone()
     }
 
-    /// The index of each restore of a saved state, as it happens. Agents must then register their services again.
+    /// The index of each restore of a saved state, as it happens. Agents must then register their
+    /// services again.
     pub fn restores(&self) -> impl Stream<Item = u64> + Send + use<> {
         futures::stream::unfold((self.node.store.clone(), 0), |(store, last)| async move {
             let restored = store.restored(last).await;
@@ -310,17 +383,27 @@ impl Server {
     pub fn status(&self) -> ServerStatus {
         let consensus = &self.node.consensus;
         let raft = self::status::stats(consensus).into_iter().collect();
-        let store = [("index".to_owned(), self.node.store.state().index().to_string())].into_iter().collect();
+        let store = [(
+            "index".to_owned(),
+            self.node.store.state().index().to_string(),
+        )]
+        .into_iter()
+        .collect();
         ServerStatus {
             is_leader: matches!(consensus.live_leadership(), Leadership::Here(_)),
             leader: consensus.leader_address(),
-            stats: StatsReply { raft, store, last_contact_us: 0 },
+            stats: StatsReply {
+                raft,
+                store,
+                last_contact_us: 0,
+            },
         }
     }
 
-    /// Leaves the Raft configuration for good. Call it after gossip has announced the departure, and before [`Server::stop`].
-    /// Transfers leadership, and waits up to 5 s until the other servers have removed this one: of two servers, one that merely
-    /// stopped would leave the other without a quorum.
+    /// Leaves the Raft configuration for good. Call it after gossip has announced the departure,
+    /// and before [`Server::stop`]. Transfers leadership, and waits up to 5 s until the other
+    /// servers have removed this one: of two servers, one that merely stopped would leave the other
+    /// without a quorum.
     pub async fn leave(&self) {
         let _ = self.draining.send_replace(true);
         let consensus = &self.node.consensus;
@@ -331,15 +414,18 @@ impl Server {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        if tokio::time::timeout(Duration::from_secs(5), out).await.is_err() {
+        if tokio::time::timeout(Duration::from_secs(5), out)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "removing this server from the Raft configuration timed out; the other servers do it when they see that it left"
             );
         }
     }
 
-    /// Waits for the calls in flight, at most this long (`performance.leave_drain_time`). Call it after [`Server::leave`], from
-    /// which on new calls are refused as draining.
+    /// Waits for the calls in flight, at most this long (`performance.leave_drain_time`). Call it
+    /// after [`Server::leave`], from which on new calls are refused as draining.
     pub async fn drained(&self, within: Duration) {
         let _ = tokio::time::timeout(within, self.router.idle()).await;
     }
@@ -353,11 +439,15 @@ impl Server {
             return false;
         }
         for (id, peer) in membership.nodes().filter(|(id, _)| **id != own) {
-            let Some(channel) = consensus.network().channel(*id, Some(peer)) else { continue };
+            let Some(channel) = consensus.network().channel(*id, Some(peer)) else {
+                continue;
+            };
             let mut client = StatusClient::new(channel);
-            let requested =
-                tokio::time::timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
-                    .await;
+            let requested = tokio::time::timeout(
+                Duration::from_secs(1),
+                client.raft_configuration(RaftConfigurationRequest {}),
+            )
+            .await;
             if let Ok(Ok(reply)) = requested {
                 let servers = reply.into_inner().servers;
                 if servers.iter().any(|s| s.leader) && !servers.iter().any(|s| s.id == self.uuid) {
@@ -382,7 +472,10 @@ impl Server {
             while self.tasks.join_next().await.is_some() {}
             self.node.consensus.stop().await;
         };
-        if tokio::time::timeout(Duration::from_secs(2), ended).await.is_err() {
+        if tokio::time::timeout(Duration::from_secs(2), ended)
+            .await
+            .is_err()
+        {
             tracing::warn!("stopping the server timed out after 2 s");
             self.tasks.abort_all();
         }

@@ -1,8 +1,9 @@
 //! State of a datacenter: catalog, keys and values, sessions, access control.
 //!
-//! A [`State`] is immutable and cheap to clone. [`Store`] publishes the newest one, and readers never wait for the writer. Only
-//! [`Store::apply`] and [`Store::restore`] change it. The store uses no clock, no random numbers and no configuration except the
-//! name of the datacenter, which all its servers share: the same commands produce the same bytes on every server.
+//! A [`State`] is immutable and cheap to clone. [`Store`] publishes the newest one, and readers
+//! never wait for the writer. Only [`Store::apply`] and [`Store::restore`] change it. The store
+//! uses no clock, no random numbers and no configuration except the name of the datacenter, which
+//! all its servers share: the same commands produce the same bytes on every server.
 
 mod acl;
 pub mod autopilot;
@@ -82,7 +83,10 @@ pub enum Event {
 
 /// A log entry, as far as it concerns the store.
 #[derive(Debug, Clone)]
-#[allow(clippy::large_enum_variant, reason = "nearly all are commands, and a box for each would cost more")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all are commands, and a box for each would cost more"
+)]
 pub enum Entry {
     /// A command, with the leader's Unix time in milliseconds, or 0 if unknown.
     Command(command::Command, u64),
@@ -146,12 +150,18 @@ impl Store {
 
     /// Applies commands in order, with one publication and one wake-up for each topic.
     pub fn apply_batch(&self, commands: &[(u64, command::Command)]) -> Vec<Applied> {
-        let entry = |(index, command): &(u64, command::Command)| (*index, Entry::Command(command.clone(), 0));
+        let entry = |(index, command): &(u64, command::Command)| {
+            (*index, Entry::Command(command.clone(), 0))
+        };
         self.apply_batch_after(&commands.iter().map(entry).collect::<Vec<_>>(), |_| ())
     }
 
     /// Applies log entries in order. `first` gets the results before they are published.
-    pub fn apply_batch_after(&self, entries: &[(u64, Entry)], first: impl FnOnce(&[Applied])) -> Vec<Applied> {
+    pub fn apply_batch_after(
+        &self,
+        entries: &[(u64, Entry)],
+        first: impl FnOnce(&[Applied]),
+    ) -> Vec<Applied> {
         if entries.is_empty() {
             return Vec::new();
         }
@@ -159,13 +169,18 @@ impl Store {
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
         let one = |(index, entry): &(u64, Entry)| match entry {
-            Entry::Command(command, time_ms) => apply(&mut state, *index, command, *time_ms, &mut touched),
+            Entry::Command(command, time_ms) => {
+                apply(&mut state, *index, command, *time_ms, &mut touched)
+            }
             Entry::Leader(node) => {
                 let index = *index + state.shift;
                 state.index = state.index.max(index);
                 state.journal.record_leader(index, node);
                 touched.journal = true;
-                Applied { outcome: Outcome::default(), events: Vec::new() }
+                Applied {
+                    outcome: Outcome::default(),
+                    events: Vec::new(),
+                }
             }
         };
 
@@ -188,7 +203,8 @@ impl Store {
         snapshot::write(state, out)
     }
 
-    /// Replaces the state by a snapshot and wakes every watcher. If the snapshot is incomplete or damaged, the state stays.
+    /// Replaces the state by a snapshot and wakes every watcher. If the snapshot is incomplete or
+    /// damaged, the state stays.
     pub fn restore(&self, input: &mut impl std::io::Read) -> Result<(), RestoreError> {
         let state = snapshot::read(input, &self.state.load().acls.datacenter)?;
         let _writer = self.writer.lock();
@@ -197,8 +213,8 @@ impl Store {
         Ok(())
     }
 
-    /// Registers for changes of any of the topics. Register first, then read [`Store::state`]: [`Watch::changed`] then reports
-    /// every change after that read.
+    /// Registers for changes of any of the topics. Register first, then read [`Store::state`]:
+    /// [`Watch::changed`] then reports every change after that read.
     pub fn watch(&self, topics: &[Topic]) -> Watch {
         watch::register(&self.watches, topics)
     }
@@ -228,7 +244,13 @@ impl Store {
 }
 
 /// Applies one command completely or not at all.
-fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64, all: &mut ChangeSet) -> Applied {
+fn apply(
+    state: &mut State,
+    index: u64,
+    command: &command::Command,
+    time_ms: u64,
+    all: &mut ChangeSet,
+) -> Applied {
     use command::command::Command as C;
     let index = index + state.shift;
     // After a restart a batch may repeat entries; the index never decreases.
@@ -240,31 +262,63 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         Lookup::New(key) => Some(key),
         Lookup::NoKey => None,
         // The timers got its events the first time.
-        Lookup::Retry(outcome) => return Applied { outcome, events: Vec::new() },
+        Lookup::Retry(outcome) => {
+            return Applied {
+                outcome,
+                events: Vec::new(),
+            };
+        }
         Lookup::Expired => {
-            let outcome = Outcome { index, error: EXPIRED.to_owned(), unknown: true, ..Outcome::default() };
-            return Applied { outcome, events: Vec::new() };
+            let outcome = Outcome {
+                index,
+                error: EXPIRED.to_owned(),
+                unknown: true,
+                ..Outcome::default()
+            };
+            return Applied {
+                outcome,
+                events: Vec::new(),
+            };
         }
         Lookup::KeyReused => {
-            let outcome = Outcome { index, error: KEY_REUSED.to_owned(), ..Outcome::default() };
-            return Applied { outcome, events: Vec::new() };
+            let outcome = Outcome {
+                index,
+                error: KEY_REUSED.to_owned(),
+                ..Outcome::default()
+            };
+            return Applied {
+                outcome,
+                events: Vec::new(),
+            };
         }
     };
 
     if let Some(C::Restore(chunk)) = &command.command {
         let taken = restore::add_chunk(state, index, chunk);
-        let error = taken.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let outcome = Outcome { index: state.index, done: error.is_empty(), error, ..Outcome::default() };
+        let error = taken
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let outcome = Outcome {
+            index: state.index,
+            done: error.is_empty(),
+            error,
+            ..Outcome::default()
+        };
         let restored = taken.ok().flatten();
         all.everything |= restored.is_some();
         if let Some(key) = key {
             state.calls.record(key, state.index, &outcome);
         }
-        return Applied { outcome, events: restored.unwrap_or_default() };
+        return Applied {
+            outcome,
+            events: restored.unwrap_or_default(),
+        };
     }
 
-    // Only these can fail halfway. The others refuse before they change anything and need no copy for a rollback: writing beside
-    // a copy costs several times as much.
+    // Only these can fail halfway. The others refuse before they change anything and need no copy
+    // for a rollback: writing beside a copy costs several times as much.
     let fallible = match &command.command {
         Some(C::Register(request)) => catalog::may_fail_partially(request),
         Some(C::Txn(_)) => true,
@@ -273,7 +327,11 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
     let before = fallible.then(|| state.clone());
 
     let mut writer = Writer::new(state, index, time_ms);
-    let mut outcome = Outcome { index, done: true, ..Outcome::default() };
+    let mut outcome = Outcome {
+        index,
+        done: true,
+        ..Outcome::default()
+    };
     let result = match &command.command {
         // An entry of a newer version, which this server cannot apply.
         None => Err(Refusal::UnknownCommand),
@@ -284,7 +342,9 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
         }
         Some(C::Kv(request)) => {
             let verb = Verb::try_from(request.verb).unwrap_or(Verb::Unspecified);
-            writer.kv_apply(verb, request).map(|done| outcome.done = done)
+            writer
+                .kv_apply(verb, request)
+                .map(|done| outcome.done = done)
         }
         Some(C::SessionCreate(session)) => writer.session_create(session),
         Some(C::SessionDestroy(request)) => writer.session_destroy_checked(&request.id),
@@ -301,8 +361,12 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
             writer.query_apply(verb, &query)
         }
         Some(C::Config(request)) => writer.config_apply(request).map(|done| outcome.done = done),
-        Some(C::Autopilot(request)) => writer.autopilot_set(request).map(|done| outcome.done = done),
-        Some(C::Authority(request)) => writer.authority_set(request).map(|done| outcome.done = done),
+        Some(C::Autopilot(request)) => writer
+            .autopilot_set(request)
+            .map(|done| outcome.done = done),
+        Some(C::Authority(request)) => writer
+            .authority_set(request)
+            .map(|done| outcome.done = done),
         Some(C::Coordinates(batch)) => {
             writer.coordinates_update(batch);
             Ok(())
@@ -322,7 +386,9 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
     };
     writer.flush();
 
-    let Writer { touched, events, .. } = writer;
+    let Writer {
+        touched, events, ..
+    } = writer;
     let applied = match result {
         Ok(()) => {
             all.merge(touched);
@@ -337,11 +403,15 @@ fn apply(state: &mut State, index: u64, command: &command::Command, time_ms: u64
             if refusal != Refusal::Txn {
                 outcome.error = refusal.to_string();
             }
-            Applied { outcome, events: Vec::new() }
+            Applied {
+                outcome,
+                events: Vec::new(),
+            }
         }
     };
 
-    // Refusals are recorded, too: a duplicate that arrives later must not apply what the client was told is refused.
+    // Refusals are recorded, too: a duplicate that arrives later must not apply what the client was
+    // told is refused.
     if let Some(key) = key {
         state.calls.record(key, index, &applied.outcome);
     }

@@ -1,7 +1,9 @@
-//! Access control: Consul's rule language, and decisions by a token's rules. Pure; servers and agents share it.
+//! Access control: Consul's rule language, and decisions by a token's rules. Pure; servers and
+//! agents share it.
 //!
-//! [`rules`] parses a policy, [`Ruleset`] merges several as Consul does (for the same name deny wins over write, list and read), and
-//! [`Authorizer`] decides: by the exact rule, else by the longest prefix, else by the default policy.
+//! [`rules`] parses a policy, [`Ruleset`] merges several as Consul does (for the same name deny
+//! wins over write, list and read), and [`Authorizer`] decides: by the exact rule, else by the
+//! longest prefix, else by the default policy.
 
 mod authorizer;
 mod derived;
@@ -24,8 +26,7 @@ pub use tokens::{Secret, TokenKind, Tokens};
 /// Consul's error for an unknown token.
 pub const NOT_FOUND: &str = "ACL not found";
 /// Consul's error for an unknown token before the first one was created.
-pub const NOT_BOOTSTRAPPED: &str =
-    "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
+pub const NOT_BOOTSTRAPPED: &str = "ACL system must be bootstrapped before making any requests that require authorization: ACL not found";
 /// Consul's error for a token without the needed permission.
 pub const DENIED: &str = "Permission denied";
 /// Replaces secrets that the caller may not see, or that are not stored here.
@@ -43,7 +44,8 @@ pub const GLOBAL_READ_ONLY_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 use crate::acl::{Item, NodeIdentity, Policy, ServiceIdentity, item};
 
-/// Builds the authorizer of policies and identities in a datacenter; those limited to other datacenters are ignored.
+/// Builds the authorizer of policies and identities in a datacenter; those limited to other
+/// datacenters are ignored.
 pub fn compile<'a>(
     datacenter: &str,
     policies: impl IntoIterator<Item = &'a Policy>,
@@ -51,15 +53,26 @@ pub fn compile<'a>(
     nodes: impl IntoIterator<Item = &'a NodeIdentity>,
     default: DefaultPolicy,
 ) -> Result<Authorizer, RuleError> {
-    let applies_here = |list: &[String]| list.is_empty() || list.iter().any(|dc| dc.eq_ignore_ascii_case(datacenter));
+    let applies_here = |list: &[String]| {
+        list.is_empty() || list.iter().any(|dc| dc.eq_ignore_ascii_case(datacenter))
+    };
     let mut rules = Ruleset::default();
-    for policy in policies.into_iter().filter(|policy| applies_here(&policy.datacenters)) {
+    for policy in policies
+        .into_iter()
+        .filter(|policy| applies_here(&policy.datacenters))
+    {
         rules.merge(&Ruleset::parse(&policy.rules)?);
     }
-    for identity in services.into_iter().filter(|identity| applies_here(&identity.datacenters)) {
+    for identity in services
+        .into_iter()
+        .filter(|identity| applies_here(&identity.datacenters))
+    {
         rules.merge(&service_identity(&identity.service_name));
     }
-    for identity in nodes.into_iter().filter(|identity| identity.datacenter.eq_ignore_ascii_case(datacenter)) {
+    for identity in nodes
+        .into_iter()
+        .filter(|identity| identity.datacenter.eq_ignore_ascii_case(datacenter))
+    {
         rules.merge(&node_identity(&identity.node_name));
     }
     Ok(Authorizer::new(&rules, default))
@@ -68,9 +81,15 @@ pub fn compile<'a>(
 /// Whether an item grants something that earlier releases do not support, and would drop.
 pub fn needs_feature_level_3(item: &Item) -> bool {
     match &item.item {
-        Some(item::Item::BindingRule(rule)) => matches!(rule.bind_type.as_str(), "policy" | "templated-policy"),
-        Some(item::Item::AuthMethod(method)) => !method.token_name_format.is_empty() || method.r#type == "kubernetes",
-        Some(item::Item::Token(token)) => !token.templated_policies.is_empty() || !token.name.is_empty(),
+        Some(item::Item::BindingRule(rule)) => {
+            matches!(rule.bind_type.as_str(), "policy" | "templated-policy")
+        }
+        Some(item::Item::AuthMethod(method)) => {
+            !method.token_name_format.is_empty() || method.r#type == "kubernetes"
+        }
+        Some(item::Item::Token(token)) => {
+            !token.templated_policies.is_empty() || !token.name.is_empty()
+        }
         Some(item::Item::Role(role)) => !role.templated_policies.is_empty(),
         Some(item::Item::Policy(_)) | None => false,
     }
@@ -92,15 +111,36 @@ mod tests {
             policy("key \"one\" { policy = \"read\" }", &["dc1"]),
             policy("key \"two\" { policy = \"read\" }", &["dc2"]),
         ];
-        let services = [ServiceIdentity { service_name: "web".into(), datacenters: vec!["dc2".into()] }];
-        let nodes = [NodeIdentity { node_name: "n".into(), datacenter: "dc1".into() }];
+        let services = [ServiceIdentity {
+            service_name: "web".into(),
+            datacenters: vec!["dc2".into()],
+        }];
+        let nodes = [NodeIdentity {
+            node_name: "n".into(),
+            datacenter: "dc1".into(),
+        }];
         let of = |dc: &str| compile(dc, &policies, &services, &nodes, DefaultPolicy::Deny).unwrap();
         let seen = |a: &Authorizer| {
             let key = |key| a.key(key, Access::Read);
-            [key("all"), key("one"), key("two"), a.service("web", Access::Write), a.node("n", Access::Write)]
+            [
+                key("all"),
+                key("one"),
+                key("two"),
+                a.service("web", Access::Write),
+                a.node("n", Access::Write),
+            ]
         };
         assert_eq!(seen(&of("dc1")), [true, true, false, false, true]);
         assert_eq!(seen(&of("dc2")), [true, false, true, true, false]);
-        assert!(compile("dc1", &[policy("key {", &[])], &[], &[], DefaultPolicy::Allow).is_err());
+        assert!(
+            compile(
+                "dc1",
+                &[policy("key {", &[])],
+                &[],
+                &[],
+                DefaultPolicy::Allow
+            )
+            .is_err()
+        );
     }
 }

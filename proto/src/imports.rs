@@ -1,5 +1,5 @@
-//! Import rules: which datacenters may answer for names of this one, on failover, for `any`, and for the nearest ones of a prepared
-//! query. They do not restrict requests that name a datacenter.
+//! Import rules: which datacenters may answer for names of this one, on failover, for `any`, and
+//! for the nearest ones of a prepared query. They do not restrict requests that name a datacenter.
 
 use crate::config::Imports;
 
@@ -7,7 +7,10 @@ use crate::config::Imports;
 pub fn is_imported(imports: Option<&Imports>, datacenter: &str, service: &str) -> bool {
     let Some(imports) = imports else { return true };
     let from = |from: &str| from == "*" || from.eq_ignore_ascii_case(datacenter);
-    imports.rules.iter().any(|rule| from(&rule.from) && matches_any(&rule.services, service))
+    imports
+        .rules
+        .iter()
+        .any(|rule| from(&rule.from) && matches_any(&rule.services, service))
 }
 
 /// Whether a service matches a name, or a prefix that ends in `*`. Case-insensitive.
@@ -16,7 +19,13 @@ pub fn matches_any(patterns: &[String], service: &str) -> bool {
     patterns
         .iter()
         .map(|pattern| pattern.to_lowercase())
-        .any(|pattern| pattern.strip_suffix('*').map_or(service == pattern, |beginning| service.starts_with(beginning)))
+        .any(|pattern| {
+            pattern
+                .strip_suffix('*')
+                .map_or(service == pattern, |beginning| {
+                    service.starts_with(beginning)
+                })
+        })
 }
 
 #[cfg(test)]
@@ -30,10 +39,15 @@ mod tests {
             from: from.into(),
             services: services.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let imports = Imports { rules: vec![rule("dc2", &["*"]), rule("*", &["Geo-*", "time"])] };
+        let imports = Imports {
+            rules: vec![rule("dc2", &["*"]), rule("*", &["Geo-*", "time"])],
+        };
         let of = |dc, service| is_imported(Some(&imports), dc, service);
         assert!(of("dc2", "shop") && of("DC2", "shop") && of("dc3", "geo-eu") && of("dc3", "TIME"));
         assert!(!of("dc3", "shop") && !of("dc3", "times") && !of("dc3", "geo"));
-        assert!(is_imported(None, "dc3", "shop") && !is_imported(Some(&Imports::default()), "dc2", "shop"));
+        assert!(
+            is_imported(None, "dc3", "shop")
+                && !is_imported(Some(&Imports::default()), "dc2", "shop")
+        );
     }
 }

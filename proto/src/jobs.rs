@@ -1,7 +1,8 @@
-//! Registry of this process's background jobs: state, runs, last error, and queue length. `/v1/operator/jobs` lists them.
+//! Registry of this process's background jobs: state, runs, last error, and queue length.
+//! `/v1/operator/jobs` lists them.
 //!
-//! One registry for the process, as with metrics: jobs are identified by name, and the code that runs one holds a [`Job`]. A run takes an
-//! uncontended lock once; requests never do.
+//! One registry for the process, as with metrics: jobs are identified by name, and the code that
+//! runs one holds a [`Job`]. A run takes an uncontended lock once; requests never do.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -49,7 +50,8 @@ pub struct JobStatus {
     pub name: &'static str,
     /// What it does.
     pub description: &'static str,
-    /// `running`: it works or waits for work; `idle`: it is not started, as a leader's job on a follower.
+    /// `running`: it works or waits for work; `idle`: it is not started, as a leader's job on a
+    /// follower.
     pub state: &'static str,
     /// Successful runs.
     pub runs: u64,
@@ -65,7 +67,8 @@ pub struct JobStatus {
     pub max_queue_len: u64,
 }
 
-/// Returns the job of this name, registering it if needed. `about` says what it does, `bound` is the maximum queue length (0: no queue).
+/// Returns the job of this name, registering it if needed. `about` says what it does, `bound` is
+/// the maximum queue length (0: no queue).
 pub fn job(name: &'static str, about: &'static str, bound: u64) -> Job {
     let mut all = REGISTRY.lock();
     if let Some(job_state) = all.iter().find(|job_state| job_state.name == name) {
@@ -98,11 +101,18 @@ impl JobState {
         JobStatus {
             name: self.name,
             description: self.about,
-            state: if self.runners.load(Ordering::Relaxed) > 0 { "running" } else { "idle" },
+            state: if self.runners.load(Ordering::Relaxed) > 0 {
+                "running"
+            } else {
+                "idle"
+            },
             runs: history.runs,
             failures: history.failures,
             last_run: history.last_run.map(ago),
-            last_error: history.last_error.as_ref().map(|(at, reason)| (ago(*at), reason.clone())),
+            last_error: history
+                .last_error
+                .as_ref()
+                .map(|(at, reason)| (ago(*at), reason.clone())),
             queue: self.queue.load(Ordering::Relaxed),
             max_queue_len: self.bound,
         }
@@ -150,7 +160,10 @@ impl Drop for RunGuard {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "a test needs some instant to count from")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test needs some instant to count from"
+)]
 mod tests {
     use super::*;
 
@@ -205,6 +218,12 @@ mod tests {
         assert_eq!(status_of("test-one", Instant::now()).state, "running");
         drop(second);
         assert_eq!(status_of("test-one", Instant::now()).state, "idle");
-        assert_eq!(list(Instant::now()).iter().filter(|job| job.name == "test-one").count(), 1);
+        assert_eq!(
+            list(Instant::now())
+                .iter()
+                .filter(|job| job.name == "test-one")
+                .count(),
+            1
+        );
     }
 }

@@ -3,8 +3,8 @@
 /// Configures the failover of a service.
 pub const SERVICE_RESOLVER: &str = "service-resolver";
 
-/// Kinds that configure Consul's service mesh, which Causeway does not have: entries are stored and returned, so that tools that write
-/// them work, and have no effect.
+/// Kinds that configure Consul's service mesh, which Causeway does not have: entries are stored and
+/// returned, so that tools that write them work, and have no effect.
 pub const WITHOUT_EFFECT: &[&str] = &[
     "api-gateway",
     "bound-api-gateway",

@@ -1,21 +1,21 @@
 //! The protocol of Causeway: its messages, and the rules that both ends of a call share.
 //!
 //! This crate does no I/O and depends on no role (server, agent or gateway). The prost messages
-//! serve as values in the store, in views and on the wire, so that there is only one conversion, from
-//! and to JSON, in `causeway-api`.
+//! serve as values in the store, in views and on the wire, so that there is only one conversion,
+//! from and to JSON, in `causeway-api`.
 //!
 //! * **Messages.** Each protobuf package in `schema/` is a module with its gRPC client and server,
 //!   such as [`catalog`], [`kv`] and [`federation`].
-//! * **Calls.** A [`channel`] takes gRPC requests, whether they go to this process, to a server or to
-//!   a gateway. A call carries its metadata ([`meta`]: datacenter, token, consistency, index, wait,
-//!   deadline) and its [`trace`] context in headers only, and the [`method`] table classifies it by
-//!   its path, so that routers and gateways forward a body without decoding it. [`rejection`] has the
-//!   errors, and [`peer`] the identity of the caller. [`tunnel`] has the paths and headers with which
-//!   the tunnel carries connections between datacenters.
-//! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names, [`imports`]
-//!   the datacenters that may answer for a service, [`member`] the gossip tags, [`kinds`] the kinds of
-//!   config entries, [`registration`] the fields that older servers drop, and [`vivaldi`] the network
-//!   coordinates.
+//! * **Calls.** A [`channel`] takes gRPC requests, whether they go to this process, to a server or
+//!   to a gateway. A call carries its metadata ([`meta`]: datacenter, token, consistency, index,
+//!   wait, deadline) and its [`trace`] context in headers only, and the [`method`] table classifies
+//!   it by its path, so that routers and gateways forward a body without decoding it. [`rejection`]
+//!   has the errors, and [`peer`] the identity of the caller. [`tunnel`] has the paths and headers
+//!   with which the tunnel carries connections between datacenters.
+//! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names,
+//!   [`imports`] the datacenters that may answer for a service, [`member`] the gossip tags,
+//!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
+//!   and [`vivaldi`] the network coordinates.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 
 pub mod access;
@@ -44,26 +44,86 @@ macro_rules! package {
     };
 }
 
-package!(acl, "causeway.acl.v1", "Tokens, policies and roles; service `Acl`.");
-package!(catalog, "causeway.catalog.v1", "Nodes, services and checks; service `Catalog`.");
+package!(
+    acl,
+    "causeway.acl.v1",
+    "Tokens, policies and roles; service `Acl`."
+);
+package!(
+    catalog,
+    "causeway.catalog.v1",
+    "Nodes, services and checks; service `Catalog`."
+);
 package!(health, "causeway.health.v1", "Service `Health`.");
-package!(view, "causeway.view.v1", "Live copies of topics; service `Views`.");
+package!(
+    view,
+    "causeway.view.v1",
+    "Live copies of topics; service `Views`."
+);
 package!(kv, "causeway.kv.v1", "Key/value entries; service `Kv`.");
-package!(session, "causeway.session.v1", "Sessions; service `Sessions`.");
-package!(signing, "causeway.signing.v1", "Certificates for agents; service `Signing`.");
-package!(snapshot, "causeway.snapshot.v1", "Whole states, saved and put back; service `Snapshots`.");
+package!(
+    session,
+    "causeway.session.v1",
+    "Sessions; service `Sessions`."
+);
+package!(
+    signing,
+    "causeway.signing.v1",
+    "Certificates for agents; service `Signing`."
+);
+package!(
+    snapshot,
+    "causeway.snapshot.v1",
+    "Whole states, saved and put back; service `Snapshots`."
+);
 package!(txn, "causeway.txn.v1", "Transactions; service `Txn`.");
-package!(journal, "causeway.journal.v1", "The journal of a datacenter: what changed lately.");
+package!(
+    journal,
+    "causeway.journal.v1",
+    "The journal of a datacenter: what changed lately."
+);
 package!(status, "causeway.status.v1", "Service `Status`.");
-package!(query, "causeway.query.v1", "Prepared queries; service `Queries`.");
-package!(config, "causeway.config.v1", "Definitions of the whole federation; service `Config`.");
-package!(operator, "causeway.operator.v1", "Operation of the servers; service `Operator`.");
-package!(coordinate, "causeway.coordinate.v1", "Network coordinates; service `Coordinates`.");
-package!(keyring, "causeway.keyring.v1", "Keys of gossip; service `Keyrings`.");
+package!(
+    query,
+    "causeway.query.v1",
+    "Prepared queries; service `Queries`."
+);
+package!(
+    config,
+    "causeway.config.v1",
+    "Definitions of the whole federation; service `Config`."
+);
+package!(
+    operator,
+    "causeway.operator.v1",
+    "Operation of the servers; service `Operator`."
+);
+package!(
+    coordinate,
+    "causeway.coordinate.v1",
+    "Network coordinates; service `Coordinates`."
+);
+package!(
+    keyring,
+    "causeway.keyring.v1",
+    "Keys of gossip; service `Keyrings`."
+);
 package!(event, "causeway.event.v1", "User events; service `Events`.");
-package!(raft, "causeway.raft.v1", "Raft between the servers of a datacenter; service `Raft`.");
-package!(command, "causeway.command.v1", "Records of the replicated log and of snapshots.");
-package!(federation, "causeway.federation.v1", "Between datacenters; services `Gossip` and `Directory`.");
+package!(
+    raft,
+    "causeway.raft.v1",
+    "Raft between the servers of a datacenter; service `Raft`."
+);
+package!(
+    command,
+    "causeway.command.v1",
+    "Records of the replicated log and of snapshots."
+);
+package!(
+    federation,
+    "causeway.federation.v1",
+    "Between datacenters; services `Gossip` and `Directory`."
+);
 
 impl std::fmt::Debug for acl::BootstrapRequest {
     /// Never shows the secret.
@@ -75,13 +135,17 @@ impl std::fmt::Debug for acl::BootstrapRequest {
 impl std::fmt::Debug for acl::LoginRequest {
     /// Never shows the JWT.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoginRequest").field("auth_method", &self.auth_method).finish_non_exhaustive()
+        f.debug_struct("LoginRequest")
+            .field("auth_method", &self.auth_method)
+            .finish_non_exhaustive()
     }
 }
 
 impl std::fmt::Debug for signing::Authority {
     /// Never shows the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").field("index", &self.index).finish_non_exhaustive()
+        f.debug_struct("Authority")
+            .field("index", &self.index)
+            .finish_non_exhaustive()
     }
 }

@@ -59,19 +59,21 @@ pub mod tag {
     pub const GATEWAY: &str = "gw";
     /// Comma-separated addresses that other datacenters dial to reach the gateway.
     pub const GATEWAY_WAN: &str = "gw_wan";
-    /// Port on the member's address, or address and port, at which a gateway accepts links: for the other gateways of its datacenter.
+    /// Port on the member's address, or address and port, at which a gateway accepts links: for the
+    /// other gateways of its datacenter.
     pub const GATEWAY_LINKS: &str = "gw_links";
     /// `1`: the LAN RPC of the server or gateway uses TLS.
     pub const TLS: &str = "tls";
-    /// Comma-separated sockets on which the process listens: `address:port`, or a port alone for all addresses of its machine.
-    /// Connections of other datacenters never lead there. Releases up to 0.2.0 do not have this tag.
+    /// Comma-separated sockets on which the process listens: `address:port`, or a port alone for
+    /// all addresses of its machine. Connections of other datacenters never lead there. Releases up
+    /// to 0.2.0 do not have this tag.
     pub const LISTENERS: &str = "listeners";
     /// Raft ID of a server, decimal.
     pub const RAFT: &str = "raft_id";
     /// Highest feature level that a server supports; absent: 1.
     pub const FEATURE_LEVEL: &str = "feature_level";
-    /// Index at which a server last restored a snapshot; absent: not since its start. Registrations newer than the snapshot are lost, so
-    /// agents then run anti-entropy.
+    /// Index at which a server last restored a snapshot; absent: not since its start. Registrations
+    /// newer than the snapshot are lost, so agents then run anti-entropy.
     pub const RESTORED: &str = "restored";
 }
 
@@ -124,37 +126,62 @@ impl Member {
         if !self.is_server() {
             return None;
         }
-        Some(SocketAddr::new(self.ip(), self.tag(tag::PORT).parse().ok()?))
+        Some(SocketAddr::new(
+            self.ip(),
+            self.tag(tag::PORT).parse().ok()?,
+        ))
     }
 
     /// LAN RPC address of a gateway.
     pub fn gateway_addr(&self) -> Option<SocketAddr> {
-        Some(SocketAddr::new(self.ip(), self.tag(tag::GATEWAY).parse().ok()?))
+        Some(SocketAddr::new(
+            self.ip(),
+            self.tag(tag::GATEWAY).parse().ok()?,
+        ))
     }
 
-    /// Address at which a gateway accepts links from other gateways of its datacenter; `None`: it accepts none, or runs an older release.
+    /// Address at which a gateway accepts links from other gateways of its datacenter; `None`: it
+    /// accepts none, or runs an older release.
     pub fn gateway_links(&self) -> Option<SocketAddr> {
         let at = self.tag(tag::GATEWAY_LINKS);
-        at.parse().ok().or_else(|| Some(SocketAddr::new(self.ip(), at.parse().ok()?)))
+        at.parse()
+            .ok()
+            .or_else(|| Some(SocketAddr::new(self.ip(), at.parse().ok()?)))
     }
 
-    /// Sockets on which the member listens. An unspecified address stands for all addresses of its machine. Of a member of an earlier
-    /// release only those of gossip, RPC and links are known.
+    /// Sockets on which the member listens. An unspecified address stands for all addresses of its
+    /// machine. Of a member of an earlier release only those of gossip, RPC and links are known.
     pub fn listeners(&self) -> impl Iterator<Item = SocketAddr> {
         let parse = |text: &str| -> Option<SocketAddr> {
-            text.parse().ok().or_else(|| Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), text.parse().ok()?)))
+            text.parse().ok().or_else(|| {
+                Some(SocketAddr::new(
+                    Ipv4Addr::UNSPECIFIED.into(),
+                    text.parse().ok()?,
+                ))
+            })
         };
-        let advertised = [Some(self.addr), self.rpc_addr(), self.gateway_addr(), self.gateway_links()];
-        self.tag(tag::LISTENERS).split(',').filter_map(parse).chain(advertised.into_iter().flatten())
+        let advertised = [
+            Some(self.addr),
+            self.rpc_addr(),
+            self.gateway_addr(),
+            self.gateway_links(),
+        ];
+        self.tag(tag::LISTENERS)
+            .split(',')
+            .filter_map(parse)
+            .chain(advertised.into_iter().flatten())
     }
 
     /// Addresses that other datacenters dial to reach a gateway; empty: it only dials out.
     pub fn gateway_wan(&self) -> impl Iterator<Item = &str> {
-        self.tag(tag::GATEWAY_WAN).split(',').filter(|address| !address.is_empty())
+        self.tag(tag::GATEWAY_WAN)
+            .split(',')
+            .filter(|address| !address.is_empty())
     }
 }
 
-/// The value of [`tag::LISTENERS`] for these sockets. If their addresses take more than `max_bytes` bytes, it names only the ports.
+/// The value of [`tag::LISTENERS`] for these sockets. If their addresses take more than `max_bytes`
+/// bytes, it names only the ports.
 pub fn listeners_tag(sockets: &[SocketAddr], max_bytes: usize) -> String {
     let join = |has_addresses: bool| {
         let text = |at: &SocketAddr| match has_addresses && !at.ip().is_unspecified() {
@@ -163,7 +190,9 @@ pub fn listeners_tag(sockets: &[SocketAddr], max_bytes: usize) -> String {
         };
         Vec::from_iter(sockets.iter().map(text).collect::<BTreeSet<_>>()).join(",")
     };
-    Some(join(true)).filter(|text| text.len() <= max_bytes).unwrap_or_else(|| join(false))
+    Some(join(true))
+        .filter(|text| text.len() <= max_bytes)
+        .unwrap_or_else(|| join(false))
 }
 
 /// All members, sorted by name; immutable, and replaced on each change.
@@ -172,22 +201,32 @@ pub type Members = Arc<Vec<Member>>;
 /// First feature level with derived tokens ([`crate::access::DerivedToken`]).
 const DERIVED_TOKENS_LEVEL: u32 = 2;
 
-/// First feature level that stores everything that [`crate::access::needs_feature_level_3`] recognises.
+/// First feature level that stores everything that [`crate::access::needs_feature_level_3`]
+/// recognises.
 pub const TEMPLATED_POLICIES_LEVEL: u32 = 3;
 
-/// Returns a live server without support for a feature level: as the leader it would silently drop new fields.
+/// Returns a live server without support for a feature level: as the leader it would silently drop
+/// new fields.
 pub fn server_below_level(members: &[Member], needed: u32) -> Option<&Member> {
-    members.iter().find(|m| m.is_server() && m.is_alive() && !supports_level(m, needed))
+    members
+        .iter()
+        .find(|m| m.is_server() && m.is_alive() && !supports_level(m, needed))
 }
 
 fn supports_level(server: &Member, needed: u32) -> bool {
-    server.tag(tag::FEATURE_LEVEL).parse::<u32>().is_ok_and(|level| level >= needed)
+    server
+        .tag(tag::FEATURE_LEVEL)
+        .parse::<u32>()
+        .is_ok_and(|level| level >= needed)
 }
 
-/// Whether all servers of the datacenter support a feature level, including failed ones, which may return unchanged. `false` while no
-/// server is known.
+/// Whether all servers of the datacenter support a feature level, including failed ones, which may
+/// return unchanged. `false` while no server is known.
 pub fn servers_support_level(members: &[Member], needed: u32) -> bool {
-    let mut servers = members.iter().filter(|m| m.is_server() && m.status != MemberStatus::Left).peekable();
+    let mut servers = members
+        .iter()
+        .filter(|m| m.is_server() && m.status != MemberStatus::Left)
+        .peekable();
     servers.peek().is_some() && servers.all(|server| supports_level(server, needed))
 }
 

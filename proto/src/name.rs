@@ -20,7 +20,9 @@ pub enum NameError {
         rule: &'static str,
     },
     /// A reserved word.
-    #[error("datacenter {name:?} is not allowed: the word asks for the nearest datacenter; choose another name")]
+    #[error(
+        "datacenter {name:?} is not allowed: the word asks for the nearest datacenter; choose another name"
+    )]
     Reserved {
         /// The name.
         name: String,
@@ -37,9 +39,11 @@ pub enum NameError {
     },
 }
 
-/// Prefix of the keys by which gateways address the federation's state. Users can neither see nor write them.
+/// Prefix of the keys by which gateways address the federation's state. Users can neither see nor
+/// write them.
 pub const FEDERATION_PREFIX: &str = "causeway/federation/";
-/// Prefix of the keys in which `causeway import` records what it wrote. Lists of a shorter prefix leave them out.
+/// Prefix of the keys in which `causeway import` records what it wrote. Lists of a shorter prefix
+/// leave them out.
 pub const IMPORT_PREFIX: &str = "causeway/import/";
 
 /// Whether a key, or every key with this prefix, belongs to the federation's state.
@@ -65,19 +69,32 @@ pub fn own_datacenter(name: &str) -> Result<String, NameError> {
     }
 }
 
-/// Validates a datacenter's name: letters, digits, `-` and `_`, up to 64 bytes. Returns it in lower case, as Consul does.
+/// Validates a datacenter's name: letters, digits, `-` and `_`, up to 64 bytes. Returns it in lower
+/// case, as Consul does.
 pub fn datacenter(name: &str) -> Result<String, NameError> {
-    check("datacenter", name, 64, "only a-z, 0-9, - and _", |c| c.is_ascii_alphanumeric() || c == '-' || c == '_')?;
+    check("datacenter", name, 64, "only a-z, 0-9, - and _", |c| {
+        c.is_ascii_alphanumeric() || c == '-' || c == '_'
+    })?;
     Ok(name.to_ascii_lowercase())
 }
 
-/// Validates a node's name: up to 128 bytes without control characters and `/`, with spaces only between words. Names that are no DNS
-/// labels are allowed, as in Consul, but DNS cannot find them.
+/// Validates a node's name: up to 128 bytes without control characters and `/`, with spaces only
+/// between words. Names that are no DNS labels are allowed, as in Consul, but DNS cannot find them.
 pub fn node(name: &str) -> Result<(), NameError> {
     let what = "node name";
     let rule = "no space but between words, no control characters and no /";
-    check(what, name, 128, rule, |c| (c == ' ' || !c.is_whitespace()) && !c.is_control() && c != '/')?;
-    if name.trim() == name { Ok(()) } else { Err(NameError::Character { what, name: name.to_owned(), rule }) }
+    check(what, name, 128, rule, |c| {
+        (c == ' ' || !c.is_whitespace()) && !c.is_control() && c != '/'
+    })?;
+    if name.trim() == name {
+        Ok(())
+    } else {
+        Err(NameError::Character {
+            what,
+            name: name.to_owned(),
+            rule,
+        })
+    }
 }
 
 /// Whether a name consists of DNS labels (letters, digits, `-`, `_`), separated by dots.
@@ -85,7 +102,9 @@ pub fn is_dns(name: &str) -> bool {
     !name.is_empty()
         && name.split('.').all(|label| {
             (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+                && label
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         })
 }
 
@@ -100,10 +119,18 @@ fn check(
         return Err(NameError::Empty { what });
     }
     if name.len() > max {
-        return Err(NameError::Long { what, len: name.len(), max });
+        return Err(NameError::Long {
+            what,
+            len: name.len(),
+            max,
+        });
     }
     if !name.chars().all(allowed) {
-        return Err(NameError::Character { what, name: name.to_owned(), rule });
+        return Err(NameError::Character {
+            what,
+            name: name.to_owned(),
+            rule,
+        });
     }
     Ok(())
 }

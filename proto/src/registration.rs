@@ -65,7 +65,11 @@ fn reduce_check(check: &mut Check) {
     if let Some(d) = &mut check.definition {
         d.tcp_use_tls = false;
         d.grpc_use_tls = false;
-        for text in [&mut d.tls_server_name, &mut d.os_service, &mut d.session_name] {
+        for text in [
+            &mut d.tls_server_name,
+            &mut d.os_service,
+            &mut d.session_name,
+        ] {
             text.clear();
         }
     }
@@ -96,12 +100,33 @@ mod tests {
 
     #[test]
     fn what_the_first_release_leaves_out_is_told_and_taken_out() {
-        let here = || Some(Locality { region: "r".into(), zone: String::new() }.into());
+        let here = || {
+            Some(
+                Locality {
+                    region: "r".into(),
+                    zone: String::new(),
+                }
+                .into(),
+            )
+        };
         let plain = RegisterRequest {
-            node: Some(Node { name: "n".into(), ..Node::default() }),
-            service: Some(Service { name: "web".into(), port: 80, ..Service::default() }),
+            node: Some(Node {
+                name: "n".into(),
+                ..Node::default()
+            }),
+            service: Some(Service {
+                name: "web".into(),
+                port: 80,
+                ..Service::default()
+            }),
             checks: vec![Check {
-                definition: Some(CheckDefinition { tcp: "a:1".into(), ..CheckDefinition::default() }.into()),
+                definition: Some(
+                    CheckDefinition {
+                        tcp: "a:1".into(),
+                        ..CheckDefinition::default()
+                    }
+                    .into(),
+                ),
                 ..Check::default()
             }],
             ..RegisterRequest::default()
@@ -110,20 +135,44 @@ mod tests {
         let changes: [Change; 4] = [
             |r, at| r.node.as_mut().unwrap().locality = at,
             |r, at| r.service.as_mut().unwrap().locality = at,
-            |r, _| r.service.as_mut().unwrap().ports.push(ServicePort::default()),
+            |r, _| {
+                r.service
+                    .as_mut()
+                    .unwrap()
+                    .ports
+                    .push(ServicePort::default())
+            },
             |r, _| r.checks[0].definition.as_mut().unwrap().tcp_use_tls = true,
         ];
         for change in changes {
             let mut more = plain.clone();
             change(&mut more, here());
-            assert_eq!(without_level_3_fields(&more), Some(plain.clone()), "{more:?}");
+            assert_eq!(
+                without_level_3_fields(&more),
+                Some(plain.clone()),
+                "{more:?}"
+            );
         }
         let txn = |service| {
-            let op = ServiceOp { verb: "set".into(), node: "n".into(), service: Some(service) };
-            TxnRequest { ops: vec![Op { op: Some(op::Op::Service(op)) }] }
+            let op = ServiceOp {
+                verb: "set".into(),
+                node: "n".into(),
+                service: Some(service),
+            };
+            TxnRequest {
+                ops: vec![Op {
+                    op: Some(op::Op::Service(op)),
+                }],
+            }
         };
         assert_eq!(txn_without_level_3_fields(&txn(Service::default())), None);
-        let more = txn(Service { locality: here(), ..Service::default() });
-        assert_eq!(txn_without_level_3_fields(&more), Some(txn(Service::default())));
+        let more = txn(Service {
+            locality: here(),
+            ..Service::default()
+        });
+        assert_eq!(
+            txn_without_level_3_fields(&more),
+            Some(txn(Service::default()))
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Network coordinates, which estimate the round trip between any two nodes from few measurements.
 //!
-//! Vivaldi (Dabek and others, SIGCOMM 2004) with heights, with Serf's constants and extensions: an adjustment by recent errors (Ledlie
-//! and others, NSDI 2007), a median filter for each node's round trips, and gravity towards the origin against drift. Pure: the caller
-//! passes round trips and random numbers.
+//! Vivaldi (Dabek and others, SIGCOMM 2004) with heights, with Serf's constants and extensions: an
+//! adjustment by recent errors (Ledlie and others, NSDI 2007), a median filter for each node's
+//! round trips, and gravity towards the origin against drift. Pure: the caller passes round trips
+//! and random numbers.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -53,16 +54,32 @@ pub fn check(coord: &Coordinate) -> Result<(), CoordinateError> {
         return Err(CoordinateError::Dimensions);
     }
     let rest = [coord.error, coord.adjustment, coord.height];
-    if coord.vec.iter().chain(&rest).all(|n| n.is_finite()) { Ok(()) } else { Err(CoordinateError::Invalid) }
+    if coord.vec.iter().chain(&rest).all(|n| n.is_finite()) {
+        Ok(())
+    } else {
+        Err(CoordinateError::Invalid)
+    }
 }
 
 /// The initial coordinate, of unknown position.
 pub fn unknown() -> Coordinate {
-    Coordinate { vec: vec![0.0; DIMENSIONS], error: MAX_ERROR, adjustment: 0.0, height: MIN_HEIGHT }
+    Coordinate {
+        vec: vec![0.0; DIMENSIONS],
+        error: MAX_ERROR,
+        adjustment: 0.0,
+        height: MIN_HEIGHT,
+    }
 }
 
 fn raw_distance(a: &Coordinate, b: &Coordinate) -> f64 {
-    a.vec.iter().zip(&b.vec).map(|(a, b)| (a - b) * (a - b)).sum::<f64>().sqrt() + a.height + b.height
+    a.vec
+        .iter()
+        .zip(&b.vec)
+        .map(|(a, b)| (a - b) * (a - b))
+        .sum::<f64>()
+        .sqrt()
+        + a.height
+        + b.height
 }
 
 /// The estimated round trip in seconds; `None`: different dimensions.
@@ -114,8 +131,8 @@ impl Vivaldi {
         self.latencies.retain(|name, _| keep(name));
     }
 
-    /// Applies a measured round trip to a node with this coordinate. `random` returns numbers from 0 to 1, for a direction if both are at
-    /// the same point.
+    /// Applies a measured round trip to a node with this coordinate. `random` returns numbers from
+    /// 0 to 1, for a direction if both are at the same point.
     pub fn update(
         &mut self,
         node: &Arc<str>,
@@ -134,7 +151,8 @@ impl Vivaldi {
         // The adjustment covers the error of the distance without adjustments.
         self.adjustment_samples[self.next_sample] = rtt - raw_distance(&self.coord, other);
         self.next_sample = (self.next_sample + 1) % ADJUSTMENT_WINDOW;
-        self.coord.adjustment = self.adjustment_samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
+        self.coord.adjustment =
+            self.adjustment_samples.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
 
         let origin = unknown();
         let away = distance(&origin, &self.coord).unwrap_or_default();
@@ -168,7 +186,8 @@ impl Vivaldi {
         let rtt = rtt.max(ZERO_THRESHOLD);
         let relative_error = (estimate - rtt).abs() / rtt;
         // The node with the smaller error moves less.
-        let weight = self.coord.error / (self.coord.error + other.error.max(0.0)).max(ZERO_THRESHOLD);
+        let weight =
+            self.coord.error / (self.coord.error + other.error.max(0.0)).max(ZERO_THRESHOLD);
         let error = CE * weight * relative_error + self.coord.error * (1.0 - CE * weight);
         self.coord.error = error.min(MAX_ERROR);
         self.apply_force(CC * weight * (rtt - estimate), other, random);
@@ -176,7 +195,13 @@ impl Vivaldi {
 
     /// Moves away from the other node with this force, or towards it if negative.
     fn apply_force(&mut self, force: f64, other: &Coordinate, random: &mut impl FnMut() -> f64) {
-        let mut away: Vec<f64> = self.coord.vec.iter().zip(&other.vec).map(|(a, b)| a - b).collect();
+        let mut away: Vec<f64> = self
+            .coord
+            .vec
+            .iter()
+            .zip(&other.vec)
+            .map(|(a, b)| a - b)
+            .collect();
         let length = |v: &[f64]| v.iter().map(|n| n * n).sum::<f64>().sqrt();
         let apart = length(&away);
         let mut size = apart;
@@ -201,12 +226,13 @@ impl Vivaldi {
     }
 }
 
-/// Computes coordinates of places from the round trips between them, in seconds. Deterministic. Places without any round trip remain at
-/// the initial coordinate.
+/// Computes coordinates of places from the round trips between them, in seconds. Deterministic.
+/// Places without any round trip remain at the initial coordinate.
 pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
     let mut all = vec![Vivaldi::default(); places];
     let names: Vec<Arc<str>> = (0..places).map(|n| n.to_string().into()).collect();
-    // A handful of places converges within a few hundred rounds, a hundred places within a few dozen.
+    // A handful of places converges within a few hundred rounds, a hundred places within a few
+    // dozen.
     let rounds = (100_000 / rtts.len().max(1)).clamp(20, 400);
 
     let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
@@ -221,10 +247,19 @@ pub fn embed(places: usize, rtts: &[(usize, usize, f64)]) -> Vec<Coordinate> {
     for _ in 0..rounds {
         for (a, b, rtt) in rtts {
             for (own, other) in [(*a, *b), (*b, *a)] {
-                let Some(to) = all.get(other).map(|v| v.coord.clone()) else { continue };
-                let (Some(place), Some(name)) = (all.get_mut(own), names.get(other)) else { continue };
+                let Some(to) = all.get(other).map(|v| v.coord.clone()) else {
+                    continue;
+                };
+                let (Some(place), Some(name)) = (all.get_mut(own), names.get(other)) else {
+                    continue;
+                };
                 // Rejected measurements are ignored.
-                let _ = place.update(name, &to, Duration::try_from_secs_f64(*rtt).unwrap_or_default(), &mut random);
+                let _ = place.update(
+                    name,
+                    &to,
+                    Duration::try_from_secs_f64(*rtt).unwrap_or_default(),
+                    &mut random,
+                );
             }
         }
     }
@@ -240,18 +275,28 @@ mod tests {
 
     impl Dice {
         fn roll(&mut self) -> f64 {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            self.0 = self
+                .0
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (self.0 >> 11) as f64 / (1_u64 << 53) as f64
         }
     }
 
-    /// Nodes on a plane, each behind an access link, with jitter on each round trip: the median error is small.
+    /// Nodes on a plane, each behind an access link, with jitter on each round trip: the median
+    /// error is small.
     #[test]
     fn a_grid_is_found_again() {
         for seed in 1..=8 {
             let mut dice = Dice(seed);
             let nodes: Vec<(f64, f64, f64)> = (0..25)
-                .map(|n| (f64::from(n % 5) * 0.01, f64::from(n / 5) * 0.01, 0.000_2 + dice.roll() * 0.002))
+                .map(|n| {
+                    (
+                        f64::from(n % 5) * 0.01,
+                        f64::from(n / 5) * 0.01,
+                        0.000_2 + dice.roll() * 0.002,
+                    )
+                })
                 .collect();
             let truth = |a: usize, b: usize| {
                 let ((ax, ay, ah), (bx, by, bh)) = (nodes[a], nodes[b]);
@@ -265,10 +310,16 @@ mod tests {
                     if own == other {
                         continue;
                     }
-                    let jitter = if dice.roll() < 0.02 { 3.0 } else { 1.0 + dice.roll() * 0.05 };
+                    let jitter = if dice.roll() < 0.02 {
+                        3.0
+                    } else {
+                        1.0 + dice.roll() * 0.05
+                    };
                     let to = all[other].coordinate().clone();
                     let rtt = Duration::from_secs_f64(truth(own, other) * jitter);
-                    all[own].update(&names[other], &to, rtt, || dice.roll()).unwrap();
+                    all[own]
+                        .update(&names[other], &to, rtt, || dice.roll())
+                        .unwrap();
                 }
             }
             let mut relative_error = Vec::new();
@@ -282,8 +333,15 @@ mod tests {
             let median = relative_error[relative_error.len() / 2];
             let p95 = relative_error[relative_error.len() * 95 / 100];
             println!("seed {seed}: median error {median:.3}, 95 % below {p95:.3}");
-            assert!(median < 0.10 && p95 < 0.35, "seed {seed}: median error {median:.3}, 95 % {p95:.3}");
-            assert!(all.iter().all(|v| v.resets() == 0 && v.coordinate().error < 0.3), "seed {seed}");
+            assert!(
+                median < 0.10 && p95 < 0.35,
+                "seed {seed}: median error {median:.3}, 95 % {p95:.3}"
+            );
+            assert!(
+                all.iter()
+                    .all(|v| v.resets() == 0 && v.coordinate().error < 0.3),
+                "seed {seed}"
+            );
         }
     }
 
@@ -292,11 +350,24 @@ mod tests {
     fn nothing_that_is_told_does_harm() {
         let mut dice = Dice(11);
         let mut own = Vivaldi::default();
-        let strange = [0.0, -1.0, 1e300, -1e300, 1e-300, f64::NAN, f64::INFINITY, f64::MAX];
+        let strange = [
+            0.0,
+            -1.0,
+            1e300,
+            -1e300,
+            1e-300,
+            f64::NAN,
+            f64::INFINITY,
+            f64::MAX,
+        ];
         for n in 0..100_000 {
             let mut number = || {
                 let roll = dice.roll();
-                if roll < 0.2 { strange[(dice.roll() * 8.0) as usize] } else { (roll - 0.5) * 4.0 }
+                if roll < 0.2 {
+                    strange[(dice.roll() * 8.0) as usize]
+                } else {
+                    (roll - 0.5) * 4.0
+                }
             };
             let other = Coordinate {
                 vec: (0..DIMENSIONS).map(|_| number()).collect(),
@@ -314,7 +385,11 @@ mod tests {
     #[test]
     fn distances_are_those_of_serf() {
         let at = |x: f64, adjustment: f64| {
-            let mut coord = Coordinate { height: 0.001, adjustment, ..unknown() };
+            let mut coord = Coordinate {
+                height: 0.001,
+                adjustment,
+                ..unknown()
+            };
             coord.vec[0] = x;
             coord
         };
@@ -335,9 +410,24 @@ mod tests {
         let mut own = Vivaldi::default();
         let ms = Duration::from_millis(1);
         let mut update = |coord: &Coordinate, rtt| own.update(&"a".into(), coord, rtt, || 0.3);
-        assert_eq!(update(&Coordinate::default(), ms), Err(CoordinateError::Dimensions));
-        assert_eq!(update(&Coordinate { height: f64::NAN, ..unknown() }, ms), Err(CoordinateError::Invalid));
-        assert_eq!(update(&unknown(), Duration::from_secs(11)), Err(CoordinateError::TooLong));
+        assert_eq!(
+            update(&Coordinate::default(), ms),
+            Err(CoordinateError::Dimensions)
+        );
+        assert_eq!(
+            update(
+                &Coordinate {
+                    height: f64::NAN,
+                    ..unknown()
+                },
+                ms
+            ),
+            Err(CoordinateError::Invalid)
+        );
+        assert_eq!(
+            update(&unknown(), Duration::from_secs(11)),
+            Err(CoordinateError::TooLong)
+        );
         assert_eq!(update(&unknown(), ms), Ok(()));
         assert_eq!(own.latencies.len(), 1);
         own.retain(|_| false);
@@ -348,7 +438,10 @@ mod tests {
     fn one_slow_answer_is_no_distance() {
         let mut own = Vivaldi::default();
         let name = "a".into();
-        let taken: Vec<f64> = [0.01, 0.9, 0.011, 0.012, 5.0].iter().map(|rtt| own.filtered(&name, *rtt)).collect();
+        let taken: Vec<f64> = [0.01, 0.9, 0.011, 0.012, 5.0]
+            .iter()
+            .map(|rtt| own.filtered(&name, *rtt))
+            .collect();
         assert_eq!(taken, [0.01, 0.9, 0.011, 0.012, 0.012]);
     }
 
@@ -360,7 +453,10 @@ mod tests {
         assert_eq!(embed(4, &rtts), coords, "the same anywhere");
         for (a, b, rtt) in rtts {
             let found = distance(&coords[a], &coords[b]).unwrap();
-            assert!((found - rtt).abs() < rtt * 0.1, "{a} {b}: {found} instead of {rtt}");
+            assert!(
+                (found - rtt).abs() < rtt * 0.1,
+                "{a} {b}: {found} instead of {rtt}"
+            );
         }
         assert_eq!(coords[3], unknown());
         assert!(embed(0, &[]).is_empty());

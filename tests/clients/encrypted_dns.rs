@@ -1,4 +1,5 @@
-//! Clients of encrypted DNS, with the commands and files of `docs/dns.md`. Only addresses, ports and paths are the test's.
+//! Clients of encrypted DNS, with the commands and files of `docs/dns.md`. Only addresses, ports
+//! and paths are the test's.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,9 @@ pub const PAGE: &str = include_str!("../../docs/dns.md");
 
 /// A file from the page.
 fn file(name: &str) -> String {
-    let (_, rest) = PAGE.split_once(&format!(" {name}\n")).unwrap_or_else(|| panic!("docs/dns.md has no file {name}"));
+    let (_, rest) = PAGE
+        .split_once(&format!(" {name}\n"))
+        .unwrap_or_else(|| panic!("docs/dns.md has no file {name}"));
     rest.split_once("\n```").unwrap().0.to_owned()
 }
 
@@ -29,7 +32,10 @@ struct Stage {
 /// Arguments of the page's command that creates a certificate.
 pub fn certificate_command() -> String {
     let (_, command) = PAGE.split_once("`causeway tls cert create").unwrap();
-    format!("tls cert create{}", command.split_once('`').unwrap().0.replace('\n', " "))
+    format!(
+        "tls cert create{}",
+        command.split_once('`').unwrap().0.replace('\n', " ")
+    )
 }
 
 /// Creates a CA and a certificate by the page's commands. Returns their directory.
@@ -37,9 +43,20 @@ fn certify(dir: &Dir, address: &str) -> PathBuf {
     let certs = dir.0.join("certs");
     fs::create_dir_all(&certs).unwrap();
     let create = certificate_command().replace("192.0.2.10", address);
-    for args in [vec!["tls", "ca", "create"], create.split_whitespace().collect()] {
-        let done = Command::new(causeway()).args(&args).current_dir(&certs).output().unwrap();
-        assert!(done.status.success(), "{args:?}: {}", String::from_utf8_lossy(&done.stderr));
+    for args in [
+        vec!["tls", "ca", "create"],
+        create.split_whitespace().collect(),
+    ] {
+        let done = Command::new(causeway())
+            .args(&args)
+            .current_dir(&certs)
+            .output()
+            .unwrap();
+        assert!(
+            done.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&done.stderr)
+        );
     }
     certs
 }
@@ -54,7 +71,10 @@ fn config(node: &Node, certs: &Path, address: &str) -> Value {
         }},
         "service": {"name": "web", "address": address, "port": node.http},
     });
-    config.as_object_mut().unwrap().extend(own.as_object().unwrap().clone());
+    config
+        .as_object_mut()
+        .unwrap()
+        .extend(own.as_object().unwrap().clone());
     config
 }
 
@@ -74,9 +94,19 @@ fn stage(name: &str) -> Stage {
     node.start();
     wait("the service", TEST_TIMEOUT, || {
         let found = node.dig("web.service.consul.", hickory_proto::rr::RecordType::A)?;
-        if found.answers.len() == 1 { Ok(()) } else { Err(format!("{found:?}")) }
+        if found.answers.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
     });
-    Stage { node, ca: certs.join("consul-agent-ca.pem"), tls, https, dir }
+    Stage {
+        node,
+        ca: certs.join("consul-agent-ca.pem"),
+        tls,
+        https,
+        dir,
+    }
 }
 
 #[test]
@@ -90,14 +120,25 @@ fn kdig_and_curl_over_tls_https_and_quic() {
     let ca = s.ca.display().to_string();
     for line in commands.split_once("\n```").unwrap().0.lines() {
         let line = line.split(" #").next().unwrap();
-        let port = if line.contains("https") { s.https } else { s.tls };
+        let port = if line.contains("https") {
+            s.https
+        } else {
+            s.tls
+        };
         let line = line
             .replace("consul-agent-ca.pem", &ca)
             .replace("@192.0.2.10", &format!("@127.0.0.1 -p {port} +time=10"))
             .replace("192.0.2.10", &format!("127.0.0.1:{port}"))
-            .replace("web.service.consul/", &format!("web.service.consul:{}/v1/agent/self", s.node.http));
+            .replace(
+                "web.service.consul/",
+                &format!("web.service.consul:{}/v1/agent/self", s.node.http),
+            );
         let words: Vec<&str> = line.split_whitespace().collect();
-        let (program, answer) = if words[0] == "kdig" { (&kdig, "127.0.0.1\n") } else { (&curl, "\"one\"") };
+        let (program, answer) = if words[0] == "kdig" {
+            (&kdig, "127.0.0.1\n")
+        } else {
+            (&curl, "\"one\"")
+        };
         let text = output(program, &words[1..]);
         assert!(text.contains(answer), "{line}\n{text}");
         query_count += 1;
@@ -106,8 +147,19 @@ fn kdig_and_curl_over_tls_https_and_quic() {
 
     // A client that expects another name refuses the certificate.
     let port = s.tls.to_string();
-    let wrong = ["@127.0.0.1", "-p", &port, &format!("+tls-ca={ca}"), "+tls-hostname=other.example.com", "+retry=0"];
-    let refused = Command::new(&kdig).args(wrong).arg("web.service.consul").output().unwrap();
+    let wrong = [
+        "@127.0.0.1",
+        "-p",
+        &port,
+        &format!("+tls-ca={ca}"),
+        "+tls-hostname=other.example.com",
+        "+retry=0",
+    ];
+    let refused = Command::new(&kdig)
+        .args(wrong)
+        .arg("web.service.consul")
+        .output()
+        .unwrap();
     assert!(!String::from_utf8_lossy(&refused.stdout).contains("127.0.0.1\n"));
 }
 
@@ -122,15 +174,29 @@ fn unbound(program: &Path, dir: &Path, part: &str) -> (Daemon, u16) {
     );
     fs::write(dir.join("unbound.conf"), own + part).unwrap();
     let mut command = Command::new(program);
-    command.args(["-d", "-p", "-c"]).arg(dir.join("unbound.conf"));
+    command
+        .args(["-d", "-p", "-c"])
+        .arg(dir.join("unbound.conf"));
     (Daemon::start(command, &dir.join("log")), port)
 }
 
 fn addresses(kdig: &Path, port: u16, name: &str) -> String {
-    output(kdig, ["@127.0.0.1", "-p", &port.to_string(), "+short", "+time=5", name, "A"])
+    output(
+        kdig,
+        [
+            "@127.0.0.1",
+            "-p",
+            &port.to_string(),
+            "+short",
+            "+time=5",
+            name,
+            "A",
+        ],
+    )
 }
 
-/// A resolver with strict QNAME minimisation (RFC 9156), which treats NXDOMAIN as valid for all names below.
+/// A resolver with strict QNAME minimisation (RFC 9156), which treats NXDOMAIN as valid for all
+/// names below.
 #[test]
 #[ignore = "needs clients"]
 fn unbound_finds_names_label_by_label() {
@@ -143,7 +209,12 @@ fn unbound_finds_names_label_by_label() {
         s.node.dns
     );
     let (running, port) = unbound(&program, &s.dir.0.join("unbound"), &part);
-    for name in ["web.service.consul", "web.service.dc1.consul", "one.node.dc1.consul", "_web._tcp.service.consul"] {
+    for name in [
+        "web.service.consul",
+        "web.service.dc1.consul",
+        "one.node.dc1.consul",
+        "_web._tcp.service.consul",
+    ] {
         wait(name, TEST_TIMEOUT, || match addresses(&kdig, port, name) {
             text if text == "127.0.0.1\n" => Ok(()),
             text => Err(format!("{text}\n{}", running.log())),
@@ -164,5 +235,8 @@ fn recursors_are_taken() {
     config["recursors"] = json!(["https://dns.example.com/dns-query"]);
     fs::write(&path, config.to_string()).unwrap();
     let text = output(Path::new(causeway()), [Path::new("validate"), &path]);
-    assert!(text.contains("\"recursors\"") && text.contains("#dns.example.com"), "{text}");
+    assert!(
+        text.contains("\"recursors\"") && text.contains("#dns.example.com"),
+        "{text}"
+    );
 }

@@ -25,7 +25,10 @@ fn backend(address: &str) -> u16 {
             let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
             if stream.read(&mut request).is_ok_and(|n| n > 0) {
                 let body = port.to_string();
-                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+                let head = format!(
+                    "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+                    body.len()
+                );
                 let _ = stream.write_all((head + &body).as_bytes());
             }
         }
@@ -36,16 +39,34 @@ fn backend(address: &str) -> u16 {
 /// Address and state (`UP`, `DOWN`, `MAINT`) of each server of the backend.
 fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
     let mut stream = UnixStream::connect(socket).map_err(|e| e.to_string())?;
-    stream.set_read_timeout(Some(TEST_TIMEOUT)).map_err(|e| e.to_string())?;
-    stream.write_all(b"show stat web 4 -1\n").map_err(|e| e.to_string())?;
+    stream
+        .set_read_timeout(Some(TEST_TIMEOUT))
+        .map_err(|e| e.to_string())?;
+    stream
+        .write_all(b"show stat web 4 -1\n")
+        .map_err(|e| e.to_string())?;
     let mut text = String::new();
-    stream.read_to_string(&mut text).map_err(|e| e.to_string())?;
+    stream
+        .read_to_string(&mut text)
+        .map_err(|e| e.to_string())?;
     let mut lines = text.lines();
-    let names: Vec<&str> = lines.next().ok_or("nothing")?.trim_start_matches("# ").split(',').collect();
-    let column = |name: &str| names.iter().position(|n| *n == name).ok_or(format!("no {name} in {names:?}"));
+    let names: Vec<&str> = lines
+        .next()
+        .ok_or("nothing")?
+        .trim_start_matches("# ")
+        .split(',')
+        .collect();
+    let column = |name: &str| {
+        names
+            .iter()
+            .position(|n| *n == name)
+            .ok_or(format!("no {name} in {names:?}"))
+    };
     let status = column("status")?;
     let address = column("addr")?;
-    let rows = lines.map(|line| line.split(',').collect::<Vec<_>>()).filter(|row| row.len() > status.max(address));
+    let rows = lines
+        .map(|line| line.split(',').collect::<Vec<_>>())
+        .filter(|row| row.len() > status.max(address));
     Ok(rows
         .map(|row| (row[address].to_owned(), row[status].to_owned()))
         .filter(|(address, _)| !address.is_empty())
@@ -56,7 +77,11 @@ fn servers(socket: &Path) -> Result<BTreeMap<String, String>, String> {
 fn become_up(socket: &Path, what: &str, expected: &[String]) {
     wait(what, TEST_TIMEOUT, || {
         let all = servers(socket)?;
-        let up: Vec<&String> = all.iter().filter(|(_, s)| s.starts_with("UP")).map(|(address, _)| address).collect();
+        let up: Vec<&String> = all
+            .iter()
+            .filter(|(_, s)| s.starts_with("UP"))
+            .map(|(address, _)| address)
+            .collect();
         if up.len() == expected.len() && expected.iter().all(|w| up.contains(&w)) {
             Ok(())
         } else {
@@ -68,7 +93,12 @@ fn become_up(socket: &Path, what: &str, expected: &[String]) {
 fn register(agent: &Node, id: &str, address: &str, port: u16) {
     let body = json!({"Name": "shop", "ID": id, "Address": address, "Port": port,
                       "Check": {"CheckID": id, "TTL": "600s", "Status": "passing"}});
-    assert_eq!(agent.put("/v1/agent/service/register", &body.to_string()).code, 200);
+    assert_eq!(
+        agent
+            .put("/v1/agent/service/register", &body.to_string())
+            .code,
+        200
+    );
 }
 
 #[test]
@@ -112,8 +142,9 @@ backend web
         dns = agent.dns,
     );
     fs::write(dir.join("haproxy.cfg"), config).unwrap();
-    let backends: Vec<(&str, u16)> =
-        ["127.0.0.1", "127.0.0.2", "127.0.0.2"].map(|address| (address, backend(address))).to_vec();
+    let backends: Vec<(&str, u16)> = ["127.0.0.1", "127.0.0.2", "127.0.0.2"]
+        .map(|address| (address, backend(address)))
+        .to_vec();
     let shown = |i: usize| format!("{}:{}", backends[i].0, backends[i].1);
     for i in [0, 1] {
         register(agent, &format!("shop-{i}"), backends[i].0, backends[i].1);
@@ -123,10 +154,18 @@ backend web
     let _running = Daemon::start(command, &dir.join("haproxy.log"));
 
     become_up(&socket, "both instances", &[shown(0), shown(1)]);
-    let answers = |n: usize| -> Vec<String> { (0..n).map(|_| http::request(front, "GET", "/", b"").text()).collect() };
+    let answers = |n: usize| -> Vec<String> {
+        (0..n)
+            .map(|_| http::request(front, "GET", "/", b"").text())
+            .collect()
+    };
     wait("answers of both", TEST_TIMEOUT, || {
         let got = answers(4);
-        if (0..2).all(|i| got.contains(&backends[i].1.to_string())) { Ok(()) } else { Err(format!("{got:?}")) }
+        if (0..2).all(|i| got.contains(&backends[i].1.to_string())) {
+            Ok(())
+        } else {
+            Err(format!("{got:?}"))
+        }
     });
 
     // A second instance at the same address, with another port.
@@ -145,12 +184,20 @@ backend web
     });
 
     let got = answers(6);
-    assert!(!got.contains(&backends[0].1.to_string()) && got.iter().all(|a| a.parse::<u16>().is_ok()), "{got:?}");
+    assert!(
+        !got.contains(&backends[0].1.to_string()) && got.iter().all(|a| a.parse::<u16>().is_ok()),
+        "{got:?}"
+    );
     assert_eq!(agent.put("/v1/agent/check/pass/shop-0", "").code, 200);
     become_up(&socket, "it is back", &[shown(0), shown(1), shown(2)]);
 
     for i in 0..3 {
-        assert_eq!(agent.put(&format!("/v1/agent/service/deregister/shop-{i}"), "").code, 200);
+        assert_eq!(
+            agent
+                .put(&format!("/v1/agent/service/deregister/shop-{i}"), "")
+                .code,
+            200
+        );
     }
     become_up(&socket, "none is left", &[]);
     assert_eq!(http::request(front, "GET", "/", b"").code, 503);

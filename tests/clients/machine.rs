@@ -1,5 +1,6 @@
-//! A virtual machine made of Linux namespaces, with its own network, processes, `/etc`, `/run`, `/usr/local` and `/var`. Configuration
-//! files of a manual work there unchanged, with their paths, addresses and ports. Needs root.
+//! A virtual machine made of Linux namespaces, with its own network, processes, `/etc`, `/run`,
+//! `/usr/local` and `/var`. Configuration files of a manual work there unchanged, with their paths,
+//! addresses and ports. Needs root.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -44,38 +45,75 @@ impl Machine {
         let root = dir.join("machine");
         fs::create_dir_all(&root).unwrap();
         let started = Command::new("unshare")
-            .args(["--net", "--mount", "--propagation", "private", "--pid", "--fork", "--kill-child"])
+            .args([
+                "--net",
+                "--mount",
+                "--propagation",
+                "private",
+                "--pid",
+                "--fork",
+                "--kill-child",
+            ])
             .args(["sh", "-c", INIT, "init"])
             .arg(&root)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn();
-        let mut init = started.unwrap_or_else(|error| missing(client, &format!("unshare: {error}")));
+        let mut init =
+            started.unwrap_or_else(|error| missing(client, &format!("unshare: {error}")));
         let mut pid = String::new();
-        let _ = init.stdout.take().map(|out| BufReader::new(out).read_line(&mut pid));
-        let machine = Self { init, pid: pid.trim().to_owned() };
-        if machine.pid.is_empty() { machine.failed(client) } else { machine }
+        let _ = init
+            .stdout
+            .take()
+            .map(|out| BufReader::new(out).read_line(&mut pid));
+        let machine = Self {
+            init,
+            pid: pid.trim().to_owned(),
+        };
+        if machine.pid.is_empty() {
+            machine.failed(client)
+        } else {
+            machine
+        }
     }
 
     fn failed(mut self, client: &str) -> ! {
         let mut reason = String::new();
-        let _ = self.init.stderr.take().map(|mut err| err.read_to_string(&mut reason));
-        missing(client, &format!("a machine of its own needs root: {}", reason.trim()))
+        let _ = self
+            .init
+            .stderr
+            .take()
+            .map(|mut err| err.read_to_string(&mut reason));
+        missing(
+            client,
+            &format!("a machine of its own needs root: {}", reason.trim()),
+        )
     }
 
     /// A command inside the machine.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--target", &self.pid, "--net", "--mount", "--pid", "--"]).arg(program);
+        command
+            .args(["--target", &self.pid, "--net", "--mount", "--pid", "--"])
+            .arg(program);
         command
     }
 
     /// Runs a script that must succeed. Returns its output.
     pub fn run(&self, script: &str) -> String {
-        let done = self.command("sh").args(["-ec", script]).stdin(Stdio::null()).output().unwrap();
+        let done = self
+            .command("sh")
+            .args(["-ec", script])
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
         let output = String::from_utf8_lossy(&done.stdout).into_owned();
-        assert!(done.status.success(), "{script}\n{output}{}", String::from_utf8_lossy(&done.stderr));
+        assert!(
+            done.status.success(),
+            "{script}\n{output}{}",
+            String::from_utf8_lossy(&done.stderr)
+        );
         output
     }
 
@@ -91,7 +129,8 @@ impl Machine {
         let network = File::open(format!("/proc/{}/ns/net", self.pid)).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+                move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
+                    .unwrap();
                 work();
             });
         });

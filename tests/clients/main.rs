@@ -1,5 +1,6 @@
-//! Unmodified clients of Consul, driven against our executable. The tests check the effects in the client, not just its exit code.
-//! `SUBJECT=/path/to/consul` runs them against Consul, which validates the scripts.
+//! Unmodified clients of Consul, driven against our executable. The tests check the effects in the
+//! client, not just its exit code. `SUBJECT=/path/to/consul` runs them against Consul, which
+//! validates the scripts.
 //!
 //! Tests that need a client are ignored; `.ci/nightly clients` installs all clients and runs them.
 //! Those without a system package go to `target/clients` or `CLIENTS_DIR`.

@@ -1,4 +1,5 @@
-//! Resolvers on port 53 that forward `consul` to an agent, unencrypted and over TLS: configured with the files of `docs/dns.md` unchanged.
+//! Resolvers on port 53 that forward `consul` to an agent, unencrypted and over TLS: configured
+//! with the files of `docs/dns.md` unchanged.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -73,9 +74,18 @@ const RESOLVERS: [Resolver; 7] = [
     UNBOUND,
     BIND,
     DNSMASQ,
-    Resolver { section: "systemd-resolved over TLS", ..RESOLVED },
-    Resolver { section: "unbound over TLS", ..UNBOUND },
-    Resolver { section: "BIND over TLS", ..BIND },
+    Resolver {
+        section: "systemd-resolved over TLS",
+        ..RESOLVED
+    },
+    Resolver {
+        section: "unbound over TLS",
+        ..UNBOUND
+    },
+    Resolver {
+        section: "BIND over TLS",
+        ..BIND
+    },
 ];
 
 /// More instances than fit a UDP response.
@@ -85,7 +95,11 @@ const LARGE_SERVICE_INSTANCES: usize = 100;
 const QUERIES: &[(&str, &str, &[&str])] = &[
     ("web.service.consul A", "NOERROR", &["A 10.6.0.1"]),
     ("web.service.consul AAAA", "NOERROR", &[]),
-    ("web.service.dc1.consul SRV", "NOERROR", &["SRV 1 1 80 0a060001.addr.dc1.consul."]),
+    (
+        "web.service.dc1.consul SRV",
+        "NOERROR",
+        &["SRV 1 1 80 0a060001.addr.dc1.consul."],
+    ),
     ("one.node.consul A", "NOERROR", &["A 192.0.2.10"]),
     ("nobody.service.consul A", "NXDOMAIN", &[]),
     ("-x 10.6.0.1", "NOERROR", &["PTR web.service.dc1.consul."]),
@@ -94,8 +108,9 @@ const QUERIES: &[(&str, &str, &[&str])] = &[
 
 /// Writes the files of a section to their documented paths.
 fn install(machine: &Machine, section: &str) {
-    let (_, rest) =
-        PAGE.split_once(&format!("# {section}\n")).unwrap_or_else(|| panic!("docs/dns.md has no {section}"));
+    let (_, rest) = PAGE
+        .split_once(&format!("# {section}\n"))
+        .unwrap_or_else(|| panic!("docs/dns.md has no {section}"));
     let text = rest.split("\n#").next().unwrap();
     let mut files = 0;
     for block in text.split("\n```").skip(1).step_by(2) {
@@ -114,10 +129,15 @@ fn agent(machine: &Machine, dir: &Path) -> Daemon {
     let causeway = causeway();
     // The agent's own certificate, here that of a server.
     let create = certificate_command().replace("-client", "-server");
-    machine.run(&format!("cd /etc/causeway; {causeway} tls ca create; {causeway} {create}"));
+    machine.run(&format!(
+        "cd /etc/causeway; {causeway} tls ca create; {causeway} {create}"
+    ));
     let mut services = r#"{"name": "web", "address": "10.6.0.1", "port": 80}"#.to_owned();
     for n in 1..=LARGE_SERVICE_INSTANCES {
-        let _ = write!(services, r#", {{"name": "many", "id": "many-{n}", "address": "10.7.0.{n}"}}"#);
+        let _ = write!(
+            services,
+            r#", {{"name": "many", "id": "many-{n}", "address": "10.7.0.{n}"}}"#
+        );
     }
     machine.write(
         "/etc/causeway/server.json",
@@ -143,35 +163,63 @@ fn program(resolver: &Resolver) -> PathBuf {
     }
     let speaks_tls = |named: &PathBuf| {
         let version = output(named, ["-v"]);
-        let minor = version.strip_prefix("BIND 9.").and_then(|v| v.split('.').next()?.parse::<u32>().ok());
+        let minor = version
+            .strip_prefix("BIND 9.")
+            .and_then(|v| v.split('.').next()?.parse::<u32>().ok());
         minor.is_some_and(|minor| minor >= 20)
     };
-    let found = find("named-tls").into_iter().chain([program]).find(speaks_tls);
-    found.unwrap_or_else(|| missing(resolver.section, "no BIND 9.20 or later; .ci/clients unpacks one"))
+    let found = find("named-tls")
+        .into_iter()
+        .chain([program])
+        .find(speaks_tls);
+    found.unwrap_or_else(|| {
+        missing(
+            resolver.section,
+            "no BIND 9.20 or later; .ci/clients unpacks one",
+        )
+    })
 }
 
 #[test]
 #[ignore = "needs clients"]
 fn resolvers_forward_as_the_page_says() {
-    need("port 53", ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux");
+    need(
+        "port 53",
+        ["dig", "nsenter"],
+        "apt-get install bind9-dnsutils util-linux",
+    );
     let dir = Dir::new("port-53");
     let machine = Machine::start("port 53", &dir.0);
     machine.within(|| recursor::start("192.0.2.53:5300"));
     let agent = agent(&machine, &dir.0);
-    let dig = |words: &str| DigOutput::of(machine.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' ')));
+    let dig = |words: &str| {
+        DigOutput::of(
+            machine
+                .command("dig")
+                .args(["+tries=1", "+time=5"])
+                .args(words.split(' ')),
+        )
+    };
     let hears = |query: &str, status: &str, answers: &[&str], log: &Daemon| {
         wait(query, TEST_TIMEOUT, || match dig(query) {
             reply if reply.status == status && reply.answers == answers => Ok(()),
             reply => Err(format!("{reply:?}\n{}", log.log())),
         });
     };
-    hears("@127.0.0.1 -p 8600 web.service.consul A", "NOERROR", &["A 10.6.0.1"], &agent);
+    hears(
+        "@127.0.0.1 -p 8600 web.service.consul A",
+        "NOERROR",
+        &["A 10.6.0.1"],
+        &agent,
+    );
 
     for resolver in &RESOLVERS {
         let program = program(resolver);
-        wait("port 53 to be free", TEST_TIMEOUT, || match machine.run("ss -Hlntu sport = :53") {
-            none if none.is_empty() => Ok(()),
-            some => Err(some),
+        wait("port 53 to be free", TEST_TIMEOUT, || {
+            match machine.run("ss -Hlntu sport = :53") {
+                none if none.is_empty() => Ok(()),
+                some => Err(some),
+            }
         });
         machine.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf");
         install(&machine, resolver.section);
@@ -182,7 +230,10 @@ fn resolvers_forward_as_the_page_says() {
                 update-ca-certificates --hooksdir /run/none",
             );
             // The agent resolves all names.
-            machine.write("/etc/causeway/recursors.json", r#"{"recursors": ["192.0.2.53:5300"]}"#);
+            machine.write(
+                "/etc/causeway/recursors.json",
+                r#"{"recursors": ["192.0.2.53:5300"]}"#,
+            );
             machine.run(&format!("{} reload", causeway()));
         }
         let mut command = machine.command("sh");
@@ -195,12 +246,18 @@ fn resolvers_forward_as_the_page_says() {
             hears("a.example.com A", "NOERROR", &["A 192.0.2.1"], &running);
         }
         // Truncated over UDP, retried over TCP.
-        wait("all instances", TEST_TIMEOUT, || match dig("many.service.consul A").answers.len() {
-            LARGE_SERVICE_INSTANCES => Ok(()),
-            some => Err(format!("{some}\n{}", running.log())),
+        wait("all instances", TEST_TIMEOUT, || {
+            match dig("many.service.consul A").answers.len() {
+                LARGE_SERVICE_INSTANCES => Ok(()),
+                some => Err(format!("{some}\n{}", running.log())),
+            }
         });
         let found = machine.run("getent ahostsv4 web.service.consul");
-        assert!(found.starts_with("10.6.0.1 "), "{}: {found}", resolver.section);
+        assert!(
+            found.starts_with("10.6.0.1 "),
+            "{}: {found}",
+            resolver.section
+        );
     }
 }
 
@@ -213,7 +270,11 @@ struct Container {
 
 impl Container {
     fn start(name: &str) -> Self {
-        need(name, ["dig", "nsenter"], "apt-get install bind9-dnsutils util-linux");
+        need(
+            name,
+            ["dig", "nsenter"],
+            "apt-get install bind9-dnsutils util-linux",
+        );
         let dir = Dir::new("container");
         let machine = Machine::start(name, &dir.0);
         machine.run(
@@ -237,7 +298,11 @@ impl Container {
         let mut command = machine.command(causeway());
         command.args(["agent", "-config-dir", "/etc/causeway"]);
         let agent = Daemon::start(command, &dir.0.join("agent.log"));
-        Self { machine, agent, dir }
+        Self {
+            machine,
+            agent,
+            dir,
+        }
     }
 
     /// A command inside the container.
@@ -250,7 +315,11 @@ impl Container {
     /// Waits until `dig` with these arguments returns this status and these answers.
     fn hears(&self, words: &str, status: &str, answers: &[&str]) {
         wait(words, TEST_TIMEOUT, || {
-            match DigOutput::of(self.command("dig").args(["+tries=1", "+time=5"]).args(words.split(' '))) {
+            match DigOutput::of(
+                self.command("dig")
+                    .args(["+tries=1", "+time=5"])
+                    .args(words.split(' ')),
+            ) {
                 reply if reply.status == status && reply.answers == answers => Ok(()),
                 reply => Err(format!("{reply:?}\n{}", self.agent.log())),
             }
@@ -258,7 +327,8 @@ impl Container {
     }
 }
 
-/// BIND with strict QNAME minimisation, by a static-stub zone and by delegation: it queries each label, and its name servers.
+/// BIND with strict QNAME minimisation, by a static-stub zone and by delegation: it queries each
+/// label, and its name servers.
 #[test]
 #[ignore = "needs clients"]
 fn bind_finds_names_label_by_label() {
@@ -295,7 +365,15 @@ fn bind_finds_names_label_by_label() {
         ] {
             container.hears(&format!("@127.0.0.1 {name}.{domain} A"), status, answers);
         }
-        container.hears(&format!("@127.0.0.1 one.node.{domain} AAAA"), "NOERROR", &[]);
+        container.hears(
+            &format!("@127.0.0.1 one.node.{domain} AAAA"),
+            "NOERROR",
+            &[],
+        );
     }
-    container.hears("@127.0.0.1 -x 10.6.0.1", "NOERROR", &["PTR web.service.dc1.consul."]);
+    container.hears(
+        "@127.0.0.1 -x 10.6.0.1",
+        "NOERROR",
+        &["PTR web.service.dc1.consul."],
+    );
 }

@@ -1,4 +1,5 @@
-//! Prometheus discovers targets with `consul_sd_configs`. Debian 12 builds it without them, Debian 11 with.
+//! Prometheus discovers targets with `consul_sd_configs`. Debian 12 builds it without them, Debian
+//! 11 with.
 
 use std::fs;
 use std::process::Command;
@@ -12,23 +13,42 @@ use crate::tools::{Daemon, need};
 /// The active targets of a job.
 fn targets(port: u16, job: &str) -> Result<Vec<Value>, String> {
     let all = http::request(port, "GET", "/api/v1/targets?state=active", b"").json()?;
-    let all = all["data"]["activeTargets"].as_array().ok_or("no targets")?.clone();
-    Ok(all.into_iter().filter(|t| t["discoveredLabels"]["job"] == job).collect())
+    let all = all["data"]["activeTargets"]
+        .as_array()
+        .ok_or("no targets")?
+        .clone();
+    Ok(all
+        .into_iter()
+        .filter(|t| t["discoveredLabels"]["job"] == job)
+        .collect())
 }
 
 /// Service IDs of a job's targets, sorted.
 fn ids(port: u16, job: &str) -> Result<Vec<String>, String> {
-    let id = |t: &Value| t["discoveredLabels"]["__meta_consul_service_id"].as_str().unwrap_or_default().to_owned();
+    let id = |t: &Value| {
+        t["discoveredLabels"]["__meta_consul_service_id"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
+    };
     let mut ids: Vec<String> = targets(port, job)?.iter().map(id).collect();
     ids.sort();
     Ok(ids)
 }
 
 fn become_so(port: u16, job: &str, expected: &[&str]) {
-    wait(&format!("targets of {job}: {expected:?}"), TEST_TIMEOUT, || {
-        let found = ids(port, job)?;
-        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
-    });
+    wait(
+        &format!("targets of {job}: {expected:?}"),
+        TEST_TIMEOUT,
+        || {
+            let found = ids(port, job)?;
+            if found == expected {
+                Ok(())
+            } else {
+                Err(format!("{found:?}"))
+            }
+        },
+    );
 }
 
 #[test]
@@ -73,8 +93,14 @@ scrape_configs:
     register(&json!({"Name": "agent", "Address": "127.0.0.1", "Port": agent.http}).to_string());
 
     let mut command = Command::new(prometheus);
-    command.arg(format!("--config.file={}", dir.join("prometheus.yml").display()));
-    command.arg(format!("--storage.tsdb.path={}", dir.join("data").display()));
+    command.arg(format!(
+        "--config.file={}",
+        dir.join("prometheus.yml").display()
+    ));
+    command.arg(format!(
+        "--storage.tsdb.path={}",
+        dir.join("data").display()
+    ));
     command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
     let _running = Daemon::start(command, &dir.join("prometheus.log"));
 
@@ -96,29 +122,54 @@ scrape_configs:
         ("__meta_consul_metadata_env", "prod".into()),
         ("__meta_consul_tagged_address_lan", "127.0.0.1".into()),
     ] {
-        assert_eq!(target["discoveredLabels"][label], json!(expected), "{label} of {target}");
+        assert_eq!(
+            target["discoveredLabels"][label],
+            json!(expected),
+            "{label} of {target}"
+        );
     }
     assert_eq!(target["labels"]["team"], "tills");
     wait("the target is scraped", TEST_TIMEOUT, || {
         let health = targets(port, "tagged")?.remove(0)["health"].clone();
-        if health == "up" { Ok(()) } else { Err(health.to_string()) }
+        if health == "up" {
+            Ok(())
+        } else {
+            Err(health.to_string())
+        }
     });
 
     // Changes are followed by blocking queries.
     register(&shop("shop-2", json!(["metrics"])));
     register(&shop("shop-3", json!(["other"])));
     become_so(port, "tagged", &["shop-1", "shop-2"]);
-    become_so(port, "everything", &["agent", "consul", "shop-1", "shop-2", "shop-3"]);
+    become_so(
+        port,
+        "everything",
+        &["agent", "consul", "shop-1", "shop-2", "shop-3"],
+    );
     assert_eq!(agent.put("/v1/agent/check/fail/shop-1", "").code, 200);
     wait("the failed check is a label", TEST_TIMEOUT, || {
-        let health = targets(port, "tagged")?.remove(0)["discoveredLabels"]["__meta_consul_health"].clone();
-        if health == "critical" { Ok(()) } else { Err(health.to_string()) }
+        let health =
+            targets(port, "tagged")?.remove(0)["discoveredLabels"]["__meta_consul_health"].clone();
+        if health == "critical" {
+            Ok(())
+        } else {
+            Err(health.to_string())
+        }
     });
-    assert_eq!(agent.put("/v1/agent/service/deregister/shop-1", "").code, 200);
+    assert_eq!(
+        agent.put("/v1/agent/service/deregister/shop-1", "").code,
+        200
+    );
 
     become_so(port, "tagged", &["shop-2"]);
     for id in ["shop-2", "shop-3"] {
-        assert_eq!(agent.put(&format!("/v1/agent/service/deregister/{id}"), "").code, 200);
+        assert_eq!(
+            agent
+                .put(&format!("/v1/agent/service/deregister/{id}"), "")
+                .code,
+            200
+        );
     }
     become_so(port, "everything", &["agent", "consul"]);
 
@@ -128,8 +179,14 @@ scrape_configs:
             let target = targets(port, "agents")?.pop().ok_or("no target")?;
             let path = "/api/v1/query?query=consul_runtime_num_goroutines";
             let answer = http::request(port, "GET", path, b"").json()?;
-            let found = answer["data"]["result"].as_array().is_some_and(|r| !r.is_empty());
-            if target["health"] == "up" && found { Ok(()) } else { Err(format!("{target} {answer}")) }
+            let found = answer["data"]["result"]
+                .as_array()
+                .is_some_and(|r| !r.is_empty());
+            if target["health"] == "up" && found {
+                Ok(())
+            } else {
+                Err(format!("{target} {answer}"))
+            }
         });
     }
 }

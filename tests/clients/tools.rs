@@ -17,27 +17,43 @@ pub fn missing(client: &str, what: &str) -> ! {
 
 /// Folder in which `.ci/clients` installs programs without a system package.
 pub fn clients_dir() -> PathBuf {
-    std::env::var_os("CLIENTS_DIR")
-        .map_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients"), PathBuf::from)
+    std::env::var_os("CLIENTS_DIR").map_or_else(
+        || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients"),
+        PathBuf::from,
+    )
 }
 
 /// Path of a program.
 pub fn find(program: &str) -> Option<PathBuf> {
     let own = clients_dir();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = ["bullseye/usr/bin", "venv/bin", "resolved/lib/systemd", "bin"].map(|dir| own.join(dir)).to_vec();
+    let mut places = [
+        "bullseye/usr/bin",
+        "venv/bin",
+        "resolved/lib/systemd",
+        "bin",
+    ]
+    .map(|dir| own.join(dir))
+    .to_vec();
     places.extend(std::env::split_paths(&path));
     places.extend(["/usr/sbin", "/sbin", "/usr/lib/systemd"].map(PathBuf::from));
     // Debian keeps PostgreSQL's server programs off the PATH.
-    let releases = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let releases = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     places.extend(releases.map(|release| release.path().join("bin")));
-    places.into_iter().map(|place| place.join(program)).find(|file| file.is_file())
+    places
+        .into_iter()
+        .map(|place| place.join(program))
+        .find(|file| file.is_file())
 }
 
 /// Paths of these programs. If one is missing, the test fails and says how to install it.
 pub fn need<const N: usize>(client: &str, programs: [&str; N], brings: &str) -> [PathBuf; N] {
     programs.map(|program| {
-        find(program).unwrap_or_else(|| missing(client, &format!("no {program}; {brings}, or .ci/clients")))
+        find(program)
+            .unwrap_or_else(|| missing(client, &format!("no {program}; {brings}, or .ci/clients")))
     })
 }
 
@@ -51,9 +67,18 @@ impl Daemon {
     /// Starts the command in its own process group, with its output in `log`.
     pub fn start(mut command: Command, log: &Path) -> Self {
         let out = File::create(log).unwrap();
-        command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out).process_group(0);
-        let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-        Self { child, log: log.to_owned() }
+        command
+            .stdin(Stdio::null())
+            .stdout(out.try_clone().unwrap())
+            .stderr(out)
+            .process_group(0);
+        let child = command
+            .spawn()
+            .unwrap_or_else(|e| panic!("{command:?}: {e}"));
+        Self {
+            child,
+            log: log.to_owned(),
+        }
     }
 
     pub fn log(&self) -> String {
@@ -79,7 +104,9 @@ impl Daemon {
     fn finish(mut self, what: &str, within: Duration) -> String {
         let log = self.log.clone();
         let output = || fs::read_to_string(&log).unwrap_or_default();
-        let status = wait(what, within, || self.child.try_wait().unwrap().ok_or_else(output));
+        let status = wait(what, within, || {
+            self.child.try_wait().unwrap().ok_or_else(output)
+        });
         assert!(status.success(), "{what}: {status}\n{}", output());
         output()
     }
@@ -106,6 +133,10 @@ pub fn run(what: &str, command: Command, dir: &Path, within: Duration) -> String
 
 /// Output of a short command, whatever its exit code.
 pub fn output(program: &Path, args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> String {
-    let out = Command::new(program).args(args).stdin(Stdio::null()).output().unwrap();
+    let out = Command::new(program)
+        .args(args)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     printed(&out)
 }

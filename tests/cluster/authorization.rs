@@ -1,5 +1,5 @@
-//! Authorisation of every HTTP endpoint: without a token, with an unknown, an expired and a read-only one, and with tricks in paths, headers
-//! and keys.
+//! Authorisation of every HTTP endpoint: without a token, with an unknown, an expired and a
+//! read-only one, and with tricks in paths, headers and keys.
 
 mod certificates;
 mod timing;
@@ -22,7 +22,8 @@ const KEY: &str = "top/secret";
 const NO_SESSION: &str = "3d0a6c0e-7a0c-4a7e-9d69-9a6f4a9d8f11";
 const NO_QUERY: &str = "3d0a6c0e-7a0c-4a7e-9d69-9a6f4a9d8f12";
 
-/// Starts one server and an agent with access control. Returns the bootstrap token, which both nodes know.
+/// Starts one server and an agent with access control. Returns the bootstrap token, which both
+/// nodes know.
 fn start_datacenter(name: &str, more: &Value) -> (Federation, String) {
     start_datacenter_at("trace", name, more)
 }
@@ -32,7 +33,9 @@ fn start_datacenter_at(level: &str, name: &str, more: &Value) -> (Federation, St
     let mut federation = Federation::prepare(name, 1, 1);
     federation.configure(|_| {
         let mut acl = json!({ "enabled": true, "default_policy": "deny", "token_ttl": "1s" });
-        acl.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        acl.as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
         json!({ "acl": acl })
     });
     for node in &mut federation.nodes {
@@ -43,18 +46,23 @@ fn start_datacenter_at(level: &str, name: &str, more: &Value) -> (Federation, St
     (federation, root)
 }
 
-/// A path for an endpoint's pattern, and a body with which the request would succeed if it were allowed.
+/// A path for an endpoint's pattern, and a body with which the request would succeed if it were
+/// allowed.
 fn sample(pattern: &str) -> (String, &'static str) {
     let name = match pattern {
         "/v1/kv/" => KEY,
-        "/v1/agent/check/deregister/" | "/v1/agent/check/fail/" | "/v1/agent/check/pass/" | "/v1/agent/check/warn/" => {
-            "c"
-        }
+        "/v1/agent/check/deregister/"
+        | "/v1/agent/check/fail/"
+        | "/v1/agent/check/pass/"
+        | "/v1/agent/check/warn/" => "c",
         "/v1/agent/check/run/" | "/v1/agent/check/update/" => "c",
         "/v1/agent/token/" => "default",
         "/v1/agent/force-leave/" => "gone",
         "/v1/agent/join/" => "127.0.0.1:1",
-        "/v1/catalog/node/" | "/v1/catalog/node-services/" | "/v1/health/node/" | "/v1/session/node/" => "dc1-server-1",
+        "/v1/catalog/node/"
+        | "/v1/catalog/node-services/"
+        | "/v1/health/node/"
+        | "/v1/session/node/" => "dc1-server-1",
         "/v1/coordinate/node/" | "/v1/internal/ui/node/" => "dc1-server-1",
         "/v1/health/state/" => "any",
         "/v1/config/" => "service-resolver/db",
@@ -81,7 +89,9 @@ fn sample(pattern: &str) -> (String, &'static str) {
         }
         "/v1/operator/keyring" => r#"{"Key":"MTIzNDU2Nzg5MDEyMzQ1Ng=="}"#,
         "/v1/operator/autopilot/configuration" => r#"{"CleanupDeadServers":true}"#,
-        "/v1/internal/acl/authorize" => r#"[{"Resource":"key","Segment":"top/secret","Access":"read"}]"#,
+        "/v1/internal/acl/authorize" => {
+            r#"[{"Resource":"key","Segment":"top/secret","Access":"read"}]"#
+        }
         _ => "{}",
     };
     let more = match pattern {
@@ -99,32 +109,50 @@ const ACL: &[(&str, &str)] = &[
     ("tokens", "GET"),
     ("token", "PUT"),
     ("token/self", "GET"),
-    ("token/00000000-0000-0000-0000-000000000002", "GET PUT DELETE"),
+    (
+        "token/00000000-0000-0000-0000-000000000002",
+        "GET PUT DELETE",
+    ),
     ("token/00000000-0000-0000-0000-000000000002/clone", "PUT"),
     ("policies", "GET"),
     ("policy", "PUT"),
     ("policy/name/global-management", "GET"),
-    ("policy/00000000-0000-0000-0000-000000000001", "GET PUT DELETE"),
+    (
+        "policy/00000000-0000-0000-0000-000000000001",
+        "GET PUT DELETE",
+    ),
     ("roles", "GET"),
     ("role", "PUT"),
     ("role/name/x", "GET"),
-    ("role/00000000-0000-0000-0000-000000000001", "GET PUT DELETE"),
+    (
+        "role/00000000-0000-0000-0000-000000000001",
+        "GET PUT DELETE",
+    ),
     ("auth-methods", "GET"),
     ("auth-method", "PUT"),
     ("auth-method/x", "GET PUT DELETE"),
     ("binding-rules", "GET"),
     ("binding-rule", "PUT"),
-    ("binding-rule/00000000-0000-0000-0000-000000000001", "GET PUT DELETE"),
+    (
+        "binding-rule/00000000-0000-0000-0000-000000000001",
+        "GET PUT DELETE",
+    ),
     ("login", "POST"),
     ("logout", "POST"),
 ];
 
 /// All endpoints of the generated reference page: method, path, body.
 fn endpoints() -> Vec<(String, String, &'static str)> {
-    let page = Command::new(causeway()).args(["reference", "http"]).output().unwrap();
+    let page = Command::new(causeway())
+        .args(["reference", "http"])
+        .output()
+        .unwrap();
     let page = String::from_utf8(page.stdout).unwrap();
     let mut all = Vec::new();
-    for line in page.lines().filter(|line| line.starts_with("| ") && line.contains("| `/")) {
+    for line in page
+        .lines()
+        .filter(|line| line.starts_with("| ") && line.contains("| `/"))
+    {
         let mut cells = line.split('|').map(str::trim).skip(1);
         let methods = cells.next().unwrap();
         let pattern = cells.next().unwrap().trim_matches('`');
@@ -132,12 +160,24 @@ fn endpoints() -> Vec<(String, String, &'static str)> {
             continue;
         }
         let (path, body) = sample(pattern);
-        all.extend(methods.split(", ").map(|method| (method.to_owned(), path.clone(), body)));
+        all.extend(
+            methods
+                .split(", ")
+                .map(|method| (method.to_owned(), path.clone(), body)),
+        );
     }
     for (path, methods) in ACL {
-        all.extend(methods.split(' ').map(|method| (method.to_owned(), format!("/v1/acl/{path}"), "{}")));
+        all.extend(
+            methods
+                .split(' ')
+                .map(|method| (method.to_owned(), format!("/v1/acl/{path}"), "{}")),
+        );
     }
-    assert!(all.len() > 100, "{} endpoints: the page is another", all.len());
+    assert!(
+        all.len() > 100,
+        "{} endpoints: the page is another",
+        all.len()
+    );
     all
 }
 
@@ -155,20 +195,26 @@ const PUBLIC_PATHS: &[&str] = &[
 /// Whether a response reveals nothing: an empty list, object or body.
 fn is_empty(answer: &http::Answer) -> bool {
     let nothing = r#"{"CompleteAfter":0,"Changes":[]}"#;
-    matches!(answer.text().trim(), "" | "[]" | "{}" | "null" | "[[],[]]" | r#"{"Node":null,"Services":null}"#)
-        || answer.text().trim() == nothing
+    matches!(
+        answer.text().trim(),
+        "" | "[]" | "{}" | "null" | "[[],[]]" | r#"{"Node":null,"Services":null}"#
+    ) || answer.text().trim() == nothing
 }
 
 /// Consul's refusals of a request, and of operations in a transaction.
 fn is_denied(answer: &http::Answer) -> bool {
     let text = answer.text();
     answer.code == 403 && text.starts_with("Permission denied")
-        || answer.code == 409 && text.contains(r#""Results":null"#) && text.contains(r#""What":"Permission denied: "#)
+        || answer.code == 409
+            && text.contains(r#""Results":null"#)
+            && text.contains(r#""What":"Permission denied: "#)
 }
 
-/// Refusal of a login with an unknown method, or of a logout without a token: the same text for all.
+/// Refusal of a login with an unknown method, or of a logout without a token: the same text for
+/// all.
 fn is_of_nobody(path: &str, answer: &http::Answer) -> bool {
-    matches!(path, "/v1/acl/login" | "/v1/acl/logout") && status_and_text(answer) == (403, "ACL not found".to_owned())
+    matches!(path, "/v1/acl/login" | "/v1/acl/logout")
+        && status_and_text(answer) == (403, "ACL not found".to_owned())
 }
 
 #[test]
@@ -176,30 +222,74 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let (federation, root) = start_datacenter_at("warn", "gates-http", &json!({}));
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
-    server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
+    server
+        .request("PUT", &format!("/v1/kv/{KEY}"), &root, "v")
+        .ok()
+        .unwrap();
 
     // Expires soon; Consul's minimum.
     let began = Instant::now();
-    let (_, brief) =
-        token(server, &root, "brief", "key_prefix \"\" { policy = \"write\" }", &json!({ "ExpirationTTL": "60s" }));
-    assert_eq!(get(agent, &format!("/v1/kv/{KEY}?raw"), &brief).text(), "v", "it holds until then");
+    let (_, brief) = token(
+        server,
+        &root,
+        "brief",
+        "key_prefix \"\" { policy = \"write\" }",
+        &json!({ "ExpirationTTL": "60s" }),
+    );
+    assert_eq!(
+        get(agent, &format!("/v1/kv/{KEY}?raw"), &brief).text(),
+        "v",
+        "it holds until then"
+    );
 
     // Objects that could be revealed.
     for node in [server, agent] {
         let service = json!({ "Name": "db", "Port": 1, "Token": root, "Check": { "CheckID": "c", "TTL": "90s" } });
-        node.request("PUT", "/v1/agent/service/register", &root, &service.to_string()).ok().unwrap();
+        node.request(
+            "PUT",
+            "/v1/agent/service/register",
+            &root,
+            &service.to_string(),
+        )
+        .ok()
+        .unwrap();
     }
     let query = r#"{"Name":"secret-query","Service":{"Service":"db"}}"#;
-    let query = text(&server.request("POST", "/v1/query", &root, query).json().unwrap(), "ID");
-    server.request("PUT", "/v1/config", &root, r#"{"Kind":"service-resolver","Name":"db"}"#).ok().unwrap();
+    let query = text(
+        &server
+            .request("POST", "/v1/query", &root, query)
+            .json()
+            .unwrap(),
+        "ID",
+    );
+    server
+        .request(
+            "PUT",
+            "/v1/config",
+            &root,
+            r#"{"Kind":"service-resolver","Name":"db"}"#,
+        )
+        .ok()
+        .unwrap();
 
     // Sessions need a node that the leader has marked as passing.
     let session = wait("a session", TEST_TIMEOUT, || {
-        server.request("PUT", "/v1/session/create", &root, r#"{"Node":"dc1-server-1"}"#).json()
+        server
+            .request(
+                "PUT",
+                "/v1/session/create",
+                &root,
+                r#"{"Node":"dc1-server-1"}"#,
+            )
+            .json()
     });
     let session = text(&session, "ID");
     wait("the service in the catalog", TEST_TIMEOUT, || {
-        match get(server, "/v1/health/service/db", &root).json()?.as_array().map_or(0, Vec::len) {
+        match get(server, "/v1/health/service/db", &root)
+            .json()?
+            .as_array()
+            .map_or(0, Vec::len)
+        {
             2 => Ok(()),
             n => Err(format!("{n} of 2")),
         }
@@ -230,10 +320,16 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
     let real = |path: &str| path.replace(NO_SESSION, &session).replace(NO_QUERY, &query);
     let mut wrong = Vec::new();
     for (method, path, body) in &endpoints {
-        for (node, path) in [(server, path.clone()), (agent, path.clone()), (server, real(path)), (agent, real(path))] {
+        for (node, path) in [
+            (server, path.clone()),
+            (agent, path.clone()),
+            (server, real(path)),
+            (agent, real(path)),
+        ] {
             let answer = node.request(method, &path, "", body);
             let denied = is_denied(&answer);
-            let keyring = path.starts_with("/v1/operator/keyring") && answer.text().contains("keyring denied");
+            let keyring = path.starts_with("/v1/operator/keyring")
+                && answer.text().contains("keyring denied");
             let nothing = method == "GET" && answer.code == 200 && is_empty(&answer);
             // The session or query does not exist, and there is no token to describe.
             let absent = answer.code == 404
@@ -242,8 +338,10 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
                 || path == "/v1/acl/token/self"
                 || is_of_nobody(&path, &answer);
             // Responses about the caller itself, and those without information.
-            let own = path == "/v1/internal/acl/authorize" && answer.text().contains("\"Allow\":false");
-            let counts = path == "/v1/internal/ui/catalog-overview" && !answer.text().contains("\"db\"");
+            let own =
+                path == "/v1/internal/acl/authorize" && answer.text().contains("\"Allow\":false");
+            let counts =
+                path == "/v1/internal/ui/catalog-overview" && !answer.text().contains("\"db\"");
             let copies = matches!(path.as_str(), "/v1/acl/replication");
             let fine = PUBLIC_PATHS.contains(&path.as_str())
                 || denied
@@ -254,22 +352,36 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
                 || counts
                 || copies;
             if !fine {
-                wrong.push(format!("nobody: {method} {path} at {}: {} {}", node.name, answer.code, answer.text()));
+                wrong.push(format!(
+                    "nobody: {method} {path} at {}: {} {}",
+                    node.name,
+                    answer.code,
+                    answer.text()
+                ));
             }
         }
     }
 
     // A token with read access to everything changes nothing.
     let rules = "acl = \"read\" operator = \"read\" keyring = \"read\"\n".to_owned()
-        + &["agent", "event", "key", "node", "query", "service", "session"]
-            .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"read\" }}"))
-            .join("\n");
+        + &[
+            "agent", "event", "key", "node", "query", "service", "session",
+        ]
+        .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"read\" }}"))
+        .join("\n");
     let (_, reader) = token(server, &root, "reader", &rules, &json!({}));
     let seen = |node: &Node| {
         let list = |path: &str| get(node, path, &root).text();
         let kv = list("/v1/kv/?recurse");
         let nodes = list("/v1/catalog/services");
-        (kv, nodes, list("/v1/query"), list("/v1/acl/policies"), list("/v1/agent/services"), list("/v1/session/list"))
+        (
+            kv,
+            nodes,
+            list("/v1/query"),
+            list("/v1/acl/policies"),
+            list("/v1/agent/services"),
+            list("/v1/session/list"),
+        )
     };
     let before = [seen(server), seen(agent)];
 
@@ -279,28 +391,61 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
             let path = real(path);
             let answer = node.request(method, &path, &reader, body);
             let denied = is_denied(&answer);
-            let keyring = path.starts_with("/v1/operator/keyring") && answer.text().contains("keyring denied");
+            let keyring = path.starts_with("/v1/operator/keyring")
+                && answer.text().contains("keyring denied");
             let absent = answer.code == 404 || is_of_nobody(&path, &answer);
             // Neither of them writes.
-            let own = path == "/v1/internal/acl/authorize" || path.starts_with("/v1/acl/templated-policy/preview/");
+            let own = path == "/v1/internal/acl/authorize"
+                || path.starts_with("/v1/acl/templated-policy/preview/");
             if !(denied || keyring || absent || own) {
-                wrong.push(format!("reader: {method} {path} at {}: {} {}", node.name, answer.code, answer.text()));
+                wrong.push(format!(
+                    "reader: {method} {path} at {}: {} {}",
+                    node.name,
+                    answer.code,
+                    answer.text()
+                ));
             }
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(before, [seen(server), seen(agent)], "a reader changed something");
+    assert_eq!(
+        before,
+        [seen(server), seen(agent)],
+        "a reader changed something"
+    );
 
     // Remote execution, by its event or by its keys, is denied as well.
     for name in ["_rexec", "deploy"] {
-        assert_eq!(agent.request("PUT", &format!("/v1/event/fire/{name}"), &reader, "{}").code, 403);
+        assert_eq!(
+            agent
+                .request("PUT", &format!("/v1/event/fire/{name}"), &reader, "{}")
+                .code,
+            403
+        );
     }
-    assert_eq!(agent.request("PUT", "/v1/kv/_rexec/s/job", &reader, "{}").code, 403);
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/kv/_rexec/s/job", &reader, "{}")
+            .code,
+        403
+    );
     let exec = Command::new(causeway())
-        .args(["exec", "-http-addr", &format!("127.0.0.1:{}", agent.http), "-token", &reader, "-wait", "1s", "id"])
+        .args([
+            "exec",
+            "-http-addr",
+            &format!("127.0.0.1:{}", agent.http),
+            "-token",
+            &reader,
+            "-wait",
+            "1s",
+            "id",
+        ])
         .output()
         .unwrap();
-    assert!(!exec.status.success() && !String::from_utf8_lossy(&exec.stdout).contains("uid="), "{exec:?}");
+    assert!(
+        !exec.status.success() && !String::from_utf8_lossy(&exec.stdout).contains("uid="),
+        "{exec:?}"
+    );
 
     // The short-lived token has expired and is treated as unknown.
     wait("the end of a token's time", TEST_TIMEOUT, || {
@@ -312,7 +457,10 @@ fn every_endpoint_denies_all_alike_who_have_no_right() {
         }
         Ok(())
     });
-    assert!(began.elapsed() > Duration::from_secs(59), "it ended before its time");
+    assert!(
+        began.elapsed() > Duration::from_secs(59),
+        "it ended before its time"
+    );
     all_alike("expired", &|_| brief.clone());
 }
 
@@ -330,7 +478,12 @@ fn nothing_large_is_taken_from_who_may_not_send_it() {
             stream.write_all(head.as_bytes()).unwrap();
             let mut answer = [0; 12];
             stream.read_exact(&mut answer).unwrap();
-            assert_eq!(String::from_utf8_lossy(&answer), format!("HTTP/1.1 {code}"), "{}: {token:?}", node.name);
+            assert_eq!(
+                String::from_utf8_lossy(&answer),
+                format!("HTTP/1.1 {code}"),
+                "{}: {token:?}",
+                node.name
+            );
         }
     }
 }
@@ -341,9 +494,13 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
     let server = federation.node("dc1-server-1");
     let agent = federation.agent("dc1");
     for key in [KEY, "pub/a", "web/a"] {
-        server.request("PUT", &format!("/v1/kv/{key}"), &root, "the-value").ok().unwrap();
+        server
+            .request("PUT", &format!("/v1/kv/{key}"), &root, "the-value")
+            .ok()
+            .unwrap();
     }
-    let rules = "key_prefix \"pub/\" { policy = \"read\" } key_prefix \"web/\" { policy = \"write\" }";
+    let rules =
+        "key_prefix \"pub/\" { policy = \"read\" } key_prefix \"web/\" { policy = \"write\" }";
     let (_, some) = token(server, &root, "some", rules, &json!({}));
 
     for node in [server, agent] {
@@ -378,13 +535,29 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
                 format!("\\v1\\{family}\\{rest}"),
             ]
         };
-        for (family, rest) in [("kv", KEY), ("agent", "self"), ("acl", "tokens"), ("operator", "raft/configuration")] {
+        for (family, rest) in [
+            ("kv", KEY),
+            ("agent", "self"),
+            ("acl", "tokens"),
+            ("operator", "raft/configuration"),
+        ] {
             for path in spellings(family, rest) {
                 for secret in ["", some.as_str()] {
                     let answer = node.request("GET", &path, secret, "");
                     let closed = matches!(answer.code, 0 | 400 | 403 | 404);
-                    assert!(closed, "{path} by {secret:?}: {} {}", answer.code, answer.text());
-                    for what in ["the-value", "dGhlLXZhbHVl", "\"AccessorID\"", "DebugConfig", "Voter"] {
+                    assert!(
+                        closed,
+                        "{path} by {secret:?}: {} {}",
+                        answer.code,
+                        answer.text()
+                    );
+                    for what in [
+                        "the-value",
+                        "dGhlLXZhbHVl",
+                        "\"AccessorID\"",
+                        "DebugConfig",
+                        "Voter",
+                    ] {
                         assert!(!answer.text().contains(what), "{path}: {}", answer.text());
                     }
                 }
@@ -397,28 +570,72 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
             &[("X_Consul_Token", &root)],
             &[("Cookie", &format!("token={root}"))],
             &[("Authorization", &format!("Basic {root}"))],
-            &[("X-Original-URL", "/v1/status/leader"), ("X-Rewrite-URL", "/v1/status/leader")],
-            &[("X-Forwarded-For", "127.0.0.1"), ("X-Real-IP", "127.0.0.1"), ("Host", "localhost")],
-            &[("X-Causeway-From", ""), ("X-Causeway-Hops", "1"), ("X-Causeway-Datacenter", "dc1")],
+            &[
+                ("X-Original-URL", "/v1/status/leader"),
+                ("X-Rewrite-URL", "/v1/status/leader"),
+            ],
+            &[
+                ("X-Forwarded-For", "127.0.0.1"),
+                ("X-Real-IP", "127.0.0.1"),
+                ("Host", "localhost"),
+            ],
+            &[
+                ("X-Causeway-From", ""),
+                ("X-Causeway-Hops", "1"),
+                ("X-Causeway-Datacenter", "dc1"),
+            ],
         ];
         for headers in tricks {
-            let answer = http::request_with(node.http, "GET", &format!("/v1/kv/{KEY}"), headers, b"");
-            assert!(matches!(answer.code, 0 | 400 | 403), "{headers:?}: {} {}", answer.code, answer.text());
+            let answer =
+                http::request_with(node.http, "GET", &format!("/v1/kv/{KEY}"), headers, b"");
+            assert!(
+                matches!(answer.code, 0 | 400 | 403),
+                "{headers:?}: {} {}",
+                answer.code,
+                answer.text()
+            );
         }
-        for header in ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override"] {
+        for header in [
+            "X-HTTP-Method-Override",
+            "X-HTTP-Method",
+            "X-Method-Override",
+        ] {
             let headers = [(header, "DELETE"), ("X-Consul-Token", some.as_str())];
             http::request_with(node.http, "GET", "/v1/kv/web/a", &headers, b"");
-            assert_eq!(get(node, "/v1/kv/web/a?raw", &some).text(), "the-value", "{header}");
+            assert_eq!(
+                get(node, "/v1/kv/web/a?raw", &some).text(),
+                "the-value",
+                "{header}"
+            );
         }
         // With contradictory tokens, only the first in this order counts: query, header, bearer.
         let made_up = "9f2b7c1e-0000-4000-8000-00000000000f";
         let bearer = format!("Bearer {root}");
         for (path, headers) in [
-            (format!("/v1/kv/{KEY}?token={made_up}"), vec![("X-Consul-Token", root.as_str())]),
-            (format!("/v1/kv/{KEY}"), vec![("X-Consul-Token", made_up), ("Authorization", bearer.as_str())]),
-            (format!("/v1/kv/{KEY}"), vec![("X-Consul-Token", made_up), ("X-Consul-Token", root.as_str())]),
+            (
+                format!("/v1/kv/{KEY}?token={made_up}"),
+                vec![("X-Consul-Token", root.as_str())],
+            ),
+            (
+                format!("/v1/kv/{KEY}"),
+                vec![
+                    ("X-Consul-Token", made_up),
+                    ("Authorization", bearer.as_str()),
+                ],
+            ),
+            (
+                format!("/v1/kv/{KEY}"),
+                vec![
+                    ("X-Consul-Token", made_up),
+                    ("X-Consul-Token", root.as_str()),
+                ],
+            ),
         ] {
-            assert_eq!(http::request_with(node.http, "GET", &path, &headers, b"").code, 403, "{path} {headers:?}");
+            assert_eq!(
+                http::request_with(node.http, "GET", &path, &headers, b"").code,
+                403,
+                "{path} {headers:?}"
+            );
         }
 
         // Keys: rules match prefixes of the decoded bytes, and nothing else.
@@ -443,29 +660,69 @@ fn no_trick_of_paths_headers_or_keys_leads_around_the_gate() {
             let answer = get(node, &format!("/v1/kv/{key}?raw"), &some);
             // The token may write below its own prefix, whatever the key looks like.
             let own = answer.code == 200 && key.starts_with("web/") && answer.text() == "evil";
-            assert!(own || matches!(answer.code, 400 | 403 | 404), "{key}: {}", answer.code);
-            assert!(!answer.text().contains("the-value"), "{key}: {}", answer.text());
+            assert!(
+                own || matches!(answer.code, 400 | 403 | 404),
+                "{key}: {}",
+                answer.code
+            );
+            assert!(
+                !answer.text().contains("the-value"),
+                "{key}: {}",
+                answer.text()
+            );
             node.request("PUT", &format!("/v1/kv/{key}"), &some, "evil");
             node.request("DELETE", &format!("/v1/kv/{key}"), &some, "");
             // Nor do parameters change the operation's target.
-            for param in ["cas=0", "acquire=x", "release=x", "flags=1", "keys", "recurse", "separator=/"] {
+            for param in [
+                "cas=0",
+                "acquire=x",
+                "release=x",
+                "flags=1",
+                "keys",
+                "recurse",
+                "separator=/",
+            ] {
                 node.request("PUT", &format!("/v1/kv/{key}?{param}"), &some, "evil");
             }
         }
-        for key in
-            ["top/secret", "web\\u0000/../top/secret", "pub/a", "pub/a\\u0000", "\\u0000web/a", "web\\ud83d/a", "WEB/a"]
-        {
-            let ops = ["set", "cas", "lock", "delete", "delete-tree", "delete-cas", "unlock"];
+        for key in [
+            "top/secret",
+            "web\\u0000/../top/secret",
+            "pub/a",
+            "pub/a\\u0000",
+            "\\u0000web/a",
+            "web\\ud83d/a",
+            "WEB/a",
+        ] {
+            let ops = [
+                "set",
+                "cas",
+                "lock",
+                "delete",
+                "delete-tree",
+                "delete-cas",
+                "unlock",
+            ];
             for verb in ops {
-                let body = format!(r#"[{{"KV":{{"Verb":"{verb}","Key":"{key}","Value":"ZXZpbA==","Session":"x"}}}}]"#);
+                let body = format!(
+                    r#"[{{"KV":{{"Verb":"{verb}","Key":"{key}","Value":"ZXZpbA==","Session":"x"}}}}]"#
+                );
                 let answer = node.request("PUT", "/v1/txn", &some, &body);
                 assert_ne!(answer.code, 200, "{verb} {key}: {}", answer.text());
             }
         }
         for key in [KEY, "pub/a", "web/a"] {
-            assert_eq!(get(node, &format!("/v1/kv/{key}?raw"), &root).text(), "the-value", "{key} was changed");
+            assert_eq!(
+                get(node, &format!("/v1/kv/{key}?raw"), &root).text(),
+                "the-value",
+                "{key} was changed"
+            );
         }
-        assert_eq!(node.request("DELETE", "/v1/kv/web?recurse", &some, "").code, 403, "more than the prefix");
+        assert_eq!(
+            node.request("DELETE", "/v1/kv/web?recurse", &some, "").code,
+            403,
+            "more than the prefix"
+        );
         // Names with line breaks do not forge log lines.
         for name in ["db\\n1999-01-01T00:00:00Z forged", "db\\r\\nforged"] {
             let body = format!(r#"{{"Name":"{name}","Check":{{"TTL":"1s"}}}}"#);

@@ -1,5 +1,5 @@
-//! The command line under the name `consul`, as scripts call it. If `CONSUL_BIN` is set, Consul 1.8.7 runs the same commands against our
-//! agent, and output and exit code must match.
+//! The command line under the name `consul`, as scripts call it. If `CONSUL_BIN` is set, Consul
+//! 1.8.7 runs the same commands against our agent, and output and exit code must match.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -24,7 +24,11 @@ fn run(binary: &Path, http: u16, args: &[&str]) -> CommandOutput {
         .output()
         .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    CommandOutput { code: out.status.code().unwrap_or(-1), out: text(&out.stdout), err: text(&out.stderr) }
+    CommandOutput {
+        code: out.status.code().unwrap_or(-1),
+        out: text(&out.stdout),
+        err: text(&out.stderr),
+    }
 }
 
 /// A link to the executable with the name `consul`.
@@ -58,46 +62,98 @@ fn commands_say(real: Option<PathBuf>) {
     let bad = federation.dir.0.join("bad.json");
     std::fs::write(&bad, r#"{"no_such_option": 1}"#).unwrap();
     let good = federation.dir.0.join("good.json");
-    std::fs::write(&good, r#"{"datacenter": "dc1", "data_dir": "/tmp/never-written"}"#).unwrap();
+    std::fs::write(
+        &good,
+        r#"{"datacenter": "dc1", "data_dir": "/tmp/never-written"}"#,
+    )
+    .unwrap();
     let bad = bad.to_str().unwrap();
     let good = good.to_str().unwrap();
 
     let rows: Vec<(Vec<&str>, i32, &str)> = vec![
         (vec!["kv", "get", "a/b"], 1, "Error! No key exists at: a/b"),
-        (vec!["kv", "put", "a/b", "one"], 0, "Success! Data written to: a/b"),
+        (
+            vec!["kv", "put", "a/b", "one"],
+            0,
+            "Success! Data written to: a/b",
+        ),
         (vec!["kv", "get", "a/b"], 0, "one"),
         (vec!["kv", "get", "-base64", "a/b"], 0, "b25l"),
-        (vec!["kv", "get", "-detailed", "a/b"], 0, "Flags            0"),
+        (
+            vec!["kv", "get", "-detailed", "a/b"],
+            0,
+            "Flags            0",
+        ),
         (vec!["kv", "get", "-recurse", "a"], 0, "a/b:one"),
         (vec!["kv", "get", "-recurse", "none"], 0, ""),
         (vec!["kv", "get", "one", "two"], 1, "Too many arguments"),
         (vec!["kv", "delete", "one", "two"], 1, "Too many arguments"),
-        (vec!["kv", "put", "one", "two", "three"], 1, "Too many arguments"),
+        (
+            vec!["kv", "put", "one", "two", "three"],
+            1,
+            "Too many arguments",
+        ),
         (vec!["kv", "get", "-keys", "a"], 0, "a/"),
-        (vec!["kv", "put", "-cas", "-modify-index=1", "a/b", "two"], 1, "CAS failed"),
+        (
+            vec!["kv", "put", "-cas", "-modify-index=1", "a/b", "two"],
+            1,
+            "CAS failed",
+        ),
         (vec!["kv", "export", "a"], 0, "\"value\": \"b25l\""),
         (vec!["kv", "delete", "a/b"], 0, "Success! Deleted key: a/b"),
-        (vec!["kv", "delete", "-recurse", "a"], 0, "Success! Deleted keys with prefix: a"),
+        (
+            vec!["kv", "delete", "-recurse", "a"],
+            0,
+            "Success! Deleted keys with prefix: a",
+        ),
         (vec!["kv", "get"], 1, "Error! Missing KEY argument"),
         (vec!["members"], 0, "dc1-server-1"),
         (vec!["members", "-wan"], 0, "dc1-server-1.dc1"),
         (vec!["members", "-detailed"], 0, "role=node"),
         (vec!["members", "-status=failed"], 2, ""),
-        (vec!["members", "-http-addr=127.0.0.1:1"], 1, "Error retrieving members"),
+        (
+            vec!["members", "-http-addr=127.0.0.1:1"],
+            1,
+            "Error retrieving members",
+        ),
         (vec!["catalog", "datacenters"], 0, "dc1"),
         (vec!["catalog", "nodes"], 0, "dc1-agent"),
-        (vec!["catalog", "nodes", "-service=consul"], 0, "dc1-server-1"),
-        (vec!["catalog", "nodes", "-service=none"], 0, "No nodes match the given query - try expanding your search"),
+        (
+            vec!["catalog", "nodes", "-service=consul"],
+            0,
+            "dc1-server-1",
+        ),
+        (
+            vec!["catalog", "nodes", "-service=none"],
+            0,
+            "No nodes match the given query - try expanding your search",
+        ),
         (vec!["catalog", "nodes", "-detailed"], 0, "lan=127.0.0.1"),
         (vec!["catalog", "services"], 0, "consul"),
         (vec!["catalog", "services", "-tags"], 0, "consul"),
-        (vec!["join", &server], 0, "Successfully joined cluster by contacting 1 nodes."),
-        (vec!["join"], 1, "At least one address to join must be specified."),
-        (vec!["join", "127.0.0.1:1"], 1, "Error joining address '127.0.0.1:1'"),
+        (
+            vec!["join", &server],
+            0,
+            "Successfully joined cluster by contacting 1 nodes.",
+        ),
+        (
+            vec!["join"],
+            1,
+            "At least one address to join must be specified.",
+        ),
+        (
+            vec!["join", "127.0.0.1:1"],
+            1,
+            "Error joining address '127.0.0.1:1'",
+        ),
         (vec!["reload"], 0, "Configuration reload triggered"),
         (vec!["validate", good], 0, "Configuration is valid!"),
         (vec!["validate", bad], 1, "no_such_option"),
-        (vec!["validate"], 1, "Must specify at least one config file or directory"),
+        (
+            vec!["validate"],
+            1,
+            "Must specify at least one config file or directory",
+        ),
         (vec!["info"], 0, "agent:"),
         (vec!["version"], 0, "Consul v1.8.7"),
         (vec!["no-such-command"], 127, ""),
@@ -119,7 +175,9 @@ fn commands_say(real: Option<PathBuf>) {
         let output = run(&ours, http, args);
         let all = format!("{}{}", output.out, output.err);
         if output.code != *code || !all.contains(excerpt) {
-            wrong.push(format!("{args:?}: wanted {code} {excerpt:?}, got {output:?}"));
+            wrong.push(format!(
+                "{args:?}: wanted {code} {excerpt:?}, got {output:?}"
+            ));
         }
         if let Some(real) = &real {
             if matches!(args.as_slice(), ["kv", "delete", ..]) {
@@ -130,37 +188,57 @@ fn commands_say(real: Option<PathBuf>) {
             let first = |text: &str| text.lines().next().unwrap_or_default().to_owned();
             let same = output.out == theirs.out && first(&output.err) == first(&theirs.err);
             if output.code != theirs.code || (alike(args) && !same) {
-                wrong.push(format!("{args:?}:\n  ours   {output:?}\n  theirs {theirs:?}"));
+                wrong.push(format!(
+                    "{args:?}:\n  ours   {output:?}\n  theirs {theirs:?}"
+                ));
             }
         }
     }
 
     // Consul has no such command.
-    for (kind, code, excerpt) in [("-kind=key", 0, "removed   key a/b\n"), ("-kind=value", 1, "unknown kind \"value\"")]
-    {
+    for (kind, code, excerpt) in [
+        ("-kind=key", 0, "removed   key a/b\n"),
+        ("-kind=value", 1, "unknown kind \"value\""),
+    ] {
         let output = run(&ours, http, &["changes", kind]);
         if output.code != code || !format!("{}{}", output.out, output.err).contains(excerpt) {
             wrong.push(format!("changes {kind}: {output:?}"));
         }
     }
 
-    for list in [&["catalog", "nodes", "-changes"][..], &["catalog", "services", "-tags", "-changes"]] {
+    for list in [
+        &["catalog", "nodes", "-changes"][..],
+        &["catalog", "services", "-tags", "-changes"],
+    ] {
         let output = run(&ours, http, list);
-        let mut rows = output.out.lines().skip(usize::from(list[1] == "nodes")).peekable();
+        let mut rows = output
+            .out
+            .lines()
+            .skip(usize::from(list[1] == "nodes"))
+            .peekable();
         if output.code != 0 || rows.peek().is_none() || !rows.all(|row| row.ends_with('Z')) {
             wrong.push(format!("{list:?}: {output:?}"));
         }
     }
 
-    // Its name sorts first and its distance is unknown. All other nodes are on this machine, equally near.
+    // Its name sorts first and its distance is unknown. All other nodes are on this machine,
+    // equally near.
     let far = r#"{"Node": "a-far", "Address": "192.0.2.1"}"#;
     causeway_testkit::harness::wait("a node to be registered", TEST_TIMEOUT, || {
-        federation.agent("dc1").put("/v1/catalog/register", far).ok().map(|_| ())
+        federation
+            .agent("dc1")
+            .put("/v1/catalog/register", far)
+            .ok()
+            .map(|_| ())
     });
     causeway_testkit::harness::wait("nodes to come by their distance", TEST_TIMEOUT, || {
         let output = run(&ours, http, &["catalog", "nodes", "-near=dc1-server-1"]);
         let first = output.out.lines().nth(1).unwrap_or("a-far ");
-        if output.code != 0 || first.starts_with("a-far ") { Err(format!("{output:?}")) } else { Ok(()) }
+        if output.code != 0 || first.starts_with("a-far ") {
+            Err(format!("{output:?}"))
+        } else {
+            Ok(())
+        }
     });
 
     // Last, since the agent then ends.
@@ -199,7 +277,9 @@ fn links_that_are_refused_at_first_are_followed() {
         let mut waiting = Vec::new();
         for mut stream in listener.incoming().flatten() {
             // Requests here have no body.
-            let lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
+            let lines = BufReader::new(stream.try_clone().unwrap())
+                .lines()
+                .map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let command_name = head.first().map_or("", String::as_str);
             // Clients without an index send 1.
@@ -217,7 +297,10 @@ fn links_that_are_refused_at_first_are_followed() {
                 _ => ("200 OK", 9, link),
             };
             let body = format!(r#"{{"CompleteAfter": 0, "Changes": [{changes}]}}"#);
-            let head = format!("X-Consul-Index: {index}\r\nContent-Length: {}\r\nConnection: close", body.len());
+            let head = format!(
+                "X-Consul-Index: {index}\r\nContent-Length: {}\r\nConnection: close",
+                body.len()
+            );
             // The client may be gone.
             let _ = write!(stream, "HTTP/1.1 {status}\r\n{head}\r\n\r\n{body}");
         }

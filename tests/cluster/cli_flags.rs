@@ -1,5 +1,5 @@
-//! Compares every command with Consul 1.8.7: flags, exit code and output stream of the help, and the error for an unknown flag. Runs if
-//! `CONSUL_BIN` is set.
+//! Compares every command with Consul 1.8.7: flags, exit code and output stream of the help, and
+//! the error for an unknown flag. Runs if `CONSUL_BIN` is set.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,11 +32,16 @@ const DIFFERENCES: &[(&str, &str, &str)] = &[
     ("services register", "stale", WITHOUT_EFFECT),
 ];
 
-const WITHOUT_EFFECT: &str = "the command would not honour it, so it is refused, and the help leaves it out";
+const WITHOUT_EFFECT: &str =
+    "the command would not honour it, so it is refused, and the help leaves it out";
 
 fn run(binary: &Path, words: &str, more: &str) -> Output {
     let mut command = Command::new(binary);
-    command.args(words.split(' ')).arg(more).env_remove("CONSUL_HTTP_ADDR").stdin(Stdio::null());
+    command
+        .args(words.split(' '))
+        .arg(more)
+        .env_remove("CONSUL_HTTP_ADDR")
+        .stdin(Stdio::null());
     command.output().unwrap()
 }
 
@@ -45,7 +50,9 @@ fn flags(out: &Output) -> BTreeSet<String> {
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     let names = text.lines().filter_map(|line| {
         let name = line.strip_prefix("  ")?.trim_start().strip_prefix('-')?;
-        let end = name.find(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_').unwrap_or(name.len());
+        let end = name
+            .find(|c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_')
+            .unwrap_or(name.len());
         Some(name[..end].to_owned()).filter(|n| !n.is_empty())
     });
     names.collect()
@@ -58,29 +65,66 @@ fn no_flag_of_consuls_is_missing() {
     let ours = Path::new(causeway());
     let mut wrong = Vec::new();
     for command in COMMANDS.split('|') {
-        let known = |what: &str| DIFFERENCES.iter().any(|(c, w, _)| *c == command && (*w == what || *w == "*"));
+        let known = |what: &str| {
+            DIFFERENCES
+                .iter()
+                .any(|(c, w, _)| *c == command && (*w == what || *w == "*"))
+        };
         let theirs = run(&real, command, "-h");
         let own = run(ours, command, "-h");
-        let missing: Vec<String> = flags(&theirs).difference(&flags(&own)).filter(|f| !known(f)).cloned().collect();
+        let missing: Vec<String> = flags(&theirs)
+            .difference(&flags(&own))
+            .filter(|f| !known(f))
+            .cloned()
+            .collect();
         if !missing.is_empty() {
             wrong.push(format!("{command}: without {missing:?}"));
         }
-        let end = |out: &Output| (out.status.code(), out.stdout.is_empty(), out.stderr.is_empty());
+        let end = |out: &Output| {
+            (
+                out.status.code(),
+                out.stdout.is_empty(),
+                out.stderr.is_empty(),
+            )
+        };
         if end(&theirs) != end(&own) && !known("-h") {
-            wrong.push(format!("{command} -h: {:?}, theirs {:?}", end(&own), end(&theirs)));
+            wrong.push(format!(
+                "{command} -h: {:?}, theirs {:?}",
+                end(&own),
+                end(&theirs)
+            ));
         }
         // Groups of commands take no flags and print their help.
         let theirs = run(&real, command, "-no-such-flag");
         let own = run(ours, command, "-no-such-flag");
         let first = |out: &Output| {
             let text = String::from_utf8_lossy(&out.stderr).into_owned();
-            let line = text.lines().next().unwrap_or_default().replace("consul", "causeway");
+            let line = text
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .replace("consul", "causeway");
             // Ours appends the nearest flag. Help texts differ by design.
-            let line = line.split(" (did you").next().unwrap_or_default().to_owned();
-            (out.status.code(), if line.starts_with("Usage") { String::new() } else { line })
+            let line = line
+                .split(" (did you")
+                .next()
+                .unwrap_or_default()
+                .to_owned();
+            (
+                out.status.code(),
+                if line.starts_with("Usage") {
+                    String::new()
+                } else {
+                    line
+                },
+            )
         };
         if first(&theirs) != first(&own) && !known("-no-such-flag") {
-            wrong.push(format!("{command} -no-such-flag: {:?}, theirs {:?}", first(&own), first(&theirs)));
+            wrong.push(format!(
+                "{command} -no-such-flag: {:?}, theirs {:?}",
+                first(&own),
+                first(&theirs)
+            ));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

@@ -1,15 +1,23 @@
-//! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of our servers stands in for Consul; if
-//! `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
+//! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of
+//! our servers stands in for Consul; if `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
 
 use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 fn srv(at: &Node, name: &str, answers: usize) {
-    wait(&format!("{answers} answers for {name}"), TEST_TIMEOUT, || {
-        let reply = at.dig(name, RecordType::SRV)?;
-        if reply.answers.len() == answers { Ok(()) } else { Err(format!("{} {:?}", reply.code, reply.answers)) }
-    });
+    wait(
+        &format!("{answers} answers for {name}"),
+        TEST_TIMEOUT,
+        || {
+            let reply = at.dig(name, RecordType::SRV)?;
+            if reply.answers.len() == answers {
+                Ok(())
+            } else {
+                Err(format!("{} {:?}", reply.code, reply.answers))
+            }
+        },
+    );
 }
 
 fn is_a_member(name: &str, consul: Option<&str>) {
@@ -27,7 +35,8 @@ fn is_a_member(name: &str, consul: Option<&str>) {
         _ => json!({}),
     });
     let other = federation.node_mut("dc2-server-1");
-    let mut ports = json!({"http": other.http, "dns": other.dns, "serf_lan": other.serf, "server": other.rpc});
+    let mut ports =
+        json!({"http": other.http, "dns": other.dns, "serf_lan": other.serf, "server": other.rpc});
     if consul.is_some() {
         ports["serf_wan"] = other.wan.into();
     }
@@ -40,20 +49,34 @@ fn is_a_member(name: &str, consul: Option<&str>) {
         None => other.start(),
     }
 
-    federation.nodes.iter_mut().filter(|node| node.child.is_none()).for_each(Node::start);
+    federation
+        .nodes
+        .iter_mut()
+        .filter(|node| node.child.is_none())
+        .for_each(Node::start);
 
     let theirs = federation.node("dc2-server-1");
     let ours = federation.agent("dc1");
     let put = |at: &Node, path: &str, body: &str| {
         wait(path, TEST_TIMEOUT, || at.put(path, body).ok());
     };
-    put(theirs, "/v1/agent/service/register", r#"{"Name": "web", "Port": 81, "Tags": ["v1"], "Check": {"TTL": "1h"}}"#);
+    put(
+        theirs,
+        "/v1/agent/service/register",
+        r#"{"Name": "web", "Port": 81, "Tags": ["v1"], "Check": {"TTL": "1h"}}"#,
+    );
     put(theirs, "/v1/agent/check/pass/service:web", "");
     put(theirs, "/v1/kv/app/x", "1");
     let query = r#"{"Name": "nearest", "Service": {"Service": "web"}}"#;
-    wait("a prepared query", TEST_TIMEOUT, || http::request(theirs.http, "POST", "/v1/query", query.as_bytes()).ok());
+    wait("a prepared query", TEST_TIMEOUT, || {
+        http::request(theirs.http, "POST", "/v1/query", query.as_bytes()).ok()
+    });
 
-    put(ours, "/v1/agent/service/register", r#"{"Name": "db", "Port": 5432}"#);
+    put(
+        ours,
+        "/v1/agent/service/register",
+        r#"{"Name": "db", "Port": 5432}"#,
+    );
 
     // DNS here follows the service's health there.
     srv(ours, "web.service.dc2.consul", 1);
@@ -65,21 +88,42 @@ fn is_a_member(name: &str, consul: Option<&str>) {
 
     let get = |path: &str| wait(path, TEST_TIMEOUT, || ours.get(path).json());
     let health = get("/v1/health/service/web?dc=dc2&passing&tag=v1");
-    assert_eq!((health[0]["Node"]["Node"].as_str(), health[0]["Service"]["Port"].as_u64()), (Some("theirs"), Some(81)));
-    assert_eq!(get("/v1/catalog/node/theirs?dc=dc2")["Services"]["web"]["Tags"], json!(["v1"]));
+    assert_eq!(
+        (
+            health[0]["Node"]["Node"].as_str(),
+            health[0]["Service"]["Port"].as_u64()
+        ),
+        (Some("theirs"), Some(81))
+    );
+    assert_eq!(
+        get("/v1/catalog/node/theirs?dc=dc2")["Services"]["web"]["Tags"],
+        json!(["v1"])
+    );
     assert_eq!(get("/v1/catalog/service/web?dc=dc2")[0]["ServicePort"], 81);
-    assert_eq!(get("/v1/health/state/passing?dc=dc2").as_array().map(|all| all.len() >= 2), Some(true));
-    assert_eq!(get("/v1/query/nearest/execute?dc=dc2")["Nodes"][0]["Service"]["Port"], 81);
+    assert_eq!(
+        get("/v1/health/state/passing?dc=dc2")
+            .as_array()
+            .map(|all| all.len() >= 2),
+        Some(true)
+    );
+    assert_eq!(
+        get("/v1/query/nearest/execute?dc=dc2")["Nodes"][0]["Service"]["Port"],
+        81
+    );
     assert_eq!(get("/v1/kv/app/?keys&dc=dc2"), json!(["app/x"]));
 
     // A blocking query returns on a change there.
     let index = ours.get("/v1/kv/app/x?dc=dc2").index();
     let changed = std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| ours.get(&format!("/v1/kv/app/x?dc=dc2&raw&wait=60s&index={index}")));
+        let waiting =
+            scope.spawn(|| ours.get(&format!("/v1/kv/app/x?dc=dc2&raw&wait=60s&index={index}")));
         put(theirs, "/v1/kv/app/x", "2");
         waiting.join().unwrap()
     });
-    assert_eq!((changed.text().as_str(), changed.index() > index), ("2", true));
+    assert_eq!(
+        (changed.text().as_str(), changed.index() > index),
+        ("2", true)
+    );
 
     // Failover to that datacenter, as used during a migration.
     put(
@@ -91,10 +135,16 @@ fn is_a_member(name: &str, consul: Option<&str>) {
 
     // Writes from here are refused.
     let refused = ours.put("/v1/kv/app/x?dc=dc2", "3");
-    assert!(refused.code == 500 && refused.text().contains("dc2 runs Consul"), "{} {}", refused.code, refused.text());
+    assert!(
+        refused.code == 500 && refused.text().contains("dc2 runs Consul"),
+        "{} {}",
+        refused.code,
+        refused.text()
+    );
     assert_eq!(theirs.get("/v1/kv/app/x?raw").text(), "2");
 
-    // In the other direction: the gateway's DNS, to which Consul can forward our zone, and an external service in Consul's catalog.
+    // In the other direction: the gateway's DNS, to which Consul can forward our zone, and an
+    // external service in Consul's catalog.
     srv(federation.node("dc2-gateway"), "db.service.dc1.consul", 1);
     srv(federation.node("dc2-gateway"), "web.service.consul", 1);
     srv(theirs, "db.service.consul", 1);
@@ -110,5 +160,8 @@ fn datacenter_behind_its_http_api_is_a_member() {
 #[test]
 #[ignore = "needs Consul"]
 fn datacenter_of_consul_is_a_member() {
-    is_a_member("consul-member-real", Some(&causeway_testkit::harness::consul()));
+    is_a_member(
+        "consul-member-real",
+        Some(&causeway_testkit::harness::consul()),
+    );
 }

@@ -1,5 +1,5 @@
-//! Consul 1.8.7's command line against our agent and against Consul's, row by row; then our command line against Consul's agent. Runs if
-//! `CONSUL_BIN` is set.
+//! Consul 1.8.7's command line against our agent and against Consul's, row by row; then our command
+//! line against Consul's agent. Runs if `CONSUL_BIN` is set.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -26,7 +26,10 @@ const ROWS: &[(&str, Compare)] = &[
     ("members -detailed", Code("our build and a tag of our own")),
     ("members -status=alive", All),
     ("members -wan", All),
-    ("catalog nodes", Code("node ids are random, and shown in part")),
+    (
+        "catalog nodes",
+        Code("node ids are random, and shown in part"),
+    ),
     ("catalog nodes -detailed", All),
     ("catalog nodes -service=consul -detailed", All),
     ("catalog services", All),
@@ -44,7 +47,10 @@ const ROWS: &[(&str, Compare)] = &[
     ("kv get -base64 a", All),
     ("kv put -cas -modify-index=1 a 2", All),
     ("kv export", All),
-    ("kv import -", Code("of an empty input each says what its reader says")),
+    (
+        "kv import -",
+        Code("of an empty input each says what its reader says"),
+    ),
     ("kv delete nope", All),
     ("kv delete -recurse a", All),
     ("kv put b -", All),
@@ -72,7 +78,10 @@ const ROWS: &[(&str, Compare)] = &[
     ("operator raft remove-peer", All),
     ("operator autopilot get-config", All),
     ("operator autopilot set-config -max-trailing-logs=300", All),
-    ("keyring -list", Code("names the WAN pool, which ours has not")),
+    (
+        "keyring -list",
+        Code("names the WAN pool, which ours has not"),
+    ),
     ("keygen", Code("random")),
     ("lock -n=1 lk true", All),
     ("lock lk false", All),
@@ -85,8 +94,14 @@ const ROWS: &[(&str, Compare)] = &[
     ("maint", All),
     ("maint -disable", All),
     ("maint -enable -disable", All),
-    ("services register -name=cli1 -port=9 -tag=a -meta=k=v -tagged-address=lan=1.2.3.4:5", All),
-    ("services register -name=cli2 -tagged-address=lan=1.2.3.4", All),
+    (
+        "services register -name=cli1 -port=9 -tag=a -meta=k=v -tagged-address=lan=1.2.3.4:5",
+        All,
+    ),
+    (
+        "services register -name=cli2 -tagged-address=lan=1.2.3.4",
+        All,
+    ),
     ("maint -enable -service=cli1", All),
     ("maint", All),
     ("maint -disable -service=cli1", All),
@@ -106,12 +121,21 @@ const ROWS: &[(&str, Compare)] = &[
     ("acl binding-rule list", All),
     ("acl set-agent-token default x", All),
     ("logout", All),
-    ("intention check a b", Nothing("the mesh is not in this product")),
-    ("connect ca get-config", Nothing("the mesh is not in this product")),
+    (
+        "intention check a b",
+        Nothing("the mesh is not in this product"),
+    ),
+    (
+        "connect ca get-config",
+        Nothing("the mesh is not in this product"),
+    ),
     ("watch -type=key -key=zz", All),
     ("watch -type=services", All),
     ("watch -type=nodes", All),
-    ("watch -type=service -service=consul", Code("metadata of our own build")),
+    (
+        "watch -type=service -service=consul",
+        Code("metadata of our own build"),
+    ),
     ("watch -type=checks", All),
     ("watch -type=event -name=zz", All),
     ("watch -type=keyprefix -prefix=z", All),
@@ -122,8 +146,10 @@ const ROWS: &[(&str, Compare)] = &[
 ];
 
 /// Rows in which our command line differs from Consul's against the same agent, with the reason.
-const OURS: &[(&str, &str)] =
-    &[("watch -type=checks", "prints what the agent says; Go's client adds the fields that an agent leaves out")];
+const OURS: &[(&str, &str)] = &[(
+    "watch -type=checks",
+    "prints what the agent says; Go's client adds the fields that an agent leaves out",
+)];
 
 /// An agent that is killed on drop.
 struct Agent {
@@ -148,18 +174,36 @@ impl Agent {
             "ports": {"http": http, "dns": free_port(), "server": free_port(), "serf_lan": free_port()},
         });
         if let Some(more) = more.as_object() {
-            config["ports"].as_object_mut().unwrap().extend(more.clone());
+            config["ports"]
+                .as_object_mut()
+                .unwrap()
+                .extend(more.clone());
         }
         let file = dir.join("config.json");
         std::fs::write(&file, config.to_string()).unwrap();
         let log = std::fs::File::create(dir.join("log")).unwrap();
         let mut command = Command::new(binary);
-        command.args(["agent", "-dev", "-node=n1", "-config-file"]).arg(&file).env_remove("CONSUL_HTTP_ADDR");
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        let agent = Self { child: command.spawn().unwrap(), http, dir };
+        command
+            .args(["agent", "-dev", "-node=n1", "-config-file"])
+            .arg(&file)
+            .env_remove("CONSUL_HTTP_ADDR");
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
+        let agent = Self {
+            child: command.spawn().unwrap(),
+            http,
+            dir,
+        };
         wait("the agent to know itself", TEST_TIMEOUT, || {
-            let health = http::request(http, "GET", "/v1/health/service/consul?passing", b"").json()?;
-            if health.as_array().is_some_and(|h| h.len() == 1) { Ok(()) } else { Err(health.to_string()) }
+            let health =
+                http::request(http, "GET", "/v1/health/service/consul?passing", b"").json()?;
+            if health.as_array().is_some_and(|h| h.len() == 1) {
+                Ok(())
+            } else {
+                Err(health.to_string())
+            }
         });
         agent
     }
@@ -176,8 +220,10 @@ impl Agent {
             .output()
             .unwrap();
         let volatile = Regex::new("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]+").unwrap();
-        // Our nodes have the metadata of later Consul releases, which `tests/conformance/differences.rs` lists.
-        let later_metadata = Regex::new(r#", consul-version=[0-9.]+|,\s+"consul-version": "[0-9.]+""#).unwrap();
+        // Our nodes have the metadata of later Consul releases, which
+        // `tests/conformance/differences.rs` lists.
+        let later_metadata =
+            Regex::new(r#", consul-version=[0-9.]+|,\s+"consul-version": "[0-9.]+""#).unwrap();
         let plain = |bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes).replace(&dir, "DIR");
             volatile

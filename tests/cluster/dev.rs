@@ -1,11 +1,13 @@
-//! `causeway dev` as a new user runs it: progress, hints, the printed examples, Ctrl-C, and a second start with the saved state.
+//! `causeway dev` as a new user runs it: progress, hints, the printed examples, Ctrl-C, and a
+//! second start with the saved state.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
 use causeway_testkit::harness::{
-    Dir, TEST_TIMEOUT, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait, wait_for_exit,
+    Dir, TEST_TIMEOUT, causeway, dns, free_ports, free_ports_with_others_at, http, signal, wait,
+    wait_for_exit,
 };
 use hickory_proto::rr::{RData, RecordType};
 
@@ -46,7 +48,11 @@ impl Dev {
                 }
             });
         }
-        Self { child, lines, seen: Vec::new() }
+        Self {
+            child,
+            lines,
+            seen: Vec::new(),
+        }
     }
 
     fn expect(&mut self, words: &str) -> String {
@@ -83,26 +89,49 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
     let dns_port = free_ports(2);
     let base = free_ports(80);
     let mut dev = Dev::start(&dir, http_port, dns_port, base, "2");
-    for words in ["leader elected", "members joined", "linked with 1 other datacenter", "sample services registered"] {
+    for words in [
+        "leader elected",
+        "members joined",
+        "linked with 1 other datacenter",
+        "sample services registered",
+    ] {
         dev.expect(words);
     }
     let dig = dev.expect("dig @127.0.0.1");
-    assert!(dig.contains(&format!("-p {dns_port} web.service.dc2.consul SRV")), "{dig}");
+    assert!(
+        dig.contains(&format!("-p {dns_port} web.service.dc2.consul SRV")),
+        "{dig}"
+    );
 
     for (dc, port) in [("dc1", dns_port), ("dc2", dns_port + 1)] {
         for target in ["dc1", "dc2"] {
             wait(&format!("web of {target} from {dc}"), TEST_TIMEOUT, || {
-                let reply = dns::query(port, &format!("web.service.{target}.consul."), RecordType::SRV)?;
-                if reply.ports().len() == 2 { Ok(()) } else { Err(format!("{reply:?}")) }
+                let reply = dns::query(
+                    port,
+                    &format!("web.service.{target}.consul."),
+                    RecordType::SRV,
+                )?;
+                if reply.ports().len() == 2 {
+                    Ok(())
+                } else {
+                    Err(format!("{reply:?}"))
+                }
             });
         }
     }
 
     // The printed example: a service of the other datacenter, through the gateways.
     let line = dev.expect("by way of the gateways");
-    let port = line.split("+short):").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    let port = line
+        .split("+short):")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next())
+        .unwrap();
     let at = wait("a virtual address", TEST_TIMEOUT, || {
-        match dns::query(dns_port, "web.service.dc2.consul.", RecordType::A)?.answers.as_slice() {
+        match dns::query(dns_port, "web.service.dc2.consul.", RecordType::A)?
+            .answers
+            .as_slice()
+        {
             [RData::A(a)] if !a.0.to_string().starts_with("127.0.0.") => Ok(a.0),
             other => Err(format!("{other:?}")),
         }
@@ -117,42 +146,83 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
 
     // The printed examples for encrypted DNS, if kdig is installed.
     let line = dev.expect("  kdig");
-    let port =
-        |after: &str| line.split(after).nth(1).and_then(|rest| rest.split([' ', ')']).next()).unwrap().to_owned();
+    let port = |after: &str| {
+        line.split(after)
+            .nth(1)
+            .and_then(|rest| rest.split([' ', ')']).next())
+            .unwrap()
+            .to_owned()
+    };
     let tls = port("127.0.0.1 -p ");
     let https = port("HTTPS: -p ");
     for (transport, port) in [("+tls", &tls), ("+quic", &tls), ("+https", &https)] {
         let mut kdig = Command::new("kdig");
-        kdig.args(["@127.0.0.1", "-p", port, "+time=20", transport, "+short", "web.service.consul"]);
+        kdig.args([
+            "@127.0.0.1",
+            "-p",
+            port,
+            "+time=20",
+            transport,
+            "+short",
+            "web.service.consul",
+        ]);
         if let Ok(output) = kdig.output() {
-            assert!(String::from_utf8_lossy(&output.stdout).starts_with("127.0.0."), "{transport}: {output:?}");
+            assert!(
+                String::from_utf8_lossy(&output.stdout).starts_with("127.0.0."),
+                "{transport}: {output:?}"
+            );
         }
     }
 
     let line = dev.expect("  curl --doh-insecure");
-    if let Ok(output) = Command::new("curl").args(line.split_whitespace().skip(1)).output() {
+    if let Ok(output) = Command::new("curl")
+        .args(line.split_whitespace().skip(1))
+        .output()
+    {
         assert!(output.stdout.ends_with(b"of dc2\n"), "{line}: {output:?}");
     }
 
     // The printed commands need no `causeway` on the PATH.
     let line = dev.expect(" kv put ");
-    let output = Command::new("/bin/sh").args(["-c", &line]).env("PATH", "/nonexist").output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-    assert_eq!(http::request(http_port, "GET", "/v1/kv/greeting?dc=dc2&raw", b"").text(), "hello");
-    assert_eq!(http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(), "true");
-
-    http::request(http_port + 1, "PUT", "/v1/agent/service/maintenance/web-1?enable=true&reason=test", b"")
-        .ok()
+    let output = Command::new("/bin/sh")
+        .args(["-c", &line])
+        .env("PATH", "/nonexist")
+        .output()
         .unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    assert_eq!(
+        http::request(http_port, "GET", "/v1/kv/greeting?dc=dc2&raw", b"").text(),
+        "hello"
+    );
+    assert_eq!(
+        http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(),
+        "true"
+    );
+
+    http::request(
+        http_port + 1,
+        "PUT",
+        "/v1/agent/service/maintenance/web-1?enable=true&reason=test",
+        b"",
+    )
+    .ok()
+    .unwrap();
     dev.expect("web-1 on dc2-agent");
     dev.interrupt();
-    assert!(http::request(http_port, "GET", "/v1/agent/self", b"").code == 0, "nobody answers any more");
+    assert!(
+        http::request(http_port, "GET", "/v1/agent/self", b"").code == 0,
+        "nobody answers any more"
+    );
 
     let mut dev = Dev::start(&dir, http_port, dns_port, base, "2");
     dev.expect("linked with 1 other datacenter");
     wait("the kept key", TEST_TIMEOUT, || {
         let answer = http::request(http_port, "GET", "/v1/kv/kept?dc=dc2&raw", b"").ok()?;
-        if answer.text() == "yes" { Ok(()) } else { Err(answer.text()) }
+        if answer.text() == "yes" {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
     dev.interrupt();
 }

@@ -17,9 +17,16 @@ fn open(node: &Node) -> TcpStream {
 
 fn question(id: u16) -> Vec<u8> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
-    message.add_query(Query::query(Name::from_ascii("one.node.consul.").unwrap(), RecordType::A));
+    message.add_query(Query::query(
+        Name::from_ascii("one.node.consul.").unwrap(),
+        RecordType::A,
+    ));
     let bytes = message.to_vec().unwrap();
-    [&u16::try_from(bytes.len()).unwrap().to_be_bytes()[..], &bytes].concat()
+    [
+        &u16::try_from(bytes.len()).unwrap().to_be_bytes()[..],
+        &bytes,
+    ]
+    .concat()
 }
 
 /// ID of the next response, which must have one record.
@@ -29,7 +36,11 @@ fn answer(stream: &mut TcpStream) -> Result<u16, String> {
     let mut bytes = vec![0; usize::from(u16::from_be_bytes(length))];
     stream.read_exact(&mut bytes).map_err(|e| e.to_string())?;
     let message = Message::from_vec(&bytes).map_err(|e| e.to_string())?;
-    if message.answers.len() == 1 { Ok(message.metadata.id) } else { Err(format!("{message:?}")) }
+    if message.answers.len() == 1 {
+        Ok(message.metadata.id)
+    } else {
+        Err(format!("{message:?}"))
+    }
 }
 
 fn closed(stream: &mut TcpStream) -> bool {
@@ -52,14 +63,20 @@ fn write(node: &Node, dns: &Value) {
 fn idle_connections_keep_nobody_from_being_answered() {
     let dir = Dir::new("dns-tcp");
     let mut node = Node::new("one", "dc1", NodeKind::Server, &dir.0);
-    write(&node, &json!({"tcp_max_connections_per_client": 40, "tcp_idle_timeout": "600s"}));
+    write(
+        &node,
+        &json!({"tcp_max_connections_per_client": 40, "tcp_idle_timeout": "600s"}),
+    );
     node.start();
-    wait("an answer over UDP", TEST_TIMEOUT, || match node.dig("one.node.consul.", RecordType::A)? {
-        reply if reply.answers.len() == 1 => Ok(()),
-        reply => Err(format!("{reply:?}")),
+    wait("an answer over UDP", TEST_TIMEOUT, || {
+        match node.dig("one.node.consul.", RecordType::A)? {
+            reply if reply.answers.len() == 1 => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        }
     });
 
-    // One connection queries regularly. Ten times the limit of others send nothing, or half a query.
+    // One connection queries regularly. Ten times the limit of others send nothing, or half a
+    // query.
     let mut client = open(&node);
     let mut idle: Vec<TcpStream> = Vec::new();
     for n in 0..400_u16 {
@@ -71,25 +88,54 @@ fn idle_connections_keep_nobody_from_being_answered() {
         idle.push(stream);
         if n % 10 == 0 {
             client.write_all(&question(n)).unwrap();
-            assert_eq!(answer(&mut client), Ok(n), "who asks is not the one that is idle for longest");
+            assert_eq!(
+                answer(&mut client),
+                Ok(n),
+                "who asks is not the one that is idle for longest"
+            );
             let mut new = open(&node);
             new.write_all(&question(n)).unwrap();
             assert_eq!(answer(&mut new), Ok(n), "a new one finds a place");
-            assert_eq!(node.dig("one.node.consul.", RecordType::A).unwrap().answers.len(), 1, "UDP");
+            assert_eq!(
+                node.dig("one.node.consul.", RecordType::A)
+                    .unwrap()
+                    .answers
+                    .len(),
+                1,
+                "UDP"
+            );
         }
     }
     wait("the oldest to be closed", TEST_TIMEOUT, || {
-        let open = idle.iter_mut().filter_map(|s| (!closed(s)).then_some(())).count();
-        if open < 40 { Ok(()) } else { Err(format!("{open} are open")) }
+        let open = idle
+            .iter_mut()
+            .filter_map(|s| (!closed(s)).then_some(()))
+            .count();
+        if open < 40 {
+            Ok(())
+        } else {
+            Err(format!("{open} are open"))
+        }
     });
     assert!(!closed(&mut idle[399]), "the youngest stays");
 
     let metrics = node.get("/v1/agent/metrics?format=prometheus").text();
-    assert!(metrics.contains("causeway_dns_tcp_closed_for_others_total"), "{metrics}");
+    assert!(
+        metrics.contains("causeway_dns_tcp_closed_for_others_total"),
+        "{metrics}"
+    );
     // An incomplete query times out early; a connection without one has its 600 s.
-    wait("those with half a question to be closed", TEST_TIMEOUT, || {
-        if closed(&mut idle[398]) { Ok(()) } else { Err("open".into()) }
-    });
+    wait(
+        "those with half a question to be closed",
+        TEST_TIMEOUT,
+        || {
+            if closed(&mut idle[398]) {
+                Ok(())
+            } else {
+                Err("open".into())
+            }
+        },
+    );
     assert!(!closed(&mut idle[399]));
 
     // The connection still works, also for a query in two chunks.
@@ -119,7 +165,10 @@ fn idle_connections_keep_nobody_from_being_answered() {
         let mut stream = open(&node);
         stream.write_all(&bad).unwrap();
         let read = stream.read(&mut [0]);
-        assert!(matches!(read, Ok(0)) || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset));
+        assert!(
+            matches!(read, Ok(0))
+                || read.is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
+        );
     }
 
     // A reload shortens the idle timeout for new connections.

@@ -1,5 +1,6 @@
-//! Failure detection among thirty real agents: no false failure while all run; a killed agent is marked as failed by all others and removed
-//! from DNS. The row `failure` of `benches/site` measures the time, and the simulation of gossip has larger pools.
+//! Failure detection among thirty real agents: no false failure while all run; a killed agent is
+//! marked as failed by all others and removed from DNS. The row `failure` of `benches/site`
+//! measures the time, and the simulation of gossip has larger pools.
 //!
 //! ```text
 //! MINUTES=60 cargo test -p causeway --test cluster -- thirty --nocapture      an hour without a false failure; short in `cargo test`
@@ -22,10 +23,15 @@ fn listed(at: &Node, name: &str) -> Option<u64> {
 
 /// Log lines about failures, on all nodes.
 fn accused(federation: &Federation) -> Vec<String> {
-    let is_failure =
-        |line: &&str| line.contains("member failed") || line.contains("false report that this node failed");
+    let is_failure = |line: &&str| {
+        line.contains("member failed") || line.contains("false report that this node failed")
+    };
     let of = |node: &Node| {
-        node.log().lines().filter(is_failure).map(|line| format!("{}: {line}", node.name)).collect::<Vec<_>>()
+        node.log()
+            .lines()
+            .filter(is_failure)
+            .map(|line| format!("{}: {line}", node.name))
+            .collect::<Vec<_>>()
     };
     federation.nodes.iter().flat_map(of).collect()
 }
@@ -36,7 +42,12 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     let pattern = federation.agent("dc1").config();
     let server = federation.node("dc1-server-1").serf;
     for n in 2..NODES {
-        let node = Node::new(&format!("agent-{n}"), "dc1", NodeKind::Agent, &federation.dir.0);
+        let node = Node::new(
+            &format!("agent-{n}"),
+            "dc1",
+            NodeKind::Agent,
+            &federation.dir.0,
+        );
         let mut config = pattern.clone();
         node.set_identity(&mut config);
         config["retry_join"] = json!([format!("127.0.0.1:{server}")]);
@@ -45,24 +56,39 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         federation.nodes.push(node);
     }
 
-    federation.nodes.iter_mut().for_each(|node| node.launch("info"));
+    federation
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.launch("info"));
     for node in &federation.nodes {
         wait(&format!("{} to see all", node.name), TEST_TIMEOUT, || {
             let members = node.get("/v1/agent/members").json()?;
-            let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
-            if alive == NODES { Ok(()) } else { Err(format!("{alive} of {NODES}")) }
+            let alive = members
+                .as_array()
+                .map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
+            if alive == NODES {
+                Ok(())
+            } else {
+                Err(format!("{alive} of {NODES}"))
+            }
         });
     }
 
     let dns = |federation: &Federation, n: usize| {
-        let answer = federation.node("dc1-server-1").dig(&format!("of-{n}.service.consul."), RecordType::SRV)?;
+        let answer = federation
+            .node("dc1-server-1")
+            .dig(&format!("of-{n}.service.consul."), RecordType::SRV)?;
         Ok::<_, String>(answer.ports() == [1000 + n as u16])
     };
     for n in 2..2 + VICTIMS {
-        wait(&format!("of-{n} in DNS"), TEST_TIMEOUT, || dns(&federation, n)?.then_some(()).ok_or("not yet".into()));
+        wait(&format!("of-{n} in DNS"), TEST_TIMEOUT, || {
+            dns(&federation, n)?.then_some(()).ok_or("not yet".into())
+        });
     }
 
-    let minutes = std::env::var("MINUTES").ok().and_then(|text| text.parse::<u64>().ok());
+    let minutes = std::env::var("MINUTES")
+        .ok()
+        .and_then(|text| text.parse::<u64>().ok());
     let began = Instant::now();
     let length = minutes.map_or(Duration::from_secs(5), |n| Duration::from_secs(60 * n));
     // Reports from the time of joining do not count.
@@ -77,17 +103,24 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
         harness::pace_until(Instant::now() + Duration::from_secs(1));
     }
 
-    println!("{NODES} agents for {length:?}: {} words about deaths, and none died", reports - before);
+    println!(
+        "{NODES} agents for {length:?}: {} words about deaths, and none died",
+        reports - before
+    );
     assert_eq!(reports, before, "who lived was taken for dead");
 
     for n in 2..2 + VICTIMS {
         let name = format!("agent-{n}");
         federation.node_mut(&name).kill();
         let mut named = true;
-        let mut unaware: Vec<usize> =
-            (0..federation.nodes.len()).filter(|i| federation.nodes[*i].child.is_some()).collect();
+        let mut unaware: Vec<usize> = (0..federation.nodes.len())
+            .filter(|i| federation.nodes[*i].child.is_some())
+            .collect();
         wait(&format!("all to know of {name}"), TEST_TIMEOUT, || {
-            while unaware.last().is_some_and(|i| listed(&federation.nodes[*i], &name) == Some(4)) {
+            while unaware
+                .last()
+                .is_some_and(|i| listed(&federation.nodes[*i], &name) == Some(4))
+            {
                 unaware.pop();
             }
             named = named && dns(&federation, n)?;
@@ -100,10 +133,14 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
     }
 
     // Control: the log lines that were not there above.
-    wait("the failures in the logs", TEST_TIMEOUT, || match accused(&federation).len() {
-        n if n > reports => Ok(()),
-        n => Err(format!("{n} lines, {reports} before")),
-    });
+    wait(
+        "the failures in the logs",
+        TEST_TIMEOUT,
+        || match accused(&federation).len() {
+            n if n > reports => Ok(()),
+            n => Err(format!("{n} lines, {reports} before")),
+        },
+    );
     let dead: Vec<String> = (2..2 + VICTIMS).map(|n| format!("agent-{n}")).collect();
     for node in federation.nodes.iter().filter(|n| n.child.is_some()) {
         let members = node.get("/v1/agent/members").json().unwrap();
@@ -111,7 +148,14 @@ fn none_is_taken_for_dead_and_a_death_is_known_by_all_and_out_of_dns() {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|m| m["Status"] != if dead.iter().any(|name| m["Name"] == **name) { 4 } else { 1 })
+            .filter(|m| {
+                m["Status"]
+                    != if dead.iter().any(|name| m["Name"] == **name) {
+                        4
+                    } else {
+                        1
+                    }
+            })
             .collect();
         assert!(wrong.is_empty(), "{} lists {wrong:?}", node.name);
     }

@@ -1,5 +1,5 @@
-//! `import` between servers: into Causeway, again after changes, and into another datacenter. The others run Causeway as well and, if
-//! `CONSUL_BIN` is set, Consul 1.8.7.
+//! `import` between servers: into Causeway, again after changes, and into another datacenter. The
+//! others run Causeway as well and, if `CONSUL_BIN` is set, Consul 1.8.7.
 
 use std::path::Path;
 use std::process::Command;
@@ -28,7 +28,8 @@ struct Datacenter {
 impl Datacenter {
     fn start(name: &str, dir: &Path, consul: Option<&str>) -> Self {
         let mut node = Node::new(name, "dc1", NodeKind::Server, dir);
-        let mut ports = json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf, "server": node.rpc});
+        let mut ports =
+            json!({"http": node.http, "dns": node.dns, "serf_lan": node.serf, "server": node.rpc});
         if consul.is_some() {
             ports["serf_wan"] = node.wan.into();
         }
@@ -45,15 +46,23 @@ impl Datacenter {
     }
 
     fn write(&self, method: &str, path: &str, body: &Value) {
-        let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
+        let body = body
+            .as_str()
+            .map_or_else(|| body.to_string(), str::to_owned);
         wait(&format!("{method} {path}"), TEST_TIMEOUT, || {
             let answer = self.node.request(method, path, &self.token, &body);
-            if answer.code == 200 { Ok(()) } else { Err(format!("{} {}", answer.code, answer.text())) }
+            if answer.code == 200 {
+                Ok(())
+            } else {
+                Err(format!("{} {}", answer.code, answer.text()))
+            }
         });
     }
 
     fn read(&self, path: &str) -> Value {
-        wait(path, TEST_TIMEOUT, || self.node.request("GET", path, &self.token, "").json())
+        wait(path, TEST_TIMEOUT, || {
+            self.node.request("GET", path, &self.token, "").json()
+        })
     }
 
     /// Runs `import` against this datacenter. Returns exit code and output.
@@ -72,7 +81,10 @@ impl Datacenter {
             .output()
             .unwrap();
         let text = [out.stdout.as_slice(), &out.stderr].concat();
-        (out.status.code(), String::from_utf8_lossy(&text).into_owned())
+        (
+            out.status.code(),
+            String::from_utf8_lossy(&text).into_owned(),
+        )
     }
 }
 
@@ -91,13 +103,19 @@ fn fill(at: &Datacenter) {
         "/v1/acl/auth-method",
         json!({"Name": "ci", "Type": "jwt", "Config": {"JWTValidationPubKeys": [PUBLIC_KEY], "BoundAudiences": ["a"]}}),
     );
-    put("/v1/acl/binding-rule", json!({"AuthMethod": "ci", "BindType": "role", "BindName": "team"}));
+    put(
+        "/v1/acl/binding-rule",
+        json!({"AuthMethod": "ci", "BindType": "role", "BindName": "team"}),
+    );
     put(
         "/v1/acl/token",
         json!({"SecretID": SECRET, "Description": "of web", "Policies": [{"Name": "ops"}], "Roles": [{"Name": "team"}]}),
     );
     for n in 0..100 {
-        put(&format!("/v1/kv/app/{n:03}?flags={n}"), json!(format!("value {n}")));
+        put(
+            &format!("/v1/kv/app/{n:03}?flags={n}"),
+            json!(format!("value {n}")),
+        );
     }
 
     // Exceeds the size limit of Consul's transactions.
@@ -108,30 +126,63 @@ fn fill(at: &Datacenter) {
         "/v1/query",
         &json!({"Name": "nearest", "Service": {"Service": "web", "Failover": {"NearestN": 2}}}),
     );
-    put("/v1/config", json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}));
+    put(
+        "/v1/config",
+        json!({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}),
+    );
     let service = json!({"ID": "db-1", "Service": "db", "Port": 5432, "Tags": ["primary"], "Meta": {"a": "b"}});
     let check = json!({"CheckID": "up", "Name": "up", "Status": "passing", "ServiceID": "db-1"});
-    put("/v1/catalog/register", json!({"Node": "legacy", "Address": "192.0.2.7", "Service": service, "Check": check}));
+    put(
+        "/v1/catalog/register",
+        json!({"Node": "legacy", "Address": "192.0.2.7", "Service": service, "Check": check}),
+    );
 
     // A node that this datacenter's gateway maintains, which is not imported.
-    let far = json!({"Node": "far", "Address": "192.0.2.8", "NodeMeta": {"external-source": "causeway"}});
+    let far =
+        json!({"Node": "far", "Address": "192.0.2.8", "NodeMeta": {"external-source": "causeway"}});
     put("/v1/catalog/register", far);
 }
 
 /// Asserts what clients see of the imported objects.
 fn is_filled(at: &Datacenter) {
-    let own = at.node.request("GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
+    let own = at
+        .node
+        .request("GET", "/v1/acl/token/self", SECRET, "")
+        .json()
+        .unwrap();
     assert_eq!(text(&own, "Description"), "of web");
-    assert_eq!(at.node.request("PUT", "/v1/kv/app/new", SECRET, "1").code, 200, "the token's rules came with it");
-    assert_eq!(at.node.request("DELETE", "/v1/kv/app/new", SECRET, "").code, 200);
+    assert_eq!(
+        at.node.request("PUT", "/v1/kv/app/new", SECRET, "1").code,
+        200,
+        "the token's rules came with it"
+    );
+    assert_eq!(
+        at.node.request("DELETE", "/v1/kv/app/new", SECRET, "").code,
+        200
+    );
     let key = &at.read("/v1/kv/app/042")[0];
-    assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
+    assert_eq!(
+        (key["Flags"].as_u64(), key["Value"].as_str()),
+        (Some(42), Some("dmFsdWUgNDI="))
+    );
     assert_eq!(at.read("/v1/kv/?keys").as_array().unwrap().len(), 102);
-    assert_eq!(at.read("/v1/query")[0]["Service"]["Failover"]["NearestN"], 2);
+    assert_eq!(
+        at.read("/v1/query")[0]["Service"]["Failover"]["NearestN"],
+        2
+    );
     assert_eq!(at.read("/v1/acl/binding-rules")[0]["BindName"], "team");
-    assert_eq!(at.read("/v1/config/service-defaults/web")["Protocol"], "http");
+    assert_eq!(
+        at.read("/v1/config/service-defaults/web")["Protocol"],
+        "http"
+    );
     let db = &at.read("/v1/health/service/db?passing")[0];
-    assert_eq!((db["Node"]["Address"].as_str(), db["Service"]["Port"].as_u64()), (Some("192.0.2.7"), Some(5432)));
+    assert_eq!(
+        (
+            db["Node"]["Address"].as_str(),
+            db["Service"]["Port"].as_u64()
+        ),
+        (Some("192.0.2.7"), Some(5432))
+    );
 }
 
 fn there_and_back(name: &str, consul: Option<&str>) {
@@ -141,74 +192,146 @@ fn there_and_back(name: &str, consul: Option<&str>) {
             let dir = &dir.0;
             scope.spawn(move || Datacenter::start(name, dir, binary))
         };
-        let all = [start("from", consul), start("ours", None), start("back", consul)].map(|one| one.join().unwrap());
+        let all = [
+            start("from", consul),
+            start("ours", None),
+            start("back", consul),
+        ]
+        .map(|one| one.join().unwrap());
         all.into()
     });
     fill(&from);
     if consul.is_none() {
         // Fields that Consul 1.8 does not have.
-        let service = json!({"Service": "mail", "Ports": [{"Name": "smtp", "Port": 25, "Default": true}]});
+        let service =
+            json!({"Service": "mail", "Ports": [{"Name": "smtp", "Port": 25, "Default": true}]});
         let node = json!({"Node": "hall", "Address": "192.0.2.8", "Locality": {"Region": "eu"}, "Service": service});
         from.write("PUT", "/v1/catalog/register", &node);
     }
 
     for at in [&from, &ours, &back] {
-        at.write("PUT", "/v1/acl/token", &json!({"SecretID": SHARED, "Policies": [{"Name": "global-management"}]}));
+        at.write(
+            "PUT",
+            "/v1/acl/token",
+            &json!({"SecretID": SHARED, "Policies": [{"Name": "global-management"}]}),
+        );
     }
     let index = |at: &Datacenter| at.read("/v1/kv/app/000")[0]["ModifyIndex"].clone();
     let before = index(&from);
 
     let (code, output) = ours.import("-diff -from", &from);
-    assert!(code == Some(2) && output.contains("+ keys: app/042\n") && !output.contains(SECRET), "{code:?} {output}");
+    assert!(
+        code == Some(2) && output.contains("+ keys: app/042\n") && !output.contains(SECRET),
+        "{code:?} {output}"
+    );
     let (code, output) = ours.import("-from", &from);
     assert_eq!(code, Some(0), "{output}");
     is_filled(&ours);
     let nodes = ours.read("/v1/catalog/nodes");
-    assert!(nodes.as_array().unwrap().iter().all(|node| node["Node"] != "far"), "{nodes}");
+    assert!(
+        nodes
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|node| node["Node"] != "far"),
+        "{nodes}"
+    );
 
     let (code, output) = ours.import("-from", &from);
-    let keys = output.lines().find(|line| line.starts_with("keys")).unwrap().split_whitespace().collect::<Vec<_>>();
-    assert_eq!((code, keys), (Some(0), vec!["keys", "102", "0", "0", "0", "0"]), "{output}");
+    let keys = output
+        .lines()
+        .find(|line| line.starts_with("keys"))
+        .unwrap()
+        .split_whitespace()
+        .collect::<Vec<_>>();
+    assert_eq!(
+        (code, keys),
+        (Some(0), vec!["keys", "102", "0", "0", "0", "0"]),
+        "{output}"
+    );
     assert_eq!(index(&from), before, "the source was written to");
     let (code, output) = ours.import("-diff -from", &from);
     assert_eq!(code, Some(0), "{output}");
 
     // A token that does not see everything must not make the rest look deleted.
     let rules = r#"acl = "write" operator = "read" agent_prefix "" { policy = "read" } key_prefix "app/00" { policy = "read" }"#;
-    from.write("PUT", "/v1/acl/policy", &json!({"Name": "part", "Rules": rules}));
-    from.write("PUT", "/v1/acl/token", &json!({"SecretID": PARTIAL, "Policies": [{"Name": "part"}]}));
+    from.write(
+        "PUT",
+        "/v1/acl/policy",
+        &json!({"Name": "part", "Rules": rules}),
+    );
+    from.write(
+        "PUT",
+        "/v1/acl/token",
+        &json!({"SecretID": PARTIAL, "Policies": [{"Name": "part"}]}),
+    );
     let (code, output) = ours.import_as("-delete -from", &from, PARTIAL);
-    assert!(code == Some(1) && output.contains("read access to every key"), "{code:?} {output}");
+    assert!(
+        code == Some(1) && output.contains("read access to every key"),
+        "{code:?} {output}"
+    );
 
     is_filled(&ours);
 
     if consul.is_some() {
         let rules = r#"key "app/04" { policy = "read" }"#;
-        from.write("PUT", "/v1/acl/create", &json!({"ID": LEGACY, "Name": "old", "Type": "client", "Rules": rules}));
-        from.write("PUT", "/v1/acl/token", &json!({"Description": "expires", "ExpirationTTL": "1h"}));
+        from.write(
+            "PUT",
+            "/v1/acl/create",
+            &json!({"ID": LEGACY, "Name": "old", "Type": "client", "Rules": rules}),
+        );
+        from.write(
+            "PUT",
+            "/v1/acl/token",
+            &json!({"Description": "expires", "ExpirationTTL": "1h"}),
+        );
         wait("the legacy token to be imported", TEST_TIMEOUT, || {
             let (_, output) = ours.import("-from", &from);
-            ours.node.request("GET", "/v1/kv/app/042", LEGACY, "").ok().map_err(|error| format!("{error}: {output}"))
+            ours.node
+                .request("GET", "/v1/kv/app/042", LEGACY, "")
+                .ok()
+                .map_err(|error| format!("{error}: {output}"))
         });
-        assert_eq!(ours.node.request("GET", "/v1/kv/app/050", LEGACY, "").code, 403);
+        assert_eq!(
+            ours.node.request("GET", "/v1/kv/app/050", LEGACY, "").code,
+            403
+        );
         for direction in ["-diff -from", "-diff -to"] {
             let (_, output) = ours.import(direction, &from);
-            assert!(!output.contains("~ ") && !output.contains("! "), "{direction}: {output}");
+            assert!(
+                !output.contains("~ ") && !output.contains("! "),
+                "{direction}: {output}"
+            );
         }
     }
 
     // The source changes until clients switch over.
     from.write("PUT", "/v1/kv/app/000", &json!("newer"));
     from.write("DELETE", "/v1/kv/app/001", &json!(""));
-    from.write("PUT", "/v1/catalog/deregister", &json!({"Node": "legacy", "CheckID": "up"}));
+    from.write(
+        "PUT",
+        "/v1/catalog/deregister",
+        &json!({"Node": "legacy", "CheckID": "up"}),
+    );
     let (code, output) = ours.import("-delete -from", &from);
     assert_eq!(code, Some(0), "{output}");
     assert_eq!(ours.read("/v1/kv/app/000")[0]["Value"], "bmV3ZXI=");
-    assert_eq!(ours.node.request("GET", "/v1/kv/app/001", &ours.token, "").code, 404);
+    assert_eq!(
+        ours.node
+            .request("GET", "/v1/kv/app/001", &ours.token, "")
+            .code,
+        404
+    );
     assert_eq!(ours.read("/v1/health/node/legacy"), json!([]));
 
     for secret in [ours.token.as_str(), SHARED] {
-        assert_eq!(ours.node.request("GET", "/v1/acl/token/self", secret, "").code, 200, "its own tokens stay");
+        assert_eq!(
+            ours.node
+                .request("GET", "/v1/acl/token/self", secret, "")
+                .code,
+            200,
+            "its own tokens stay"
+        );
     }
 
     from.write("PUT", "/v1/kv/app/001?flags=1", &json!("value 1"));
@@ -217,11 +340,18 @@ fn there_and_back(name: &str, consul: Option<&str>) {
     let (code, output) = ours.import("-to", &back);
     assert_eq!(code, Some(0), "{output}");
     is_filled(&back);
-    assert!(ours.read("/v1/kv/causeway/import/?keys").as_array().is_some_and(|keys| !keys.is_empty()));
+    assert!(
+        ours.read("/v1/kv/causeway/import/?keys")
+            .as_array()
+            .is_some_and(|keys| !keys.is_empty())
+    );
 
     if consul.is_none() {
         let hall = back.read("/v1/catalog/node/hall");
-        let output = (&hall["Node"]["Locality"]["Region"], &hall["Services"]["mail"]["Ports"][0]["Port"]);
+        let output = (
+            &hall["Node"]["Locality"]["Region"],
+            &hall["Services"]["mail"]["Ports"][0]["Port"],
+        );
         assert_eq!(output, (&json!("eu"), &json!(25)), "{hall}");
     }
 }
@@ -237,8 +367,9 @@ fn consul_is_copied_until_the_switch_and_back() {
     there_and_back("import-consul", Some(&causeway_testkit::harness::consul()));
 }
 
-/// Config entries and ACL objects belong to the whole federation. A datacenter that replaces Consul must not delete those of the others,
-/// even while its gateway is down and the other datacenters are unknown.
+/// Config entries and ACL objects belong to the whole federation. A datacenter that replaces Consul
+/// must not delete those of the others, even while its gateway is down and the other datacenters
+/// are unknown.
 #[test]
 fn what_other_datacenters_may_use_is_not_deleted() {
     let mut federation = Federation::start("import-shared", 2, 1);
@@ -246,27 +377,67 @@ fn what_other_datacenters_may_use_is_not_deleted() {
     let there = federation.node("dc2-server-1");
     wait("both datacenters", TEST_TIMEOUT, || {
         let known = here.get("/v1/catalog/datacenters").json()?;
-        if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
+        if known == json!(["dc1", "dc2"]) {
+            Ok(())
+        } else {
+            Err(known.to_string())
+        }
     });
     assert_eq!(here.put("/v1/kv/old", "1").code, 200);
-    assert_eq!(here.put("/v1/config", r#"{"Kind": "service-resolver", "Name": "web"}"#).code, 200);
+    assert_eq!(
+        here.put(
+            "/v1/config",
+            r#"{"Kind": "service-resolver", "Name": "web"}"#
+        )
+        .code,
+        200
+    );
 
     // A kind that Consul 1.8 does not have.
-    assert_eq!(there.put("/v1/config", r#"{"Kind": "service-intentions", "Name": "web"}"#).code, 200);
+    assert_eq!(
+        there
+            .put(
+                "/v1/config",
+                r#"{"Kind": "service-intentions", "Name": "web"}"#
+            )
+            .code,
+        200
+    );
     let from = format!("http://127.0.0.1:{}", there.http);
     let to = format!("127.0.0.1:{}", here.http);
     let import = || {
-        let args = ["import", "-delete", "-overwrite", "-overwrite-shared", "-from", &from];
-        Command::new(causeway()).args(args).env("CONSUL_HTTP_ADDR", &to).output().unwrap()
+        let args = [
+            "import",
+            "-delete",
+            "-overwrite",
+            "-overwrite-shared",
+            "-from",
+            &from,
+        ];
+        Command::new(causeway())
+            .args(args)
+            .env("CONSUL_HTTP_ADDR", &to)
+            .output()
+            .unwrap()
     };
     let out = import();
     assert!(out.status.success(), "{out:?}");
     assert_eq!(here.get("/v1/kv/old").code, 404);
     assert_eq!(here.get("/v1/config/service-intentions/web").code, 200);
     assert_eq!(here.get("/v1/config/service-resolver/web").code, 200);
-    assert!(String::from_utf8_lossy(&out.stderr).contains("config entries: 1 that only the destination has stay"));
+    assert!(
+        String::from_utf8_lossy(&out.stderr)
+            .contains("config entries: 1 that only the destination has stay")
+    );
 
     federation.node_mut("dc1-gateway").kill();
     let out = import();
-    assert_eq!(federation.node("dc1-server-1").get("/v1/config/service-resolver/web").code, 200, "{out:?}");
+    assert_eq!(
+        federation
+            .node("dc1-server-1")
+            .get("/v1/config/service-resolver/web")
+            .code,
+        200,
+        "{out:?}"
+    );
 }

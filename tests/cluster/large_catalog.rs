@@ -1,4 +1,5 @@
-//! Lists of a large catalog, requested by many clients at once: the leader keeps its leadership, writes and DNS continue.
+//! Lists of a large catalog, requested by many clients at once: the leader keeps its leadership,
+//! writes and DNS continue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,7 +17,12 @@ const CLIENTS: usize = 50;
 
 /// Registers `NODES * EACH` instances of `SERVICES` services.
 fn fill(server: &Node) {
-    let txn = |ops: Vec<Value>| server.put("/v1/txn", &Value::Array(ops).to_string()).ok().unwrap();
+    let txn = |ops: Vec<Value>| {
+        server
+            .put("/v1/txn", &Value::Array(ops).to_string())
+            .ok()
+            .unwrap()
+    };
     for n in 0..NODES {
         let node = format!("node-{n}");
         let ids = (0..INSTANCES_PER_NODE).map(|i| format!("s{}", n * INSTANCES_PER_NODE + i));
@@ -34,7 +40,9 @@ fn fill(server: &Node) {
         };
         let address = format!("10.1.{}.{}", n / 250, n % 250 + 1);
         let own = json!({"Node": {"Verb": "set", "Node": {"Node": node, "Address": address}}});
-        txn(std::iter::once(own).chain(ids.clone().enumerate().map(service)).collect());
+        txn(std::iter::once(own)
+            .chain(ids.clone().enumerate().map(service))
+            .collect());
         txn(ids.map(check).collect());
     }
 }
@@ -42,22 +50,32 @@ fn fill(server: &Node) {
 fn term(server: &Node) -> String {
     wait("the term", TEST_TIMEOUT, || {
         let all = server.get("/v1/agent/self").json()?;
-        all["Stats"]["raft"]["term"].as_str().map(str::to_owned).ok_or_else(|| all["Stats"].to_string())
+        all["Stats"]["raft"]["term"]
+            .as_str()
+            .map(str::to_owned)
+            .ok_or_else(|| all["Stats"].to_string())
     })
 }
 
 /// Sends all requests concurrently.
 fn at_once(node: &Node, paths: &[String]) -> Vec<Answer> {
     std::thread::scope(|scope| {
-        let requests: Vec<_> = paths.iter().map(|path| scope.spawn(move || node.get(path))).collect();
-        requests.into_iter().map(|answer| answer.join().unwrap()).collect()
+        let requests: Vec<_> = paths
+            .iter()
+            .map(|path| scope.spawn(move || node.get(path)))
+            .collect();
+        requests
+            .into_iter()
+            .map(|answer| answer.join().unwrap())
+            .collect()
     })
 }
 
 #[test]
 fn lists_of_a_large_catalog_cost_nobody_the_leader() {
     let mut federation = Federation::prepare("lists", 1, 3);
-    // Consul's default multiplier: it tolerates pauses of two seconds, so that only the lists could cost the leadership.
+    // Consul's default multiplier: it tolerates pauses of two seconds, so that only the lists could
+    // cost the leadership.
     federation.configure(|_| json!({ "performance": { "raft_multiplier": 5 } }));
     federation.extend_rpc_timeouts();
     for node in &mut federation.nodes {
@@ -69,7 +87,13 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
     // The requests go to the leader itself, which serves them beside Raft.
     let server = federation.node(&leader);
     fill(server);
-    assert_eq!(server.lookup("service-1.service.consul.", RecordType::A).answers.len(), 3);
+    assert_eq!(
+        server
+            .lookup("service-1.service.consul.", RecordType::A)
+            .answers
+            .len(),
+        3
+    );
     let before = term(server);
     let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -77,8 +101,15 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
             let mut rounds = 0;
             while !over.load(Ordering::Relaxed) || rounds == 0 {
                 let written = server.put("/v1/kv/beside", "x");
-                assert_eq!(written.code, 200, "a write beside the lists: {}", written.text());
-                let named = server.dig("service-1.service.consul.", RecordType::A).unwrap();
+                assert_eq!(
+                    written.code,
+                    200,
+                    "a write beside the lists: {}",
+                    written.text()
+                );
+                let named = server
+                    .dig("service-1.service.consul.", RecordType::A)
+                    .unwrap();
                 assert_eq!(named.answers.len(), 3, "DNS beside the lists");
                 rounds += 1;
                 causeway_testkit::harness::poll_delay();
@@ -102,7 +133,11 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
                     match answer.code {
                         200 => answered += 1,
                         // Refused, with a reason.
-                        429 | 500 => assert!(answer.header("x-causeway-reason").is_some(), "{path}: {}", answer.text()),
+                        429 | 500 => assert!(
+                            answer.header("x-causeway-reason").is_some(),
+                            "{path}: {}",
+                            answer.text()
+                        ),
                         code => panic!("{path}: {code} {}", answer.text()),
                     }
                 }
@@ -116,6 +151,15 @@ fn lists_of_a_large_catalog_cost_nobody_the_leader() {
     assert_eq!(federation.leader("dc1"), leader);
 
     let counted = server.get("/v1/internal/ui/services").json().unwrap();
-    let one = counted.as_array().unwrap().iter().find(|s| s["Name"] == "service-7").unwrap();
-    assert_eq!((&one["InstanceCount"], &one["ChecksPassing"]), (&json!(3), &json!(3)), "{one}");
+    let one = counted
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|s| s["Name"] == "service-7")
+        .unwrap();
+    assert_eq!(
+        (&one["InstanceCount"], &one["ChecksPassing"]),
+        (&json!(3), &json!(3)),
+        "{one}"
+    );
 }

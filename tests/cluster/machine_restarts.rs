@@ -1,13 +1,15 @@
-//! Two datacenters of three machines each, as `federation create` sets them up: every machine is a server and a gateway. Each is restarted,
-//! then killed, in turn, while clients in all datacenters read from all datacenters. No read may fail. `SITES=3` sets the number of
-//! datacenters.
+//! Two datacenters of three machines each, as `federation create` sets them up: every machine is a
+//! server and a gateway. Each is restarted, then killed, in turn, while clients in all datacenters
+//! read from all datacenters. No read may fail. `SITES=3` sets the number of datacenters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, http, is_borrowed, pace_until, wait};
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, TEST_TIMEOUT, http, is_borrowed, pace_until, wait,
+};
 use serde_json::{Value, json};
 
 /// Interval between the reads of one client.
@@ -16,11 +18,18 @@ const READ_INTERVAL: Duration = Duration::from_millis(200);
 /// Starts machines that are server and gateway, and an agent in each datacenter.
 fn machines(datacenters: usize) -> Federation {
     let mut federation = Federation::prepare("turns", datacenters, 3);
-    federation.nodes.retain(|node| node.role != NodeKind::Gateway);
+    federation
+        .nodes
+        .retain(|node| node.role != NodeKind::Gateway);
     let certs = federation.dir.0.join("certs");
     let gateways = |of: &dyn Fn(&Node) -> bool| -> Vec<String> {
-        let servers = federation.nodes.iter().filter(|node| node.role == NodeKind::Server && of(node));
-        servers.map(|node| format!("127.0.0.1:{}", node.wan)).collect()
+        let servers = federation
+            .nodes
+            .iter()
+            .filter(|node| node.role == NodeKind::Server && of(node));
+        servers
+            .map(|node| format!("127.0.0.1:{}", node.wan))
+            .collect()
     };
     federation.configure(|node| {
         let colleagues = federation.nodes.iter().filter(|other| other.dc == node.dc && other.name != node.name);
@@ -44,21 +53,41 @@ fn machines(datacenters: usize) -> Federation {
     federation
 }
 
-/// Waits until three servers of a datacenter are healthy voters, and each is linked to all other datacenters.
+/// Waits until three servers of a datacenter are healthy voters, and each is linked to all other
+/// datacenters.
 fn well(federation: &Federation, datacenter: &str) {
-    wait(&format!("three healthy servers in {datacenter}"), TEST_TIMEOUT, || {
-        let answer = federation.agent(datacenter).get("/v1/operator/autopilot/health");
-        let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
-        let servers = health["Servers"].as_array().into_iter().flatten();
-        let healthy = servers.filter(|server| server["Voter"] == true && server["Healthy"] == true).count();
-        if healthy == 3 { Ok(()) } else { Err(health.to_string()) }
-    });
-    for node in federation.nodes.iter().filter(|node| node.role == NodeKind::Server && node.dc == datacenter) {
+    wait(
+        &format!("three healthy servers in {datacenter}"),
+        TEST_TIMEOUT,
+        || {
+            let answer = federation
+                .agent(datacenter)
+                .get("/v1/operator/autopilot/health");
+            let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
+            let servers = health["Servers"].as_array().into_iter().flatten();
+            let healthy = servers
+                .filter(|server| server["Voter"] == true && server["Healthy"] == true)
+                .count();
+            if healthy == 3 {
+                Ok(())
+            } else {
+                Err(health.to_string())
+            }
+        },
+    );
+    for node in federation
+        .nodes
+        .iter()
+        .filter(|node| node.role == NodeKind::Server && node.dc == datacenter)
+    {
         wait(&format!("{} to be linked", node.name), TEST_TIMEOUT, || {
             let datacenters = node.get("/v1/federation/sites").json()?;
             let is_direct = |dc: &Value| matches!(dc["Path"].as_str(), Some("quic" | "tcp"));
             let linked = |dc: &Value| dc["Local"] == true || is_direct(dc) && !is_borrowed(dc);
-            if datacenters.as_array().is_some_and(|all| all.iter().all(linked)) {
+            if datacenters
+                .as_array()
+                .is_some_and(|all| all.iter().all(linked))
+            {
                 Ok(())
             } else {
                 Err(datacenters.to_string())
@@ -68,14 +97,19 @@ fn well(federation: &Federation, datacenter: &str) {
 }
 
 /// Starts clients that read from each datacenter through each agent.
-fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(usize, Vec<String>)>> {
+fn readers(
+    federation: &Federation,
+    stop: &Arc<AtomicBool>,
+) -> Vec<JoinHandle<(usize, Vec<String>)>> {
     let agents: Vec<(String, u16)> = federation
         .nodes
         .iter()
         .filter(|node| node.role == NodeKind::Agent)
         .map(|node| (node.dc.clone(), node.http))
         .collect();
-    let pairs = agents.iter().flat_map(|from| agents.iter().map(move |to| (from.clone(), to.0.clone())));
+    let pairs = agents
+        .iter()
+        .flat_map(|from| agents.iter().map(move |to| (from.clone(), to.0.clone())));
     let start = |((from, port), to): ((String, u16), String)| {
         let stop = Arc::clone(stop);
         std::thread::spawn(move || {
@@ -102,7 +136,8 @@ fn readers(federation: &Federation, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<(u
     pairs.map(start).collect()
 }
 
-/// Stops and starts a machine, and waits until it follows a leader: the other servers may still report its state from before.
+/// Stops and starts a machine, and waits until it follows a leader: the other servers may still
+/// report its state from before.
 fn restart(machine: &mut Node, killed: bool) {
     if killed {
         machine.kill()
@@ -112,7 +147,11 @@ fn restart(machine: &mut Node, killed: bool) {
     machine.start_quietly();
     wait("the machine to follow a leader", TEST_TIMEOUT, || {
         let answer = machine.get("/v1/kv/there?raw&stale").ok()?;
-        if answer.header("x-consul-knownleader") == Some("true") { Ok(()) } else { Err(answer.text()) }
+        if answer.header("x-consul-knownleader") == Some("true") {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
 }
 
@@ -123,7 +162,11 @@ fn machines_are_restarted_and_killed_in_turn_and_no_read_fails() {
     let names: Vec<String> = (1..=datacenters).map(|n| format!("dc{n}")).collect();
     for datacenter in &names {
         wait("a value to read", TEST_TIMEOUT, || {
-            federation.agent(datacenter).put("/v1/kv/there", "value").ok().map(|_| ())
+            federation
+                .agent(datacenter)
+                .put("/v1/kv/there", "value")
+                .ok()
+                .map(|_| ())
         });
         well(&federation, datacenter);
     }
@@ -132,15 +175,25 @@ fn machines_are_restarted_and_killed_in_turn_and_no_read_fails() {
     for killed in [false, true] {
         for datacenter in &names {
             for n in 1..=3 {
-                restart(federation.node_mut(&format!("{datacenter}-server-{n}")), killed);
+                restart(
+                    federation.node_mut(&format!("{datacenter}-server-{n}")),
+                    killed,
+                );
                 well(&federation, datacenter);
             }
         }
     }
     stop.store(true, Ordering::SeqCst);
-    let (reads, failed): (Vec<usize>, Vec<Vec<String>>) =
-        readers.into_iter().map(|reader| reader.join().unwrap()).unzip();
+    let (reads, failed): (Vec<usize>, Vec<Vec<String>>) = readers
+        .into_iter()
+        .map(|reader| reader.join().unwrap())
+        .unzip();
     let failed = failed.concat();
-    assert!(failed.is_empty(), "{} of {} reads failed: {failed:#?}", failed.len(), reads.iter().sum::<usize>());
+    assert!(
+        failed.is_empty(),
+        "{} of {} reads failed: {failed:#?}",
+        failed.len(),
+        reads.iter().sum::<usize>()
+    );
     println!("{} reads, none failed", reads.iter().sum::<usize>());
 }

@@ -1,5 +1,5 @@
-//! Tests with real processes: a federation or a part of it is started, used, partitioned and killed. A single test target, which is linked
-//! once and runs tests that mostly wait in parallel.
+//! Tests with real processes: a federation or a part of it is started, used, partitioned and
+//! killed. A single test target, which is linked once and runs tests that mostly wait in parallel.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod acl;

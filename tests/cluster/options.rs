@@ -5,7 +5,9 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use causeway_testkit::harness::{Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait, wait_for_log};
+use causeway_testkit::harness::{
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, wait, wait_for_log,
+};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 
@@ -30,9 +32,11 @@ fn config(node: &Node, more: &Value) -> Value {
 }
 
 fn leads(node: &Node) {
-    wait("a leader", TEST_TIMEOUT, || match node.get("/v1/status/leader").ok()?.text() {
-        text if text.len() > 4 => Ok(()),
-        text => Err(text),
+    wait("a leader", TEST_TIMEOUT, || {
+        match node.get("/v1/status/leader").ok()?.text() {
+            text if text.len() > 4 => Ok(()),
+            text => Err(text),
+        }
     });
 }
 
@@ -50,8 +54,7 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     let dir = causeway_testkit::harness::Dir::new("reload");
     let first = dir.0.join("first");
     let second = dir.0.join("second");
-    let watch =
-        |path: &Path| json!([{"type": "key", "key": "k", "args": ["sh", "-c", format!("echo >> {}", path.display())]}]);
+    let watch = |path: &Path| json!([{"type": "key", "key": "k", "args": ["sh", "-c", format!("echo >> {}", path.display())]}]);
     let before = json!({
         "node_meta": {"rack": "1"}, "dns_config": {"node_ttl": "5s"},
         "services": [{"name": "old"}, {"name": "both", "port": 1}],
@@ -62,20 +65,44 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     node.start();
     leads(&node);
     wait("the services", TEST_TIMEOUT, || {
-        if services(&node) == ["both", "old"] { Ok(()) } else { Err(format!("{:?}", services(&node))) }
+        if services(&node) == ["both", "old"] {
+            Ok(())
+        } else {
+            Err(format!("{:?}", services(&node)))
+        }
     });
-    wait("the first watch", TEST_TIMEOUT, || if touched(&first) > 0 { Ok(()) } else { Err("not run".into()) });
+    wait("the first watch", TEST_TIMEOUT, || {
+        if touched(&first) > 0 {
+            Ok(())
+        } else {
+            Err("not run".into())
+        }
+    });
 
-    let ttl = |node: &Node| node.dig("one.node.consul.", RecordType::A).map(|reply| reply.ttl);
+    let ttl = |node: &Node| {
+        node.dig("one.node.consul.", RecordType::A)
+            .map(|reply| reply.ttl)
+    };
     wait("the TTL of before", TEST_TIMEOUT, || match ttl(&node)? {
         Some(5) => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
     let members = |node: &Node| {
-        Ok::<_, String>(node.get("/v1/agent/metrics?format=prometheus").ok()?.text().contains("consul_members"))
+        Ok::<_, String>(
+            node.get("/v1/agent/metrics?format=prometheus")
+                .ok()?
+                .text()
+                .contains("consul_members"),
+        )
     };
-    wait("the metric of members", TEST_TIMEOUT, || if members(&node)? { Ok(()) } else { Err("not there".into()) });
+    wait("the metric of members", TEST_TIMEOUT, || {
+        if members(&node)? {
+            Ok(())
+        } else {
+            Err("not there".into())
+        }
+    });
 
     // Each of these files is refused with a reason, and none of its other changes is applied.
     let after = json!({
@@ -91,14 +118,29 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     };
 
     for (bad, message) in [
-        (with("services", json!([{"name": "new"}, {"name": ""}])), "service"),
+        (
+            with("services", json!([{"name": "new"}, {"name": ""}])),
+            "service",
+        ),
         (with("checks", json!([{"name": "c2"}])), "check"),
-        (with("checks", json!([{"name": "c2", "ttl": "1h", "service_id": "nobody"}])), "nobody"),
+        (
+            with(
+                "checks",
+                json!([{"name": "c2", "ttl": "1h", "service_id": "nobody"}]),
+            ),
+            "nobody",
+        ),
         (with("watches", json!([{"type": "key"}])), "key"),
-        (with("telemetry", json!({"prefix_filter": ["consul.x"]})), "prefix_filter"),
+        (
+            with("telemetry", json!({"prefix_filter": ["consul.x"]})),
+            "prefix_filter",
+        ),
         (with("limits", json!({"rpc_rate": "fast"})), "rpc_rate"),
         (with("recursors", json!(["nowhere"])), "recursors"),
-        (with("dns_config", json!({"recursor_strategy": "x"})), "recursor_strategy"),
+        (
+            with("dns_config", json!({"recursor_strategy": "x"})),
+            "recursor_strategy",
+        ),
         (with("unheard_of", json!(1)), "unheard_of"),
     ] {
         node.write_config(&config(&node, &bad));
@@ -113,7 +155,10 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
         let own = node.get("/v1/agent/self").json().unwrap();
         assert_eq!(own["Meta"]["rack"], "1", "{message}");
         assert_eq!(ttl(&node).unwrap(), Some(5), "{message}");
-        assert!(node.get("/v1/agent/checks").text().contains("\"c1\""), "{message}");
+        assert!(
+            node.get("/v1/agent/checks").text().contains("\"c1\""),
+            "{message}"
+        );
     }
     assert_eq!(touched(&second), 0);
 
@@ -126,8 +171,15 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
     // The valid file, by the command.
     node.write_config(&config(&node, &after));
     let address = format!("http://127.0.0.1:{}", node.http);
-    let reload = Command::new(causeway()).args(["reload", "-http-addr", &address]).output().unwrap();
-    assert!(reload.status.success(), "{}", String::from_utf8_lossy(&reload.stderr));
+    let reload = Command::new(causeway())
+        .args(["reload", "-http-addr", &address])
+        .output()
+        .unwrap();
+    assert!(
+        reload.status.success(),
+        "{}",
+        String::from_utf8_lossy(&reload.stderr)
+    );
     wait("all of it", TEST_TIMEOUT, || {
         let port = node.get("/v1/agent/service/both").json()?["Port"].clone();
         let meta = node.get("/v1/catalog/node/one").json()?["Node"]["Meta"]["rack"].clone();
@@ -140,21 +192,46 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
             checks.contains("\"c2\"") && !checks.contains("\"c1\""),
             touched(&second) > 0,
         );
-        let expected = (vec!["both".to_owned(), "new".to_owned()], json!(2), json!("2"), Some(7), true, true);
-        if seen == expected { Ok(()) } else { Err(format!("{seen:?}")) }
+        let expected = (
+            vec!["both".to_owned(), "new".to_owned()],
+            json!(2),
+            json!("2"),
+            Some(7),
+            true,
+            true,
+        );
+        if seen == expected {
+            Ok(())
+        } else {
+            Err(format!("{seen:?}"))
+        }
     });
 
     let ended = touched(&first);
     node.put("/v1/kv/k", "v").ok().unwrap();
     wait("the second watch to see the key", TEST_TIMEOUT, || {
-        if touched(&second) > 1 { Ok(()) } else { Err("not yet".into()) }
+        if touched(&second) > 1 {
+            Ok(())
+        } else {
+            Err("not yet".into())
+        }
     });
     assert_eq!(touched(&first), ended, "the watch of before has ended");
-    wait("metrics without it", TEST_TIMEOUT, || if members(&node)? { Err("still there".into()) } else { Ok(()) });
+    wait("metrics without it", TEST_TIMEOUT, || {
+        if members(&node)? {
+            Err("still there".into())
+        } else {
+            Ok(())
+        }
+    });
 
-    // A separate reload, since the server may notice a closed connection only after it has accepted the next one. One connection is held,
-    // so that the next exceeds the limit: a new one each time, since it may itself be refused for that reason.
-    node.write_config(&config(&node, &with("limits", json!({"http_max_conns_per_client": 1}))));
+    // A separate reload, since the server may notice a closed connection only after it has accepted
+    // the next one. One connection is held, so that the next exceeds the limit: a new one each
+    // time, since it may itself be refused for that reason.
+    node.write_config(&config(
+        &node,
+        &with("limits", json!({"http_max_conns_per_client": 1})),
+    ));
     node.put("/v1/agent/reload", "").ok().unwrap();
     wait("the bound on connections", TEST_TIMEOUT, || {
         let _held = std::net::TcpStream::connect(("127.0.0.1", node.http)).unwrap();
@@ -170,7 +247,10 @@ fn a_reload_takes_up_all_that_consul_reloads_or_nothing() {
 #[test]
 fn the_level_of_the_log_follows_a_reload() {
     // Not by the flag, which takes precedence over the file.
-    let (_held, node) = alone("options-level", &json!({"log_level": "debug", "auto_reload_config": true}));
+    let (_held, node) = alone(
+        "options-level",
+        &json!({"log_level": "debug", "auto_reload_config": true}),
+    );
     let log = node.dir.join("log");
     let mut child = Command::new(causeway())
         .arg("agent")
@@ -180,16 +260,26 @@ fn the_level_of_the_log_follows_a_reload() {
         .spawn()
         .unwrap();
     let ended = || {
-        wait("an answer", TEST_TIMEOUT, || node.get("/v1/agent/self").json().map(drop));
+        wait("an answer", TEST_TIMEOUT, || {
+            node.get("/v1/agent/self").json().map(drop)
+        });
         let debug = || fs::read_to_string(&log).unwrap().matches("DEBUG").count();
         let before = debug();
         wait("debug lines", TEST_TIMEOUT, || {
             node.get("/v1/agent/self");
-            if debug() > before { Ok(()) } else { Err("none".into()) }
+            if debug() > before {
+                Ok(())
+            } else {
+                Err("none".into())
+            }
         });
         node.write_config(&config(&node, &json!({"log_level": "loud"})));
         let refused = node.put("/v1/agent/reload", "");
-        assert!(refused.code == 500 && refused.text().contains("log_level"), "{}", refused.text());
+        assert!(
+            refused.code == 500 && refused.text().contains("log_level"),
+            "{}",
+            refused.text()
+        );
         node.write_config(&config(&node, &json!({"log_level": "err"})));
         node.put("/v1/agent/reload", "").ok().unwrap();
         // A line may still be in flight.
@@ -198,14 +288,25 @@ fn the_level_of_the_log_follows_a_reload() {
             for _ in 0..20 {
                 node.get("/v1/agent/self").json()?;
             }
-            if debug() == before { Ok(()) } else { Err("another one".to_owned()) }
+            if debug() == before {
+                Ok(())
+            } else {
+                Err("another one".to_owned())
+            }
         });
         // `auto_reload_config` applies a changed file.
-        node.write_config(&config(&node, &json!({"log_level": "err", "services": [{"name": "new"}]})));
-        wait("the service of the changed file", TEST_TIMEOUT, || match services(&node).as_slice() {
-            [name] if name == "new" => Ok(()),
-            others => Err(format!("{others:?}")),
-        });
+        node.write_config(&config(
+            &node,
+            &json!({"log_level": "err", "services": [{"name": "new"}]}),
+        ));
+        wait(
+            "the service of the changed file",
+            TEST_TIMEOUT,
+            || match services(&node).as_slice() {
+                [name] if name == "new" => Ok(()),
+                others => Err(format!("{others:?}")),
+            },
+        );
     };
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(ended));
     let _ = child.kill();
@@ -233,23 +334,40 @@ fn the_logs_files_and_metrics_for_collectors() {
     leads(&node);
     node.put("/v1/kv/a", "b").ok().unwrap();
     let listed = || -> Vec<PathBuf> {
-        let all = fs::read_dir(&logs.0).unwrap().map(|e| e.unwrap().path()).collect::<Vec<_>>();
-        assert!(all.iter().all(|p| p.file_name().unwrap().to_str().unwrap().starts_with("x-")), "{all:?}");
+        let all = fs::read_dir(&logs.0)
+            .unwrap()
+            .map(|e| e.unwrap().path())
+            .collect::<Vec<_>>();
+        assert!(
+            all.iter()
+                .all(|p| p.file_name().unwrap().to_str().unwrap().starts_with("x-")),
+            "{all:?}"
+        );
         all
     };
-    wait("a rotation, and no more than two old files", TEST_TIMEOUT, || {
-        node.get("/v1/agent/self");
-        match listed().len() {
-            3 => Ok(()),
-            n => Err(n.to_string()),
-        }
-    });
+    wait(
+        "a rotation, and no more than two old files",
+        TEST_TIMEOUT,
+        || {
+            node.get("/v1/agent/self");
+            match listed().len() {
+                3 => Ok(()),
+                n => Err(n.to_string()),
+            }
+        },
+    );
 
     // Headers below and above the limit.
     let head = |bytes: usize| {
         let filler = "x".repeat(bytes);
-        causeway_testkit::harness::http::request_with(node.http, "GET", "/v1/agent/self", &[("X-Filler", &filler)], b"")
-            .code
+        causeway_testkit::harness::http::request_with(
+            node.http,
+            "GET",
+            "/v1/agent/self",
+            &[("X-Filler", &filler)],
+            b"",
+        )
+        .code
     };
     assert_eq!((head(4000), head(20_000)), (200, 431));
 
@@ -258,7 +376,10 @@ fn the_logs_files_and_metrics_for_collectors() {
     // Same host, other data directory: same node ID.
     let id = |node: &Node| node.get("/v1/agent/self").json().unwrap()["Config"]["NodeID"].clone();
     let first = id(&node);
-    let host = node.get("/v1/agent/host").json().unwrap()["Host"]["hostname"].as_str().unwrap().to_owned();
+    let host = node.get("/v1/agent/host").json().unwrap()["Host"]["hostname"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let gauge = format!("\nsite.{host}.members.servers:1.000000|g\n");
     let mut seen = String::new();
     let mut packet = [0; 65_536];
@@ -267,15 +388,24 @@ fn the_logs_files_and_metrics_for_collectors() {
     wait("both metrics", TEST_TIMEOUT, || {
         let length = collector.recv(&mut packet).map_err(|e| e.to_string())?;
         seen.push_str(std::str::from_utf8(&packet[..length]).unwrap());
-        if seen.contains("site.kvs.apply") && seen.contains(&gauge) { Ok(()) } else { Err(seen.clone()) }
+        if seen.contains("site.kvs.apply") && seen.contains(&gauge) {
+            Ok(())
+        } else {
+            Err(seen.clone())
+        }
     });
-    assert!(!seen.contains("site.serf") && !seen.contains("consul."), "{seen}");
+    assert!(
+        !seen.contains("site.serf") && !seen.contains("consul."),
+        "{seen}"
+    );
 
     node.terminate();
     let moved = json!({"disable_host_node_id": false, "data_dir": node.dir.join("other")});
     node.write_config(&config(&node, &moved));
     node.start();
-    wait("the other start", TEST_TIMEOUT, || node.get("/v1/agent/self").json().map(drop));
+    wait("the other start", TEST_TIMEOUT, || {
+        node.get("/v1/agent/self").json().map(drop)
+    });
     assert_eq!(id(&node), first);
 }
 
@@ -283,14 +413,20 @@ fn the_logs_files_and_metrics_for_collectors() {
 fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
     let mut federation = Federation::prepare("options-rate", 1, 1);
     federation.configure(|node| match node.role {
-        NodeKind::Server => json!({"limits": {"request_limits": {"mode": "enforcing", "write_rate": 1}}}),
+        NodeKind::Server => {
+            json!({"limits": {"request_limits": {"mode": "enforcing", "write_rate": 1}}})
+        }
         _ => json!({}),
     });
     for node in &mut federation.nodes {
         node.start();
     }
     federation.leader("dc1");
-    let server = federation.nodes.iter().find(|n| n.role == NodeKind::Server).unwrap();
+    let server = federation
+        .nodes
+        .iter()
+        .find(|n| n.role == NodeKind::Server)
+        .unwrap();
     wait("a refused write", TEST_TIMEOUT, || {
         let answer = server.put("/v1/kv/a", "b");
         match (answer.code, answer.text()) {
@@ -298,7 +434,9 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
             other => Err(format!("{other:?}")),
         }
     });
-    wait("reads, which have no bound", TEST_TIMEOUT, || server.get("/v1/catalog/nodes").ok().map(drop));
+    wait("reads, which have no bound", TEST_TIMEOUT, || {
+        server.get("/v1/catalog/nodes").ok().map(drop)
+    });
 
     // The agent's own limit, set by a reload.
     let agent = federation.agent("dc1");
@@ -306,7 +444,9 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         agent.edit_config(|config| config["limits"] = limits);
         agent.put("/v1/agent/reload", "").ok().unwrap();
     };
-    wait("an answer through the agent", TEST_TIMEOUT, || agent.get("/v1/catalog/nodes").ok().map(drop));
+    wait("an answer through the agent", TEST_TIMEOUT, || {
+        agent.get("/v1/catalog/nodes").ok().map(drop)
+    });
 
     rate(json!({"rpc_rate": 0.5, "rpc_max_burst": 1}));
     wait("a refused call", TEST_TIMEOUT, || {
@@ -317,7 +457,9 @@ fn an_agent_calls_no_more_than_it_may_and_a_server_does_no_more() {
         }
     });
     rate(json!({}));
-    wait("no bound any more", TEST_TIMEOUT, || agent.get("/v1/catalog/nodes").ok().map(drop));
+    wait("no bound any more", TEST_TIMEOUT, || {
+        agent.get("/v1/catalog/nodes").ok().map(drop)
+    });
 }
 
 #[test]
@@ -329,8 +471,14 @@ fn pages_are_printed() {
         ("config", "| `log_rotate_bytes` |"),
         ("commands", "causeway reference dns"),
     ] {
-        let output = Command::new(causeway()).args(["reference", page]).output().unwrap();
+        let output = Command::new(causeway())
+            .args(["reference", page])
+            .output()
+            .unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && text.contains(holds), "{page}: {holds}");
+        assert!(
+            output.status.success() && text.contains(holds),
+            "{page}: {holds}"
+        );
     }
 }

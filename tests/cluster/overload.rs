@@ -1,5 +1,5 @@
-//! Fairness under overload: a modest client is served while another one floods the agent. The row `overload` of `benches/site` measures
-//! load shedding.
+//! Fairness under overload: a modest client is served while another one floods the agent. The row
+//! `overload` of `benches/site` measures load shedding.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,8 @@ use causeway_testkit::harness::{Federation, TEST_TIMEOUT, wait};
 
 /// Connections of the greedy client: most of the 200 that an agent accepts from one address.
 const GREEDY_CONNECTIONS: u64 = 120;
-/// Instances in the response that it requests. With 20, one turn of all its connections took longer than a read may on a busy machine.
+/// Instances in the response that it requests. With 20, one turn of all its connections took longer
+/// than a read may on a busy machine.
 const INSTANCES: usize = 5;
 
 /// Sends requests over one connection without a pause.
@@ -21,7 +22,8 @@ fn greedy(port: u16, path: &str, stop: &AtomicBool, answers: &AtomicU64) -> std:
     let mut buffer = vec![0; 256 << 10];
     while !stop.load(Ordering::Relaxed) {
         stream.write_all(request.as_bytes())?;
-        // A response mostly arrives in one read. More reads only make this client slightly less greedy.
+        // A response mostly arrives in one read. More reads only make this client slightly less
+        // greedy.
         if stream.read(&mut buffer)? == 0 {
             return Ok(());
         }
@@ -36,17 +38,25 @@ fn a_greedy_client_starves_nobody() {
     let agent = federation.agent("dc1");
     for n in 0..INSTANCES {
         agent
-            .put("/v1/agent/service/register", &format!(r#"{{"Name": "many", "ID": "many-{n}", "Port": {n}}}"#))
+            .put(
+                "/v1/agent/service/register",
+                &format!(r#"{{"Name": "many", "ID": "many-{n}", "Port": {n}}}"#),
+            )
             .ok()
             .unwrap();
     }
     wait("the instances in the catalog", TEST_TIMEOUT, || {
         let found = agent.get("/v1/health/service/many").json()?;
-        if found.as_array().map_or(0, Vec::len) == INSTANCES { Ok(()) } else { Err("not yet".into()) }
+        if found.as_array().map_or(0, Vec::len) == INSTANCES {
+            Ok(())
+        } else {
+            Err("not yet".into())
+        }
     });
 
     agent.put("/v1/kv/small", "x").ok().unwrap();
-    // Each connection requests the service continuously. The requests differ, since equal ones would share a call.
+    // Each connection requests the service continuously. The requests differ, since equal ones
+    // would share a call.
     let stop = Arc::new(AtomicBool::new(false));
     let answers = Arc::new(AtomicU64::new(0));
     let threads: Vec<_> = (0..GREEDY_CONNECTIONS)
@@ -54,13 +64,24 @@ fn a_greedy_client_starves_nobody() {
             let stop = Arc::clone(&stop);
             let answers = Arc::clone(&answers);
             let port = agent.http;
-            std::thread::spawn(move || greedy(port, &format!("/v1/health/service/many?n={n}"), &stop, &answers))
+            std::thread::spawn(move || {
+                greedy(
+                    port,
+                    &format!("/v1/health/service/many?n={n}"),
+                    &stop,
+                    &answers,
+                )
+            })
         })
         .collect();
-    wait("the greedy client to be served", TEST_TIMEOUT, || match answers.load(Ordering::Relaxed) {
-        n if n > GREEDY_CONNECTIONS => Ok(()),
-        n => Err(format!("{n} answers")),
-    });
+    wait(
+        "the greedy client to be served",
+        TEST_TIMEOUT,
+        || match answers.load(Ordering::Relaxed) {
+            n if n > GREEDY_CONNECTIONS => Ok(()),
+            n => Err(format!("{n} answers")),
+        },
+    );
 
     // Responses that the greedy client gets before a modest one gets its own.
     let mut overtaken: Vec<u64> = (0..40)
@@ -81,8 +102,8 @@ fn a_greedy_client_starves_nobody() {
         let _ = thread.join().unwrap();
     }
 
-    // Independent of the machine's speed: one turn answers each greedy connection once, and a client with equal priority waits about one
-    // turn. Outliers may have waited for the processor.
+    // Independent of the machine's speed: one turn answers each greedy connection once, and a
+    // client with equal priority waits about one turn. Outliers may have waited for the processor.
     let median = overtaken[20];
     let max = overtaken[35];
     assert!(
@@ -90,5 +111,9 @@ fn a_greedy_client_starves_nobody() {
         "so many were answered before a modest client: {overtaken:?}"
     );
     // The load must not delay gossip either.
-    assert!(seen.as_array().is_some_and(|m| m.iter().all(|m| m["Status"] == 1)), "{seen}");
+    assert!(
+        seen.as_array()
+            .is_some_and(|m| m.iter().all(|m| m["Status"] == 1)),
+        "{seen}"
+    );
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use causeway_testkit::harness::{Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait};
+use causeway_testkit::harness::{
+    Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait,
+};
 use serde_json::{Value, json};
 
 use super::acl::{get, text, token, two_datacenters};
@@ -18,23 +20,42 @@ fn primary(node: &Node, root: &str) -> Result<(String, Value), String> {
 
 fn move_to(node: &Node, root: &str, to: &str, more: &[&str]) -> (bool, String) {
     let done = Command::new(causeway())
-        .args(["acl", "primary", "move", "-http-addr", &format!("127.0.0.1:{}", node.http), "-token", root, "-to", to])
+        .args([
+            "acl",
+            "primary",
+            "move",
+            "-http-addr",
+            &format!("127.0.0.1:{}", node.http),
+            "-token",
+            root,
+            "-to",
+            to,
+        ])
         .args(more)
         .output()
         .unwrap();
     (done.status.success(), printed(&done))
 }
 
-/// The primary moves to the other datacenter and back while tokens are created and deleted. Afterwards both datacenters have exactly the
-/// acknowledged tokens. A move that fails changes nothing.
+/// The primary moves to the other datacenter and back while tokens are created and deleted.
+/// Afterwards both datacenters have exactly the acknowledged tokens. A move that fails changes
+/// nothing.
 #[test]
 fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let (mut federation, root) = two_datacenters("primary", "extend-cache");
     let agents = ["dc1", "dc2"].map(|dc| federation.agent(dc).http);
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    let (_, reader) = token(one, &root, "reader", "operator = \"write\" acl = \"read\"", &json!({}));
-    wait("the copy", TEST_TIMEOUT, || get(two, "/v1/agent/members", &reader).ok().map(drop));
+    let (_, reader) = token(
+        one,
+        &root,
+        "reader",
+        "operator = \"write\" acl = \"read\"",
+        &json!({}),
+    );
+    wait("the copy", TEST_TIMEOUT, || {
+        get(two, "/v1/agent/members", &reader).ok().map(drop)
+    });
 
     for (to, reason) in [("dc9", "dc9"), ("", "-to")] {
         let (done, report) = move_to(one, &root, to, &[]);
@@ -84,56 +105,116 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
             .collect();
         let ends = StopOnDrop(&stop);
         let moved = |to: &str, at: &Node| {
-            let report = wait(&format!("the move to {to}"), TEST_TIMEOUT, || match move_to(at, &root, to, &[]) {
-                (true, report) if report.contains("primary datacenter now") => Ok(report),
-                (_, report) => Err(report),
-            });
-            assert!(report.contains(&format!("Set primary_datacenter = {to:?}")), "{report}");
+            let report = wait(
+                &format!("the move to {to}"),
+                TEST_TIMEOUT,
+                || match move_to(at, &root, to, &[]) {
+                    (true, report) if report.contains("primary datacenter now") => Ok(report),
+                    (_, report) => Err(report),
+                },
+            );
+            assert!(
+                report.contains(&format!("Set primary_datacenter = {to:?}")),
+                "{report}"
+            );
         };
         moved("dc2", one);
-        wait("both to know", TEST_TIMEOUT, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
-            (a, b) if a == "dc2" && b == "dc2" => Ok(()),
-            other => Err(format!("{other:?}")),
+        wait("both to know", TEST_TIMEOUT, || {
+            match (primary(one, &root)?.0, primary(two, &root)?.0) {
+                (a, b) if a == "dc2" && b == "dc2" => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
         // Requested at the other datacenter, too.
         moved("dc1", one);
         moved("dc2", two);
-        wait("tokens that were made at both datacenters", TEST_TIMEOUT, || {
-            let surviving = kept_at.each_ref().map(|surviving| surviving.load(std::sync::atomic::Ordering::Relaxed));
-            if surviving.contains(&0) { Err(format!("{surviving:?}")) } else { Ok(()) }
-        });
+        wait(
+            "tokens that were made at both datacenters",
+            TEST_TIMEOUT,
+            || {
+                let surviving = kept_at
+                    .each_ref()
+                    .map(|surviving| surviving.load(std::sync::atomic::Ordering::Relaxed));
+                if surviving.contains(&0) {
+                    Err(format!("{surviving:?}"))
+                } else {
+                    Ok(())
+                }
+            },
+        );
         drop(ends);
-        writers.into_iter().map(|writer| writer.join().unwrap()).collect()
+        writers
+            .into_iter()
+            .map(|writer| writer.join().unwrap())
+            .collect()
     });
-    let counts: Vec<_> = made.iter().map(|(surviving, gone)| (surviving.len(), gone.len())).collect();
+    let counts: Vec<_> = made
+        .iter()
+        .map(|(surviving, gone)| (surviving.len(), gone.len()))
+        .collect();
     println!("kept and deleted at each datacenter: {counts:?}");
     let ids = |node: &Node| -> Result<Vec<String>, String> {
         let all = get(node, "/v1/acl/tokens", &root).json()?;
-        Ok(all.as_array().unwrap().iter().map(|it| text(it, "AccessorID")).collect())
+        Ok(all
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| text(it, "AccessorID"))
+            .collect())
     };
     wait("the same at both", TEST_TIMEOUT, || {
         let mut here = ids(one)?;
         let mut there = ids(two)?;
         here.sort();
         there.sort();
-        let missing = made.iter().flat_map(|(surviving, _)| surviving.keys()).filter(|id| !here.contains(id)).count();
-        let left = made.iter().flat_map(|(_, gone)| gone).filter(|id| here.contains(id)).count();
+        let missing = made
+            .iter()
+            .flat_map(|(surviving, _)| surviving.keys())
+            .filter(|id| !here.contains(id))
+            .count();
+        let left = made
+            .iter()
+            .flat_map(|(_, gone)| gone)
+            .filter(|id| here.contains(id))
+            .count();
         match here == there && missing + left == 0 {
             true => Ok(()),
-            false => Err(format!("{} and {}; {missing} are missing, {left} came back", here.len(), there.len())),
+            false => Err(format!(
+                "{} and {}; {missing} are missing, {left} came back",
+                here.len(),
+                there.len()
+            )),
         }
     });
 
     // Replication starts a new term with each move.
     let report = wait("replication to run", TEST_TIMEOUT, || {
         let report = primary(one, &root)?.1;
-        let is = (&report["SourceDatacenter"], &report["Running"], &report["PrimaryTerm"]);
-        if is == (&json!("dc2"), &json!(true), &json!(3)) { Ok(report) } else { Err(report.to_string()) }
+        let is = (
+            &report["SourceDatacenter"],
+            &report["Running"],
+            &report["PrimaryTerm"],
+        );
+        if is == (&json!("dc2"), &json!(true), &json!(3)) {
+            Ok(report)
+        } else {
+            Err(report.to_string())
+        }
     });
     assert!(report["LagMilliseconds"].is_u64(), "{report}");
     wait("the lag among the metrics", TEST_TIMEOUT, || {
-        let metrics = get(federation.node("dc1-server-1"), "/v1/agent/metrics?format=prometheus", &root).ok()?.text();
-        if metrics.contains("causeway_acl_replication_lag_seconds") { Ok(()) } else { Err("none".to_owned()) }
+        let metrics = get(
+            federation.node("dc1-server-1"),
+            "/v1/agent/metrics?format=prometheus",
+            &root,
+        )
+        .ok()?
+        .text();
+        if metrics.contains("causeway_acl_replication_lag_seconds") {
+            Ok(())
+        } else {
+            Err("none".to_owned())
+        }
     });
 
     // No datacenter accepts a second bootstrap.
@@ -148,17 +229,26 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     }
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    wait("both after a restart", TEST_TIMEOUT, || match (primary(one, &root)?.0, primary(two, &root)?.0) {
-        (a, b) if a == "dc2" && b == "dc2" => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait("both after a restart", TEST_TIMEOUT, || {
+        match (primary(one, &root)?.0, primary(two, &root)?.0) {
+            (a, b) if a == "dc2" && b == "dc2" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 
-    let (_, late) = token(one, &root, "late", "key_prefix \"\" { policy = \"write\" }", &json!({}));
+    let (_, late) = token(
+        one,
+        &root,
+        "late",
+        "key_prefix \"\" { policy = \"write\" }",
+        &json!({}),
+    );
     wait("a token of dc1, made at the primary", TEST_TIMEOUT, || {
         two.request("PUT", "/v1/kv/a", &late, "1").ok().map(drop)
     });
 
-    // While the primary is down, only `-force` moves it. The former primary follows after it has been told to.
+    // While the primary is down, only `-force` moves it. The former primary follows after it has
+    // been told to.
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
         node.kill();
     }
@@ -170,20 +260,29 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
     let body = json!({ "Description": "alone" }).to_string();
     assert_ne!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     let (done, report) = move_to(one, &root, "dc1", &["-force"]);
-    assert!(done && report.contains("dc1 is the primary datacenter now (move 4)"), "{report}");
+    assert!(
+        done && report.contains("dc1 is the primary datacenter now (move 4)"),
+        "{report}"
+    );
     assert_eq!(one.request("PUT", "/v1/acl/token", &root, &body).code, 200);
     for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc2") {
         node.start();
     }
     let one = federation.agent("dc1");
     let two = federation.agent("dc2");
-    wait("dc2 to be told", TEST_TIMEOUT, || match move_to(two, &root, "dc1", &["-force"]) {
-        (true, _) => Ok(()),
-        (false, report) => Err(report),
+    wait("dc2 to be told", TEST_TIMEOUT, || {
+        match move_to(two, &root, "dc1", &["-force"]) {
+            (true, _) => Ok(()),
+            (false, report) => Err(report),
+        }
     });
     wait("dc2 to follow", TEST_TIMEOUT, || {
         let there = get(two, "/v1/acl/tokens", &root).json()?.to_string();
-        if there.contains("\"alone\"") { Ok(()) } else { Err("not copied".into()) }
+        if there.contains("\"alone\"") {
+            Ok(())
+        } else {
+            Err("not copied".into())
+        }
     });
     assert_eq!(primary(one, &root).unwrap().0, "dc1");
 }

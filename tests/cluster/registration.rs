@@ -1,4 +1,5 @@
-//! Read-your-writes: an agent's HTTP and DNS interfaces show a registration as soon as it has been acknowledged.
+//! Read-your-writes: an agent's HTTP and DNS interfaces show a registration as soon as it has been
+//! acknowledged.
 
 use causeway_testkit::harness::{Federation, Node};
 use hickory_proto::rr::RecordType;
@@ -6,10 +7,22 @@ use serde_json::{Value, json};
 
 /// Number of passing instances by catalog, health endpoint and DNS.
 fn seen(agent: &Node, service: &str) -> [usize; 3] {
-    let listed = |path: &str| -> usize { agent.get(path).ok().unwrap().json().unwrap().as_array().map_or(0, Vec::len) };
+    let listed = |path: &str| -> usize {
+        agent
+            .get(path)
+            .ok()
+            .unwrap()
+            .json()
+            .unwrap()
+            .as_array()
+            .map_or(0, Vec::len)
+    };
     let catalog = listed(&format!("/v1/catalog/service/{service}"));
     let health = listed(&format!("/v1/health/service/{service}?passing"));
-    let dns = agent.lookup(&format!("{service}.service.consul"), RecordType::SRV).ports().len();
+    let dns = agent
+        .lookup(&format!("{service}.service.consul"), RecordType::SRV)
+        .ports()
+        .len();
     [catalog, health, dns]
 }
 
@@ -29,31 +42,80 @@ fn a_client_finds_what_it_registered_as_soon_as_it_is_answered() {
         let service = format!("own-{i}");
         // Every other name was queried before, so that a cached negative answer would show.
         if i % 2 == 0 {
-            assert_eq!(seen(agent, &service), [0, 0, 0], "{service} before it is there");
+            assert_eq!(
+                seen(agent, &service),
+                [0, 0, 0],
+                "{service} before it is there"
+            );
         }
         let check = json!({"CheckID": service, "TTL": "600s", "Status": "passing"});
-        put(agent, "/v1/agent/service/register", &json!({"Name": service, "Port": 80, "Check": check}));
+        put(
+            agent,
+            "/v1/agent/service/register",
+            &json!({"Name": service, "Port": 80, "Check": check}),
+        );
         assert_eq!(seen(agent, &service), [1, 1, 1], "{service} is registered");
-        put(agent, &format!("/v1/agent/check/fail/{service}"), &Value::Null);
+        put(
+            agent,
+            &format!("/v1/agent/check/fail/{service}"),
+            &Value::Null,
+        );
         assert_eq!(seen(agent, &service), [1, 0, 0], "{service} is critical");
-        put(agent, &format!("/v1/agent/check/pass/{service}"), &Value::Null);
+        put(
+            agent,
+            &format!("/v1/agent/check/pass/{service}"),
+            &Value::Null,
+        );
         assert_eq!(seen(agent, &service), [1, 1, 1], "{service} passes again");
-        put(agent, &format!("/v1/agent/service/maintenance/{service}?enable=true"), &Value::Null);
-        assert_eq!(seen(agent, &service), [1, 0, 0], "{service} is in maintenance");
-        put(agent, &format!("/v1/agent/service/maintenance/{service}?enable=false"), &Value::Null);
-        let extra = json!({"Name": format!("{service}-extra"), "ServiceID": service, "TTL": "600s"});
+        put(
+            agent,
+            &format!("/v1/agent/service/maintenance/{service}?enable=true"),
+            &Value::Null,
+        );
+        assert_eq!(
+            seen(agent, &service),
+            [1, 0, 0],
+            "{service} is in maintenance"
+        );
+        put(
+            agent,
+            &format!("/v1/agent/service/maintenance/{service}?enable=false"),
+            &Value::Null,
+        );
+        let extra =
+            json!({"Name": format!("{service}-extra"), "ServiceID": service, "TTL": "600s"});
         put(agent, "/v1/agent/check/register", &extra);
-        assert_eq!(seen(agent, &service), [1, 0, 0], "{service} has a check that says nothing yet");
-        put(agent, &format!("/v1/agent/check/deregister/{service}-extra"), &Value::Null);
+        assert_eq!(
+            seen(agent, &service),
+            [1, 0, 0],
+            "{service} has a check that says nothing yet"
+        );
+        put(
+            agent,
+            &format!("/v1/agent/check/deregister/{service}-extra"),
+            &Value::Null,
+        );
         assert_eq!(seen(agent, &service), [1, 1, 1], "{service} has it no more");
         if i % 3 == 0 {
-            put(agent, &format!("/v1/agent/service/deregister/{service}"), &Value::Null);
-            assert_eq!(seen(agent, &service), [0, 0, 0], "{service} is deregistered");
+            put(
+                agent,
+                &format!("/v1/agent/service/deregister/{service}"),
+                &Value::Null,
+            );
+            assert_eq!(
+                seen(agent, &service),
+                [0, 0, 0],
+                "{service} is deregistered"
+            );
         }
     }
 
     put(agent, "/v1/agent/maintenance?enable=true", &Value::Null);
-    assert_eq!(seen(agent, "own-1"), [1, 0, 0], "the node is in maintenance");
+    assert_eq!(
+        seen(agent, "own-1"),
+        [1, 0, 0],
+        "the node is in maintenance"
+    );
     put(agent, "/v1/agent/maintenance?enable=false", &Value::Null);
     assert_eq!(seen(agent, "own-1"), [1, 1, 1], "and out of it");
 }

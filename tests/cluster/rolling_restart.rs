@@ -40,14 +40,26 @@ impl Load {
                             return;
                         }
                         let began = Instant::now();
-                        let put = || http::request(port, "PUT", &format!("/v1/kv/load/{client}/{n}"), b"x");
+                        let put = || {
+                            http::request(port, "PUT", &format!("/v1/kv/load/{client}/{n}"), b"x")
+                        };
                         let first = put();
-                        let second = if first.code == 200 { first.clone() } else { put() };
+                        let second = if first.code == 200 {
+                            first.clone()
+                        } else {
+                            put()
+                        };
                         let mut seen = seen.lock().unwrap();
                         match (first.code, second.code) {
                             (200, _) => seen.written += 1,
-                            (_, 200) => (seen.written, seen.retried) = (seen.written + 1, seen.retried + 1),
-                            _ => seen.failed.push(format!("{client}/{n}: {}, then {}", first.text(), second.text())),
+                            (_, 200) => {
+                                (seen.written, seen.retried) = (seen.written + 1, seen.retried + 1)
+                            }
+                            _ => seen.failed.push(format!(
+                                "{client}/{n}: {}, then {}",
+                                first.text(),
+                                second.text()
+                            )),
                         }
                         drop(seen);
                         harness::pace_until(began + Duration::from_millis(50));
@@ -55,42 +67,66 @@ impl Load {
                 })
             })
             .collect();
-        Self { stop, seen, threads }
+        Self {
+            stop,
+            seen,
+            threads,
+        }
     }
 
     fn goes_on(&self, more: usize) {
         let expected = self.seen.lock().unwrap().written + more;
-        wait("writes to go on", TEST_TIMEOUT, || match self.seen.lock().unwrap().written {
-            n if n >= expected => Ok(()),
-            n => Err(format!("{n} of {expected}")),
+        wait("writes to go on", TEST_TIMEOUT, || {
+            match self.seen.lock().unwrap().written {
+                n if n >= expected => Ok(()),
+                n => Err(format!("{n} of {expected}")),
+            }
         });
     }
 
     /// Stops the load and asserts that no write failed twice and all acknowledged ones are there.
     fn end(self, at: &Node) -> (usize, usize) {
         self.stop.store(true, Ordering::SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().unwrap());
         let seen = self.seen.lock().unwrap();
-        assert!(seen.failed.is_empty(), "{} writes failed twice: {:?}", seen.failed.len(), seen.failed);
+        assert!(
+            seen.failed.is_empty(),
+            "{} writes failed twice: {:?}",
+            seen.failed.len(),
+            seen.failed
+        );
         let keys = at.get("/v1/kv/load/?keys&consistent").json().unwrap();
-        assert_eq!(keys.as_array().map(Vec::len), Some(seen.written), "all that was acknowledged is there");
+        assert_eq!(
+            keys.as_array().map(Vec::len),
+            Some(seen.written),
+            "all that was acknowledged is there"
+        );
         (seen.written, seen.retried)
     }
 }
 
 fn stat(node: &Node, key: &str) -> Result<u64, String> {
     let all = node.get("/v1/agent/self").json()?;
-    let found = all["Stats"]["raft"][key].as_str().and_then(|text| text.parse().ok());
+    let found = all["Stats"]["raft"][key]
+        .as_str()
+        .and_then(|text| text.parse().ok());
     found.ok_or_else(|| all["Stats"]["raft"].to_string())
 }
 
-/// Starts a server and waits until it follows a leader. The other servers may still report its state from before.
+/// Starts a server and waits until it follows a leader. The other servers may still report its
+/// state from before.
 fn restart(node: &mut Node) {
     node.start();
-    wait("the server to follow a leader", TEST_TIMEOUT, || match node.get("/v1/kv/load?stale&keys") {
-        answer if answer.header("x-consul-knownleader") == Some("true") => Ok(()),
-        answer => Err(format!("{} {:?}", answer.text(), answer.headers)),
-    });
+    wait(
+        "the server to follow a leader",
+        TEST_TIMEOUT,
+        || match node.get("/v1/kv/load?stale&keys") {
+            answer if answer.header("x-consul-knownleader") == Some("true") => Ok(()),
+            answer => Err(format!("{} {:?}", answer.text(), answer.headers)),
+        },
+    );
 }
 
 /// Waits until all three servers are healthy voters and have caught up.
@@ -98,9 +134,16 @@ fn well(at: &Node) {
     wait("three healthy voters", TEST_TIMEOUT, || {
         let answer = at.get("/v1/operator/autopilot/health");
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
-        let voters =
-            health["Servers"].as_array().into_iter().flatten().filter(|s| s["Voter"] == true && s["Healthy"] == true);
-        if voters.count() == 3 { Ok(()) } else { Err(health.to_string()) }
+        let voters = health["Servers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|s| s["Voter"] == true && s["Healthy"] == true);
+        if voters.count() == 3 {
+            Ok(())
+        } else {
+            Err(health.to_string())
+        }
     });
 }
 
@@ -110,7 +153,10 @@ fn three(name: &str, more: &Value) -> Federation {
         NodeKind::Server => {
             // Consul's default multiplier: a pause of a busy machine must not trigger an election.
             let mut config = json!({"performance": {"raft_multiplier": 5}});
-            config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            config
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
             config
         }
         _ => json!({}),
@@ -124,17 +170,26 @@ fn three(name: &str, more: &Value) -> Federation {
 
 #[test]
 fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
-    let mut federation = three("rolling", &json!({"autopilot": {"server_stabilization_time": "1s"}}));
+    let mut federation = three(
+        "rolling",
+        &json!({"autopilot": {"server_stabilization_time": "1s"}}),
+    );
     let load = Load::start(federation.agent("dc1").http, 4);
     load.goes_on(40);
-    let before = wait("the term", TEST_TIMEOUT, || stat(federation.node("dc1-server-1"), "term"));
+    let before = wait("the term", TEST_TIMEOUT, || {
+        stat(federation.node("dc1-server-1"), "term")
+    });
     let mut left = BTreeSet::from(["dc1-server-1", "dc1-server-2", "dc1-server-3"]);
     let mut handed = 0;
 
     // The leader first, each time: the hardest case.
     while !left.is_empty() {
         let leader = federation.leader("dc1");
-        let next = *left.iter().find(|name| **name == leader).or(left.first()).unwrap();
+        let next = *left
+            .iter()
+            .find(|name| **name == leader)
+            .or(left.first())
+            .unwrap();
         left.remove(next);
         let node = federation.node_mut(next);
         node.terminate();
@@ -146,11 +201,18 @@ fn a_rolling_restart_fails_no_write_that_is_asked_for_twice() {
     }
 
     // The server that was restarted last may not accept HTTP requests yet.
-    let after = wait("the term", TEST_TIMEOUT, || stat(federation.node("dc1-server-1"), "term"));
+    let after = wait("the term", TEST_TIMEOUT, || {
+        stat(federation.node("dc1-server-1"), "term")
+    });
     let (written, retried) = load.end(federation.agent("dc1"));
-    println!("{written} writes, {retried} asked for twice; terms {before} to {after}, {handed} handed over");
+    println!(
+        "{written} writes, {retried} asked for twice; terms {before} to {after}, {handed} handed over"
+    );
     assert!(handed > 0, "a leader was among them");
-    assert!(after <= before + 2 * handed as u64, "nobody else stood for election: terms {before} to {after}");
+    assert!(
+        after <= before + 2 * handed as u64,
+        "nobody else stood for election: terms {before} to {after}"
+    );
 }
 
 #[test]
@@ -158,17 +220,26 @@ fn a_server_that_was_away_catches_up_under_load() {
     let cut = json!({"raft_snapshot_threshold": 50, "raft_snapshot_interval": "0s", "raft_trailing_logs": 10});
     let mut federation = three("away", &cut);
     let leader = federation.leader("dc1");
-    let away = ["dc1-server-1", "dc1-server-2", "dc1-server-3"].into_iter().find(|name| *name != leader).unwrap();
+    let away = ["dc1-server-1", "dc1-server-2", "dc1-server-3"]
+        .into_iter()
+        .find(|name| *name != leader)
+        .unwrap();
     let load = Load::start(federation.agent("dc1").http, 4);
     load.goes_on(20);
     federation.node_mut(away).kill();
 
     // More entries than the leader keeps in its log, so that the follower needs a snapshot.
-    let has = wait("the last index", TEST_TIMEOUT, || stat(federation.node(&leader), "last_log_index"));
+    let has = wait("the last index", TEST_TIMEOUT, || {
+        stat(federation.node(&leader), "last_log_index")
+    });
     load.goes_on(300);
-    wait("the leader to cut its log", TEST_TIMEOUT, || match stat(federation.node(&leader), "last_snapshot_index")? {
-        index if index > has + 10 => Ok(()),
-        index => Err(format!("a snapshot up to {index}, and the follower has up to {has}")),
+    wait("the leader to cut its log", TEST_TIMEOUT, || {
+        match stat(federation.node(&leader), "last_snapshot_index")? {
+            index if index > has + 10 => Ok(()),
+            index => Err(format!(
+                "a snapshot up to {index}, and the follower has up to {has}"
+            )),
+        }
     });
 
     restart(federation.node_mut(away));
@@ -179,9 +250,20 @@ fn a_server_that_was_away_catches_up_under_load() {
     let (written, retried) = load.end(federation.agent("dc1"));
     assert_eq!(retried, 0, "a follower that is away disturbs nobody");
     wait("all at the server that was away", TEST_TIMEOUT, || {
-        let keys = federation.node(away).get("/v1/kv/load/?keys&stale").json()?;
+        let keys = federation
+            .node(away)
+            .get("/v1/kv/load/?keys&stale")
+            .json()?;
         let found = keys.as_array().map_or(0, Vec::len);
-        if found == written { Ok(()) } else { Err(format!("{found} of {written}")) }
+        if found == written {
+            Ok(())
+        } else {
+            Err(format!("{found} of {written}"))
+        }
     });
-    assert_eq!(federation.leader("dc1"), leader, "nor does it when it comes back");
+    assert_eq!(
+        federation.leader("dc1"),
+        leader,
+        "nor does it when it comes back"
+    );
 }

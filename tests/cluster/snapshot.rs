@@ -1,4 +1,5 @@
-//! Snapshots of real servers: restored completely or not at all, on every server, with blocking queries in flight and while a server is down.
+//! Snapshots of real servers: restored completely or not at all, on every server, with blocking
+//! queries in flight and while a server is down.
 
 use std::process::{Command, Output};
 
@@ -15,24 +16,29 @@ fn run(node: &Node, arguments: &[&str]) -> Output {
 
 fn outcome(output: &Output) -> (bool, String) {
     let text = [output.stdout.as_slice(), &output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    (
+        output.status.success(),
+        String::from_utf8_lossy(&text).into_owned(),
+    )
 }
 
 /// Waits until every server has this value in its own store.
 fn everywhere(federation: &Federation, dc: &str, key: &str, value: Option<&str>) {
-    for node in federation
-        .nodes
-        .iter()
-        .filter(|n| n.dc == dc && n.role == causeway_testkit::harness::NodeKind::Server && n.child.is_some())
-    {
-        wait(&format!("{key} to be {value:?} at {}", node.name), TEST_TIMEOUT, || {
-            let found = node.get(&format!("/v1/kv/{key}?raw&stale"));
-            match (found.code, value) {
-                (404, None) => Ok(()),
-                (200, Some(value)) if found.text() == value => Ok(()),
-                (code, _) => Err(format!("{code} {}", found.text())),
-            }
-        });
+    for node in federation.nodes.iter().filter(|n| {
+        n.dc == dc && n.role == causeway_testkit::harness::NodeKind::Server && n.child.is_some()
+    }) {
+        wait(
+            &format!("{key} to be {value:?} at {}", node.name),
+            TEST_TIMEOUT,
+            || {
+                let found = node.get(&format!("/v1/kv/{key}?raw&stale"));
+                match (found.code, value) {
+                    (404, None) => Ok(()),
+                    (200, Some(value)) if found.text() == value => Ok(()),
+                    (code, _) => Err(format!("{code} {}", found.text())),
+                }
+            },
+        );
     }
 }
 
@@ -45,14 +51,30 @@ fn what_was_saved_comes_back() {
     federation.nodes.iter_mut().for_each(Node::start_quietly);
     federation.settle();
     let dir = causeway_testkit::harness::Dir::new("snapshot-files");
-    let file = |name: &str| dir.0.join(name).to_str().expect("a path of ours").to_owned();
-    let put = |path: &str, body: &str| federation.agent("dc1").put(path, body).ok().map(|_| ()).unwrap();
+    let file = |name: &str| {
+        dir.0
+            .join(name)
+            .to_str()
+            .expect("a path of ours")
+            .to_owned()
+    };
+    let put = |path: &str, body: &str| {
+        federation
+            .agent("dc1")
+            .put(path, body)
+            .ok()
+            .map(|_| ())
+            .unwrap()
+    };
 
     // Larger than one chunk, and incompressible.
     let value = |i: u64| {
         (0..20_000_u64)
             .map(|n| {
-                char::from(b"0123456789abcdef"[((n + i * 20_000).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize])
+                char::from(
+                    b"0123456789abcdef"
+                        [((n + i * 20_000).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) as usize],
+                )
             })
             .collect::<String>()
     };
@@ -63,12 +85,25 @@ fn what_was_saved_comes_back() {
     let node =
         json!({"Node": "outside", "Address": "10.9.9.9", "Service": {"Service": "db", "Port": 5432}}).to_string();
     put("/v1/catalog/register", &node);
-    let index = federation.agent("dc1").get("/v1/kv/kept").json().unwrap()[0]["ModifyIndex"].clone();
+    let index =
+        federation.agent("dc1").get("/v1/kv/kept").json().unwrap()[0]["ModifyIndex"].clone();
 
-    let saved = outcome(&run(federation.agent("dc1"), &["snapshot", "save", &file("a.snap")]));
-    assert!(saved.0 && saved.1.starts_with("Saved and verified snapshot to index "), "{saved:?}");
-    let inspected = outcome(&run(federation.agent("dc1"), &["snapshot", "inspect", &file("a.snap")]));
-    assert!(inspected.0 && inspected.1.contains("\nIndex        "), "{inspected:?}");
+    let saved = outcome(&run(
+        federation.agent("dc1"),
+        &["snapshot", "save", &file("a.snap")],
+    ));
+    assert!(
+        saved.0 && saved.1.starts_with("Saved and verified snapshot to index "),
+        "{saved:?}"
+    );
+    let inspected = outcome(&run(
+        federation.agent("dc1"),
+        &["snapshot", "inspect", &file("a.snap")],
+    ));
+    assert!(
+        inspected.0 && inspected.1.contains("\nIndex        "),
+        "{inspected:?}"
+    );
 
     put("/v1/kv/kept", "after");
     put("/v1/kv/new", "after");
@@ -79,21 +114,41 @@ fn what_was_saved_comes_back() {
     let mut altered = whole.clone();
     let middle = altered.len() / 2;
     altered[middle] ^= 0x20;
-    for (name, bytes) in [("short", &whole[..whole.len() / 2]), ("altered", &altered), ("rubbish", &b"rubbish"[..])] {
+    for (name, bytes) in [
+        ("short", &whole[..whole.len() / 2]),
+        ("altered", &altered),
+        ("rubbish", &b"rubbish"[..]),
+    ] {
         std::fs::write(file(name), bytes).unwrap();
-        let (done, text) = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file(name)]));
-        assert!(!done && text.contains("Unexpected response code: 500 (fail"), "{name}: {text}");
+        let (done, text) = outcome(&run(
+            federation.agent("dc1"),
+            &["snapshot", "restore", &file(name)],
+        ));
+        assert!(
+            !done && text.contains("Unexpected response code: 500 (fail"),
+            "{name}: {text}"
+        );
     }
 
     everywhere(&federation, "dc1", "kept", Some("after"));
 
-    // A blocking query returns when a restore changes its key. It returns at once if the index went backwards, as in Consul.
+    // A blocking query returns when a restore changes its key. It returns at once if the index went
+    // backwards, as in Consul.
     let agent = federation.agent("dc1");
     let port = agent.http;
     let now = agent.get("/v1/kv/kept").index();
-    let waiting =
-        std::thread::spawn(move || http::request(port, "GET", &format!("/v1/kv/kept?index={now}&wait=10m"), b""));
-    let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
+    let waiting = std::thread::spawn(move || {
+        http::request(
+            port,
+            "GET",
+            &format!("/v1/kv/kept?index={now}&wait=10m"),
+            b"",
+        )
+    });
+    let restored = outcome(&run(
+        federation.agent("dc1"),
+        &["snapshot", "restore", &file("a.snap")],
+    ));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
 
     let woken = waiting.join().unwrap();
@@ -102,9 +157,16 @@ fn what_was_saved_comes_back() {
     everywhere(&federation, "dc1", "new", None);
     everywhere(&federation, "dc1", "large/99", Some(&value(99)));
     let entry = federation.agent("dc1").get("/v1/kv/kept").json().unwrap();
-    assert_eq!(entry[0]["ModifyIndex"], index, "what a client remembers for check-and-set holds");
+    assert_eq!(
+        entry[0]["ModifyIndex"], index,
+        "what a client remembers for check-and-set holds"
+    );
 
-    let db = federation.agent("dc1").get("/v1/catalog/service/db").json().unwrap();
+    let db = federation
+        .agent("dc1")
+        .get("/v1/catalog/service/db")
+        .json()
+        .unwrap();
     assert_eq!(db[0]["Node"], "outside");
 
     // A server that was down during the restore receives the restored data.
@@ -114,20 +176,33 @@ fn what_was_saved_comes_back() {
         .position(|n| n.dc == "dc1" && n.role == causeway_testkit::harness::NodeKind::Server)
         .unwrap();
     federation.nodes[victim].kill();
-    wait("a leader without it", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/kv/kept", "later").ok().map(|_| ()));
+    wait("a leader without it", TEST_TIMEOUT, || {
+        federation
+            .agent("dc1")
+            .put("/v1/kv/kept", "later")
+            .ok()
+            .map(|_| ())
+    });
 
-    let restored = outcome(&run(federation.agent("dc1"), &["snapshot", "restore", &file("a.snap")]));
+    let restored = outcome(&run(
+        federation.agent("dc1"),
+        &["snapshot", "restore", &file("a.snap")],
+    ));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     federation.nodes[victim].start();
     everywhere(&federation, "dc1", "kept", Some("before"));
 
-    // Restored into another datacenter, whose indexes continue from there: no client sees one go backwards.
+    // Restored into another datacenter, whose indexes continue from there: no client sees one go
+    // backwards.
     let before = federation.agent("dc2").get("/v1/kv/nothing").index();
     let agent = federation.agent("dc1");
     let exports = serde_json::json!({"to": "dc1", "services": ["*"], "kv": ["*"]});
-    let snapshots = serde_json::json!({"to": "dc1", "methods": ["snapshot"], "operations": ["write"]});
-    for node in
-        federation.nodes.iter().filter(|n| n.dc == "dc2" && n.role == causeway_testkit::harness::NodeKind::Server)
+    let snapshots =
+        serde_json::json!({"to": "dc1", "methods": ["snapshot"], "operations": ["write"]});
+    for node in federation
+        .nodes
+        .iter()
+        .filter(|n| n.dc == "dc2" && n.role == causeway_testkit::harness::NodeKind::Server)
     {
         let mut config: serde_json::Value = node.config();
         config["exports"] = serde_json::json!([exports, snapshots]);
@@ -135,11 +210,17 @@ fn what_was_saved_comes_back() {
         node.put("/v1/agent/reload", "").ok().unwrap();
     }
 
-    let restored = outcome(&run(agent, &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")]));
+    let restored = outcome(&run(
+        agent,
+        &["snapshot", "restore", "-datacenter=dc2", &file("a.snap")],
+    ));
     assert_eq!(restored, (true, "Restored snapshot\n".to_owned()));
     everywhere(&federation, "dc2", "kept", Some("before"));
     let put = federation.agent("dc2").put("/v1/kv/kept", "on").ok();
     assert!(put.is_ok());
     let after = federation.agent("dc2").get("/v1/kv/kept").index();
-    assert!(after > before && after > index.as_u64().unwrap(), "{before} {index} {after}");
+    assert!(
+        after > before && after > index.as_u64().unwrap(),
+        "{before} {index} {after}"
+    );
 }

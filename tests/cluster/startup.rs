@@ -1,4 +1,5 @@
-//! Startup checks: each invalid configuration is refused with one clear line, and the data directory stays untouched.
+//! Startup checks: each invalid configuration is refused with one clear line, and the data
+//! directory stays untouched.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -7,7 +8,9 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use causeway_testkit::harness::{Dir, Federation, NodeKind, TEST_TIMEOUT, causeway, free_port, printed, wait};
+use causeway_testkit::harness::{
+    Dir, Federation, NodeKind, TEST_TIMEOUT, causeway, free_port, printed, wait,
+};
 use serde_json::{Value, json};
 
 fn agent(config: &Path) -> Output {
@@ -40,21 +43,28 @@ fn refused(dir: &Path, config: &Value, expected: &[&str]) {
     fs::write(&path, config.to_string()).unwrap();
     let before = listing(&dir.join("data"));
     let out = agent(&path);
-    let text = String::from_utf8_lossy(&out.stderr).into_owned() + &String::from_utf8_lossy(&out.stdout);
+    let text =
+        String::from_utf8_lossy(&out.stderr).into_owned() + &String::from_utf8_lossy(&out.stdout);
     assert!(!out.status.success(), "it started: {config}");
     let lines: Vec<&str> = text.lines().filter(|l| !l.is_empty()).collect();
     assert_eq!(lines.len(), 1, "one line: {text}");
     for word in expected {
         assert!(text.contains(word), "{word:?} is not in {text:?}");
     }
-    assert_eq!(listing(&dir.join("data")), before, "the data directory was touched");
+    assert_eq!(
+        listing(&dir.join("data")),
+        before,
+        "the data directory was touched"
+    );
 }
 
 /// All files below a directory, with size and hash.
 fn listing(dir: &Path) -> Vec<String> {
     use std::hash::{DefaultHasher, Hash, Hasher};
     let mut out = Vec::new();
-    let Ok(entries) = fs::read_dir(dir) else { return out };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return out;
+    };
     for entry in entries {
         let path = entry.unwrap().path();
         if path.is_dir() {
@@ -63,7 +73,12 @@ fn listing(dir: &Path) -> Vec<String> {
         let bytes = fs::read(&path).unwrap_or_default();
         let mut hasher = DefaultHasher::new();
         bytes.hash(&mut hasher);
-        out.push(format!("{} {} {:x}", path.display(), bytes.len(), hasher.finish()));
+        out.push(format!(
+            "{} {} {:x}",
+            path.display(),
+            bytes.len(),
+            hasher.finish()
+        ));
     }
     out.sort();
     out
@@ -77,25 +92,57 @@ fn a_wrong_configuration_ends_at_once_with_one_line() {
         config[key] = value;
         config
     };
-    refused(&dir.0, &with("datacentre", json!("x")), &["x.json", "datacentre", "datacenter"]);
-    refused(&dir.0, &with("encrypt", json!("AAAA")), &["x.json", "encrypt", "keygen"]);
-    refused(&dir.0, &with("bind_addr", json!("300.1.1.1")), &["x.json", "bind_addr"]);
-    refused(&dir.0, &with("ca_file", json!("/nonexistent/ca.pem")), &["/nonexistent/ca.pem"]);
-    refused(&dir.0, &with("service", json!({"name": "a", "check": {"tcp": "x:1"}})), &["service.check.interval"]);
+    refused(
+        &dir.0,
+        &with("datacentre", json!("x")),
+        &["x.json", "datacentre", "datacenter"],
+    );
+    refused(
+        &dir.0,
+        &with("encrypt", json!("AAAA")),
+        &["x.json", "encrypt", "keygen"],
+    );
+    refused(
+        &dir.0,
+        &with("bind_addr", json!("300.1.1.1")),
+        &["x.json", "bind_addr"],
+    );
+    refused(
+        &dir.0,
+        &with("ca_file", json!("/nonexistent/ca.pem")),
+        &["/nonexistent/ca.pem"],
+    );
+    refused(
+        &dir.0,
+        &with("service", json!({"name": "a", "check": {"tcp": "x:1"}})),
+        &["service.check.interval"],
+    );
     assert!(!dir.0.join("data").exists(), "nothing was created");
 
     let tcp = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let mut config = base(&dir.0);
     config["ports"]["http"] = json!(tcp.local_addr().unwrap().port());
-    refused(&dir.0, &config, &[&tcp.local_addr().unwrap().port().to_string(), "ports.http"]);
+    refused(
+        &dir.0,
+        &config,
+        &[&tcp.local_addr().unwrap().port().to_string(), "ports.http"],
+    );
     let udp = UdpSocket::bind(("127.0.0.1", 0)).unwrap();
     let mut config = base(&dir.0);
     config["ports"]["serf_lan"] = json!(udp.local_addr().unwrap().port());
-    refused(&dir.0, &config, &[&udp.local_addr().unwrap().port().to_string(), "ports.serf_lan"]);
+    refused(
+        &dir.0,
+        &config,
+        &[
+            &udp.local_addr().unwrap().port().to_string(),
+            "ports.serf_lan",
+        ],
+    );
     assert!(!dir.0.join("data").exists(), "nothing was created");
 }
 
-/// systemd readiness notification. Units written for Consul have `Type=notify`: without it, systemd would restart the agent forever.
+/// systemd readiness notification. Units written for Consul have `Type=notify`: without it, systemd
+/// would restart the agent forever.
 #[test]
 fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
     let dir = Dir::new("notify");
@@ -121,7 +168,8 @@ fn systemd_is_told_when_the_agent_is_ready_and_when_it_stops() {
     assert_eq!(notification(), "READY=1");
 
     let http = base_port(&config, "http");
-    std::net::TcpStream::connect(("127.0.0.1", http)).expect("the API listens once systemd is told so");
+    std::net::TcpStream::connect(("127.0.0.1", http))
+        .expect("the API listens once systemd is told so");
     drop(child.stdin.take());
     assert_eq!(notification(), "STOPPING=1");
     child.wait().unwrap();
@@ -135,13 +183,25 @@ fn base_port(config: &Path, name: &str) -> u16 {
 #[test]
 fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     let mut federation = Federation::start("datadir", 1, 1);
-    let server = federation.nodes.iter().position(|n| n.role == NodeKind::Server).unwrap();
+    let server = federation
+        .nodes
+        .iter()
+        .position(|n| n.role == NodeKind::Server)
+        .unwrap();
     let dir = federation.nodes[server].dir.clone();
     let config_path = federation.nodes[server].config_path();
     for i in 0..50 {
-        federation.agent("dc1").put(&format!("/v1/kv/fill/{i}"), "some text that fills the log").ok().unwrap();
+        federation
+            .agent("dc1")
+            .put(&format!("/v1/kv/fill/{i}"), "some text that fills the log")
+            .ok()
+            .unwrap();
     }
-    federation.agent("dc1").put("/v1/kv/kept", "yes").ok().unwrap();
+    federation
+        .agent("dc1")
+        .put("/v1/kv/kept", "yes")
+        .ok()
+        .unwrap();
     federation.nodes[server].kill();
     let config: Value = serde_json::from_slice(&fs::read(&config_path).unwrap()).unwrap();
 
@@ -152,16 +212,26 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     other["datacenter"] = json!("dc7");
     refused(&dir, &other, &["dc7"]);
 
-    // A flipped bit in the log: the error names the file, and nothing is changed. With the bit restored, the server starts with all its data.
+    // A flipped bit in the log: the error names the file, and nothing is changed. With the bit
+    // restored, the server starts with all its data.
     let wal = dir.join("data/raft/wal");
     let used = |bytes: &[u8]| bytes.iter().rposition(|b| *b != 0).unwrap_or(0);
-    let segments = fs::read_dir(&wal).unwrap().map(|e| e.unwrap().path()).filter(|p| p.is_file());
-    let segment = segments.max_by_key(|p| used(&fs::read(p).unwrap())).unwrap();
+    let segments = fs::read_dir(&wal)
+        .unwrap()
+        .map(|e| e.unwrap().path())
+        .filter(|p| p.is_file());
+    let segment = segments
+        .max_by_key(|p| used(&fs::read(p).unwrap()))
+        .unwrap();
     let good = fs::read(&segment).unwrap();
     let mut bad = good.clone();
     bad[used(&good) / 2] ^= 1;
     fs::write(&segment, &bad).unwrap();
-    refused(&dir, &config, &[&segment.file_name().unwrap().to_string_lossy()]);
+    refused(
+        &dir,
+        &config,
+        &[&segment.file_name().unwrap().to_string_lossy()],
+    );
     fs::write(&segment, &good).unwrap();
     let id = fs::read(dir.join("data/node-id")).unwrap();
     fs::write(dir.join("data/node-id"), "garbage").unwrap();
@@ -170,33 +240,57 @@ fn a_data_directory_of_another_node_or_a_damaged_one_is_refused_untouched() {
     federation.nodes[server].start();
     wait("the server with its data", TEST_TIMEOUT, || {
         let answer = federation.agent("dc1").get("/v1/kv/kept?raw").ok()?;
-        if answer.text() == "yes" { Ok(()) } else { Err(answer.text()) }
+        if answer.text() == "yes" {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
 }
 
 #[test]
 fn two_processes_never_share_a_data_directory() {
     let federation = Federation::start("shared", 1, 1);
-    let server = federation.nodes.iter().find(|n| n.role == NodeKind::Server).unwrap();
+    let server = federation
+        .nodes
+        .iter()
+        .find(|n| n.role == NodeKind::Server)
+        .unwrap();
     let mut config = server.config();
     config["ports"] = json!({"dns": free_port(), "http": free_port(), "serf_lan": free_port(), "server": free_port()});
     let path = server.dir.join("second.json");
     fs::write(&path, config.to_string()).unwrap();
     let out = agent(&path);
-    let text = String::from_utf8_lossy(&out.stderr).into_owned() + &String::from_utf8_lossy(&out.stdout);
-    assert!(!out.status.success() && text.contains("in use by another process"), "{text}");
+    let text =
+        String::from_utf8_lossy(&out.stderr).into_owned() + &String::from_utf8_lossy(&out.stdout);
+    assert!(
+        !out.status.success() && text.contains("in use by another process"),
+        "{text}"
+    );
 }
 
 /// `validate` resolves relative paths as an agent started in the same directory does.
 #[test]
 fn relative_paths_are_looked_for_where_an_agent_would() {
     let dir = Dir::new("relative-paths");
-    let made = Command::new(causeway()).args(["tls", "ca", "create"]).current_dir(&dir.0).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let made = Command::new(causeway())
+        .args(["tls", "ca", "create"])
+        .current_dir(&dir.0)
+        .output()
+        .unwrap();
+    assert!(
+        made.status.success(),
+        "{}",
+        String::from_utf8_lossy(&made.stderr)
+    );
     let settings = json!({"data_dir": "data", "ca_file": "consul-agent-ca.pem"});
     fs::write(dir.0.join("settings.json"), settings.to_string()).unwrap();
     let validate = |place: &Path, settings: &str| {
-        let out = Command::new(causeway()).args(["validate", settings]).current_dir(place).output().unwrap();
+        let out = Command::new(causeway())
+            .args(["validate", settings])
+            .current_dir(place)
+            .output()
+            .unwrap();
         let output = String::from_utf8_lossy(&out.stderr).into_owned();
         assert!(out.status.success(), "{output}");
         output
@@ -207,7 +301,10 @@ fn relative_paths_are_looked_for_where_an_agent_would() {
     fs::create_dir_all(&elsewhere).unwrap();
     let output = validate(&elsewhere, "../settings.json");
     let place = format!(" in {}: ", elsewhere.canonicalize().unwrap().display());
-    assert!(output.contains("which are not there: consul-agent-ca.pem") && output.contains(&place), "{output}");
+    assert!(
+        output.contains("which are not there: consul-agent-ca.pem") && output.contains(&place),
+        "{output}"
+    );
 }
 
 /// Published configuration files for Consul work unchanged.
@@ -237,8 +334,16 @@ fn configurations_from_the_field_work() {
     for (name, text) in files {
         fs::write(config.join(name), text).unwrap();
     }
-    let out = Command::new(causeway()).arg("validate").arg(&config).output().unwrap();
-    assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+    let out = Command::new(causeway())
+        .arg("validate")
+        .arg(&config)
+        .output()
+        .unwrap();
+    assert!(
+        out.status.success(),
+        "{}",
+        String::from_utf8_lossy(&out.stderr)
+    );
 
     let mut node = causeway_testkit::harness::Node::new("field", "foo", NodeKind::Agent, &dir.0);
     let http = node.http.to_string();
@@ -270,16 +375,29 @@ fn configurations_from_the_field_work() {
         .spawn()
         .unwrap();
     node.child = Some(child);
-    wait("the services with their checks' first results", TEST_TIMEOUT, || {
-        let checks = node.get("/v1/agent/checks").json()?;
-        let status = |id: &str| checks[id]["Status"].as_str().unwrap_or("absent").to_owned();
-        let found = [status("service:elasticsearch"), status("mysql"), status("service:marathon")];
-        if found == ["warning", "critical", "passing"] { Ok(()) } else { Err(format!("{found:?}")) }
-    });
+    wait(
+        "the services with their checks' first results",
+        TEST_TIMEOUT,
+        || {
+            let checks = node.get("/v1/agent/checks").json()?;
+            let status = |id: &str| checks[id]["Status"].as_str().unwrap_or("absent").to_owned();
+            let found = [
+                status("service:elasticsearch"),
+                status("mysql"),
+                status("service:marathon"),
+            ];
+            if found == ["warning", "critical", "passing"] {
+                Ok(())
+            } else {
+                Err(format!("{found:?}"))
+            }
+        },
+    );
     node.terminate();
 }
 
-/// Script checks run only if the configuration allows them, separately for files and for the HTTP API, local requests included.
+/// Script checks run only if the configuration allows them, separately for files and for the HTTP
+/// API, local requests included.
 #[test]
 fn scripts_run_only_where_the_configuration_says_so() {
     let dir = Dir::new("scripts");
@@ -308,25 +426,51 @@ fn scripts_run_only_where_the_configuration_says_so() {
     local["enable_local_script_checks"] = json!(true);
     node.write_config(&of(&node, local));
     node.start_quietly();
-    wait("the check's first run", TEST_TIMEOUT, || if ran.exists() { Ok(()) } else { Err("not yet".into()) });
+    wait("the check's first run", TEST_TIMEOUT, || {
+        if ran.exists() {
+            Ok(())
+        } else {
+            Err("not yet".into())
+        }
+    });
 
     // Checks start before the API accepts requests.
-    wait("the API", TEST_TIMEOUT, || node.get("/v1/agent/self").ok().map(|_| ()));
+    wait("the API", TEST_TIMEOUT, || {
+        node.get("/v1/agent/self").ok().map(|_| ())
+    });
     let body = json!({"Name": "api", "Args": touch, "Interval": "100ms"}).to_string();
     let service = json!({"Name": "web", "Check": {"Args": touch, "Interval": "100ms"}}).to_string();
-    let text =
-        "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
-    for (path, body) in [("/v1/agent/check/register", &body), ("/v1/agent/service/register", &service)] {
+    let text = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
+    for (path, body) in [
+        ("/v1/agent/check/register", &body),
+        ("/v1/agent/service/register", &service),
+    ] {
         let refused = node.put(path, body);
-        assert!(refused.code == 500 && refused.text().contains(text), "{path}: {} {}", refused.code, refused.text());
+        assert!(
+            refused.code == 500 && refused.text().contains(text),
+            "{path}: {} {}",
+            refused.code,
+            refused.text()
+        );
     }
-    assert_eq!(node.get("/v1/agent/services").text().trim(), "{}", "nothing was registered");
+    assert_eq!(
+        node.get("/v1/agent/services").text().trim(),
+        "{}",
+        "nothing was registered"
+    );
 
     node.terminate();
     node.write_config(&of(&node, json!({"enable_script_checks": true})));
     node.start_quietly();
-    wait("the API", TEST_TIMEOUT, || node.put("/v1/agent/check/register", &body).ok().map(|_| ()));
-    assert!(node.log().contains("lets any client of the HTTP API run commands"), "{}", node.log());
+    wait("the API", TEST_TIMEOUT, || {
+        node.put("/v1/agent/check/register", &body).ok().map(|_| ())
+    });
+    assert!(
+        node.log()
+            .contains("lets any client of the HTTP API run commands"),
+        "{}",
+        node.log()
+    );
 }
 
 #[test]
@@ -339,17 +483,33 @@ fn flags_work_with_one_dash_and_two_and_errors_help() {
     assert_eq!(run(&["version"]).0, 0);
     assert_eq!(run(&["--version"]).0, 0);
     let (code, text) = run(&["memberz"]);
-    assert!(code == 127 && text.contains("did you mean \"members\""), "{text}");
+    assert!(
+        code == 127 && text.contains("did you mean \"members\""),
+        "{text}"
+    );
     let (code, text) = run(&["agent", "-nonsense"]);
-    assert!(code == 1 && text.contains("flag provided but not defined: -nonsense"), "{text}");
+    assert!(
+        code == 1 && text.contains("flag provided but not defined: -nonsense"),
+        "{text}"
+    );
     let (code, text) = run(&["agent", "--bind"]);
-    assert!(code == 1 && text.contains("flag needs an argument: -bind"), "{text}");
+    assert!(
+        code == 1 && text.contains("flag needs an argument: -bind"),
+        "{text}"
+    );
     let (code, text) = run(&["members", "-http-addr=127.0.0.1:1"]);
     assert!(code == 1 && text.contains("127.0.0.1:1"), "{text}");
     let (code, text) = run(&["kv", "get", "--http-addr", "http://127.0.0.1:1", "x"]);
-    assert!(code == 1 && text.contains("cannot reach the agent"), "{text}");
+    assert!(
+        code == 1 && text.contains("cannot reach the agent"),
+        "{text}"
+    );
     assert!(run(&["agent", "-help"]).1.contains("-retry-join"));
-    assert!(run(&["reference", "config"]).1.contains("`dns_config.service_ttl`"));
+    assert!(
+        run(&["reference", "config"])
+            .1
+            .contains("`dns_config.service_ttl`")
+    );
 }
 
 /// Typical files for Consul 1.8, which `consul validate` of 1.8.7 accepts.
@@ -411,7 +571,10 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
 "#
         .to_owned(),
     );
-    file("check.json", r#"{"check":{"Name":"disk","TTL":"10m","DeregisterCriticalServiceAfter":"1h"}}"#.to_owned());
+    file(
+        "check.json",
+        r#"{"check":{"Name":"disk","TTL":"10m","DeregisterCriticalServiceAfter":"1h"}}"#.to_owned(),
+    );
     file(
         "http.json",
         r#"{"http_config":{"use_cache":false,"response_headers":{"X-Own":"yes"}},"disable_update_check":true}"#
@@ -421,7 +584,11 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
     file("README.txt", "not read".to_owned());
 
     if let Some(consul) = consul {
-        let out = Command::new(consul).arg("validate").arg(&etc).output().unwrap();
+        let out = Command::new(consul)
+            .arg("validate")
+            .arg(&etc)
+            .output()
+            .unwrap();
         assert!(out.status.success(), "{out:?}");
     }
     let log = dir.0.join("log");
@@ -437,36 +604,77 @@ services { name = "db" port = 0x1538 connect { native = false } weights { passin
     let outcome = std::panic::catch_unwind(|| {
         wait("the services are in the catalog", TEST_TIMEOUT, || {
             let services = get("/v1/catalog/services").ok()?.json()?;
-            if services["web"].is_array() && services["db"].is_array() { Ok(()) } else { Err(services.to_string()) }
+            if services["web"].is_array() && services["db"].is_array() {
+                Ok(())
+            } else {
+                Err(services.to_string())
+            }
         });
         let own = get("/v1/agent/self").json().unwrap();
         assert_eq!(own["Config"]["Datacenter"], "old-dc");
-        assert_eq!((&own["Meta"]["rack"], &own["Meta"]["room"]), (&json!("r1"), &json!("b")));
+        assert_eq!(
+            (&own["Meta"]["rack"], &own["Meta"]["room"]),
+            (&json!("r1"), &json!("b"))
+        );
         let web = get("/v1/health/service/web?cached");
-        assert_eq!((web.header("x-cache"), web.header("x-own")), (None, Some("yes")));
+        assert_eq!(
+            (web.header("x-cache"), web.header("x-own")),
+            (None, Some("yes"))
+        );
         wait("the check in the catalog", TEST_TIMEOUT, || {
             let web = get("/v1/health/service/web").json()?;
             let mut checks = web[0]["Checks"].as_array().into_iter().flatten();
-            if checks.any(|c| c["Notes"] == "two\nlines\n") { Ok(()) } else { Err(web.to_string()) }
+            if checks.any(|c| c["Notes"] == "two\nlines\n") {
+                Ok(())
+            } else {
+                Err(web.to_string())
+            }
         });
-        assert_eq!(get("/v1/catalog/service/db").json().unwrap()[0]["ServicePort"], 5432);
-        // The default configuration refuses so short a TTL. Sessions also need a node that is known to be healthy.
+        assert_eq!(
+            get("/v1/catalog/service/db").json().unwrap()[0]["ServicePort"],
+            5432
+        );
+        // The default configuration refuses so short a TTL. Sessions also need a node that is known
+        // to be healthy.
         wait("a session of 2 s", TEST_TIMEOUT, || {
-            causeway_testkit::harness::http::request(http, "PUT", "/v1/session/create", br#"{"TTL":"2s"}"#).ok()
+            causeway_testkit::harness::http::request(
+                http,
+                "PUT",
+                "/v1/session/create",
+                br#"{"TTL":"2s"}"#,
+            )
+            .ok()
         });
-        let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&socket).unwrap().permissions());
+        let mode =
+            std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&socket).unwrap().permissions());
         assert_eq!(mode & 0o777, 0o703);
         let main = fs::read_to_string(etc.join("consul.hcl")).unwrap();
         fs::write(etc.join("consul.hcl"), main.replace("\"r1\"", "\"r2\"")).unwrap();
-        causeway_testkit::harness::http::request(http, "PUT", "/v1/agent/reload", b"").ok().unwrap();
+        causeway_testkit::harness::http::request(http, "PUT", "/v1/agent/reload", b"")
+            .ok()
+            .unwrap();
         assert_eq!(get("/v1/agent/self").json().unwrap()["Meta"]["rack"], "r2");
         wait("the catalog has the new metadata", TEST_TIMEOUT, || {
             let node = get("/v1/catalog/node/old").ok()?.json()?;
-            if node["Node"]["Meta"]["rack"] == "r2" { Ok(()) } else { Err(node.to_string()) }
+            if node["Node"]["Meta"]["rack"] == "r2" {
+                Ok(())
+            } else {
+                Err(node.to_string())
+            }
         });
         let log = fs::read_to_string(&log).unwrap();
-        for key in ["connect", "enable_central_service_config", "retry_join", "proxy-defaults", "services.connect"] {
-            assert!(log.lines().any(|line| line.contains("WARN") && line.contains(key)), "{key}: {log}");
+        for key in [
+            "connect",
+            "enable_central_service_config",
+            "retry_join",
+            "proxy-defaults",
+            "services.connect",
+        ] {
+            assert!(
+                log.lines()
+                    .any(|line| line.contains("WARN") && line.contains(key)),
+                "{key}: {log}"
+            );
         }
     });
     let _ = child.kill();

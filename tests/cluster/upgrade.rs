@@ -1,5 +1,6 @@
-//! Upgrades from release 0.1.0 to this one, and back. `0.1.0.tar.gz` has data stored by that release: the data directories of a server, a
-//! gateway and an agent, and a snapshot. The rolling upgrade needs its executable: `CAUSEWAY_OLD=/path/to/it`.
+//! Upgrades from release 0.1.0 to this one, and back. `0.1.0.tar.gz` has data stored by that
+//! release: the data directories of a server, a gateway and an agent, and a snapshot. The rolling
+//! upgrade needs its executable: `CAUSEWAY_OLD=/path/to/it`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -40,19 +41,51 @@ fn prepare(name: &str, servers: usize) -> Federation {
 fn fill(federation: &Federation) {
     let agent = federation.agent("dc1");
     let write = |method: &str, path: &str, body: Value| {
-        let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
-        wait(path, TEST_TIMEOUT, || agent.request(method, path, ROOT, &body).ok()?.json().or(Ok(Value::Null)))
+        let body = body
+            .as_str()
+            .map_or_else(|| body.to_string(), str::to_owned);
+        wait(path, TEST_TIMEOUT, || {
+            agent
+                .request(method, path, ROOT, &body)
+                .ok()?
+                .json()
+                .or(Ok(Value::Null))
+        })
     };
     for n in 0..50 {
-        write("PUT", &format!("/v1/kv/app/{n:02}?flags={n}"), json!(format!("value {n}")));
+        write(
+            "PUT",
+            &format!("/v1/kv/app/{n:02}?flags={n}"),
+            json!(format!("value {n}")),
+        );
     }
     write("DELETE", "/v1/kv/app/49", json!(""));
-    let session = write("PUT", "/v1/session/create", json!({"Name": "holder", "Checks": []}));
+    let session = write(
+        "PUT",
+        "/v1/session/create",
+        json!({"Name": "holder", "Checks": []}),
+    );
     let session = session["ID"].as_str().unwrap();
-    write("PUT", &format!("/v1/kv/lock?acquire={session}"), json!("held"));
-    write("PUT", "/v1/acl/policy", json!({"Name": "ops", "Rules": "key_prefix \"\" { policy = \"read\" }"}));
-    write("PUT", "/v1/acl/token", json!({"SecretID": SECRET, "Policies": [{"Name": "ops"}]}));
-    write("POST", "/v1/query", json!({"Name": "nearest", "Service": {"Service": "web", "Failover": {"NearestN": 2}}}));
+    write(
+        "PUT",
+        &format!("/v1/kv/lock?acquire={session}"),
+        json!("held"),
+    );
+    write(
+        "PUT",
+        "/v1/acl/policy",
+        json!({"Name": "ops", "Rules": "key_prefix \"\" { policy = \"read\" }"}),
+    );
+    write(
+        "PUT",
+        "/v1/acl/token",
+        json!({"SecretID": SECRET, "Policies": [{"Name": "ops"}]}),
+    );
+    write(
+        "POST",
+        "/v1/query",
+        json!({"Name": "nearest", "Service": {"Service": "web", "Failover": {"NearestN": 2}}}),
+    );
     write(
         "PUT",
         "/v1/config",
@@ -60,7 +93,11 @@ fn fill(federation: &Federation) {
     );
     write("PUT", "/v1/agent/token/agent", json!({"Token": SECRET}));
     let check = json!({"CheckID": "up", "TTL": "240h"});
-    write("PUT", "/v1/agent/service/register", json!({"Name": "web", "Port": 80, "Tags": ["v1"], "Check": check}));
+    write(
+        "PUT",
+        "/v1/agent/service/register",
+        json!({"Name": "web", "Port": 80, "Tags": ["v1"], "Check": check}),
+    );
     write("PUT", "/v1/agent/check/pass/up", json!(""));
     web(agent, "dc1");
 }
@@ -69,24 +106,54 @@ fn fill(federation: &Federation) {
 fn web(at: &Node, dc: &str) {
     wait(&format!("web in {dc}"), TEST_TIMEOUT, || {
         let reply = at.dig(&format!("web.service.{dc}.consul"), RecordType::SRV)?;
-        if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{:?}", reply.answers)) }
+        if reply.answers.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("{:?}", reply.answers))
+        }
     });
 }
 
 /// Asserts that everything stored by [`fill`] is there.
 fn is_whole(agent: &Node) {
-    let read = |path: &str| wait(path, TEST_TIMEOUT, || agent.request("GET", path, "", "").json());
+    let read = |path: &str| {
+        wait(path, TEST_TIMEOUT, || {
+            agent.request("GET", path, "", "").json()
+        })
+    };
     assert_eq!(read("/v1/kv/app/?keys").as_array().map(Vec::len), Some(49));
     let key = &read("/v1/kv/app/42")[0];
-    assert_eq!((key["Flags"].as_u64(), key["Value"].as_str()), (Some(42), Some("dmFsdWUgNDI=")));
+    assert_eq!(
+        (key["Flags"].as_u64(), key["Value"].as_str()),
+        (Some(42), Some("dmFsdWUgNDI="))
+    );
     let holder = read("/v1/kv/lock")[0]["Session"].clone();
-    assert_eq!(read(&format!("/v1/session/info/{}", holder.as_str().unwrap()))[0]["Name"], "holder");
-    let own = agent.request("GET", "/v1/acl/token/self", SECRET, "").json().unwrap();
+    assert_eq!(
+        read(&format!("/v1/session/info/{}", holder.as_str().unwrap()))[0]["Name"],
+        "holder"
+    );
+    let own = agent
+        .request("GET", "/v1/acl/token/self", SECRET, "")
+        .json()
+        .unwrap();
     assert_eq!(own["Policies"][0]["Name"], "ops");
-    assert_eq!(agent.request("PUT", "/v1/kv/app/new", SECRET, "1").code, 403, "its rules hold");
+    assert_eq!(
+        agent.request("PUT", "/v1/kv/app/new", SECRET, "1").code,
+        403,
+        "its rules hold"
+    );
     let found = read("/v1/query/nearest/execute");
-    assert_eq!((found["Service"].as_str(), found["Nodes"].as_array().map(Vec::len)), (Some("web"), Some(1)));
-    assert_eq!(read("/v1/config/service-resolver/web")["Failover"]["*"]["Datacenters"][0], "dc2");
+    assert_eq!(
+        (
+            found["Service"].as_str(),
+            found["Nodes"].as_array().map(Vec::len)
+        ),
+        (Some("web"), Some(1))
+    );
+    assert_eq!(
+        read("/v1/config/service-resolver/web")["Failover"]["*"]["Datacenters"][0],
+        "dc2"
+    );
 }
 
 /// Nodes whose data is archived.
@@ -98,17 +165,28 @@ fn archive() -> PathBuf {
 
 fn tar(arguments: &[&str], archive: &Path, dir: &Path) {
     // Paths to pack; unpacking takes everything.
-    let paths =
-        if arguments.contains(&"-c") { ARCHIVED_NODES.map(|name| format!("{name}/data")).to_vec() } else { Vec::new() };
+    let paths = if arguments.contains(&"-c") {
+        ARCHIVED_NODES.map(|name| format!("{name}/data")).to_vec()
+    } else {
+        Vec::new()
+    };
     let mut command = Command::new("tar");
-    command.args(arguments).arg("-f").arg(archive).arg("-C").arg(dir).args(paths);
+    command
+        .args(arguments)
+        .arg("-f")
+        .arg(archive)
+        .arg("-C")
+        .arg(dir)
+        .args(paths);
     assert!(command.status().unwrap().success());
 }
 
 #[test]
 fn data_of_the_first_release_opens_whole() {
     let mut federation = prepare("old-data", 1);
-    federation.nodes.retain(|node| ARCHIVED_NODES.contains(&node.name.as_str()));
+    federation
+        .nodes
+        .retain(|node| ARCHIVED_NODES.contains(&node.name.as_str()));
     tar(&["-x", "-z"], &archive(), &federation.dir.0);
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
@@ -117,38 +195,72 @@ fn data_of_the_first_release_opens_whole() {
     is_whole(agent);
     // The agent's and the gateway's own data.
     let service = agent.get("/v1/agent/service/web").json().unwrap();
-    assert_eq!((service["Port"].as_u64(), service["Tags"][0].as_str()), (Some(80), Some("v1")));
-    wait("the gateway to tell of the datacenter that is not there", TEST_TIMEOUT, || {
-        let known = agent.get("/v1/catalog/datacenters").json()?;
-        if known == json!(["dc1", "dc2"]) { Ok(()) } else { Err(known.to_string()) }
-    });
+    assert_eq!(
+        (service["Port"].as_u64(), service["Tags"][0].as_str()),
+        (Some(80), Some("v1"))
+    );
+    wait(
+        "the gateway to tell of the datacenter that is not there",
+        TEST_TIMEOUT,
+        || {
+            let known = agent.get("/v1/catalog/datacenters").json()?;
+            if known == json!(["dc1", "dc2"]) {
+                Ok(())
+            } else {
+                Err(known.to_string())
+            }
+        },
+    );
 
     let saved = std::fs::read(federation.dir.0.join("dc1-server-1/data/saved.snap")).unwrap();
     assert_eq!(agent.put("/v1/kv/app/42", "later").code, 200);
-    let restored = http::request_with(agent.http, "PUT", "/v1/snapshot", &[("X-Consul-Token", ROOT)], &saved);
+    let restored = http::request_with(
+        agent.http,
+        "PUT",
+        "/v1/snapshot",
+        &[("X-Consul-Token", ROOT)],
+        &saved,
+    );
     assert_eq!(restored.code, 200, "{}", restored.text());
     is_whole(agent);
 }
 
-/// Writes the archive of a release to the file that `CAUSEWAY_OLD_DATA` names. Only a new release needs this, since the data of a release never changes.
+/// Writes the archive of a release to the file that `CAUSEWAY_OLD_DATA` names. Only a new release
+/// needs this, since the data of a release never changes.
 #[test]
 #[ignore = "on request: writes the archive of a release"]
 fn data_of_a_release_is_kept() {
     let program = harness::earlier_release();
-    let to = std::env::var_os("CAUSEWAY_OLD_DATA").expect("CAUSEWAY_OLD_DATA must name the archive to write");
+    let to = std::env::var_os("CAUSEWAY_OLD_DATA")
+        .expect("CAUSEWAY_OLD_DATA must name the archive to write");
     let mut federation = prepare("make-old-data", 1);
-    federation.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
+    federation
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.program = Some(program.clone()));
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     fill(&federation);
     is_whole(federation.agent("dc1"));
-    let saved = federation.agent("dc1").request("GET", "/v1/snapshot", ROOT, "");
+    let saved = federation
+        .agent("dc1")
+        .request("GET", "/v1/snapshot", ROOT, "");
     assert_eq!(saved.code, 200);
     let directory = federation.node("dc1-gateway").dir.join("data/wan-sites.pb");
-    wait("what the gateway keeps", TEST_TIMEOUT, || directory.exists().then_some(()).ok_or_else(String::new));
+    wait("what the gateway keeps", TEST_TIMEOUT, || {
+        directory.exists().then_some(()).ok_or_else(String::new)
+    });
     federation.nodes.iter_mut().for_each(Node::terminate);
-    std::fs::write(federation.dir.0.join("dc1-server-1/data/saved.snap"), &saved.body).unwrap();
-    tar(&["-c", "-z", "--exclude=LOCK", "--exclude=spare.tmp"], Path::new(&to), &federation.dir.0);
+    std::fs::write(
+        federation.dir.0.join("dc1-server-1/data/saved.snap"),
+        &saved.body,
+    )
+    .unwrap();
+    tar(
+        &["-c", "-z", "--exclude=LOCK", "--exclude=spare.tmp"],
+        Path::new(&to),
+        &federation.dir.0,
+    );
 }
 
 /// What clients of an agent observed.
@@ -189,16 +301,29 @@ impl Load {
                     // A write whose response is lost may be retried once. Reads must not fail.
                     if put().code != 200 {
                         let again = put();
-                        failed.extend((again.code != 200).then(|| format!("PUT {key}: {}", again.text())));
+                        failed.extend(
+                            (again.code != 200).then(|| format!("PUT {key}: {}", again.text())),
+                        );
                     }
-                    for (port, path) in [(here, format!("{key}?raw")), (there, format!("{key}?raw&dc=dc1"))] {
+                    for (port, path) in [
+                        (here, format!("{key}?raw")),
+                        (there, format!("{key}?raw&dc=dc1")),
+                    ] {
                         let got = http::request(port, "GET", &path, b"");
-                        failed.extend((got.text() != "x").then(|| format!("GET {path}: {} {}", got.code, got.text())));
+                        failed.extend(
+                            (got.text() != "x")
+                                .then(|| format!("GET {path}: {} {}", got.code, got.text())),
+                        );
                     }
                     for dc in ["dc1", "dc2"] {
-                        let reply = harness::dns::query(dns, &format!("web.service.{dc}.consul"), RecordType::SRV);
-                        let good =
-                            reply.as_ref().is_ok_and(|r| r.code == ResponseCode::NoError && r.answers.len() == 1);
+                        let reply = harness::dns::query(
+                            dns,
+                            &format!("web.service.{dc}.consul"),
+                            RecordType::SRV,
+                        );
+                        let good = reply
+                            .as_ref()
+                            .is_ok_and(|r| r.code == ResponseCode::NoError && r.answers.len() == 1);
                         failed.extend((!good).then(|| format!("web in {dc}: {reply:?}")));
                     }
                     let mut seen = seen.lock().unwrap();
@@ -210,31 +335,51 @@ impl Load {
             })
         });
         let threads = clients.collect();
-        Self { stop, seen, threads }
+        Self {
+            stop,
+            seen,
+            threads,
+        }
     }
 
     fn goes_on(&self) {
         let expected = self.seen.lock().unwrap().written + 30;
-        wait("the load to go on", TEST_TIMEOUT, || match self.seen.lock().unwrap().written {
-            n if n >= expected => Ok(()),
-            n => Err(format!("{n} of {expected}")),
+        wait("the load to go on", TEST_TIMEOUT, || {
+            match self.seen.lock().unwrap().written {
+                n if n >= expected => Ok(()),
+                n => Err(format!("{n} of {expected}")),
+            }
         });
     }
 
     /// Stops the load, and asserts that no read failed and no acknowledged write is lost.
     fn end(self, name: &str, at: &Node) {
         self.stop.store(true, Ordering::SeqCst);
-        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        self.threads
+            .into_iter()
+            .for_each(|thread| thread.join().unwrap());
         let seen = self.seen.lock().unwrap();
-        println!("{name}: {} writes, {} reads, {} failed", seen.written, seen.read, seen.failed.len());
+        println!(
+            "{name}: {} writes, {} reads, {} failed",
+            seen.written,
+            seen.read,
+            seen.failed.len()
+        );
         assert!(
             seen.failed.is_empty(),
             "{} failed: {:#?}",
             seen.failed.len(),
             &seen.failed[..seen.failed.len().min(5)]
         );
-        let keys = at.get(&format!("/v1/kv/load/{name}/?keys&consistent")).json().unwrap();
-        assert_eq!(keys.as_array().map(Vec::len), Some(seen.written), "an acknowledged write is lost");
+        let keys = at
+            .get(&format!("/v1/kv/load/{name}/?keys&consistent"))
+            .json()
+            .unwrap();
+        assert_eq!(
+            keys.as_array().map(Vec::len),
+            Some(seen.written),
+            "an acknowledged write is lost"
+        );
     }
 }
 
@@ -244,8 +389,14 @@ fn well(at: &Node, servers: usize) {
         let answer = at.get("/v1/operator/autopilot/health");
         let health: Value = serde_json::from_str(&answer.text()).map_err(|e| e.to_string())?;
         let all = health["Servers"].as_array().into_iter().flatten();
-        let count = all.filter(|server| server["Voter"] == true && server["Healthy"] == true).count();
-        if count == servers { Ok(()) } else { Err(health.to_string()) }
+        let count = all
+            .filter(|server| server["Voter"] == true && server["Healthy"] == true)
+            .count();
+        if count == servers {
+            Ok(())
+        } else {
+            Err(health.to_string())
+        }
     });
 }
 
@@ -253,14 +404,22 @@ fn well(at: &Node, servers: usize) {
 fn linked(gateway: &Node) {
     wait("a link", TEST_TIMEOUT, || {
         let links = gateway.get("/v1/internal/federation").json()?;
-        let borrows = links["Sites"].as_array().into_iter().flatten().any(harness::is_borrowed);
-        if links.to_string().contains("\"up\"") && !borrows { Ok(()) } else { Err(links.to_string()) }
+        let borrows = links["Sites"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(harness::is_borrowed);
+        if links.to_string().contains("\"up\"") && !borrows {
+            Ok(())
+        } else {
+            Err(links.to_string())
+        }
     });
 }
 
-/// A server of an earlier release drops newer fields of a service. Agents register them again once the last server is upgraded.
-/// Registrations without an agent are stored reduced until then, with a notice. Afterwards a server of the earlier release can no longer
-/// join.
+/// A server of an earlier release drops newer fields of a service. Agents register them again once
+/// the last server is upgraded. Registrations without an agent are stored reduced until then, with
+/// a notice. Afterwards a server of the earlier release can no longer join.
 #[test]
 #[ignore = "needs release 0.1.0"]
 fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
@@ -270,19 +429,40 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     let has_ports = |federation: &Federation, expected: usize| {
-        wait(&format!("web with {expected} named ports"), TEST_TIMEOUT, || {
-            let found = federation.agent("dc1").get("/v1/catalog/service/web").json()?;
-            let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
-            let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
-            if all == [expected] { Ok(()) } else { Err(found.to_string()) }
-        });
+        wait(
+            &format!("web with {expected} named ports"),
+            TEST_TIMEOUT,
+            || {
+                let found = federation
+                    .agent("dc1")
+                    .get("/v1/catalog/service/web")
+                    .json()?;
+                let ports = |web: &Value| web["ServicePorts"].as_array().map_or(0, Vec::len);
+                let all: Vec<usize> = found.as_array().into_iter().flatten().map(ports).collect();
+                if all == [expected] {
+                    Ok(())
+                } else {
+                    Err(found.to_string())
+                }
+            },
+        );
     };
     let named = r#""Ports": [{"Name": "http", "Port": 80, "Default": true}]"#;
     let agent = federation.agent("dc1");
-    assert_eq!(agent.put("/v1/agent/service/register", &format!(r#"{{"Name": "web", {named}}}"#)).code, 200);
+    assert_eq!(
+        agent
+            .put(
+                "/v1/agent/service/register",
+                &format!(r#"{{"Name": "web", {named}}}"#)
+            )
+            .code,
+        200
+    );
 
     has_ports(&federation, 0);
-    let by_hand = format!(r#"{{"Node": "n", "Address": "192.0.2.1", "Service": {{"Service": "db", {named}}}}}"#);
+    let by_hand = format!(
+        r#"{{"Node": "n", "Address": "192.0.2.1", "Service": {{"Service": "db", {named}}}}}"#
+    );
     let reduced = agent.put("/v1/catalog/register", &by_hand);
     let notice = reduced.header("x-causeway-notice").unwrap_or_default();
     assert!(
@@ -297,7 +477,10 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     server.start();
     has_ports(&federation, 1);
     wait("the registration by hand", TEST_TIMEOUT, || {
-        federation.agent("dc1").put("/v1/catalog/register", &by_hand).ok()
+        federation
+            .agent("dc1")
+            .put("/v1/catalog/register", &by_hand)
+            .ok()
     });
 
     let server = federation.node_mut("dc1-server-1");
@@ -306,7 +489,11 @@ fn what_is_registered_beside_an_earlier_release_is_whole_after_its_upgrade() {
     server.start();
     wait("the earlier release to give up", TEST_TIMEOUT, || {
         let log = server.log();
-        if log.contains("upgrade this server") { Ok(()) } else { Err(log) }
+        if log.contains("upgrade this server") {
+            Ok(())
+        } else {
+            Err(log)
+        }
     });
 }
 
@@ -316,9 +503,12 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
     let program = harness::earlier_release();
     let mut federation = prepare("upgrade", 3);
     // dc1 has a second gateway, so that one can restart; dc2 has one server.
-    federation.nodes.retain(|node| !matches!(node.name.as_str(), "dc2-server-2" | "dc2-server-3"));
+    federation
+        .nodes
+        .retain(|node| !matches!(node.name.as_str(), "dc2-server-2" | "dc2-server-3"));
     federation.add_gateway("dc1");
-    let peers = ["dc1-gateway", "dc1-gateway-2"].map(|name| format!("127.0.0.1:{}", federation.node(name).wan));
+    let peers = ["dc1-gateway", "dc1-gateway-2"]
+        .map(|name| format!("127.0.0.1:{}", federation.node(name).wan));
     federation.configure(|node| match node.name.as_str() {
         "dc2-server-1" => json!({"bootstrap_expect": 1}),
         "dc2-gateway" => {
@@ -326,12 +516,22 @@ fn nodes_are_upgraded_one_by_one_and_back_under_load() {
         }
         _ => json!({}),
     });
-    federation.nodes.iter_mut().for_each(|node| node.program = Some(program.clone()));
+    federation
+        .nodes
+        .iter_mut()
+        .for_each(|node| node.program = Some(program.clone()));
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
     fill(&federation);
     let dc2 = federation.agent("dc2");
-    assert_eq!(dc2.put("/v1/agent/service/register", r#"{"Name": "web", "Port": 81}"#).code, 200);
+    assert_eq!(
+        dc2.put(
+            "/v1/agent/service/register",
+            r#"{"Name": "web", "Port": 81}"#
+        )
+        .code,
+        200
+    );
 
     web(federation.agent("dc1"), "dc2");
 

@@ -18,7 +18,8 @@ pub struct Dig<'a> {
     pub kind: &'a str,
     pub tcp: bool,
     pub edns: Option<u16>,
-    /// Whether to compare only the number of records in each section, as which ones are returned is random.
+    /// Whether to compare only the number of records in each section, as which ones are returned is
+    /// random.
     pub count: bool,
     /// Whether to query over IPv6.
     pub v6: bool,
@@ -34,7 +35,10 @@ impl Dig<'_> {
 pub fn get_v6(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("::1", port))?;
     stream.set_read_timeout(Some(TEST_TIMEOUT))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n\r\n")?;
+    write!(
+        stream,
+        "GET {path} HTTP/1.1\r\nHost: [::1]\r\nConnection: close\r\n\r\n"
+    )?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     Ok(text)
@@ -56,18 +60,30 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
     }
 
     let question = message.to_vec().map_err(|e| fail(&e))?;
-    let bytes = if dig.tcp { over_tcp(dig.host(), port, &question) } else { over_udp(dig.host(), port, &question) }
-        .map_err(|e| fail(&e))?;
+    let bytes = if dig.tcp {
+        over_tcp(dig.host(), port, &question)
+    } else {
+        over_udp(dig.host(), port, &question)
+    }
+    .map_err(|e| fail(&e))?;
     let reply = Message::from_vec(&bytes).map_err(|e| fail(&e))?;
     let meta = &reply.metadata;
     let mut head = format!("{:?}", meta.response_code);
-    for (flag, set) in [(" aa", meta.authoritative), (" tc", meta.truncation), (" ra", meta.recursion_available)] {
+    for (flag, set) in [
+        (" aa", meta.authoritative),
+        (" tc", meta.truncation),
+        (" ra", meta.recursion_available),
+    ] {
         head.push_str(if set { flag } else { "" });
     }
     if let Some(edns) = &reply.edns {
         head.push_str(&format!(" edns={}", edns.max_payload()));
     }
-    let sections = [("answer", &reply.answers), ("authority", &reply.authorities), ("additional", &reply.additionals)];
+    let sections = [
+        ("answer", &reply.answers),
+        ("authority", &reply.authorities),
+        ("additional", &reply.additionals),
+    ];
     let mut lines = vec![head];
 
     for (section, records) in sections {
@@ -75,7 +91,10 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
             lines.push(format!("{section} {}", records.len()));
             continue;
         }
-        let mut found: Vec<String> = records.iter().map(|r| format!("{section} {}", record(r))).collect();
+        let mut found: Vec<String> = records
+            .iter()
+            .map(|r| format!("{section} {}", record(r)))
+            .collect();
         found.sort();
         if section == "additional" {
             found.dedup();
@@ -85,7 +104,10 @@ pub fn dig(port: u16, dig: &Dig<'_>) -> Result<Vec<String>, String> {
 
     if dig.count && !dig.tcp {
         let limit = dig.edns.unwrap_or(512).max(512);
-        lines.push(format!("fits {limit}: {}", bytes.len() <= usize::from(limit)));
+        lines.push(format!(
+            "fits {limit}: {}",
+            bytes.len() <= usize::from(limit)
+        ));
     }
     Ok(lines)
 }
@@ -94,18 +116,29 @@ fn record(record: &Record) -> String {
     let data = match &record.data {
         // The serial is a timestamp.
         RData::SOA(soa) => {
-            format!("{} {} <time> {} {} {} {}", soa.mname, soa.rname, soa.refresh, soa.retry, soa.expire, soa.minimum)
+            format!(
+                "{} {} <time> {} {} {} {}",
+                soa.mname, soa.rname, soa.refresh, soa.retry, soa.expire, soa.minimum
+            )
         }
         other => other.to_string(),
     };
-    let class = if record.dns_class == DNSClass::IN { String::new() } else { format!("{} ", record.dns_class) };
+    let class = if record.dns_class == DNSClass::IN {
+        String::new()
+    } else {
+        format!("{} ", record.dns_class)
+    };
     // Difference `soa-owner`.
     let zone = Name::from_ascii("consul.").unwrap();
     let owner = match &record.data {
         RData::SOA(_) if zone.zone_of(&record.name) => &zone,
         _ => &record.name,
     };
-    format!("{owner} {} {class}{} {data}", record.ttl, record.record_type())
+    format!(
+        "{owner} {} {class}{} {data}",
+        record.ttl,
+        record.record_type()
+    )
 }
 
 fn over_udp(host: &str, port: u16, question: &[u8]) -> std::io::Result<Vec<u8>> {
@@ -131,13 +164,23 @@ fn over_tcp(host: &str, port: u16, question: &[u8]) -> std::io::Result<Vec<u8>> 
     Ok(buffer)
 }
 
-/// Renders an HTTP response as lines: the status code, the headers that clients depend on, and the body with volatile values replaced.
+/// Renders an HTTP response as lines: the status code, the headers that clients depend on, and the
+/// body with volatile values replaced.
 pub fn show(answer: &Answer, ordered: bool, replace: &dyn Fn(&str) -> String) -> Vec<String> {
     let mut head = answer.code.to_string();
-    if let Some(index) = answer.header("x-consul-index").filter(|_| answer.code < 500 && answer.code != 403) {
+    if let Some(index) = answer
+        .header("x-consul-index")
+        .filter(|_| answer.code < 500 && answer.code != 403)
+    {
         head.push_str(if index == "0" { " index=0" } else { " index" });
     }
-    for name in ["Allow", "X-Consul-Effective-Consistency", "X-Consul-Reason", "X-Content-Type-Options", "X-Cache"] {
+    for name in [
+        "Allow",
+        "X-Consul-Effective-Consistency",
+        "X-Consul-Reason",
+        "X-Content-Type-Options",
+        "X-Cache",
+    ] {
         if let Some(value) = answer.header(name) {
             head.push_str(&format!(" {name}={}", value.replace(' ', "_")));
         }
@@ -153,14 +196,21 @@ pub fn show(answer: &Answer, ordered: bool, replace: &dyn Fn(&str) -> String) ->
             as_in_1_8(&mut value);
             let value = settle(value, ordered);
             match &value {
-                Value::Array(items) if !items.is_empty() => lines.extend(items.iter().map(|v| format!("- {v}"))),
+                Value::Array(items) if !items.is_empty() => {
+                    lines.extend(items.iter().map(|v| format!("- {v}")))
+                }
                 Value::Object(map) if map.len() > 1 && map.values().all(Value::is_object) => {
                     lines.extend(map.iter().map(|(k, v)| format!("{k}: {v}")));
                 }
                 other => lines.push(other.to_string()),
             }
         }
-        _ => lines.extend(explanation(&text).trim_end_matches('\n').lines().map(str::to_owned)),
+        _ => lines.extend(
+            explanation(&text)
+                .trim_end_matches('\n')
+                .lines()
+                .map(str::to_owned),
+        ),
     }
     lines
 }
@@ -169,7 +219,10 @@ pub fn show(answer: &Answer, ordered: bool, replace: &dyn Fn(&str) -> String) ->
 fn without_index(what: &str) -> String {
     match what.split_once("current modify index ") {
         Some((before, after)) => {
-            format!("{before}current modify index <n>{}", after.trim_start_matches(|c: char| c.is_ascii_digit()))
+            format!(
+                "{before}current modify index <n>{}",
+                after.trim_start_matches(|c: char| c.is_ascii_digit())
+            )
         }
         None => what.to_owned(),
     }
@@ -197,7 +250,10 @@ fn explanation(text: &str) -> String {
         }
     }
     if let Some((before, _)) = text.split_once("(reset index: ") {
-        return format!("{}(reset index: <n>)", before.replace("rpc error making call: ", ""));
+        return format!(
+            "{}(reset index: <n>)",
+            before.replace("rpc error making call: ", "")
+        );
     }
     text.to_owned()
 }
@@ -225,15 +281,25 @@ fn as_in_1_8(value: &mut Value) {
                 }
             }
         }
-        Value::Object(fields) if fields.contains_key("ContentHash") => without(value, &["Datacenter"]),
+        Value::Object(fields) if fields.contains_key("ContentHash") => {
+            without(value, &["Datacenter"])
+        }
         Value::Object(fields) => {
             if let Some(config) = fields.get_mut("Config") {
                 without(config, &["BuildDate", "PrimaryDatacenter"]);
             }
-            for service in fields.values_mut().filter(|value| value.get("EnableTagOverride").is_some()) {
+            for service in fields
+                .values_mut()
+                .filter(|value| value.get("EnableTagOverride").is_some())
+            {
                 without(service, &["Datacenter"]);
             }
-            for server in fields.get_mut("Servers").and_then(Value::as_array_mut).into_iter().flatten() {
+            for server in fields
+                .get_mut("Servers")
+                .and_then(Value::as_array_mut)
+                .into_iter()
+                .flatten()
+            {
                 without(server, &["LastIndex"]);
             }
         }
@@ -241,16 +307,23 @@ fn as_in_1_8(value: &mut Value) {
     }
 }
 
-/// Normalizes JSON: sorts keys, replaces indexes and generated IDs, and sorts lists of objects unless their order matters.
+/// Normalizes JSON: sorts keys, replaces indexes and generated IDs, and sorts lists of objects
+/// unless their order matters.
 fn settle(value: Value, ordered: bool) -> Value {
     match value {
         Value::Object(map) => {
             let mut entries: Vec<(String, Value)> = map.into_iter().collect();
             entries.sort_by(|a, b| a.0.cmp(&b.0));
             // A map of names to tags: Consul returns the tags in random order.
-            let texts = |v: &Value| v.as_array().is_some_and(|items| items.iter().all(Value::is_string));
+            let texts = |v: &Value| {
+                v.as_array()
+                    .is_some_and(|items| items.iter().all(Value::is_string))
+            };
             if !ordered && entries.iter().all(|(_, value)| texts(value)) {
-                for items in entries.iter_mut().filter_map(|(_, value)| value.as_array_mut()) {
+                for items in entries
+                    .iter_mut()
+                    .filter_map(|(_, value)| value.as_array_mut())
+                {
                     items.sort_by_key(ToString::to_string);
                 }
             }
@@ -258,7 +331,9 @@ fn settle(value: Value, ordered: bool) -> Value {
             entries.retain(|(key, _)| !TIMES.contains(&key.as_str()) && key != VERSION);
             let settled = entries.into_iter().map(|(key, value)| {
                 let value = match (key.as_str(), &value) {
-                    ("CreateIndex" | "ModifyIndex", Value::Number(n)) if n.as_u64() != Some(0) => Value::from("<n>"),
+                    ("CreateIndex" | "ModifyIndex", Value::Number(n)) if n.as_u64() != Some(0) => {
+                        Value::from("<n>")
+                    }
                     ("LTime", Value::Number(n)) if n.as_u64() != Some(0) => Value::from("<n>"),
                     ("ContentHash", _) => Value::from("<hash>"),
                     ("Hash", Value::String(hash)) if hash.len() == 44 => Value::from("<hash>"),

@@ -1,12 +1,13 @@
-//! Coverage of the scripts: each row is a part of the interfaces of Consul (DNS names, HTTP API, check types, commands), with text that the
-//! requests about it contain.
+//! Coverage of the scripts: each row is a part of the interfaces of Consul (DNS names, HTTP API,
+//! check types, commands), with text that the requests about it contain.
 
 use std::fs;
 
 use crate::script;
 
-/// Section, row, and texts that must all occur in requests (or their bodies and headers). Snapshots and blocking queries are not in the
-/// list, as they are tested in code ([`crate::snapshot`], [`crate::blocking`]); neither is what versions after 1.8.7 added.
+/// Section, row, and texts that must all occur in requests (or their bodies and headers). Snapshots
+/// and blocking queries are not in the list, as they are tested in code ([`crate::snapshot`],
+/// [`crate::blocking`]); neither is what versions after 1.8.7 added.
 const ROWS: &[(&str, &str, &[&str])] = &[
     (
         "DNS",
@@ -30,21 +31,61 @@ const ROWS: &[(&str, &str, &[&str])] = &[
         ],
     ),
     ("DNS", "_<svc>._tcp", &["DIG _web._tcp", "_udp"]),
-    ("DNS", "<name>.query", &["DIG tagged.query.consul SRV", "DIG none.query.consul A"]),
-    ("DNS", "<hex>.addr", &[".addr.consul A", ".addr.consul AAAA"]),
+    (
+        "DNS",
+        "<name>.query",
+        &["DIG tagged.query.consul SRV", "DIG none.query.consul A"],
+    ),
+    (
+        "DNS",
+        "<hex>.addr",
+        &[".addr.consul A", ".addr.consul AAAA"],
+    ),
     ("DNS", "PTR", &["in-addr.arpa", "ip6.arpa"]),
     ("DNS", "SOA and NS", &["consul SOA", "consul NS"]),
     ("DNS", "<dc>.dc", &["DIG web.service.dc1.dc.consul A"]),
-    ("DNS", "mesh kinds", &["DIG web.connect.consul A", "DIG web.ingress.consul A"]),
-    ("DNS", "extra labels", &["DIG web.service.dc1.extra.consul A"]),
+    (
+        "DNS",
+        "mesh kinds",
+        &["DIG web.connect.consul A", "DIG web.ingress.consul A"],
+    ),
+    (
+        "DNS",
+        "extra labels",
+        &["DIG web.service.dc1.extra.consul A"],
+    ),
     ("DNS", "bare domain, AXFR", &["DIG consul A", "AXFR"]),
-    ("DNS", "health", &["\"Status\":\"critical\"", "\"Status\":\"warning\""]),
-    ("DNS", "SRV", &["DIG far.service.consul SRV", "DIG six.service.consul SRV"]),
-    ("DNS", "CNAME", &["DIG named.node.consul A", "DIG named.node.consul CNAME"]),
+    (
+        "DNS",
+        "health",
+        &["\"Status\":\"critical\"", "\"Status\":\"warning\""],
+    ),
+    (
+        "DNS",
+        "SRV",
+        &["DIG far.service.consul SRV", "DIG six.service.consul SRV"],
+    ),
+    (
+        "DNS",
+        "CNAME",
+        &["DIG named.node.consul A", "DIG named.node.consul CNAME"],
+    ),
     ("DNS", "TXT", &["DIG n1.node.consul TXT", "rfc1035-"]),
-    ("DNS", "ANY", &["DIG n1.node.consul ANY", "DIG web.service.consul ANY"]),
-    ("DNS", "no data", &["DIG web.service.consul MX", "DIG web.service.consul AAAA"]),
-    ("DNS", "unknown datacenter", &["DIG web.service.nowhere.consul A"]),
+    (
+        "DNS",
+        "ANY",
+        &["DIG n1.node.consul ANY", "DIG web.service.consul ANY"],
+    ),
+    (
+        "DNS",
+        "no data",
+        &["DIG web.service.consul MX", "DIG web.service.consul AAAA"],
+    ),
+    (
+        "DNS",
+        "unknown datacenter",
+        &["DIG web.service.nowhere.consul A"],
+    ),
     ("DNS", "dns_config", &["@strict DIG"]),
     (
         "DNS",
@@ -56,7 +97,15 @@ const ROWS: &[(&str, &str, &[&str])] = &[
         ],
     ),
     ("DNS", "client subnet", &["near=_ip"]),
-    ("DNS", "recursors", &["DIG silent.example.com A", "DIG refused.example.com A", "DIG large.example.com TXT tcp"]),
+    (
+        "DNS",
+        "recursors",
+        &[
+            "DIG silent.example.com A",
+            "DIG refused.example.com A",
+            "DIG large.example.com TXT tcp",
+        ],
+    ),
     ("HTTP", "status", &["/v1/status/leader", "/v1/status/peers"]),
     (
         "HTTP",
@@ -101,7 +150,15 @@ const ROWS: &[(&str, &str, &[&str])] = &[
             "/v1/agent/check/update/",
         ],
     ),
-    ("HTTP", "agent health", &["/v1/agent/health/service/id/", "/v1/agent/health/service/name/", "format=text"]),
+    (
+        "HTTP",
+        "agent health",
+        &[
+            "/v1/agent/health/service/id/",
+            "/v1/agent/health/service/name/",
+            "format=text",
+        ],
+    ),
     (
         "HTTP",
         "catalog",
@@ -177,18 +234,45 @@ const ROWS: &[(&str, &str, &[&str])] = &[
             "\"Check\"",
         ],
     ),
-    ("HTTP", "event", &["/v1/event/fire/", "/v1/event/list", "node=", "service=", "tag="]),
+    (
+        "HTTP",
+        "event",
+        &[
+            "/v1/event/fire/",
+            "/v1/event/list",
+            "node=",
+            "service=",
+            "tag=",
+        ],
+    ),
     (
         "HTTP",
         "query",
-        &["POST /v1/query", "GET /v1/query", "PUT /v1/query/", "DELETE /v1/query/", "/execute", "/explain", "limit="],
+        &[
+            "POST /v1/query",
+            "GET /v1/query",
+            "PUT /v1/query/",
+            "DELETE /v1/query/",
+            "/execute",
+            "/explain",
+            "limit=",
+        ],
     ),
     (
         "HTTP",
         "coordinate",
-        &["/v1/coordinate/datacenters", "/v1/coordinate/nodes", "/v1/coordinate/node/", "/v1/coordinate/update"],
+        &[
+            "/v1/coordinate/datacenters",
+            "/v1/coordinate/nodes",
+            "/v1/coordinate/node/",
+            "/v1/coordinate/update",
+        ],
     ),
-    ("HTTP", "acl, where it is off", &["/v1/acl/bootstrap", "/v1/acl/tokens"]),
+    (
+        "HTTP",
+        "acl, where it is off",
+        &["/v1/acl/bootstrap", "/v1/acl/tokens"],
+    ),
     (
         "HTTP",
         "operator",
@@ -202,13 +286,26 @@ const ROWS: &[(&str, &str, &[&str])] = &[
             "local-only",
         ],
     ),
-    ("HTTP", "config entries", &["PUT /v1/config", "GET /v1/config/", "DELETE /v1/config/"]),
+    (
+        "HTTP",
+        "config entries",
+        &["PUT /v1/config", "GET /v1/config/", "DELETE /v1/config/"],
+    ),
     (
         "HTTP",
         "internal",
-        &["/v1/internal/ui/nodes", "/v1/internal/ui/node/", "/v1/internal/ui/services", "/v1/internal/acl/authorize"],
+        &[
+            "/v1/internal/ui/nodes",
+            "/v1/internal/ui/node/",
+            "/v1/internal/ui/services",
+            "/v1/internal/acl/authorize",
+        ],
     ),
-    ("HTTP", "root, other methods", &["GET /\n", "OPTIONS /v1/", "HEAD /v1/", "PATCH /v1/"]),
+    (
+        "HTTP",
+        "root, other methods",
+        &["GET /\n", "OPTIONS /v1/", "HEAD /v1/", "PATCH /v1/"],
+    ),
     (
         "HTTP",
         "common parameters",
@@ -225,7 +322,13 @@ const ROWS: &[(&str, &str, &[&str])] = &[
             "Authorization: Bearer",
         ],
     ),
-    ("checks", "types", &["\"Args\"", "\"HTTP\"", "\"TCP\"", "\"GRPC\"", "\"TTL\"", "\"Alias", "Docker"]),
+    (
+        "checks",
+        "types",
+        &[
+            "\"Args\"", "\"HTTP\"", "\"TCP\"", "\"GRPC\"", "\"TTL\"", "\"Alias", "Docker",
+        ],
+    ),
     (
         "checks",
         "common keys",

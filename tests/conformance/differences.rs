@@ -1,7 +1,8 @@
 //! The list of intended differences from Consul; `docs/differences.md` is generated from it.
 //!
-//! A script step refers to a [`Difference`] and has the responses of both products. A general difference affects so many responses that
-//! `client.rs` normalizes it everywhere instead. A [`Design`] is one that scripts cannot show.
+//! A script step refers to a [`Difference`] and has the responses of both products. A general
+//! difference affects so many responses that `client.rs` normalizes it everywhere instead. A
+//! [`Design`] is one that scripts cannot show.
 
 /// The subject of a difference; a section of the page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +55,14 @@ const fn row(
     ours: &'static str,
     reason: &'static str,
 ) -> Difference {
-    Difference { area, id, general: false, consul, ours, reason }
+    Difference {
+        area,
+        id,
+        general: false,
+        consul,
+        ours,
+        reason,
+    }
 }
 
 const fn general(
@@ -64,7 +72,14 @@ const fn general(
     ours: &'static str,
     reason: &'static str,
 ) -> Difference {
-    Difference { area, id, general: true, consul, ours, reason }
+    Difference {
+        area,
+        id,
+        general: true,
+        consul,
+        ours,
+        reason,
+    }
 }
 
 const fn design(area: Area, topic: &'static str, ours: &'static str) -> Design {
@@ -81,17 +96,26 @@ pub fn page() -> String {
     );
     for (area, title) in AREAS {
         page.push_str(&format!("\n## {title}\n"));
-        let mut designs = DESIGNS.iter().filter(|design| design.area == area).peekable();
+        let mut designs = DESIGNS
+            .iter()
+            .filter(|design| design.area == area)
+            .peekable();
         if designs.peek().is_some() {
             page.push_str("\n| topic | Causeway |\n|---|---|\n");
         }
-        designs.for_each(|it| page.push_str(&format!("| {} | {} |\n", cell(it.topic), cell(it.ours))));
+        designs
+            .for_each(|it| page.push_str(&format!("| {} | {} |\n", cell(it.topic), cell(it.ours))));
         let mut rows = DIFFERENCES.iter().filter(|row| row.area == area).peekable();
         if rows.peek().is_some() {
             page.push_str("\n| Consul 1.8.7 | Causeway | why |\n|---|---|---|\n");
         }
         rows.for_each(|it| {
-            page.push_str(&format!("| {} | {} | {} |\n", cell(it.consul), cell(it.ours), cell(it.reason)))
+            page.push_str(&format!(
+                "| {} | {} | {} |\n",
+                cell(it.consul),
+                cell(it.ours),
+                cell(it.reason)
+            ))
         });
     }
     page
@@ -188,7 +212,13 @@ pub const DIFFERENCES: &[Difference] = &[
         "the path is taken as it is; such keys are keys; `/v1/kv` is not an endpoint",
         "many clients drop the body of a redirected PUT",
     ),
-    row(Area::Http, "event-post", "an event is fired by PUT alone", "by POST, too", "Spring Cloud Consul posts"),
+    row(
+        Area::Http,
+        "event-post",
+        "an event is fired by PUT alone",
+        "by POST, too",
+        "Spring Cloud Consul posts",
+    ),
     row(
         Area::Http,
         "raw-characters",

@@ -1,7 +1,8 @@
-//! Conformance tests, which are black-box tests: they send the same HTTP and DNS requests to Causeway or, with `SUBJECT=/path/to/consul`,
-//! to Consul; both must pass. The files in `scripts/` have the requests and the responses of Consul, as recorded with `RECORD=1
-//! SUBJECT=/path/to/consul`. Where Causeway differs on purpose, the step refers to an entry of `differences.rs` and has the response of
-//! Causeway as well (recorded with `RECORD=1`).
+//! Conformance tests, which are black-box tests: they send the same HTTP and DNS requests to
+//! Causeway or, with `SUBJECT=/path/to/consul`, to Consul; both must pass. The files in `scripts/`
+//! have the requests and the responses of Consul, as recorded with
+//! `RECORD=1 SUBJECT=/path/to/consul`. Where Causeway differs on purpose, the step refers to an
+//! entry of `differences.rs` and has the response of Causeway as well (recorded with `RECORD=1`).
 
 #![allow(unreachable_pub, reason = "a test is a crate of its own")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
@@ -74,7 +75,8 @@ fn command_line() {
     script::run(&subject, &["cli"]);
 }
 
-/// Values as people and tools write them in requests and files: applied as they are, or rejected with the name of the field.
+/// Values as people and tools write them in requests and files: applied as they are, or rejected
+/// with the name of the field.
 #[test]
 fn small_inputs() {
     let subject = Subject::start("input");
@@ -91,7 +93,10 @@ fn names_of_others() {
     script::run(&subject, &["recursor"]);
     let agent = subject.node("agent");
     let over_v6 = client::get_v6(agent.http, "/v1/status/leader").unwrap();
-    assert!(over_v6.starts_with("HTTP/1.1 200") && over_v6.contains("127.0.0.1"), "{over_v6}");
+    assert!(
+        over_v6.starts_with("HTTP/1.1 200") && over_v6.contains("127.0.0.1"),
+        "{over_v6}"
+    );
 }
 
 #[test]

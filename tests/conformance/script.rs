@@ -1,4 +1,5 @@
-//! Scripts: each step is a request with the expected response. The comment at the top of `scripts/kv.txt` describes the format.
+//! Scripts: each step is a request with the expected response. The comment at the top of
+//! `scripts/kv.txt` describes the format.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,10 +18,12 @@ use crate::{cli, target};
 struct Step {
     /// Comments and blank lines before the step, verbatim.
     before: Vec<String>,
-    /// `[@node] METHOD /path`, `[@node] DIG name type [tcp] [v6] [edns=size] [count]` or `[@node] CLI [NAME=value] words`.
+    /// `[@node] METHOD /path`, `[@node] DIG name type [tcp] [v6] [edns=size] [count]` or `[@node]
+    /// CLI [NAME=value] words`.
     request: String,
-    /// The lines below the request that modify it, verbatim: `> body`, `^ header`, `until text`, `absent text`, `set name from`, or `pick
-    /// pointers`, which reduces the response to its first line and the values at these JSON pointers.
+    /// The lines below the request that modify it, verbatim: `> body`, `^ header`, `until text`,
+    /// `absent text`, `set name from`, or `pick pointers`, which reduces the response to its first
+    /// line and the values at these JSON pointers.
     modifiers: Vec<String>,
     /// The response of Consul.
     theirs: Vec<String>,
@@ -29,7 +32,9 @@ struct Step {
 }
 
 pub fn path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/conformance/scripts").join(format!("{name}.txt"))
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/conformance/scripts")
+        .join(format!("{name}.txt"))
 }
 
 fn parse(text: &str) -> Vec<Step> {
@@ -37,10 +42,17 @@ fn parse(text: &str) -> Vec<Step> {
     let mut before = Vec::new();
     for line in text.lines() {
         if let Some(request) = line.strip_prefix("== ") {
-            steps.push(Step { before: std::mem::take(&mut before), request: request.to_owned(), ..Step::default() });
+            steps.push(Step {
+                before: std::mem::take(&mut before),
+                request: request.to_owned(),
+                ..Step::default()
+            });
             continue;
         }
-        let Some(step) = steps.last_mut().filter(|_| !line.is_empty() && !line.starts_with('#')) else {
+        let Some(step) = steps
+            .last_mut()
+            .filter(|_| !line.is_empty() && !line.starts_with('#'))
+        else {
             before.push(line.to_owned());
             continue;
         };
@@ -89,7 +101,10 @@ pub fn run(subject: &Subject, names: &[&str]) {
     let record = std::env::var("RECORD").is_ok_and(|v| !v.is_empty());
     let only = std::env::var("ONLY").unwrap_or_default();
     let mut failures = Vec::new();
-    for name in names.iter().filter(|n| only.is_empty() || only.split(',').any(|o| o == **n)) {
+    for name in names
+        .iter()
+        .filter(|n| only.is_empty() || only.split(',').any(|o| o == **n))
+    {
         let mut steps = parse(&fs::read_to_string(path(name)).unwrap());
         let mut variables = Variables::new();
         let began = Instant::now();
@@ -98,7 +113,10 @@ pub fn run(subject: &Subject, names: &[&str]) {
             let explained = step.ours.is_some();
             let expected = match &mut step.ours {
                 Some((id, ours)) if !subject.consul => {
-                    assert!(DIFFERENCES.iter().any(|d| d.id == *id), "{name}: no difference {id}");
+                    assert!(
+                        DIFFERENCES.iter().any(|d| d.id == *id),
+                        "{name}: no difference {id}"
+                    );
                     ours
                 }
                 _ => &mut step.theirs,
@@ -106,7 +124,11 @@ pub fn run(subject: &Subject, names: &[&str]) {
             if record && (subject.consul || explained) {
                 *expected = found;
             } else if *expected != found {
-                failures.push(format!("{name}: {}\n{}", step.request, compare(expected, &found)));
+                failures.push(format!(
+                    "{name}: {}\n{}",
+                    step.request,
+                    compare(expected, &found)
+                ));
             }
         }
         println!("{name}: {} steps in {:?}", steps.len(), began.elapsed());
@@ -114,23 +136,44 @@ pub fn run(subject: &Subject, names: &[&str]) {
             fs::write(path(name), write(&steps)).unwrap();
         }
     }
-    assert!(failures.is_empty(), "{} steps differ\n\n{}", failures.len(), failures.join("\n\n"));
+    assert!(
+        failures.is_empty(),
+        "{} steps differ\n\n{}",
+        failures.len(),
+        failures.join("\n\n")
+    );
 }
 
 fn compare(expected: &[String], found: &[String]) -> String {
     let mut out: Vec<String> = Vec::new();
-    out.extend(expected.iter().filter(|l| !found.contains(l)).map(|l| format!("  wanted {l}")));
-    out.extend(found.iter().filter(|l| !expected.contains(l)).map(|l| format!("  found  {l}")));
+    out.extend(
+        expected
+            .iter()
+            .filter(|l| !found.contains(l))
+            .map(|l| format!("  wanted {l}")),
+    );
+    out.extend(
+        found
+            .iter()
+            .filter(|l| !expected.contains(l))
+            .map(|l| format!("  found  {l}")),
+    );
     if out.is_empty() {
-        out.push(format!("  other order or number: wanted {expected:?}, found {found:?}"));
+        out.push(format!(
+            "  other order or number: wanted {expected:?}, found {found:?}"
+        ));
     }
     out.join("\n")
 }
 
-/// Repeats the request until the step's conditions hold and, unless recording, the response is the expected one; returns the last response.
+/// Repeats the request until the step's conditions hold and, unless recording, the response is the
+/// expected one; returns the last response.
 fn settle(subject: &Subject, step: &Step, variables: &mut Variables, record: bool) -> Vec<String> {
-    let conditions: Vec<&String> =
-        step.modifiers.iter().filter(|l| l.starts_with("until ") || l.starts_with("absent ")).collect();
+    let conditions: Vec<&String> = step
+        .modifiers
+        .iter()
+        .filter(|l| l.starts_with("until ") || l.starts_with("absent "))
+        .collect();
     let expected = match &step.ours {
         Some((_, ours)) if !subject.consul => ours,
         _ => &step.theirs,
@@ -144,8 +187,13 @@ fn settle(subject: &Subject, step: &Step, variables: &mut Variables, record: boo
             Some((_, what)) => !text.contains(what),
             None => true,
         });
-        // An agent that does not know a name yet may return SERVFAIL if the servers respond too late; retry, as resolvers do.
-        let fails = |lines: &[String]| lines.first().is_some_and(|line| line.starts_with("ServFail"));
+        // An agent that does not know a name yet may return SERVFAIL if the servers respond too
+        // late; retry, as resolvers do.
+        let fails = |lines: &[String]| {
+            lines
+                .first()
+                .is_some_and(|line| line.starts_with("ServFail"))
+        };
         let late = fails(&found) && !fails(expected) && began.elapsed() <= TEST_TIMEOUT;
         // Other steps are repeated only if they have a condition.
         if (conditions.is_empty() && !late)
@@ -179,7 +227,12 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         None => subject.node("agent"),
     };
     let words: Vec<&str> = words.collect();
-    let body: Vec<String> = step.modifiers.iter().filter_map(|l| l.strip_prefix("> ")).map(&fill).collect();
+    let body: Vec<String> = step
+        .modifiers
+        .iter()
+        .filter_map(|l| l.strip_prefix("> "))
+        .map(&fill)
+        .collect();
     if words[0] == "CLI" {
         let line = filled.split_once("CLI ").map_or("", |(_, line)| line);
         let found = cli::run(subject, node, line, &body.join("\n"));
@@ -192,14 +245,18 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
             name: words[1],
             kind: words[2],
             tcp: extra.contains("tcp"),
-            edns: extra.iter().find_map(|e| e.strip_prefix("edns=")?.parse().ok()),
+            edns: extra
+                .iter()
+                .find_map(|e| e.strip_prefix("edns=")?.parse().ok()),
             count: extra.contains("count"),
             v6: extra.contains("v6"),
         };
         let found = client::dig(node.dns, &dig).unwrap_or_else(|e| vec![e]);
         let named = |line: String| {
             let ids = variables.iter().filter(|(_, value)| value.len() > 30);
-            ids.fold(line, |line, (name, value)| line.replace(value, &format!("{{{name}}}")))
+            ids.fold(line, |line, (name, value)| {
+                line.replace(value, &format!("{{{name}}}"))
+            })
         };
         return found.into_iter().map(named).collect();
     }
@@ -211,7 +268,12 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         }
         body => body,
     };
-    let headers: Vec<String> = step.modifiers.iter().filter_map(|l| l.strip_prefix("^ ")).map(fill).collect();
+    let headers: Vec<String> = step
+        .modifiers
+        .iter()
+        .filter_map(|l| l.strip_prefix("^ "))
+        .map(fill)
+        .collect();
     let headers: Vec<(&str, &str)> = headers.iter().filter_map(|h| h.split_once(": ")).collect();
     let answer = http::request_with(node.http, words[0], words[1], &headers, body.as_bytes());
 
@@ -236,17 +298,36 @@ fn request(subject: &Subject, step: &Step, variables: &mut Variables) -> Vec<Str
         for (name, value) in variables.iter().filter(|(_, v)| v.len() > 30) {
             text = text.replace(value, &format!("{{{name}}}"));
         }
-        anonymous(&replace_number(&ports(subject, &text), &format!(":{}", target::port()), ":<target>"))
+        anonymous(&replace_number(
+            &ports(subject, &text),
+            &format!(":{}", target::port()),
+            ":<target>",
+        ))
     };
 
     // With an unknown node as `near`, the order is random.
     let near = words[1].contains("near=") && !words[1].contains("near=nobody");
-    let ordered = near || ["/v1/kv", "/v1/txn"].iter().any(|p| words[1].starts_with(p));
+    let ordered = near
+        || ["/v1/kv", "/v1/txn"]
+            .iter()
+            .any(|p| words[1].starts_with(p));
     let shown = client::show(&answer, ordered, &replace);
-    let Some(picked) = step.modifiers.iter().find_map(|l| l.strip_prefix("pick")) else { return shown };
+    let Some(picked) = step.modifiers.iter().find_map(|l| l.strip_prefix("pick")) else {
+        return shown;
+    };
     let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let at = |place: &str| format!("{place} {}", body.pointer(place).map_or("-".into(), |v| replace(&v.to_string())));
-    shown.into_iter().take(1).chain(picked.split_whitespace().map(at)).collect()
+    let at = |place: &str| {
+        format!(
+            "{place} {}",
+            body.pointer(place)
+                .map_or("-".into(), |v| replace(&v.to_string()))
+        )
+    };
+    shown
+        .into_iter()
+        .take(1)
+        .chain(picked.split_whitespace().map(at))
+        .collect()
 }
 
 /// Replaces the ports of the nodes by their names.
@@ -254,19 +335,32 @@ pub fn ports(subject: &Subject, text: &str) -> String {
     let mut text = text.to_owned();
     for node in &subject.federation.nodes {
         for (port, name) in [(node.rpc, "rpc"), (node.serf, "serf"), (node.http, "http")] {
-            text = replace_number(&text, &format!("\":{port}"), &format!("\":\"<{} {name}>\"", node.name));
-            text = replace_number(&text, &format!(":{port}"), &format!(":<{} {name}>", node.name));
+            text = replace_number(
+                &text,
+                &format!("\":{port}"),
+                &format!("\":\"<{} {name}>\"", node.name),
+            );
+            text = replace_number(
+                &text,
+                &format!(":{port}"),
+                &format!(":<{} {name}>", node.name),
+            );
         }
     }
     text
 }
 
-/// Replaces `what`, which ends with a number, but not where more digits follow: port 18446 does not occur in `18446744073709551615`.
+/// Replaces `what`, which ends with a number, but not where more digits follow: port 18446 does not
+/// occur in `18446744073709551615`.
 fn replace_number(text: &str, what: &str, by: &str) -> String {
     let mut parts = text.split(what);
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        out.push_str(if part.starts_with(|c: char| c.is_ascii_digit()) { what } else { by });
+        out.push_str(if part.starts_with(|c: char| c.is_ascii_digit()) {
+            what
+        } else {
+            by
+        });
         out.push_str(part);
     }
     out
@@ -274,7 +368,10 @@ fn replace_number(text: &str, what: &str, by: &str) -> String {
 
 #[test]
 fn a_port_is_no_part_of_a_longer_number() {
-    assert_eq!(replace_number("a:80,b:8080,c:80", ":80", ":<http>"), "a:<http>,b:8080,c:<http>");
+    assert_eq!(
+        replace_number("a:80,b:8080,c:80", ":80", ":<http>"),
+        "a:<http>,b:8080,c:<http>"
+    );
 }
 
 /// Replaces UUIDs.
@@ -284,9 +381,13 @@ pub fn anonymous(text: &str) -> String {
     let mut at = 0;
     while at < bytes.len() {
         let uuid = bytes.get(at..at + 36).is_some_and(|w| {
-            w.iter()
-                .enumerate()
-                .all(|(i, b)| if [8, 13, 18, 23].contains(&i) { *b == b'-' } else { b.is_ascii_hexdigit() })
+            w.iter().enumerate().all(|(i, b)| {
+                if [8, 13, 18, 23].contains(&i) {
+                    *b == b'-'
+                } else {
+                    b.is_ascii_hexdigit()
+                }
+            })
         });
         if uuid {
             out.push_str("<uuid>");
@@ -303,9 +404,14 @@ pub fn anonymous(text: &str) -> String {
 /// `docs/differences.md` is generated from the list.
 #[test]
 fn the_docs_show_every_difference() {
-    let page = fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/differences.md")).unwrap();
+    let page =
+        fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("docs/differences.md"))
+            .unwrap();
     let expected = differences::page();
-    assert!(page.starts_with(&expected), "docs/differences.md is to begin so:\n\n{expected}");
+    assert!(
+        page.starts_with(&expected),
+        "docs/differences.md is to begin so:\n\n{expected}"
+    );
 }
 
 /// Every difference is used by a step and has all its texts.
@@ -316,7 +422,15 @@ fn every_difference_is_shown_by_a_step() {
         let text = fs::read_to_string(entry.unwrap().path()).unwrap();
         used.extend(parse(&text).into_iter().filter_map(|s| Some(s.ours?.0)));
     }
-    let listed: BTreeSet<String> = DIFFERENCES.iter().filter(|d| !d.general).map(|d| d.id.to_owned()).collect();
+    let listed: BTreeSet<String> = DIFFERENCES
+        .iter()
+        .filter(|d| !d.general)
+        .map(|d| d.id.to_owned())
+        .collect();
     assert_eq!(used, listed);
-    assert!(DIFFERENCES.iter().all(|d| !d.consul.is_empty() && !d.ours.is_empty() && !d.reason.is_empty()));
+    assert!(
+        DIFFERENCES
+            .iter()
+            .all(|d| !d.consul.is_empty() && !d.ours.is_empty() && !d.reason.is_empty())
+    );
 }

@@ -1,8 +1,10 @@
-//! An HTTP server on localhost for the checks in scripts. `/CODE` returns that status code, `/hang` never responds, and `/to/CODE`
-//! redirects to `/CODE`; the response body has the method, path, `X-Test` header and body of the request.
+//! An HTTP server on localhost for the checks in scripts. `/CODE` returns that status code, `/hang`
+//! never responds, and `/to/CODE` redirects to `/CODE`; the response body has the method, path,
+//! `X-Test` header and body of the request.
 //!
-//! Scripts can wait until a check has run: requests for `/CODE/NAME` are counted, and `/counted/NAME` returns 503 until there have been
-//! [`COUNTED_REQUESTS`] of them, and 200 from then on.
+//! Scripts can wait until a check has run: requests for `/CODE/NAME` are counted, and
+//! `/counted/NAME` returns 503 until there have been [`COUNTED_REQUESTS`] of them, and 200 from
+//! then on.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -11,7 +13,8 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
-/// A check sends its fourth request after its third result was recorded, and three is the highest threshold that a script reaches.
+/// A check sends its fourth request after its third result was recorded, and three is the highest
+/// threshold that a script reaches.
 const COUNTED_REQUESTS: usize = 4;
 
 /// The number of requests for each name.
@@ -35,7 +38,9 @@ pub fn port() -> u16 {
 /// The status code for a path that neither redirects nor hangs.
 fn status_code(path: &str) -> &str {
     let path = path.trim_start_matches('/');
-    let Some((code, name)) = path.split_once('/') else { return path };
+    let Some((code, name)) = path.split_once('/') else {
+        return path;
+    };
 
     let mut counts = REQUEST_COUNTS.lock();
     let count = counts.entry(name.to_owned()).or_default();
@@ -58,13 +63,27 @@ fn answer(mut stream: TcpStream) -> Option<()> {
             _ => return None,
         }
         let text = String::from_utf8_lossy(&request).into_owned();
-        let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+        let Some((head, body)) = text.split_once("\r\n\r\n") else {
+            continue;
+        };
         let field = |name: &str| {
-            head.lines().find_map(|l| l.split_once(": ").filter(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v))
+            head.lines().find_map(|l| {
+                l.split_once(": ")
+                    .filter(|(n, _)| n.eq_ignore_ascii_case(name))
+                    .map(|(_, v)| v)
+            })
         };
         if body.len() >= field("content-length").map_or(0, |n| n.parse().unwrap_or(0)) {
-            let line = head.lines().next().unwrap_or_default().trim_end_matches(" HTTP/1.1").to_owned();
-            break (format!("{line} {}", field("x-test").unwrap_or("-")), body.to_owned());
+            let line = head
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .trim_end_matches(" HTTP/1.1")
+                .to_owned();
+            break (
+                format!("{line} {}", field("x-test").unwrap_or("-")),
+                body.to_owned(),
+            );
         }
     };
 
@@ -90,7 +109,11 @@ fn answer(mut stream: TcpStream) -> Option<()> {
         "500" => "Internal Server Error",
         _ => "Service Unavailable",
     };
-    let content = if code == "204" { String::new() } else { format!("Content-Length: {length}\r\n") };
+    let content = if code == "204" {
+        String::new()
+    } else {
+        format!("Content-Length: {length}\r\n")
+    };
     let _ = write!(
         stream,
         "HTTP/1.1 {code} {reason}\r\nContent-Type: text/plain\r\n{content}{more}Connection: close\r\n\r\n"

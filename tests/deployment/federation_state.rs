@@ -28,32 +28,59 @@ const IDENTITY: &str = "causeway/federation/identity";
 
 /// The files of a certificate in a server's configuration directory.
 fn files(server: &Machine, kind: &str) -> Files {
-    let path = |suffix: &str| server.config_dir.join(format!("{}-{kind}-consul-0{suffix}.pem", server.datacenter));
-    Files { ca: vec![server.config_dir.join("consul-agent-ca.pem")], cert: Some(path("")), key: Some(path("-key")) }
+    let path = |suffix: &str| {
+        server
+            .config_dir
+            .join(format!("{}-{kind}-consul-0{suffix}.pem", server.datacenter))
+    };
+    Files {
+        ca: vec![server.config_dir.join("consul-agent-ca.pem")],
+        cert: Some(path("")),
+        key: Some(path("-key")),
+    }
 }
 
 /// The CA as `federation create` left it.
 fn first_authority(server: &Machine) -> Authority {
     let read = |name: &str| fs::read(server.home.join("created").join(name)).unwrap();
-    Authority::from_pem(&read("consul-agent-ca.pem"), &read("consul-agent-ca-key.pem")).unwrap()
+    Authority::from_pem(
+        &read("consul-agent-ca.pem"),
+        &read("consul-agent-ca-key.pem"),
+    )
+    .unwrap()
 }
 
 /// Writes a certificate and its key.
 fn issue(authority: &Authority, kind: Kind, datacenter: &str, age: Duration, to: &Files) {
     let datacenter = datacenter.to_owned();
     let domain = "consul".to_owned();
-    let subject =
-        Subject { kind, datacenter, domain, node: None, additional_dns: Vec::new(), additional_ips: Vec::new() };
-    let issued = authority.issue(&subject, 365, SystemTime::now() - age).unwrap();
+    let subject = Subject {
+        kind,
+        datacenter,
+        domain,
+        node: None,
+        additional_dns: Vec::new(),
+        additional_ips: Vec::new(),
+    };
+    let issued = authority
+        .issue(&subject, 365, SystemTime::now() - age)
+        .unwrap();
     fs::write(to.cert.as_ref().unwrap(), issued.cert_pem).unwrap();
     fs::write(to.key.as_ref().unwrap(), issued.key_pem).unwrap();
 }
 
 /// Calls the RPC port of a server with this certificate.
-fn call<T: Send>(server: &Machine, certificate: &Files, work: impl AsyncFnOnce(Channel) -> T + Send) -> T {
+fn call<T: Send>(
+    server: &Machine,
+    certificate: &Files,
+    work: impl AsyncFnOnce(Channel) -> T + Send,
+) -> T {
     let material = Material::load(certificate.clone(), "consul").unwrap();
     server.within(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let dialer = Dialer::new(Some(material), &server.datacenter, "consul");
             work(dialer.channel(SocketAddr::from((server.address, 8300)), Role::Server)).await
@@ -61,17 +88,29 @@ fn call<T: Send>(server: &Machine, certificate: &Files, work: impl AsyncFnOnce(C
     })
 }
 
-/// The federation's entries in a snapshot of a server's datacenter: the type of the record, and its data.
+/// The federation's entries in a snapshot of a server's datacenter: the type of the record, and its
+/// data.
 fn stored_state(server: &Machine) -> Vec<(String, Value)> {
-    let decoded = server.shell("causeway snapshot save state.snap >&2; causeway snapshot decode state.snap").unwrap();
-    let records = decoded.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let decoded = server
+        .shell("causeway snapshot save state.snap >&2; causeway snapshot decode state.snap")
+        .unwrap();
+    let records = decoded
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap());
     let is_state = |record: &Value| {
-        record["Data"]["Key"].as_str().is_some_and(|key| key.starts_with("causeway/federation/"))
+        record["Data"]["Key"]
+            .as_str()
+            .is_some_and(|key| key.starts_with("causeway/federation/"))
             && record["Type"] != "Tombstone"
     };
     records
         .filter(is_state)
-        .map(|record| (record["Type"].as_str().unwrap().to_owned(), record["Data"].clone()))
+        .map(|record| {
+            (
+                record["Type"].as_str().unwrap().to_owned(),
+                record["Data"].clone(),
+            )
+        })
         .collect()
 }
 
@@ -79,7 +118,9 @@ fn stored_state(server: &Machine) -> Vec<(String, Value)> {
 fn certificates_need_the_permission_to_write_acls() {
     let deployment = Deployment::shared();
     let server = deployment.server("dc1");
-    let operator = deployment.create_token(r#"operator = "write" acl = "read""#).secret;
+    let operator = deployment
+        .create_token(r#"operator = "write" acl = "read""#)
+        .secret;
 
     for arguments in [
         "token create -renew -datacenter dc1",
@@ -90,34 +131,68 @@ fn certificates_need_the_permission_to_write_acls() {
         "remove -undo dc3",
         "remove -undo -old-certificates dc3",
     ] {
-        let arguments: Vec<&str> = std::iter::once("federation").chain(arguments.split(' ')).collect();
-        let refused = succeeded(&server.cli_as(&operator, &arguments)).expect_err(&arguments.join(" "));
-        assert!(refused.contains("403") && refused.contains("'acl:write'"), "{arguments:?}: {refused}");
+        let arguments: Vec<&str> = std::iter::once("federation")
+            .chain(arguments.split(' '))
+            .collect();
+        let refused =
+            succeeded(&server.cli_as(&operator, &arguments)).expect_err(&arguments.join(" "));
+        assert!(
+            refused.contains("403") && refused.contains("'acl:write'"),
+            "{arguments:?}: {refused}"
+        );
     }
     assert!(server.log().contains(r#"needs acl = "write""#));
 
-    let administrator = deployment.create_token(r#"operator = "write" acl = "write""#).secret;
-    succeeded(&server.cli_as(&administrator, &["federation", "token", "create", "-renew", "-forgotten", "dc2"]))
-        .unwrap();
+    let administrator = deployment
+        .create_token(r#"operator = "write" acl = "write""#)
+        .secret;
+    succeeded(&server.cli_as(
+        &administrator,
+        &[
+            "federation",
+            "token",
+            "create",
+            "-renew",
+            "-forgotten",
+            "dc2",
+        ],
+    ))
+    .unwrap();
 }
 
 #[test]
 fn operators_of_a_secondary_datacenter_with_the_ca_key_get_only_its_own_certificates() {
     let give_key = |machine: &Machine| {
         if machine.name == "dc2-server-1" {
-            let key = machine.home.join("../dc1-server-1/created/consul-agent-ca-key.pem");
-            machine.edit_config("server.json", |config| config["gateway"]["ca_key_file"] = json!(key));
+            let key = machine
+                .home
+                .join("../dc1-server-1/created/consul-agent-ca-key.pem");
+            machine.edit_config("server.json", |config| {
+                config["gateway"]["ca_key_file"] = json!(key)
+            });
         }
     };
-    let deployment = Deployment::start_with("secondary-ca", &Options { prepare: &give_key, ..Options::default() });
+    let deployment = Deployment::start_with(
+        "secondary-ca",
+        &Options {
+            prepare: &give_key,
+            ..Options::default()
+        },
+    );
     let server = deployment.server("dc2");
     let renew = |token: &str, datacenter| {
-        succeeded(&server.cli_as(token, &["federation", "token", "create", "-renew", datacenter]))
+        succeeded(&server.cli_as(
+            token,
+            &["federation", "token", "create", "-renew", datacenter],
+        ))
     };
 
     renew(&deployment.token("dc2"), "dc2").unwrap();
     let refused = renew(&deployment.token("dc2"), "dc1").unwrap_err();
-    assert!(refused.contains("403") && refused.contains("in the primary datacenter dc1"), "{refused}");
+    assert!(
+        refused.contains("403") && refused.contains("in the primary datacenter dc1"),
+        "{refused}"
+    );
     renew(&deployment.token("dc1"), "dc1").unwrap();
 }
 
@@ -134,34 +209,61 @@ fn a_rotation_renews_the_certificates_of_members_and_no_other() {
     };
     issue(&old, Kind::Server, "dc1", Duration::ZERO, &outsider);
 
-    // Nodes do not replace symbolic links, so the rotation stops while both authorities are trusted and the new one signs.
+    // Nodes do not replace symbolic links, so the rotation stops while both authorities are trusted
+    // and the new one signs.
     let link = files(third, "server").cert.unwrap();
     let target = third.home.join("linked.pem");
     fs::rename(&link, &target).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
     wait("the rotation to reach the renewals", TEST_TIMEOUT, || {
         let output = printed(&first.cli(&["federation", "rotate", "authority", "-timeout=2s"]));
-        if output.contains("dc1: 4 members have certificates of the new authority") { Ok(()) } else { Err(output) }
+        if output.contains("dc1: 4 members have certificates of the new authority") {
+            Ok(())
+        } else {
+            Err(output)
+        }
     });
 
     let request = RenewRequest {
-        certificate: Material::load(outsider.clone(), "consul").unwrap().certificate_der(),
-        csr: KeyRequest::new(Some(&fs::read_to_string(outsider.key.as_ref().unwrap()).unwrap())).unwrap().csr,
+        certificate: Material::load(outsider.clone(), "consul")
+            .unwrap()
+            .certificate_der(),
+        csr: KeyRequest::new(Some(
+            &fs::read_to_string(outsider.key.as_ref().unwrap()).unwrap(),
+        ))
+        .unwrap()
+        .csr,
         proof: Vec::new(),
     };
-    let refused = call(first, &outsider, async |channel| DirectoryClient::new(channel).renew(request).await);
+    let refused = call(first, &outsider, async |channel| {
+        DirectoryClient::new(channel).renew(request).await
+    });
     let refused = refused.expect_err("the new authority renewed a certificate that no member has");
-    assert!(refused.message().contains("of another authority"), "{refused}");
+    assert!(
+        refused.message().contains("of another authority"),
+        "{refused}"
+    );
 
     fs::rename(&target, &link).unwrap();
-    wait("the rotation to end", TEST_TIMEOUT, || succeeded(&first.cli(&["federation", "rotate", "authority"])));
-    for server in deployment.machines.iter().filter(|machine| machine.is_server()) {
+    wait("the rotation to end", TEST_TIMEOUT, || {
+        succeeded(&first.cli(&["federation", "rotate", "authority"]))
+    });
+    for server in deployment
+        .machines
+        .iter()
+        .filter(|machine| machine.is_server())
+    {
         let command_line = Material::load(files(server, "cli"), "consul").unwrap();
         assert!(!old.has_issued(&command_line.chain()[0]), "{}", server.name);
-        // The variables of dc3 name the directory that `join` wrote, of which its server has a copy.
+        // The variables of dc3 name the directory that `join` wrote, of which its server has a
+        // copy.
         let Files { ca, cert, key } = command_line.files();
-        let flags = [("ca-file", &ca[0]), ("client-cert", &cert.unwrap()), ("client-key", &key.unwrap())]
-            .map(|(flag, file)| format!("-{flag}={}", file.display()));
+        let flags = [
+            ("ca-file", &ca[0]),
+            ("client-cert", &cert.unwrap()),
+            ("client-key", &key.unwrap()),
+        ]
+        .map(|(flag, file)| format!("-{flag}={}", file.display()));
         wait("the command line to work", TEST_TIMEOUT, || {
             succeeded(&server.cli(&["members", &flags[0], &flags[1], &flags[2]]))
         });
@@ -176,80 +278,175 @@ fn the_command_line_has_a_certificate_of_its_own_that_is_renewed() {
         let own = files(server, "cli");
         let variables = server.environment();
         let name = |path: &Path| path.file_name().unwrap().to_owned();
-        assert_eq!(name(Path::new(&variables["CONSUL_CLIENT_KEY"])), name(own.key.as_ref().unwrap()));
-        assert!(Material::load(own, "consul").unwrap().identities().is_empty(), "it has the role of a node");
+        assert_eq!(
+            name(Path::new(&variables["CONSUL_CLIENT_KEY"])),
+            name(own.key.as_ref().unwrap())
+        );
+        assert!(
+            Material::load(own, "consul")
+                .unwrap()
+                .identities()
+                .is_empty(),
+            "it has the role of a node"
+        );
     }
 
     let second = deployment.server("dc2");
     let day = Duration::from_secs(24 * 3600);
     second.terminate();
-    issue(&first_authority(first), Kind::Cli, "dc2", day * 300, &files(second, "cli"));
+    issue(
+        &first_authority(first),
+        Kind::Cli,
+        "dc2",
+        day * 300,
+        &files(second, "cli"),
+    );
     second.start();
     wait("the renewal through dc1", TEST_TIMEOUT, || {
-        let ends = Material::load(files(second, "cli"), "consul").map_err(|error| error.to_string())?.not_after();
-        if ends > SystemTime::now() + day * 360 { Ok(()) } else { Err(second.log()) }
+        let ends = Material::load(files(second, "cli"), "consul")
+            .map_err(|error| error.to_string())?
+            .not_after();
+        if ends > SystemTime::now() + day * 360 {
+            Ok(())
+        } else {
+            Err(second.log())
+        }
     });
-    wait("the command line to work", TEST_TIMEOUT, || succeeded(&second.cli(&["members"])));
+    wait("the command line to work", TEST_TIMEOUT, || {
+        succeeded(&second.cli(&["members"]))
+    });
 
     // A directory of release 0.2.0 has no such certificate, and gets one with the other new ones.
     let own = files(second, "cli");
-    [own.cert, own.key].into_iter().for_each(|file| fs::remove_file(file.unwrap()).unwrap());
-    let token = first.run(&["federation", "token", "create", "-renew", "-forgotten", "dc2"]);
+    [own.cert, own.key]
+        .into_iter()
+        .for_each(|file| fs::remove_file(file.unwrap()).unwrap());
+    let token = first.run(&[
+        "federation",
+        "token",
+        "create",
+        "-renew",
+        "-forgotten",
+        "dc2",
+    ]);
     second.run(&["federation", "join", token.trim()]);
-    wait("the command line to work", TEST_TIMEOUT, || succeeded(&second.cli(&["members"])));
+    wait("the command line to work", TEST_TIMEOUT, || {
+        succeeded(&second.cli(&["members"]))
+    });
 }
 
-/// Tries every way by which users read and write keys of dc1, with a token that has all permissions.
+/// Tries every way by which users read and write keys of dc1, with a token that has all
+/// permissions.
 fn use_all_keys(deployment: &Deployment) {
     let server = deployment.server("dc1");
     let token = deployment.token("dc1");
-    let session = server.put("/v1/session/create", &token, r#"{"Checks": []}"#).json().unwrap();
+    let session = server
+        .put("/v1/session/create", &token, r#"{"Checks": []}"#)
+        .json()
+        .unwrap();
     let session = session["ID"].as_str().unwrap();
     let txn = |verb: &str, key: &str| json!([{ "KV": { "Verb": verb, "Key": key } }]).to_string();
 
     for from in [server, deployment.agent("dc1"), deployment.server("dc2")] {
-        let send = |method: &str, path: &str, body: &str| from.http(method, &format!("{path}&dc=dc1"), &token, body);
-        send("PUT", "/v1/kv/causeway/mine?flags=0", "1").ok().unwrap();
+        let send = |method: &str, path: &str, body: &str| {
+            from.http(method, &format!("{path}&dc=dc1"), &token, body)
+        };
+        send("PUT", "/v1/kv/causeway/mine?flags=0", "1")
+            .ok()
+            .unwrap();
 
-        for path in ["/v1/kv/?recurse", "/v1/kv/?keys", "/v1/kv/causeway/?keys&separator=/", "/v1/changes?kind=key"] {
+        for path in [
+            "/v1/kv/?recurse",
+            "/v1/kv/?keys",
+            "/v1/kv/causeway/?keys&separator=/",
+            "/v1/changes?kind=key",
+        ] {
             let text = send("GET", path, "").ok().unwrap().text();
-            assert!(text.contains("causeway/mine") && !text.contains("causeway/federation"), "{path}: {text}");
+            assert!(
+                text.contains("causeway/mine") && !text.contains("causeway/federation"),
+                "{path}: {text}"
+            );
         }
-        let tree = send("PUT", "/v1/txn?stale", &txn("get-tree", "causeway/")).json().unwrap();
+        let tree = send("PUT", "/v1/txn?stale", &txn("get-tree", "causeway/"))
+            .json()
+            .unwrap();
         assert_eq!(tree["Results"].as_array().map(Vec::len), Some(1), "{tree}");
         for query in ["raw", "recurse", "keys"] {
             let answer = send("GET", &format!("/v1/kv/{IDENTITY}?{query}"), "");
-            assert!(answer.code == 404 && answer.index() > 0, "{query} from {}: {}", from.name, answer.text());
+            assert!(
+                answer.code == 404 && answer.index() > 0,
+                "{query} from {}: {}",
+                from.name,
+                answer.text()
+            );
         }
 
         for (method, path, body) in [
             ("PUT", format!("/v1/kv/{IDENTITY}?flags=0"), String::new()),
-            ("PUT", "/v1/kv/causeway%2Ffederation/new?cas=0".to_owned(), String::new()),
-            ("PUT", format!("/v1/kv/{IDENTITY}?acquire={session}"), String::new()),
-            ("DELETE", "/v1/kv/causeway/federation/?recurse".to_owned(), String::new()),
+            (
+                "PUT",
+                "/v1/kv/causeway%2Ffederation/new?cas=0".to_owned(),
+                String::new(),
+            ),
+            (
+                "PUT",
+                format!("/v1/kv/{IDENTITY}?acquire={session}"),
+                String::new(),
+            ),
+            (
+                "DELETE",
+                "/v1/kv/causeway/federation/?recurse".to_owned(),
+                String::new(),
+            ),
             ("PUT", "/v1/txn?pretty".to_owned(), txn("delete", IDENTITY)),
         ] {
             let answer = send(method, &path, &body);
-            assert!(answer.code == 403 && answer.text().contains("is reserved"), "{path}: {}", answer.text());
+            assert!(
+                answer.code == 403 && answer.text().contains("is reserved"),
+                "{path}: {}",
+                answer.text()
+            );
         }
 
-        send("PUT", "/v1/txn?pretty", &txn("delete-tree", "causeway")).ok().unwrap();
+        send("PUT", "/v1/txn?pretty", &txn("delete-tree", "causeway"))
+            .ok()
+            .unwrap();
         send("DELETE", "/v1/kv/?recurse", "").ok().unwrap();
         assert_eq!(send("GET", "/v1/kv/?keys", "").json(), Ok(json!([])));
     }
 
     // Agents of earlier releases pass their users' requests on.
-    let meta = Meta { token: Some(token), ..Meta::default() };
+    let meta = Meta {
+        token: Some(token),
+        ..Meta::default()
+    };
     let refusals = call(server, &files(server, "cli"), async |channel| {
         let mut client = KvClient::new(channel);
-        let write = ApplyRequest { verb: Verb::Cas.into(), key: format!("{IDENTITY}2"), ..ApplyRequest::default() };
+        let write = ApplyRequest {
+            verb: Verb::Cas.into(),
+            key: format!("{IDENTITY}2"),
+            ..ApplyRequest::default()
+        };
         [
-            client.get(meta.request(GetRequest { key: IDENTITY.into() })).await.err(),
-            client.list(meta.request(ListRequest { prefix: IDENTITY.into() })).await.err(),
+            client
+                .get(meta.request(GetRequest {
+                    key: IDENTITY.into(),
+                }))
+                .await
+                .err(),
+            client
+                .list(meta.request(ListRequest {
+                    prefix: IDENTITY.into(),
+                }))
+                .await
+                .err(),
             client.apply(meta.request(write)).await.err(),
         ]
     });
-    assert_eq!(refusals.map(|refusal| refusal.map(|status| Reason::from_status(&status))), [Some(Reason::Denied); 3]);
+    assert_eq!(
+        refusals.map(|refusal| refusal.map(|status| Reason::from_status(&status))),
+        [Some(Reason::Denied); 3]
+    );
 }
 
 #[test]
@@ -260,24 +457,57 @@ fn users_neither_see_nor_change_the_state_of_the_federation_before_and_after_it_
             machine.write_config("exports.json", &json!({ "exports": keys }));
         }
     };
-    let deployment = Deployment::start_with("reserved-keys", &Options { prepare: &export_keys, ..Options::default() });
+    let deployment = Deployment::start_with(
+        "reserved-keys",
+        &Options {
+            prepare: &export_keys,
+            ..Options::default()
+        },
+    );
     let server = deployment.server("dc1");
-    let unused = server.run(&["federation", "token", "create", "-renew", "-forgotten", "dc2"]);
+    let unused = server.run(&[
+        "federation",
+        "token",
+        "create",
+        "-renew",
+        "-forgotten",
+        "dc2",
+    ]);
     let before = stored_state(server);
-    assert!(before.len() >= 3 && before.iter().all(|(kind, _)| kind == "KVS"), "{before:?}");
+    assert!(
+        before.len() >= 3 && before.iter().all(|(kind, _)| kind == "KVS"),
+        "{before:?}"
+    );
 
     use_all_keys(&deployment);
     assert_eq!(stored_state(server), before);
-    assert!(!server.run(&["operator", "feature-level"]).contains("Feature level: 4"), "the way back is closed");
+    assert!(
+        !server
+            .run(&["operator", "feature-level"])
+            .contains("Feature level: 4"),
+        "the way back is closed"
+    );
 
-    wait("the feature level", TEST_TIMEOUT, || succeeded(&server.cli(&["operator", "feature-level", "-raise"])));
+    wait("the feature level", TEST_TIMEOUT, || {
+        succeeded(&server.cli(&["operator", "feature-level", "-raise"]))
+    });
     use_all_keys(&deployment);
-    let moved: Vec<_> = before.into_iter().map(|(_, entry)| ("Federation".to_owned(), entry)).collect();
+    let moved: Vec<_> = before
+        .into_iter()
+        .map(|(_, entry)| ("Federation".to_owned(), entry))
+        .collect();
     assert_eq!(stored_state(server), moved);
 
     // Gateways go on using it: the token serves once.
-    let redeem =
-        |out: &str| succeeded(&deployment.server("dc2").cli(&["federation", "join", "-out", out, unused.trim()]));
+    let redeem = |out: &str| {
+        succeeded(&deployment.server("dc2").cli(&[
+            "federation",
+            "join",
+            "-out",
+            out,
+            unused.trim(),
+        ]))
+    };
     redeem("first").unwrap();
     assert!(redeem("second").unwrap_err().contains("the token was used"));
 }
@@ -294,11 +524,23 @@ fn an_export_of_an_earlier_release_is_imported_without_the_state_of_its_federati
 
     let imported = server.cli(&["kv", "import", "@export.json"]);
     assert_eq!(succeeded(&imported).unwrap(), "Imported: exported/name\n");
-    assert!(printed(&imported).contains(&format!("Left out: {IDENTITY:?}")), "{}", printed(&imported));
+    assert!(
+        printed(&imported).contains(&format!("Left out: {IDENTITY:?}")),
+        "{}",
+        printed(&imported)
+    );
     let exported = server.run(&["kv", "export"]);
-    assert!(exported.contains("exported/name") && !exported.contains("causeway/federation"), "{exported}");
+    assert!(
+        exported.contains("exported/name") && !exported.contains("causeway/federation"),
+        "{exported}"
+    );
 
-    let refused = succeeded(&server.cli(&["kv", "import", "-prefix=causeway/federation/", "@export.json"]));
+    let refused = succeeded(&server.cli(&[
+        "kv",
+        "import",
+        "-prefix=causeway/federation/",
+        "@export.json",
+    ]));
     assert!(refused.unwrap_err().contains("Nothing was imported"));
 }
 
@@ -312,15 +554,33 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
 
-    federation.agent("dc1").put("/v1/kv/causeway/mine", "1").ok().unwrap();
-    wait("the copy", TEST_TIMEOUT, || federation.agent("dc2").get("/v1/kv/causeway/mine").ok());
+    federation
+        .agent("dc1")
+        .put("/v1/kv/causeway/mine", "1")
+        .ok()
+        .unwrap();
+    wait("the copy", TEST_TIMEOUT, || {
+        federation.agent("dc2").get("/v1/kv/causeway/mine").ok()
+    });
     let identity = |datacenter: &str| {
         wait("an identity", TEST_TIMEOUT, || {
             let file = federation.dir.0.join("state.snap");
-            fs::write(&file, federation.agent(datacenter).get("/v1/snapshot").ok()?.body).unwrap();
-            let decoded =
-                succeeded(&Command::new(causeway()).args(["snapshot", "decode"]).arg(file).output().unwrap())?;
-            let record = decoded.lines().find(|line| line.contains(IDENTITY) && line.contains("KVS")).ok_or("none")?;
+            fs::write(
+                &file,
+                federation.agent(datacenter).get("/v1/snapshot").ok()?.body,
+            )
+            .unwrap();
+            let decoded = succeeded(
+                &Command::new(causeway())
+                    .args(["snapshot", "decode"])
+                    .arg(file)
+                    .output()
+                    .unwrap(),
+            )?;
+            let record = decoded
+                .lines()
+                .find(|line| line.contains(IDENTITY) && line.contains("KVS"))
+                .ok_or("none")?;
             Ok(serde_json::from_str::<Value>(record).unwrap()["Data"]["Value"].clone())
         })
     };
@@ -330,7 +590,9 @@ fn replication_of_keys_leaves_the_state_of_both_datacenters_alone() {
 #[test]
 #[ignore = "needs an earlier release"]
 fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
-    let old = PathBuf::from(std::env::var_os("CAUSEWAY_OLD").expect("needs an earlier release: CAUSEWAY_OLD"));
+    let old = PathBuf::from(
+        std::env::var_os("CAUSEWAY_OLD").expect("needs an earlier release: CAUSEWAY_OLD"),
+    );
     let mut federation = Federation::prepare_each("old-gateway", &[3, 1]);
     let ca_key = federation.dir.0.join("certs/consul-agent-ca-key.pem");
     federation.configure(|node| match node.name.as_str() {
@@ -345,7 +607,8 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     federation.nodes.iter_mut().for_each(Node::start);
     federation.settle();
 
-    // The leader is upgraded last, but an election may come at any time. Here a server of this release must lead.
+    // The leader is upgraded last, but an election may come at any time. Here a server of this
+    // release must lead.
     while federation.leader("dc1") == "dc1-server-1" {
         federation.node_mut("dc1-server-1").terminate();
         federation.leader("dc1");
@@ -355,13 +618,18 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     let create = |federation: &Federation, datacenter: &str| {
         let body = json!({ "Datacenter": datacenter }).to_string();
         let made = wait("a join token", TEST_TIMEOUT, || {
-            federation.node("dc1-gateway").put("/v1/federation/token", &body).json()
+            federation
+                .node("dc1-gateway")
+                .put("/v1/federation/token", &body)
+                .json()
         });
         made["Token"].as_str().unwrap().to_owned()
     };
     let join = |federation: &Federation, token: &str, out: &str| {
         let mut command = Command::new(causeway());
-        command.args(["federation", "join", "-proxy=none", token, "-out"]).arg(federation.dir.0.join(out));
+        command
+            .args(["federation", "join", "-proxy=none", token, "-out"])
+            .arg(federation.dir.0.join(out));
         succeeded(&command.output().unwrap())
     };
     let tokens = ["dc3", "dc4"].map(|datacenter| create(&federation, datacenter));
@@ -369,26 +637,58 @@ fn a_server_and_a_gateway_of_an_earlier_release_keep_their_state() {
     // The earlier release applies the recursive deletion as the others do.
     let agent = federation.agent("dc1");
     agent.put("/v1/kv/app/name", "shop").ok().unwrap();
-    http::request(agent.http, "DELETE", "/v1/kv/?recurse", b"").ok().unwrap();
+    http::request(agent.http, "DELETE", "/v1/kv/?recurse", b"")
+        .ok()
+        .unwrap();
     agent.put("/v1/kv/marker", "").ok().unwrap();
     let stored = wait("the earlier release to catch up", TEST_TIMEOUT, || {
-        let keys = federation.node("dc1-server-1").get("/v1/kv/?keys&stale").text();
-        if keys.contains("marker") { Ok(keys) } else { Err(keys) }
+        let keys = federation
+            .node("dc1-server-1")
+            .get("/v1/kv/?keys&stale")
+            .text();
+        if keys.contains("marker") {
+            Ok(keys)
+        } else {
+            Err(keys)
+        }
     });
-    assert!(stored.matches("causeway/federation/tokens/").count() == 2 && !stored.contains("app/"), "{stored}");
+    assert!(
+        stored.matches("causeway/federation/tokens/").count() == 2 && !stored.contains("app/"),
+        "{stored}"
+    );
 
     join(&federation, &tokens[0], "second").unwrap();
-    assert!(federation.dir.0.join("second/dc3/dc3-cli-consul-0.pem").exists());
-    assert!(agent.put("/v1/operator/feature-level", "").text().contains("dc1-server-1 knows"));
+    assert!(
+        federation
+            .dir
+            .0
+            .join("second/dc3/dc3-cli-consul-0.pem")
+            .exists()
+    );
+    assert!(
+        agent
+            .put("/v1/operator/feature-level", "")
+            .text()
+            .contains("dc1-server-1 knows")
+    );
 
     // The gateway still runs the earlier release after the state has moved.
     let server = federation.node_mut("dc1-server-1");
     server.terminate();
     server.program = None;
     server.start();
-    wait("the feature level", TEST_TIMEOUT, || federation.agent("dc1").put("/v1/operator/feature-level", "").ok());
+    wait("the feature level", TEST_TIMEOUT, || {
+        federation
+            .agent("dc1")
+            .put("/v1/operator/feature-level", "")
+            .ok()
+    });
 
     join(&federation, &tokens[1], "third").unwrap();
-    assert!(join(&federation, &tokens[0], "again").unwrap_err().contains("the token was used"));
+    assert!(
+        join(&federation, &tokens[0], "again")
+            .unwrap_err()
+            .contains("the token was used")
+    );
     join(&federation, &create(&federation, "dc5"), "fourth").unwrap();
 }

@@ -1,7 +1,7 @@
 //! A failure looks like a failure wherever health is reported.
 //!
-//! Each failure names the reports that it concerns. They must be good before it, must say that something is wrong or unknown during it,
-//! and must be good again afterwards.
+//! Each failure names the reports that it concerns. They must be good before it, must say that
+//! something is wrong or unknown during it, and must be good again afterwards.
 
 use std::fs;
 
@@ -25,7 +25,8 @@ enum Report {
     /// The web interface reads this for its headline.
     AutopilotState,
     AclReplication,
-    /// The state of the link to a datacenter: in the API, as a peering, in a metric, and in `federation list`.
+    /// The state of the link to a datacenter: in the API, as a peering, in a metric, and in
+    /// `federation list`.
     LinkState(&'static str),
     Peering(&'static str),
     LinkMetric(&'static str),
@@ -40,20 +41,33 @@ impl Report {
     /// `Ok` if the report says that all is well. The error has what it says instead.
     fn read(self, machine: &Machine, token: &str) -> Result<(), String> {
         let get = |path: &str| machine.get(path, token);
-        let holds = |is_good: bool, text: &dyn ToString| if is_good { Ok(()) } else { Err(text.to_string()) };
-        let json = |path: &str, is_good: &dyn Fn(&Value) -> bool| {
-            get(path).json().and_then(|value| holds(is_good(&value), &value))
+        let holds = |is_good: bool, text: &dyn ToString| {
+            if is_good {
+                Ok(())
+            } else {
+                Err(text.to_string())
+            }
         };
-        let any =
-            |list: &Value, is_wanted: &dyn Fn(&Value) -> bool| list.as_array().into_iter().flatten().any(is_wanted);
+        let json = |path: &str, is_good: &dyn Fn(&Value) -> bool| {
+            get(path)
+                .json()
+                .and_then(|value| holds(is_good(&value), &value))
+        };
+        let any = |list: &Value, is_wanted: &dyn Fn(&Value) -> bool| {
+            list.as_array().into_iter().flatten().any(is_wanted)
+        };
         let has_leader = |value: &Value| any(&value["Servers"], &|server| server["Leader"] == true);
         let gauge = |name: &str, label: &str| {
             let is_one = |gauge: &Value| {
-                gauge["Name"].as_str().is_some_and(|found| found.replace('.', "_").ends_with(name))
+                gauge["Name"]
+                    .as_str()
+                    .is_some_and(|found| found.replace('.', "_").ends_with(name))
                     && gauge["Labels"].to_string().contains(label)
                     && gauge["Value"].as_f64() == Some(1.0)
             };
-            json("/v1/agent/metrics", &|metrics| any(&metrics["Gauges"], &is_one))
+            json("/v1/agent/metrics", &|metrics| {
+                any(&metrics["Gauges"], &is_one)
+            })
         };
         let has_line = |args: &[&str], is_wanted: &dyn Fn(&str) -> bool| {
             let text = printed(&machine.cli_as(token, args));
@@ -61,36 +75,56 @@ impl Report {
         };
         let knows_leader = |path: &str| {
             let answer = get(path).ok()?;
-            holds(answer.header("x-consul-knownleader") == Some("true"), &format!("{:?}", answer.headers))
+            holds(
+                answer.header("x-consul-knownleader") == Some("true"),
+                &format!("{:?}", answer.headers),
+            )
         };
 
         match self {
             StatusLeader => json("/v1/status/leader", &|leader| leader != ""),
             KnownLeaderHeader => knows_leader("/v1/catalog/nodes?stale"),
-            AgentSelfLeader => json("/v1/agent/self", &|own| own["Stats"]["consul"]["leader"] == "true"),
+            AgentSelfLeader => json("/v1/agent/self", &|own| {
+                own["Stats"]["consul"]["leader"] == "true"
+            }),
             IsLeaderMetric => gauge("server_isLeader", ""),
             RaftConfiguration => get("/v1/operator/raft/configuration").ok().map(drop),
             StaleRaftConfiguration => json("/v1/operator/raft/configuration?stale", &has_leader),
-            ListPeers => has_line(&["operator", "raft", "list-peers", "-stale"], &|line| line.contains(" leader ")),
+            ListPeers => has_line(&["operator", "raft", "list-peers", "-stale"], &|line| {
+                line.contains(" leader ")
+            }),
             AutopilotHealth => get("/v1/operator/autopilot/health").ok().map(drop),
-            AutopilotState => json("/v1/operator/autopilot/state", &|state| state["Leader"] != ""),
-            AclReplication => {
-                json("/v1/acl/replication", &|state| state["Running"] == true && state["LastErrorMessage"].is_null())
-            }
+            AutopilotState => json("/v1/operator/autopilot/state", &|state| {
+                state["Leader"] != ""
+            }),
+            AclReplication => json("/v1/acl/replication", &|state| {
+                state["Running"] == true && state["LastErrorMessage"].is_null()
+            }),
             LinkState(other) => json("/v1/federation/sites", &|all| {
-                any(all, &|one| one["Datacenter"] == other && one["State"] == "linked")
+                any(all, &|one| {
+                    one["Datacenter"] == other && one["State"] == "linked"
+                })
             }),
-            Peering(other) => json(&format!("/v1/peering/{other}"), &|peer| peer["State"] == "ACTIVE"),
+            Peering(other) => json(&format!("/v1/peering/{other}"), &|peer| {
+                peer["State"] == "ACTIVE"
+            }),
             LinkMetric(other) => gauge("gateway_site_linked", other),
-            FederationList(other) => {
-                has_line(&["federation", "list"], &|line| line.starts_with(other) && line.contains(" linked "))
-            }
-            RemoteRead(other) => knows_leader(&format!("/v1/health/service/web?stale&dc={other}")),
-            Doctor(check) => json(&format!("/v1/federation/doctor/{}", machine.datacenter), &|findings| {
-                // The check `servers` appears only when it fails.
-                let is_bad = any(findings, &|finding| finding["Check"] == check && finding["Verdict"] != "PASS");
-                !is_bad && (check == "servers" || any(findings, &|finding| finding["Check"] == check))
+            FederationList(other) => has_line(&["federation", "list"], &|line| {
+                line.starts_with(other) && line.contains(" linked ")
             }),
+            RemoteRead(other) => knows_leader(&format!("/v1/health/service/web?stale&dc={other}")),
+            Doctor(check) => json(
+                &format!("/v1/federation/doctor/{}", machine.datacenter),
+                &|findings| {
+                    // The check `servers` appears only when it fails.
+                    let is_bad = any(findings, &|finding| {
+                        finding["Check"] == check && finding["Verdict"] != "PASS"
+                    });
+                    !is_bad
+                        && (check == "servers"
+                            || any(findings, &|finding| finding["Check"] == check))
+                },
+            ),
         }
     }
 }
@@ -98,22 +132,26 @@ impl Report {
 /// Reports, each at the machine of this name.
 type Reports<'a> = &'a [(&'a str, &'a [Report])];
 
-/// Waits until all reports are good, or until none is. They are read side by side, since a read without a leader takes seconds.
+/// Waits until all reports are good, or until none is. They are read side by side, since a read
+/// without a leader takes seconds.
 fn await_reports(deployment: &Deployment, reports: Reports<'_>, are_good: bool, when: &str) {
     let token = deployment.token("dc1");
     std::thread::scope(|scope| {
-        for (name, report) in
-            reports.iter().flat_map(|(name, reports)| reports.iter().map(move |report| (name, report)))
+        for (name, report) in reports
+            .iter()
+            .flat_map(|(name, reports)| reports.iter().map(move |report| (name, report)))
         {
             let token = &token;
             scope.spawn(move || {
-                wait(&format!("{report:?} at {name} {when}"), TEST_TIMEOUT, || {
-                    match (report.read(deployment.machine(name), token), are_good) {
+                wait(
+                    &format!("{report:?} at {name} {when}"),
+                    TEST_TIMEOUT,
+                    || match (report.read(deployment.machine(name), token), are_good) {
                         (Ok(()), false) => Err("it says that all is well".to_owned()),
                         (Err(_), false) => Ok(()),
                         (result, true) => result,
-                    }
-                });
+                    },
+                );
             });
         }
     });
@@ -143,24 +181,55 @@ const LEADER: &[Report] = &[
     AutopilotState,
     Doctor("servers"),
 ];
-const LINK_TO_DC1: &[Report] = &[LinkState("dc1"), Peering("dc1"), FederationList("dc1"), RemoteRead("dc1")];
-const REPLICATION: &[Report] = &[AclReplication, Doctor("acl-replication"), Doctor("config-replication")];
+const LINK_TO_DC1: &[Report] = &[
+    LinkState("dc1"),
+    Peering("dc1"),
+    FederationList("dc1"),
+    RemoteRead("dc1"),
+];
+const REPLICATION: &[Report] = &[
+    AclReplication,
+    Doctor("acl-replication"),
+    Doctor("config-replication"),
+];
 
 #[test]
 fn failures_inside_a_datacenter_are_reported() {
     let deployment = &Deployment::start("health");
     let all_but = |survivor: &Machine| {
-        deployment.servers("dc1").into_iter().filter(|server| server.name != survivor.name).collect::<Vec<_>>()
+        deployment
+            .servers("dc1")
+            .into_iter()
+            .filter(|server| server.name != survivor.name)
+            .collect::<Vec<_>>()
     };
 
     let leader = deployment.leader("dc1");
-    let reports: Reports<'_> =
-        &[(&leader.name, LEADER), (&leader.name, &[AgentSelfLeader, IsLeaderMetric]), ("dc1-agent", LEADER)];
-    await_reports(deployment, reports, true, "before the loss of both followers");
+    let reports: Reports<'_> = &[
+        (&leader.name, LEADER),
+        (&leader.name, &[AgentSelfLeader, IsLeaderMetric]),
+        ("dc1-agent", LEADER),
+    ];
+    await_reports(
+        deployment,
+        reports,
+        true,
+        "before the loss of both followers",
+    );
     all_but(leader).into_iter().for_each(Machine::kill);
-    await_reports(deployment, reports, false, "after the loss of both followers");
+    await_reports(
+        deployment,
+        reports,
+        false,
+        "after the loss of both followers",
+    );
     all_but(leader).into_iter().for_each(Machine::start);
-    await_reports(deployment, &[(&leader.name, LEADER)], true, "after their return");
+    await_reports(
+        deployment,
+        &[(&leader.name, LEADER)],
+        true,
+        "after their return",
+    );
 
     let follower = all_but(deployment.leader("dc1"))[0];
     is_reported(
@@ -180,11 +249,15 @@ fn failures_inside_a_datacenter_are_reported() {
         || server.start(),
     );
 
-    let replication_token = json!({ "acl": { "tokens": { "replication": "5f1d7c52-0b1e-4a7e-9d55-3f7a1c9e8b20" } } });
+    let replication_token =
+        json!({ "acl": { "tokens": { "replication": "5f1d7c52-0b1e-4a7e-9d55-3f7a1c9e8b20" } } });
     is_reported(
         deployment,
         "replication with an unknown token",
-        &[("dc2-server-1", &REPLICATION[..2]), ("dc2-agent", &REPLICATION[..2])],
+        &[
+            ("dc2-server-1", &REPLICATION[..2]),
+            ("dc2-agent", &REPLICATION[..2]),
+        ],
         || {
             server.write_config("wrong-token.json", &replication_token);
             server.signal("HUP");
@@ -197,7 +270,10 @@ fn failures_inside_a_datacenter_are_reported() {
 
     let generated = fs::read(deployment.server("dc1").config_dir.join("server.json")).unwrap();
     let restart_dc1 = |change: &dyn Fn(&Machine)| {
-        deployment.servers("dc1").into_iter().for_each(Machine::kill);
+        deployment
+            .servers("dc1")
+            .into_iter()
+            .for_each(Machine::kill);
         for server in deployment.servers("dc1") {
             change(server);
             server.start();
@@ -207,23 +283,42 @@ fn failures_inside_a_datacenter_are_reported() {
     is_reported(
         deployment,
         "the loss of the CA key",
-        &[("dc1-server-1", renewal), ("dc1-agent", renewal), ("dc3-agent", renewal)],
+        &[
+            ("dc1-server-1", renewal),
+            ("dc1-agent", renewal),
+            ("dc3-agent", renewal),
+        ],
         || {
             restart_dc1(&|server| {
                 server.edit_config("server.json", |config| {
-                    drop(config["gateway"].as_object_mut().unwrap().remove("ca_key_file"))
+                    drop(
+                        config["gateway"]
+                            .as_object_mut()
+                            .unwrap()
+                            .remove("ca_key_file"),
+                    )
                 })
             });
             wait("the doctor to name the cause", TEST_TIMEOUT, || {
-                let text = printed(&deployment.server("dc3").cli(&["federation", "doctor", "dc3"]));
-                if text.contains("no gateway has the CA key") && !text.ends_with("No check failed\n") {
+                let text = printed(
+                    &deployment
+                        .server("dc3")
+                        .cli(&["federation", "doctor", "dc3"]),
+                );
+                if text.contains("no gateway has the CA key")
+                    && !text.ends_with("No check failed\n")
+                {
                     Ok(())
                 } else {
                     Err(text)
                 }
             });
         },
-        || restart_dc1(&|server| fs::write(server.config_dir.join("server.json"), &generated).unwrap()),
+        || {
+            restart_dc1(&|server| {
+                fs::write(server.config_dir.join("server.json"), &generated).unwrap()
+            })
+        },
     );
 }
 
@@ -236,39 +331,82 @@ fn failures_between_datacenters_are_reported() {
 
     let mut reports: Vec<(&str, &[Report])> = vec![
         ("dc2-server-1", &[LinkMetric("dc1")]),
-        ("dc1-agent", &[LinkState("dc2"), Peering("dc2"), FederationList("dc2"), RemoteRead("dc2")]),
+        (
+            "dc1-agent",
+            &[
+                LinkState("dc2"),
+                Peering("dc2"),
+                FederationList("dc2"),
+                RemoteRead("dc2"),
+            ],
+        ),
         ("dc3-agent", &[LinkState("dc2"), RemoteRead("dc2")]),
     ];
     for machine in ["dc2-server-1", "dc2-agent"] {
-        reports.extend([(machine, LINK_TO_DC1), (machine, REPLICATION), (machine, &[Doctor("renewal")])]);
+        reports.extend([
+            (machine, LINK_TO_DC1),
+            (machine, REPLICATION),
+            (machine, &[Doctor("renewal")]),
+        ]);
     }
-    is_reported(deployment, "a cut link", &reports, || deployment.cut("dc2"), || deployment.heal("dc2"));
+    is_reported(
+        deployment,
+        "a cut link",
+        &reports,
+        || deployment.cut("dc2"),
+        || deployment.heal("dc2"),
+    );
 
     let gateway = deployment.machine("dc3-gateway");
     let listed = || {
-        let mut names: Vec<String> =
-            serde_json::from_value(deployment.agent("dc3").get("/v1/catalog/datacenters", "").json().unwrap()).unwrap();
+        let mut names: Vec<String> = serde_json::from_value(
+            deployment
+                .agent("dc3")
+                .get("/v1/catalog/datacenters", "")
+                .json()
+                .unwrap(),
+        )
+        .unwrap();
         names.sort();
         names
     };
-    let reports =
-        ["dc3-server-1", "dc3-agent"].map(|machine| [(machine, LINK_TO_DC1), (machine, REPLICATION)]).concat();
+    let reports = ["dc3-server-1", "dc3-agent"]
+        .map(|machine| [(machine, LINK_TO_DC1), (machine, REPLICATION)])
+        .concat();
     let stop_gateway = || {
         assert_eq!(listed(), ["dc1", "dc2", "dc3"]);
         gateway.kill();
     };
     let start_gateway = || {
-        assert_eq!(listed(), ["dc1", "dc2", "dc3"], "unreachable datacenters still exist");
+        assert_eq!(
+            listed(),
+            ["dc1", "dc2", "dc3"],
+            "unreachable datacenters still exist"
+        );
         let server = deployment.server("dc3");
         server.kill();
         server.start();
-        wait("a restarted server to say that it does not know the datacenters", TEST_TIMEOUT, || {
-            let text = server.get("/v1/catalog/datacenters", "").text();
-            if text.contains("are not known") { Ok(()) } else { Err(text) }
-        });
+        wait(
+            "a restarted server to say that it does not know the datacenters",
+            TEST_TIMEOUT,
+            || {
+                let text = server.get("/v1/catalog/datacenters", "").text();
+                if text.contains("are not known") {
+                    Ok(())
+                } else {
+                    Err(text)
+                }
+            },
+        );
         gateway.start();
     };
-    is_reported(deployment, "the loss of all gateways", &reports, stop_gateway, start_gateway);
+    is_reported(
+        deployment,
+        "the loss of all gateways",
+        &reports,
+        stop_gateway,
+        start_gateway,
+    );
 }
 
 /// Adds a gateway to dc3 as the manual says, and takes that role from its server.
@@ -287,12 +425,25 @@ fn move_gateway_to_its_own_machine(deployment: &mut Deployment) {
     ]);
     let token: Value = serde_json::from_str(&token).unwrap();
 
-    copy_directory(&server.config_dir.join("agent"), &gateway.home.join("agent"));
-    gateway.run(&["federation", "join", "-settings", "agent", "-out", ".", token["Token"].as_str().unwrap()]);
+    copy_directory(
+        &server.config_dir.join("agent"),
+        &gateway.home.join("agent"),
+    );
+    gateway.run(&[
+        "federation",
+        "join",
+        "-settings",
+        "agent",
+        "-out",
+        ".",
+        token["Token"].as_str().unwrap(),
+    ]);
     deployment.boot(gateway, &Options::default());
 
     server.kill();
-    server.edit_config("server.json", |config| drop(config.as_object_mut().unwrap().remove("gateway")));
+    server.edit_config("server.json", |config| {
+        drop(config.as_object_mut().unwrap().remove("gateway"))
+    });
     server.start();
 }
 
@@ -307,26 +458,54 @@ fn a_server_without_space_for_snapshots_keeps_running() {
             );
         }
     };
-    let deployment = Deployment::start_with("full-disk", &Options { prepare: &often, ..Options::default() });
+    let deployment = Deployment::start_with(
+        "full-disk",
+        &Options {
+            prepare: &often,
+            ..Options::default()
+        },
+    );
     let server = deployment.server("dc3");
     let token = deployment.token("dc1");
     let job = || {
         let jobs = server.get("/v1/operator/jobs", &token).json().unwrap();
-        jobs.as_array().unwrap().iter().find(|job| job["Name"] == "raft-snapshots").unwrap().clone()
+        jobs.as_array()
+            .unwrap()
+            .iter()
+            .find(|job| job["Name"] == "raft-snapshots")
+            .unwrap()
+            .clone()
     };
-    let write = || server.put("/v1/kv/large", &token, &"x".repeat(100_000)).ok().unwrap();
+    let write = || {
+        server
+            .put("/v1/kv/large", &token, &"x".repeat(100_000))
+            .ok()
+            .unwrap()
+    };
 
     let full = SmallDisk::mount(&server.config_dir.join("data/raft/snapshots"));
     wait("two failed snapshots", TEST_TIMEOUT, || {
         write();
-        if job()["Failures"].as_u64() >= Some(2) { Ok(()) } else { Err(job().to_string()) }
+        if job()["Failures"].as_u64() >= Some(2) {
+            Ok(())
+        } else {
+            Err(job().to_string())
+        }
     });
-    assert!(server.log().contains("cannot write a snapshot"), "{}", server.log());
+    assert!(
+        server.log().contains("cannot write a snapshot"),
+        "{}",
+        server.log()
+    );
 
     let runs = job()["Runs"].as_u64();
     drop(full);
     wait("a snapshot once there is space", TEST_TIMEOUT, || {
-        if job()["Runs"].as_u64() > runs { Ok(()) } else { Err(job().to_string()) }
+        if job()["Runs"].as_u64() > runs {
+            Ok(())
+        } else {
+            Err(job().to_string())
+        }
     });
     write();
 }
@@ -347,6 +526,9 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = std::process::Command::new("umount").arg("--lazy").arg(&self.0).status();
+        let _ = std::process::Command::new("umount")
+            .arg("--lazy")
+            .arg(&self.0)
+            .status();
     }
 }

@@ -1,5 +1,6 @@
-//! Tests of the deployment that users run: a federation that is built with the public commands as `docs/deploying.md` says, with access
-//! control, mutual TLS and default timeouts. Every user-visible feature has at least one test here. See [`fixture`].
+//! Tests of the deployment that users run: a federation that is built with the public commands as
+//! `docs/deploying.md` says, with access control, mutual TLS and default timeouts. Every
+//! user-visible feature has at least one test here. See [`fixture`].
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 

@@ -1,5 +1,5 @@
-//! Runs every row of "Which command" in `docs/deploying.md`, with the commands taken from the page, in a network like the one that the row
-//! describes. The shared deployment gets the same checks.
+//! Runs every row of "Which command" in `docs/deploying.md`, with the commands taken from the page,
+//! in a network like the one that the row describes. The shared deployment gets the same checks.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,27 +7,40 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
-use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, section};
+use crate::fixture::{
+    Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, copy_directory, section,
+};
 
 /// The situation and the instruction of each row.
 fn rows() -> Vec<(String, String)> {
     let table = section("deploying.md", "## Which command");
-    let lines =
-        table.lines().skip_while(|line| !line.starts_with("|---")).skip(1).take_while(|line| line.starts_with('|'));
+    let lines = table
+        .lines()
+        .skip_while(|line| !line.starts_with("|---"))
+        .skip(1)
+        .take_while(|line| line.starts_with('|'));
     let cells = lines.map(|line| line.trim_matches('|').split_once('|').unwrap());
-    cells.map(|(situation, instruction)| (situation.trim().to_owned(), instruction.trim().to_owned())).collect()
+    cells
+        .map(|(situation, instruction)| {
+            (situation.trim().to_owned(), instruction.trim().to_owned())
+        })
+        .collect()
 }
 
 /// The first command in the row of this situation.
 fn command(situation: &str) -> String {
-    let (_, instruction) =
-        rows().into_iter().find(|row| row.0 == situation).unwrap_or_else(|| panic!("no row {situation:?}"));
+    let (_, instruction) = rows()
+        .into_iter()
+        .find(|row| row.0 == situation)
+        .unwrap_or_else(|| panic!("no row {situation:?}"));
     instruction.split('`').nth(1).unwrap().to_owned()
 }
 
 /// The addresses of the first `count` machines in 10.`network`.0.0/24.
 pub(crate) fn private(network: u8, count: u8) -> Vec<Ipv4Addr> {
-    (1..=count).map(|host| Ipv4Addr::new(10, network, 0, host)).collect()
+    (1..=count)
+        .map(|host| Ipv4Addr::new(10, network, 0, host))
+        .collect()
 }
 
 /// The situations of the table, each of which has a test below.
@@ -45,46 +58,89 @@ fn every_row_has_a_test() {
     let situations: Vec<String> = rows().into_iter().map(|row| row.0).collect();
     assert_eq!(
         situations,
-        [ROUTED, ONE_PUBLIC, FORWARDED_TO_ONLY, FORWARDED_TO_ONE, BALANCED, ADDED_LATER, PROXY_ONLY, BY_HAND]
+        [
+            ROUTED,
+            ONE_PUBLIC,
+            FORWARDED_TO_ONLY,
+            FORWARDED_TO_ONE,
+            BALANCED,
+            ADDED_LATER,
+            PROXY_ONLY,
+            BY_HAND
+        ]
     );
 }
 
 /// Every server, and the agent of dc1.
 fn callers(deployment: &Deployment) -> Vec<&Machine> {
-    deployment.machines.iter().filter(|machine| machine.is_server() || machine.name == "dc1-agent").collect()
+    deployment
+        .machines
+        .iter()
+        .filter(|machine| machine.is_server() || machine.name == "dc1-agent")
+        .collect()
 }
 
-/// The virtual address of a name. Until the agent listens for it, DNS answers with a private address, to which a connection would hang.
+/// The virtual address of a name. Until the agent listens for it, DNS answers with a private
+/// address, to which a connection would hang.
 pub(crate) fn virtual_address(caller: &Machine, name: &str) -> Result<SocketAddr, String> {
     let address = caller.resolve(name)?;
-    if address.ip().is_loopback() { Ok(address) } else { Err(format!("{name} is at {address}")) }
+    if address.ip().is_loopback() {
+        Ok(address)
+    } else {
+        Err(format!("{name} is at {address}"))
+    }
 }
 
-/// Waits until connections to a name reach one of these datacenters. From then on, every connection must.
+/// Waits until connections to a name reach one of these datacenters. From then on, every connection
+/// must.
 fn reaches(caller: &Machine, name: &str, datacenters: &[&str]) {
     let connect = || match caller.connect(name)? {
-        machine if datacenters.iter().any(|datacenter| machine == format!("{datacenter}-agent")) => Ok(()),
+        machine
+            if datacenters
+                .iter()
+                .any(|datacenter| machine == format!("{datacenter}-agent")) =>
+        {
+            Ok(())
+        }
         machine => Err(format!("{machine} answered")),
     };
-    wait(&format!("{} to reach {name} in {datacenters:?}", caller.name), TEST_TIMEOUT, || {
-        virtual_address(caller, name)?;
-        connect()
-    });
+    wait(
+        &format!("{} to reach {name} in {datacenters:?}", caller.name),
+        TEST_TIMEOUT,
+        || {
+            virtual_address(caller, name)?;
+            connect()
+        },
+    );
     for attempt in 1..=10 {
-        connect().unwrap_or_else(|error| panic!("connection {attempt} of {} to {name}: {error}", caller.name));
+        connect().unwrap_or_else(|error| {
+            panic!("connection {attempt} of {} to {name}: {error}", caller.name)
+        });
     }
 }
 
 fn datacenters_are_listed_and_reached(deployment: &Deployment) {
     let datacenters = deployment.datacenters();
     for caller in callers(deployment) {
-        wait(&format!("{} to list all datacenters", caller.name), TEST_TIMEOUT, || {
-            let mut listed: Vec<String> =
-                serde_json::from_value(caller.get("/v1/catalog/datacenters", "").json()?).unwrap();
-            listed.sort();
-            if listed == datacenters { Ok(()) } else { Err(format!("{listed:?}")) }
-        });
-        for remote in datacenters.iter().filter(|datacenter| **datacenter != caller.datacenter) {
+        wait(
+            &format!("{} to list all datacenters", caller.name),
+            TEST_TIMEOUT,
+            || {
+                let mut listed: Vec<String> =
+                    serde_json::from_value(caller.get("/v1/catalog/datacenters", "").json()?)
+                        .unwrap();
+                listed.sort();
+                if listed == datacenters {
+                    Ok(())
+                } else {
+                    Err(format!("{listed:?}"))
+                }
+            },
+        );
+        for remote in datacenters
+            .iter()
+            .filter(|datacenter| **datacenter != caller.datacenter)
+        {
             reaches(caller, &format!("web.service.{remote}.consul"), &[remote]);
         }
     }
@@ -102,13 +158,23 @@ fn web_fails_over(deployment: &Deployment) {
 
     let datacenters = deployment.datacenters();
     for failed in &datacenters {
-        let others: Vec<&str> = datacenters.iter().copied().filter(|other| other != failed).collect();
-        // Only one other instance stays healthy, so that the choice does not move between two lookups.
+        let others: Vec<&str> = datacenters
+            .iter()
+            .copied()
+            .filter(|other| other != failed)
+            .collect();
+        // Only one other instance stays healthy, so that the choice does not move between two
+        // lookups.
         let spare = others[0];
         for datacenter in &datacenters {
-            deployment.agent(datacenter).set_healthy("web", *datacenter == spare);
+            deployment
+                .agent(datacenter)
+                .set_healthy("web", *datacenter == spare);
         }
-        for caller in callers(deployment).into_iter().filter(|caller| caller.datacenter == *failed) {
+        for caller in callers(deployment)
+            .into_iter()
+            .filter(|caller| caller.datacenter == *failed)
+        {
             reaches(caller, "web.service.consul", &[spare]);
         }
     }
@@ -148,14 +214,27 @@ fn the_fixture_fails_over() {
 #[test]
 #[ignore = "needs root"]
 fn datacenters_that_reach_each_other() {
-    row_works(ROUTED, &[(private(1, 1), Uplink::Routed), (private(2, 1), Uplink::Routed)]);
+    row_works(
+        ROUTED,
+        &[
+            (private(1, 1), Uplink::Routed),
+            (private(2, 1), Uplink::Routed),
+        ],
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn one_datacenter_with_a_public_address() {
     let public = (vec![PUBLIC.parse().unwrap()], Uplink::Routed);
-    row_works(ONE_PUBLIC, &[public, (private(2, 1), Uplink::DialsOut), (private(3, 1), Uplink::DialsOut)]);
+    row_works(
+        ONE_PUBLIC,
+        &[
+            public,
+            (private(2, 1), Uplink::DialsOut),
+            (private(3, 1), Uplink::DialsOut),
+        ],
+    );
 }
 
 #[test]
@@ -163,7 +242,10 @@ fn one_datacenter_with_a_public_address() {
 fn a_port_forwarded_to_the_only_server() {
     row_works(
         FORWARDED_TO_ONLY,
-        &[(private(1, 1), Uplink::Forwarded(private(1, 1))), (private(2, 1), Uplink::DialsOut)],
+        &[
+            (private(1, 1), Uplink::Forwarded(private(1, 1))),
+            (private(2, 1), Uplink::DialsOut),
+        ],
     );
 }
 
@@ -172,21 +254,33 @@ fn a_port_forwarded_to_the_only_server() {
 fn a_port_forwarded_to_one_of_three_servers() {
     row_works(
         FORWARDED_TO_ONE,
-        &[(private(1, 3), Uplink::Forwarded(private(1, 1))), (private(2, 1), Uplink::DialsOut)],
+        &[
+            (private(1, 3), Uplink::Forwarded(private(1, 1))),
+            (private(2, 1), Uplink::DialsOut),
+        ],
     );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_load_balancer() {
-    row_works(BALANCED, &[(private(1, 3), Uplink::Forwarded(private(1, 3))), (private(2, 1), Uplink::DialsOut)]);
+    row_works(
+        BALANCED,
+        &[
+            (private(1, 3), Uplink::Forwarded(private(1, 3))),
+            (private(2, 1), Uplink::DialsOut),
+        ],
+    );
 }
 
 /// dc1 and dc2 run, and the machines of dc3 wait.
 fn before_a_join() -> Deployment {
     let mut deployment = created(
         FORWARDED_TO_ONLY,
-        &[(private(1, 1), Uplink::Forwarded(private(1, 1))), (private(2, 1), Uplink::DialsOut)],
+        &[
+            (private(1, 1), Uplink::Forwarded(private(1, 1))),
+            (private(2, 1), Uplink::DialsOut),
+        ],
     );
     deployment.add_datacenter("dc3", &private(2, 1), &Uplink::DialsOut);
     deployment
@@ -197,11 +291,25 @@ fn before_a_join() -> Deployment {
 fn a_datacenter_that_is_added_later() {
     let deployment = before_a_join();
     let steps = &code_blocks("deploying.md", "## Add a datacenter")[0];
-    let step = |words: &str| steps.lines().find(|line| line.contains(words)).unwrap().split('#').next().unwrap();
+    let step = |words: &str| {
+        steps
+            .lines()
+            .find(|line| line.contains(words))
+            .unwrap()
+            .split('#')
+            .next()
+            .unwrap()
+    };
 
-    deployment.join("dc3", &step("federation join").replace("-out /etc/causeway", ""), &Options::default());
+    deployment.join(
+        "dc3",
+        &step("federation join").replace("-out /etc/causeway", ""),
+        &Options::default(),
+    );
     deployment.start_agents(&Options::default());
-    wait("the doctor to find no fault", TEST_TIMEOUT, || deployment.server("dc3").shell(step("federation doctor")));
+    wait("the doctor to find no fault", TEST_TIMEOUT, || {
+        deployment.server("dc3").shell(step("federation doctor"))
+    });
     works(&deployment);
 }
 
@@ -210,7 +318,9 @@ fn a_datacenter_that_is_added_later() {
 fn a_datacenter_behind_an_http_proxy() {
     let deployment = before_a_join();
     let address = Ipv4Addr::new(10, 2, 0, 100);
-    deployment.namespaces().filter("dc3", &format!("iifname lan ip saddr != {address} drop"));
+    deployment
+        .namespaces()
+        .filter("dc3", &format!("iifname lan ip saddr != {address} drop"));
     let proxy = deployment.namespaces().add_machine("dc3", "proxy", address);
     proxy.within(|| {
         let listener = TcpListener::bind((address, 3128)).unwrap();
@@ -221,7 +331,10 @@ fn a_datacenter_behind_an_http_proxy() {
         });
     });
 
-    let join = format!("causeway {}", command(PROXY_ONLY).replace("//proxy:", &format!("//{address}:")));
+    let join = format!(
+        "causeway {}",
+        command(PROXY_ONLY).replace("//proxy:", &format!("//{address}:"))
+    );
     deployment.join("dc3", &join, &Options::default());
     deployment.start_agents(&Options::default());
     works(&deployment);
@@ -230,9 +343,15 @@ fn a_datacenter_behind_an_http_proxy() {
 /// Serves one CONNECT request.
 fn tunnel(mut client: TcpStream) -> std::io::Result<()> {
     let mut from_client = BufReader::new(client.try_clone()?);
-    let head: Vec<String> =
-        (&mut from_client).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let head: Vec<String> = (&mut from_client)
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let target = head
+        .first()
+        .and_then(|line| line.split(' ').nth(1))
+        .unwrap_or_default();
     let mut server = TcpStream::connect(target)?;
     client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
 
@@ -251,9 +370,13 @@ fn keys_that_are_made_by_hand() {
     let mut deployment = Deployment::empty("by-hand");
     deployment.add_datacenter("dc1", &private(1, 3), &Uplink::Routed);
     deployment.add_datacenter("dc2", &private(2, 3), &Uplink::Routed);
-    let [keys, server, gateway] = <[String; 3]>::try_from(code_blocks("deploying.md", "## By hand")).unwrap();
+    let [keys, server, gateway] =
+        <[String; 3]>::try_from(code_blocks("deploying.md", "## By hand")).unwrap();
     let safe = deployment.server("dc1");
-    safe.shell(&format!("mkdir keys; cd keys; {keys}\nrm consul-agent-ca-key.pem")).unwrap();
+    safe.shell(&format!(
+        "mkdir keys; cd keys; {keys}\nrm consul-agent-ca-key.pem"
+    ))
+    .unwrap();
 
     for (number, datacenter) in [(1, "dc1"), (2, "dc2")] {
         let gossip_key = safe.run(&["keygen"]);
@@ -263,18 +386,27 @@ fn keys_that_are_made_by_hand() {
                 .replace("THE GOSSIP KEY OF dc1", gossip_key.trim())
                 .replace("dc1-server-consul-0", &format!("dc1-{certificate}"))
                 .replace("dc1-", &format!("{datacenter}-"))
-                .replace(r#""datacenter": "dc1""#, &format!(r#""datacenter": "{datacenter}""#))
+                .replace(
+                    r#""datacenter": "dc1""#,
+                    &format!(r#""datacenter": "{datacenter}""#),
+                )
                 .replace("10.1.0.", &format!("10.{number}.0."))
                 .replace("gw1.example.net", &format!("10.{number}.0.1"))
                 .replace("gw2.example.net", &format!("10.{}.0.1", 3 - number))
                 .replace("/etc/causeway", machine.config_dir.to_str().unwrap())
-                .replace("/var/lib/causeway", machine.home.join("data").to_str().unwrap());
+                .replace(
+                    "/var/lib/causeway",
+                    machine.home.join("data").to_str().unwrap(),
+                );
             serde_json::from_str(&text).unwrap()
         };
 
         for (index, machine) in deployment.servers(datacenter).into_iter().enumerate() {
             copy_directory(&safe.home.join("keys"), &machine.config_dir);
-            machine.write_config("server.json", &adapted(&server, machine, &format!("server-consul-{index}")));
+            machine.write_config(
+                "server.json",
+                &adapted(&server, machine, &format!("server-consul-{index}")),
+            );
             if index == 0 {
                 machine.write_config("gateway.json", &adapted(&gateway, machine, ""));
             }
@@ -283,7 +415,10 @@ fn keys_that_are_made_by_hand() {
 
         let agent = deployment.agent(datacenter);
         let mut config = adapted(&server, agent, "client-consul-0");
-        config.as_object_mut().unwrap().retain(|key, _| key != "server" && key != "bootstrap_expect");
+        config
+            .as_object_mut()
+            .unwrap()
+            .retain(|key, _| key != "server" && key != "bootstrap_expect");
         copy_directory(&safe.home.join("keys"), &agent.config_dir);
         agent.write_config("server.json", &config);
         deployment.start_web(agent, &json!(""));

@@ -12,8 +12,15 @@ use crate::fixture::{Deployment, Machine, succeeded};
 
 fn installed(program: &str) -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
-    let path = std::env::var_os("CLIENTS_DIR").map_or_else(default, PathBuf::from).join("conda/bin").join(program);
-    assert!(path.is_file(), "this test needs {}: run .ci/clients", path.display());
+    let path = std::env::var_os("CLIENTS_DIR")
+        .map_or_else(default, PathBuf::from)
+        .join("conda/bin")
+        .join(program);
+    assert!(
+        path.is_file(),
+        "this test needs {}: run .ci/clients",
+        path.display()
+    );
     path
 }
 
@@ -41,10 +48,14 @@ impl Drop for Daemon {
 }
 
 fn await_address(machine: &Machine, name: &str) {
-    wait(&format!("{name} at {}", machine.name), TEST_TIMEOUT, || match machine.dig(name, RecordType::A)? {
-        reply if reply.answers.is_empty() => Err(format!("{reply:?}")),
-        _ => Ok(()),
-    });
+    wait(
+        &format!("{name} at {}", machine.name),
+        TEST_TIMEOUT,
+        || match machine.dig(name, RecordType::A)? {
+            reply if reply.answers.is_empty() => Err(format!("{reply:?}")),
+            _ => Ok(()),
+        },
+    );
 }
 
 const JOB: &str = r#"
@@ -73,7 +84,8 @@ job "shop" {
 }
 "#;
 
-/// Workloads log in with their identities and get local tokens, which count as anonymous in other datacenters.
+/// Workloads log in with their identities and get local tokens, which count as anonymous in other
+/// datacenters.
 #[test]
 #[ignore = "needs clients and root"]
 fn a_nomad_template_reads_another_datacenter() {
@@ -86,8 +98,14 @@ fn a_nomad_template_reads_another_datacenter() {
     let token = deployment.token("dc1");
     let command = |args: &[&str]| {
         let mut command = machine.command(&nomad);
-        command.args(args).envs(&variables).env_remove("CONSUL_HTTP_TOKEN_FILE").env("CONSUL_HTTP_TOKEN", &token);
-        command.env("CHECKPOINT_DISABLE", "1").env("NOMAD_CLI_SHOW_HINTS", "0");
+        command
+            .args(args)
+            .envs(&variables)
+            .env_remove("CONSUL_HTTP_TOKEN_FILE")
+            .env("CONSUL_HTTP_TOKEN", &token);
+        command
+            .env("CHECKPOINT_DISABLE", "1")
+            .env("NOMAD_CLI_SHOW_HINTS", "0");
         command
     };
     let run = |args: &[&str]| {
@@ -106,22 +124,50 @@ fn a_nomad_template_reads_another_datacenter() {
         },
     });
     fs::write(machine.home.join("nomad.json"), config.to_string()).unwrap();
-    let _running = Daemon::start(machine, command(&["agent", "-dev", "-config", "nomad.json"]), "nomad.log");
+    let _running = Daemon::start(
+        machine,
+        command(&["agent", "-dev", "-config", "nomad.json"]),
+        "nomad.log",
+    );
     wait("Nomad to use its client", TEST_TIMEOUT, || {
-        run(&["node", "status"]).and_then(|text| if text.contains("ready") { Ok(()) } else { Err(text) })
+        run(&["node", "status"]).and_then(|text| {
+            if text.contains("ready") {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        })
     });
     wait("the setup", TEST_TIMEOUT, || {
-        run(&["setup", "consul", "-y", "-jwks-url", "http://127.0.0.1:4646/.well-known/jwks.json"])
+        run(&[
+            "setup",
+            "consul",
+            "-y",
+            "-jwks-url",
+            "http://127.0.0.1:4646/.well-known/jwks.json",
+        ])
     });
-    wait("the role in dc2", TEST_TIMEOUT, || machine.get("/v1/acl/role/name/nomad-default-tasks", &token).ok());
+    wait("the role in dc2", TEST_TIMEOUT, || {
+        machine
+            .get("/v1/acl/role/name/nomad-default-tasks", &token)
+            .ok()
+    });
 
     let output = machine.home.join("upstreams");
-    fs::write(machine.home.join("shop.nomad"), JOB.replace("OUTPUT", output.to_str().unwrap())).unwrap();
+    fs::write(
+        machine.home.join("shop.nomad"),
+        JOB.replace("OUTPUT", output.to_str().unwrap()),
+    )
+    .unwrap();
     run(&["job", "run", "-detach", "shop.nomad"]).unwrap();
-    wait("the rendered template", TEST_TIMEOUT, || match fs::read_to_string(&output).unwrap_or_default().as_str() {
-        "dc3-agent" => Ok(()),
-        other => Err(format!("{other:?}; see nomad.log")),
-    });
+    wait(
+        "the rendered template",
+        TEST_TIMEOUT,
+        || match fs::read_to_string(&output).unwrap_or_default().as_str() {
+            "dc3-agent" => Ok(()),
+            other => Err(format!("{other:?}; see nomad.log")),
+        },
+    );
     await_address(deployment.agent("dc1"), "shop.service.dc2.consul");
 }
 
@@ -152,16 +198,44 @@ fn vault_keeps_its_secrets_when_the_leader_dies() {
 
     let call = |method: &str, path: &str, token: &str, body: Value| {
         let answer = machine.within(|| {
-            http::request_with(8200, method, path, &[("X-Vault-Token", token)], body.to_string().as_bytes())
+            http::request_with(
+                8200,
+                method,
+                path,
+                &[("X-Vault-Token", token)],
+                body.to_string().as_bytes(),
+            )
         });
-        if answer.code == 204 { Ok(Value::Null) } else { answer.json() }
+        if answer.code == 204 {
+            Ok(Value::Null)
+        } else {
+            answer.json()
+        }
     };
     let keys = wait("Vault's keys", TEST_TIMEOUT, || {
-        call("PUT", "/v1/sys/init", "", json!({ "secret_shares": 1, "secret_threshold": 1 }))
+        call(
+            "PUT",
+            "/v1/sys/init",
+            "",
+            json!({ "secret_shares": 1, "secret_threshold": 1 }),
+        )
     });
     let root = keys["root_token"].as_str().unwrap();
-    call("PUT", "/v1/sys/unseal", "", json!({ "key": keys["keys"][0] })).unwrap();
-    wait("an active Vault", TEST_TIMEOUT, || call("POST", "/v1/sys/mounts/secret", root, json!({ "type": "kv" })));
+    call(
+        "PUT",
+        "/v1/sys/unseal",
+        "",
+        json!({ "key": keys["keys"][0] }),
+    )
+    .unwrap();
+    wait("an active Vault", TEST_TIMEOUT, || {
+        call(
+            "POST",
+            "/v1/sys/mounts/secret",
+            root,
+            json!({ "type": "kv" }),
+        )
+    });
 
     call("PUT", "/v1/secret/before", root, json!({ "value": "one" })).unwrap();
     await_address(deployment.agent("dc3"), "active.vault.service.dc1.consul");
@@ -171,7 +245,15 @@ fn vault_keeps_its_secrets_when_the_leader_dies() {
         call("PUT", "/v1/secret/after", root, json!({ "value": "two" }))
     });
     for (name, value) in [("before", "one"), ("after", "two")] {
-        assert_eq!(call("GET", &format!("/v1/secret/{name}"), root, json!({})).unwrap()["data"]["value"], value);
+        assert_eq!(
+            call("GET", &format!("/v1/secret/{name}"), root, json!({})).unwrap()["data"]["value"],
+            value
+        );
     }
-    assert_eq!(machine.get("/v1/kv/vault/logical/?keys", &deployment.token("dc1")).code, 200);
+    assert_eq!(
+        machine
+            .get("/v1/kv/vault/logical/?keys", &deployment.token("dc1"))
+            .code,
+        200
+    );
 }

@@ -9,12 +9,17 @@ use serde_json::json;
 
 use crate::fixture::{Deployment, Machine, Options, code_blocks, succeeded};
 
-/// Waits until `shop.corp.example` is a CNAME for `web` in the datacenter of `provider`, with its virtual address.
+/// Waits until `shop.corp.example` is a CNAME for `web` in the datacenter of `provider`, with its
+/// virtual address.
 fn await_shop_in(agent: &Machine, provider: &Machine) {
     let service = format!("web.service.{}.consul", provider.datacenter);
     wait(&format!("shop to be {service}"), TEST_TIMEOUT, || {
         let direct = agent.dig(&service, RecordType::A)?.answers;
-        match agent.dig("shop.corp.example", RecordType::A)?.answers.as_slice() {
+        match agent
+            .dig("shop.corp.example", RecordType::A)?
+            .answers
+            .as_slice()
+        {
             [RData::CNAME(target), RData::A(address)]
                 if target.0.to_ascii() == format!("{service}.")
                     && direct == [RData::A(*address)]
@@ -37,13 +42,27 @@ fn a_zone_leads_to_a_remote_service_and_follows_reloads() {
             let file = machine.config_dir.join("corp.zone");
             fs::write(&file, zone).unwrap();
             let zones = json!([{ "name": "corp.example", "file": file }]);
-            machine.write_config("zones.json", &json!({ "dns_config": { "zones": zones }, "log_level": "debug" }));
+            machine.write_config(
+                "zones.json",
+                &json!({ "dns_config": { "zones": zones }, "log_level": "debug" }),
+            );
         }
     };
-    let deployment = Deployment::start_with("zones", &Options { prepare: &prepare, ..Options::default() });
+    let deployment = Deployment::start_with(
+        "zones",
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
     let agent = deployment.agent("dc1");
     let file = agent.config_dir.join("corp.zone");
-    let reload = || agent.put("/v1/agent/reload", &deployment.token("dc1"), "").ok().map(drop);
+    let reload = || {
+        agent
+            .put("/v1/agent/reload", &deployment.token("dc1"), "")
+            .ok()
+            .map(drop)
+    };
     await_shop_in(agent, deployment.agent("dc2"));
 
     fs::write(&file, zone.replace("dc2", "dc3")).unwrap();
@@ -58,7 +77,10 @@ fn a_zone_leads_to_a_remote_service_and_follows_reloads() {
         assert!(error.contains(&location), "{error}");
     }
     await_shop_in(agent, deployment.agent("dc3"));
-    assert_eq!(agent.dig("new.corp.example", RecordType::A).unwrap().code, ResponseCode::NXDomain);
+    assert_eq!(
+        agent.dig("new.corp.example", RecordType::A).unwrap().code,
+        ResponseCode::NXDomain
+    );
 
     let log = agent.log();
     assert!(log.contains("DEBUG") && !log.contains("hickory"), "{log}");

@@ -1,4 +1,5 @@
-//! Clients under fault injection: each sends one request at a time and records the call, its times and the response.
+//! Clients under fault injection: each sends one request at a time and records the call, its times
+//! and the response.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
@@ -22,7 +23,8 @@ use crate::http::{self, Client, NoResponse};
 
 /// Timeout of a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a read, which can be retried at once. It is short, so that requests queued at a paused server started only shortly before it resumes.
+/// Timeout of a read, which can be retried at once. It is short, so that requests queued at a
+/// paused server started only shortly before it resumes.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pairs of keys in use at a time.
 pub const PAIRS: usize = 6;
@@ -101,7 +103,10 @@ fn key(pair: PairId, slot: Slot) -> String {
 /// Value and index of a KV entry in JSON.
 fn entry(json: &Json) -> Option<(Value, Index)> {
     let text = BASE64.decode(json["Value"].as_str()?).ok()?;
-    Some((std::str::from_utf8(&text).ok()?.parse().ok()?, json["ModifyIndex"].as_u64()?))
+    Some((
+        std::str::from_utf8(&text).ok()?.parse().ok()?,
+        json["ModifyIndex"].as_u64()?,
+    ))
 }
 
 /// Outcome of a request.
@@ -116,7 +121,9 @@ fn outcome(result: Result<http::Answer, NoResponse>) -> Outcome {
     match result {
         Err(NoResponse::Unsent) => Outcome::Refused,
         Err(NoResponse::Unknown(_)) => Outcome::Unknown,
-        Ok(answer) if answer.code == 500 && answer.text().contains("No cluster leader") => Outcome::Refused,
+        Ok(answer) if answer.code == 500 && answer.text().contains("No cluster leader") => {
+            Outcome::Refused
+        }
         Ok(answer) if matches!(answer.code, 200 | 404 | 409) => Outcome::Answer(answer),
         Ok(_) => Outcome::Unknown,
     }
@@ -135,10 +142,18 @@ impl KeyClient {
     pub fn new(endpoint: Endpoint, world: Arc<World>, id: usize) -> Self {
         let http = endpoint.client(WRITE_TIMEOUT);
         let reads = endpoint.client(READ_TIMEOUT);
-        Self { endpoint, world, id, http, reads, log: Registers::default() }
+        Self {
+            endpoint,
+            world,
+            id,
+            http,
+            reads,
+            log: Registers::default(),
+        }
     }
 
-    /// Waits for a read as long as for a write: for reads that have to succeed, while no server is paused.
+    /// Waits for a read as long as for a write: for reads that have to succeed, while no server is
+    /// paused.
     pub fn patient(mut self) -> Self {
         self.reads = self.endpoint.client(WRITE_TIMEOUT);
         self
@@ -150,16 +165,25 @@ impl KeyClient {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut known: BTreeMap<(PairId, Slot), (Option<Value>, Index)> = BTreeMap::new();
         while self.world.goes_on() {
-            let pair = (self.world.round.load(Ordering::SeqCst), rng.random_range(0..PAIRS));
+            let pair = (
+                self.world.round.load(Ordering::SeqCst),
+                rng.random_range(0..PAIRS),
+            );
             known.retain(|((round, _), _), _| *round == pair.0);
             let slot = rng.random_range(0..2);
             let seen = |slot| known.get(&(pair, slot)).copied().unwrap_or((None, 0));
             let mode = ["", "?consistent"][rng.random_range(0..2)];
-            // One client of each server only reads, since the others wait for their writes while it is cut off.
+            // One client of each server only reads, since the others wait for their writes while it
+            // is cut off.
             let responded = match rng.random_range(if self.id % 10 == 2 { 68 } else { 0 }..100) {
                 0..25 => {
                     let value = self.world.value();
-                    self.write(pair, Call::Put(slot, value), &format!("/v1/kv/{}", key(pair, slot)), value)
+                    self.write(
+                        pair,
+                        Call::Put(slot, value),
+                        &format!("/v1/kv/{}", key(pair, slot)),
+                        value,
+                    )
                 }
                 25..45 => {
                     let ((expected, index), value) = (seen(slot), self.world.value());
@@ -172,7 +196,8 @@ impl KeyClient {
                     self.transaction(pair, Call::PutBoth(values), 0)
                 }
                 56..62 => {
-                    let ((expected, index), values) = (seen(0), [self.world.value(), self.world.value()]);
+                    let ((expected, index), values) =
+                        (seen(0), [self.world.value(), self.world.value()]);
                     // Index 0 requires that the key does not exist.
                     self.transaction(pair, Call::CasBoth(expected, values), index)
                 }
@@ -194,21 +219,38 @@ impl KeyClient {
     }
 
     fn note(&mut self, pair: PairId, start: Time, call: Call, answer: Option<Answer>) -> bool {
-        let end = if answer.is_none() { OPEN } else { self.world.now() };
+        let end = if answer.is_none() {
+            OPEN
+        } else {
+            self.world.now()
+        };
         let responded = answer.as_ref().is_some_and(|a| *a != Answer::Refused);
-        self.log.history.push((pair, Op { client: self.id, start, end, call, answer }));
+        self.log.history.push((
+            pair,
+            Op {
+                client: self.id,
+                start,
+                end,
+                call,
+                answer,
+            },
+        ));
         responded
     }
 
     fn saw(&mut self, pair: PairId, slot: Slot, entry: Option<(Value, Index)>) {
-        self.log.indexes.extend(entry.map(|(value, index)| ((pair, slot), index, value)));
+        self.log
+            .indexes
+            .extend(entry.map(|(value, index)| ((pair, slot), index, value)));
     }
 
     /// Writes, with or without a condition.
     fn write(&mut self, pair: PairId, call: Call, path: &str, value: Value) -> bool {
         let start = self.world.now();
         let answer = match outcome(self.http.request("PUT", path, value.to_string().as_bytes())) {
-            Outcome::Answer(answer) if answer.code == 200 => Some(Answer::Done(answer.text().trim() == "true")),
+            Outcome::Answer(answer) if answer.code == 200 => {
+                Some(Answer::Done(answer.text().trim() == "true"))
+            }
             Outcome::Refused => Some(Answer::Refused),
             _ => None,
         };
@@ -216,9 +258,14 @@ impl KeyClient {
     }
 
     fn delete(&mut self, pair: PairId) -> bool {
-        // The second key only: the check of stale reads compares indexes, which deletions do not have.
+        // The second key only: the check of stale reads compares indexes, which deletions do not
+        // have.
         let start = self.world.now();
-        let answer = match outcome(self.http.request("DELETE", &format!("/v1/kv/{}", key(pair, 1)), b"")) {
+        let answer = match outcome(self.http.request(
+            "DELETE",
+            &format!("/v1/kv/{}", key(pair, 1)),
+            b"",
+        )) {
             Outcome::Answer(answer) if answer.code == 200 => Some(Answer::Done(true)),
             Outcome::Refused => Some(Answer::Refused),
             _ => None,
@@ -229,7 +276,11 @@ impl KeyClient {
     fn transaction(&mut self, pair: PairId, call: Call, index: Index) -> bool {
         let set = |verb: &str, slot: Slot, value: Value| json!({"KV": {"Verb": verb, "Key": key(pair, slot), "Value": BASE64.encode(value.to_string()), "Index": index}});
         let writes = call.writes();
-        let first = if matches!(call, Call::CasBoth(..)) { "cas" } else { "set" };
+        let first = if matches!(call, Call::CasBoth(..)) {
+            "cas"
+        } else {
+            "set"
+        };
         let body = json!([set(first, 0, writes[0].1), set("set", 1, writes[1].1)]).to_string();
         let start = self.world.now();
         let answer = match outcome(self.http.request("PUT", "/v1/txn", body.as_bytes())) {
@@ -242,16 +293,23 @@ impl KeyClient {
     }
 
     fn read_both(&mut self, pair: PairId) -> bool {
-        let body = json!([{"KV": {"Verb": "get-tree", "Key": format!("r{}/{}/", pair.0, pair.1)}}]).to_string();
+        let body = json!([{"KV": {"Verb": "get-tree", "Key": format!("r{}/{}/", pair.0, pair.1)}}])
+            .to_string();
         let start = self.world.now();
         let answer = match outcome(self.http.request("PUT", "/v1/txn", body.as_bytes())) {
             Outcome::Answer(answer) if answer.code == 200 => {
                 let json = answer.json();
                 let entries = json["Results"].as_array().cloned().unwrap_or_default();
-                let of =
-                    |slot| entries.iter().find(|e| e["KV"]["Key"] == key(pair, slot)).and_then(|e| entry(&e["KV"]));
+                let of = |slot| {
+                    entries
+                        .iter()
+                        .find(|e| e["KV"]["Key"] == key(pair, slot))
+                        .and_then(|e| entry(&e["KV"]))
+                };
                 let both = [of(0), of(1)];
-                both.into_iter().enumerate().for_each(|(slot, entry)| self.saw(pair, slot, entry));
+                both.into_iter()
+                    .enumerate()
+                    .for_each(|(slot, entry)| self.saw(pair, slot, entry));
                 Some(Answer::Both(both.map(|e| e.map(|(value, _)| value))))
             }
             Outcome::Refused => Some(Answer::Refused),
@@ -261,12 +319,25 @@ impl KeyClient {
     }
 
     /// Reads the current value. Returns whether there was a response, and what it showed.
-    pub fn read(&mut self, pair: PairId, slot: Slot, mode: &str) -> (bool, Option<(Option<Value>, Index)>) {
+    pub fn read(
+        &mut self,
+        pair: PairId,
+        slot: Slot,
+        mode: &str,
+    ) -> (bool, Option<(Option<Value>, Index)>) {
         let start = self.world.now();
         let mut seen = None;
-        let answer = match outcome(self.reads.request("GET", &format!("/v1/kv/{}{mode}", key(pair, slot)), b"")) {
+        let answer = match outcome(self.reads.request(
+            "GET",
+            &format!("/v1/kv/{}{mode}", key(pair, slot)),
+            b"",
+        )) {
             Outcome::Answer(answer) if answer.code != 409 => {
-                let entry = if answer.code == 200 { entry(&answer.json()[0]) } else { None };
+                let entry = if answer.code == 200 {
+                    entry(&answer.json()[0])
+                } else {
+                    None
+                };
                 self.saw(pair, slot, entry);
                 seen = Some((entry.map(|e| e.0), entry.map_or(0, |e| e.1)));
                 Some(Answer::Value(entry.map(|(value, _)| value)))
@@ -280,18 +351,31 @@ impl KeyClient {
     fn stale(&mut self, pair: PairId) -> bool {
         let start = self.world.now();
         let server = (self.endpoint.server, self.endpoint.incarnation());
-        let Outcome::Answer(answer) =
-            outcome(self.reads.request("GET", &format!("/v1/kv/{}?stale", key(pair, 0)), b""))
-        else {
+        let Outcome::Answer(answer) = outcome(self.reads.request(
+            "GET",
+            &format!("/v1/kv/{}?stale", key(pair, 0)),
+            b"",
+        )) else {
             return false;
         };
-        let entry = if answer.code == 200 { entry(&answer.json()[0]) } else { None };
+        let entry = if answer.code == 200 {
+            entry(&answer.json()[0])
+        } else {
+            None
+        };
         let contact = answer.number("x-consul-lastcontact") * 1_000_000;
         let index = entry.map_or(0, |e| e.1);
         let end = self.world.now();
         // If the server restarted meanwhile, the response belongs to neither start.
         if self.endpoint.incarnation() == server.1 {
-            let seen = Sighting { client: self.id, server, start, end, index, contact };
+            let seen = Sighting {
+                client: self.id,
+                server,
+                start,
+                end,
+                index,
+                contact,
+            };
             self.log.stale.push(((pair, 0), seen, entry.map(|e| e.0)));
         }
         self.saw(pair, 0, entry);
@@ -302,8 +386,14 @@ impl KeyClient {
 /// Round and number of a lock; number [`LOCKS`] has expiring sessions.
 pub type LockId = (usize, usize);
 
-/// Competes for locks until the run stops: with sessions that are destroyed and, for one lock, with sessions that expire.
-pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(LockId, locks::Operation)> {
+/// Competes for locks until the run stops: with sessions that are destroyed and, for one lock, with
+/// sessions that expire.
+pub fn locker(
+    endpoint: &Endpoint,
+    world: &World,
+    id: usize,
+    seed: u64,
+) -> Vec<(LockId, locks::Operation)> {
     endpoint.enter();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut http = endpoint.client(WRITE_TIMEOUT);
@@ -314,14 +404,29 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
     let mut made: BTreeMap<LockId, usize> = BTreeMap::new();
     while world.goes_on() {
         let round = world.round.load(Ordering::SeqCst);
-        let current = |n| if n == LOCKS { (round - round % ROUNDS_PER_EXPIRING_LOCK, n) } else { (round, n) };
+        let current = |n| {
+            if n == LOCKS {
+                (round - round % ROUNDS_PER_EXPIRING_LOCK, n)
+            } else {
+                (round, n)
+            }
+        };
         let lock = current(rng.random_range(0..=LOCKS));
         own.retain(|lock, _| *lock == current(lock.1));
         let expires = lock.1 == LOCKS;
         let path = format!("/v1/kv/lock/{}/{}", lock.0, lock.1);
         let mut note = |start: Time, call, answer: Option<locks::Answer>| {
             let end = if answer.is_none() { OPEN } else { world.now() };
-            history.push((lock, Op { client: id, start, end, call, answer }));
+            history.push((
+                lock,
+                Op {
+                    client: id,
+                    start,
+                    end,
+                    call,
+                    answer,
+                },
+            ));
         };
         let Some((session, number)) = own.get(&lock).cloned() else {
             // The checker has 64 numbers for all clients of a lock.
@@ -331,15 +436,24 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
                 harness::poll_delay();
                 continue;
             }
-            let ttl = if expires { json!(format!("{}ms", SESSION_TTL.as_millis())) } else { json!("") };
+            let ttl = if expires {
+                json!(format!("{}ms", SESSION_TTL.as_millis()))
+            } else {
+                json!("")
+            };
             let body =
                 json!({"NodeChecks": [], "LockDelay": format!("{}ms", LOCK_DELAY.as_millis()), "TTL": ttl}).to_string();
             let start = world.now();
-            if let Outcome::Answer(answer) = outcome(http.request("PUT", "/v1/session/create", body.as_bytes()))
+            if let Outcome::Answer(answer) =
+                outcome(http.request("PUT", "/v1/session/create", body.as_bytes()))
                 && let Some(uuid) = answer.json()["ID"].as_str()
             {
                 let number = world.session(lock, uuid);
-                note(start, locks::Call::Create(number), Some(locks::Answer::Done(true)));
+                note(
+                    start,
+                    locks::Call::Create(number),
+                    Some(locks::Answer::Done(true)),
+                );
                 own.insert(lock, (uuid.to_owned(), number));
             } else {
                 harness::poll_delay();
@@ -347,15 +461,31 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
             continue;
         };
         let (method, path, call) = match rng.random_range(0..20) {
-            0..8 => ("PUT", format!("{path}?acquire={session}"), locks::Call::Acquire(number)),
-            8..12 => ("PUT", format!("{path}?release={session}"), locks::Call::Release(number)),
+            0..8 => (
+                "PUT",
+                format!("{path}?acquire={session}"),
+                locks::Call::Acquire(number),
+            ),
+            8..12 => (
+                "PUT",
+                format!("{path}?release={session}"),
+                locks::Call::Release(number),
+            ),
             // The client disappears, and its session has to expire.
             12 if expires && rng.random_range(0..20) == 0 => {
                 own.remove(&lock);
                 continue;
             }
-            12..14 if !expires => ("PUT", format!("/v1/session/destroy/{session}"), locks::Call::Destroy(number)),
-            12..17 if expires => ("PUT", format!("/v1/session/renew/{session}"), locks::Call::Renew(number)),
+            12..14 if !expires => (
+                "PUT",
+                format!("/v1/session/destroy/{session}"),
+                locks::Call::Destroy(number),
+            ),
+            12..17 if expires => (
+                "PUT",
+                format!("/v1/session/renew/{session}"),
+                locks::Call::Renew(number),
+            ),
             _ => {
                 let start = world.now();
                 let answer = match outcome(http.request("GET", &path, b"")) {
@@ -363,10 +493,14 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
                         let json = answer.json();
                         match json[0]["Session"].as_str() {
                             None => Some(locks::Answer::Holder(None)),
-                            Some(uuid) => world.number(lock, uuid).map(|n| locks::Answer::Holder(Some(n))),
+                            Some(uuid) => world
+                                .number(lock, uuid)
+                                .map(|n| locks::Answer::Holder(Some(n))),
                         }
                     }
-                    Outcome::Answer(answer) if answer.code == 404 => Some(locks::Answer::Holder(None)),
+                    Outcome::Answer(answer) if answer.code == 404 => {
+                        Some(locks::Answer::Holder(None))
+                    }
                     Outcome::Refused => Some(locks::Answer::Refused),
                     _ => None,
                 };
@@ -376,13 +510,14 @@ pub fn locker(endpoint: &Endpoint, world: &World, id: usize, seed: u64) -> Vec<(
         };
         let start = world.now();
         let result = http.request(method, &path, b"held");
-        let invalid =
-            result.as_ref().is_ok_and(|a| a.text().contains("invalid session") || a.text().contains("not found"));
+        let invalid = result
+            .as_ref()
+            .is_ok_and(|a| a.text().contains("invalid session") || a.text().contains("not found"));
         let answer = match outcome(result) {
             _ if invalid => Some(locks::Answer::NoSession),
-            Outcome::Answer(answer) if answer.code == 200 => {
-                Some(locks::Answer::Done(matches!(call, locks::Call::Renew(_)) || answer.text().trim() == "true"))
-            }
+            Outcome::Answer(answer) if answer.code == 200 => Some(locks::Answer::Done(
+                matches!(call, locks::Call::Renew(_)) || answer.text().trim() == "true",
+            )),
             Outcome::Refused => Some(locks::Answer::Refused),
             _ => None,
         };
@@ -408,7 +543,9 @@ pub fn is_own(path: &str) -> bool {
 /// KV entries with their values, or instances of a service with their tags.
 pub fn shown(answer: &Json) -> String {
     let entries = answer.as_array().into_iter().flatten();
-    entries.map(|e| format!("{}={}{};", e["Key"], e["Value"], e["Service"]["Tags"])).collect()
+    entries
+        .map(|e| format!("{}={}{};", e["Key"], e["Value"], e["Service"]["Tags"]))
+        .collect()
 }
 
 /// Follows keys or a service by blocking queries; a view, which does not support them, by polling.
@@ -443,7 +580,9 @@ pub fn watcher(endpoint: &Endpoint, world: &World, path: &str, last: &Last) -> V
         let index = answer.number("x-consul-index");
         if view {
             harness::poll_delay();
-            if responses.last().is_some_and(|last| (last.server, last.index, &last.value) == (server, index, &value)) {
+            if responses.last().is_some_and(|last| {
+                (last.server, last.index, &last.value) == (server, index, &value)
+            }) {
                 continue;
             }
         }

@@ -1,5 +1,6 @@
-//! Repeated crashes on the same data: SIGKILL during writes, with a disk that loses unsynced data; a flipped bit, a full or read-only disk,
-//! a lost directory. Acknowledged writes survive, damage is reported, and a server that lost its log does not vote with its old identity.
+//! Repeated crashes on the same data: SIGKILL during writes, with a disk that loses unsynced data;
+//! a flipped bit, a full or read-only disk, a lost directory. Acknowledged writes survive, damage
+//! is reported, and a server that lost its log does not vote with its old identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,7 +25,13 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(300);
 type Acknowledged = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 
 /// Writes unique keys until `stop`, and records the acknowledged ones.
-fn writer(endpoint: &Endpoint, name: &str, seed: u64, stop: &AtomicBool, acknowledged: &Acknowledged) {
+fn writer(
+    endpoint: &Endpoint,
+    name: &str,
+    seed: u64,
+    stop: &AtomicBool,
+    acknowledged: &Acknowledged,
+) {
     endpoint.enter();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut http = endpoint.client(Duration::from_secs(3));
@@ -33,21 +40,31 @@ fn writer(endpoint: &Endpoint, name: &str, seed: u64, stop: &AtomicBool, acknowl
             return;
         }
         let key = format!("{name}/{n}");
-        let len = if rng.random_range(0..4) == 0 { rng.random_range(500..6000) } else { rng.random_range(1..60) };
+        let len = if rng.random_range(0..4) == 0 {
+            rng.random_range(500..6000)
+        } else {
+            rng.random_range(1..60)
+        };
         let mut value = vec![0_u8; len];
         // Some values are zeros, which on disk look like unwritten space.
         if rng.random_range(0..4) > 0 {
             rng.fill(&mut value[..]);
         }
         match http.request("PUT", &format!("/v1/kv/{key}"), &value) {
-            Ok(answer) if answer.code == 200 => drop(acknowledged.lock().unwrap().insert(key, value)),
+            Ok(answer) if answer.code == 200 => {
+                drop(acknowledged.lock().unwrap().insert(key, value))
+            }
             _ => harness::poll_delay(),
         }
     }
 }
 
 /// Keys below a prefix, as returned by a server.
-fn below(datacenter: &Datacenter, server: usize, prefix: &str) -> Result<BTreeMap<String, Vec<u8>>, String> {
+fn below(
+    datacenter: &Datacenter,
+    server: usize,
+    prefix: &str,
+) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let path = format!("/v1/kv/{prefix}?recurse");
     let answer = datacenter.ask_within(server, Duration::from_secs(10), "GET", &path, b"")?;
     match answer.code {
@@ -55,8 +72,10 @@ fn below(datacenter: &Datacenter, server: usize, prefix: &str) -> Result<BTreeMa
             let json = answer.json();
             let entries = json.as_array().ok_or("no list")?.iter();
             let pair = |e: &serde_json::Value| {
-                let value =
-                    e["Value"].as_str().map_or(Ok(Vec::new()), |v| BASE64.decode(v)).map_err(|e| e.to_string())?;
+                let value = e["Value"]
+                    .as_str()
+                    .map_or(Ok(Vec::new()), |v| BASE64.decode(v))
+                    .map_err(|e| e.to_string())?;
                 Ok((e["Key"].as_str().ok_or("no key")?.to_owned(), value))
             };
             entries.map(pair).collect()
@@ -74,7 +93,9 @@ pub fn verify(
     acknowledged: &BTreeMap<String, Vec<u8>>,
     after: &str,
 ) {
-    let found = wait("a read of what was written", TEST_TIMEOUT, || below(datacenter, server, prefix));
+    let found = wait("a read of what was written", TEST_TIMEOUT, || {
+        below(datacenter, server, prefix)
+    });
     for (key, value) in acknowledged {
         let has = found.get(key);
         assert!(
@@ -98,9 +119,14 @@ fn keep(
     acknowledged: &BTreeMap<String, Vec<u8>>,
     retained: &mut BTreeMap<String, Vec<u8>>,
 ) {
-    let Some(value) = acknowledged.values().next() else { return };
+    let Some(value) = acknowledged.values().next() else {
+        return;
+    };
     let key = format!("kept/{name}");
-    if datacenter.request(server, "PUT", &format!("/v1/kv/{key}"), value).is_ok_and(|a| a.code == 200) {
+    if datacenter
+        .request(server, "PUT", &format!("/v1/kv/{key}"), value)
+        .is_ok_and(|a| a.code == 200)
+    {
         retained.insert(key, value.clone());
     }
     let _ = datacenter.request(server, "DELETE", &format!("/v1/kv/{name}/?recurse"), b"");
@@ -110,20 +136,32 @@ fn keep(
 pub fn used(bytes: &[u8]) -> usize {
     // By blocks first: a segment is 16 MB, nearly all of it zeros.
     const ZEROS: [u8; 4096] = [0; 4096];
-    let blocks = bytes.chunks(ZEROS.len()).rposition(|block| *block != ZEROS[..block.len()]).map_or(0, |i| i + 1);
+    let blocks = bytes
+        .chunks(ZEROS.len())
+        .rposition(|block| *block != ZEROS[..block.len()])
+        .map_or(0, |i| i + 1);
     let end = bytes.len().min(blocks * ZEROS.len());
-    bytes[..end].iter().rposition(|b| *b != 0).map_or(0, |i| i + 1)
+    bytes[..end]
+        .iter()
+        .rposition(|b| *b != 0)
+        .map_or(0, |i| i + 1)
 }
 
 pub fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
-    let mut files: Vec<PathBuf> = entries.filter(|p| p.extension().is_some_and(|e| e == extension)).collect();
+    let entries = std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|e| e.path());
+    let mut files: Vec<PathBuf> = entries
+        .filter(|p| p.extension().is_some_and(|e| e == extension))
+        .collect();
     files.sort();
     files
 }
 
-/// Flips one bit in the used part of the log or a snapshot. Returns the file, the position and the former content. Every second time near
-/// the end of the log, where damage resembles a torn write.
+/// Flips one bit in the used part of the log or a snapshot. Returns the file, the position and the
+/// former content. Every second time near the end of the log, where damage resembles a torn write.
 fn flip(raft: &Path, rng: &mut StdRng) -> (PathBuf, usize, Vec<u8>) {
     let log = files(&raft.join("wal"), "wal");
     let newest = log.last().filter(|_| rng.random_range(0..2) == 0).cloned();
@@ -162,7 +200,8 @@ pub fn start(datacenter: &mut Datacenter, i: usize) -> Option<String> {
 fn is_named(refusal: &str, path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy().into_owned();
     let snapshot = path.extension().is_some_and(|e| e == "snap");
-    (refusal.contains(&name) || snapshot && refusal.contains("snapshots")) && (snapshot || refusal.contains("at byte"))
+    (refusal.contains(&name) || snapshot && refusal.contains("snapshots"))
+        && (snapshot || refusal.contains("at byte"))
 }
 
 struct Stops<'a>(&'a AtomicBool);
@@ -193,7 +232,9 @@ pub fn write_for_a_while(
             scope.spawn(move || writer(&endpoint, &name, seed, stop, acknowledged));
         }
         wait("a write", TEST_TIMEOUT, || {
-            (!acknowledged.lock().unwrap().is_empty()).then_some(()).ok_or("none".to_owned())
+            (!acknowledged.lock().unwrap().is_empty())
+                .then_some(())
+                .ok_or("none".to_owned())
         });
         harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(0..250)));
         then();
@@ -229,7 +270,9 @@ fn seed() -> u64 {
 }
 
 fn rounds(short: usize, share: fn(usize) -> usize) -> usize {
-    let configured = std::env::var("LENGTH").ok().and_then(|rounds| rounds.parse::<usize>().ok());
+    let configured = std::env::var("LENGTH")
+        .ok()
+        .and_then(|rounds| rounds.parse::<usize>().ok());
     configured.map_or(short, share)
 }
 
@@ -248,13 +291,18 @@ fn crash_alone() {
         let name = format!("c{round}");
         let full = round % 7 == 5;
         let flipped = matches!(round % 7, 1 | 3 | 4);
-        // Every second time all of the log is acknowledged, and nothing follows the damage that would reveal it.
+        // Every second time all of the log is acknowledged, and nothing follows the damage that
+        // would reveal it.
         let calm = flipped && rng.random_range(0..2) == 0;
         let acknowledged = write_for_a_while(&datacenter, &name, &mut rng, || {
             if full {
                 // Some writes hit the full disk.
                 datacenter.turn(0, Knob::Error, FULL);
-                let refused = || datacenter.request(0, "PUT", "/v1/kv/full", b"x").is_ok_and(|a| a.code == 200);
+                let refused = || {
+                    datacenter
+                        .request(0, "PUT", "/v1/kv/full", b"x")
+                        .is_ok_and(|a| a.code == 200)
+                };
                 assert!(!refused(), "a write was acknowledged that no disk took");
             }
             if !calm && !full {
@@ -265,10 +313,16 @@ fn crash_alone() {
             // The server cannot trust its disk any more and exits with the reason.
             wait("a server without a disk to end", TEST_TIMEOUT, || {
                 let child = datacenter.federation.nodes[0].child.as_mut().unwrap();
-                child.try_wait().unwrap().ok_or_else(|| "it runs".to_owned())
+                child
+                    .try_wait()
+                    .unwrap()
+                    .ok_or_else(|| "it runs".to_owned())
             });
             let log = datacenter.node(0).log();
-            assert!(log.contains("cannot go on") && log.contains("No space left on device"), "{log}");
+            assert!(
+                log.contains("cannot go on") && log.contains("No space left on device"),
+                "{log}"
+            );
         }
         datacenter.kill(0);
         datacenter.turn(0, Knob::Error, 0);
@@ -278,8 +332,15 @@ fn crash_alone() {
                 let bad = std::fs::read(&path).unwrap();
                 match start(&mut datacenter, 0) {
                     Some(refusal) => {
-                        assert!(is_named(&refusal, &path), "byte {at} of {} was changed: {refusal}", path.display());
-                        assert!(std::fs::read(&path).unwrap() == bad, "a damaged file was changed");
+                        assert!(
+                            is_named(&refusal, &path),
+                            "byte {at} of {} was changed: {refusal}",
+                            path.display()
+                        );
+                        assert!(
+                            std::fs::read(&path).unwrap() == bad,
+                            "a damaged file was changed"
+                        );
                         std::fs::write(&path, good).unwrap();
                         "a flipped bit, refused"
                     }
@@ -289,8 +350,12 @@ fn crash_alone() {
             }
             6 => {
                 datacenter.turn(0, Knob::Error, READ_ONLY);
-                let refusal = start(&mut datacenter, 0).expect("a start on a disk that cannot be written");
-                assert!(refusal.contains("Read-only file system") && refusal.contains("data"), "{refusal}");
+                let refusal =
+                    start(&mut datacenter, 0).expect("a start on a disk that cannot be written");
+                assert!(
+                    refusal.contains("Read-only file system") && refusal.contains("data"),
+                    "{refusal}"
+                );
                 datacenter.turn(0, Knob::Error, 0);
                 "a read-only disk"
             }
@@ -303,7 +368,13 @@ fn crash_alone() {
         {
             panic!("round {round}, {what}: it does not start again: {refusal}");
         }
-        verify(&datacenter, 0, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
+        verify(
+            &datacenter,
+            0,
+            &format!("{name}/"),
+            &acknowledged,
+            &format!("round {round}, {what}"),
+        );
         keep(&datacenter, 0, &name, &acknowledged, &mut retained);
         if round % 20 == 19 || round + 1 == rounds {
             verify(&datacenter, 0, "kept/", &retained, "many rounds");
@@ -324,14 +395,19 @@ fn crash_of_three() {
     let mut retained = BTreeMap::new();
     for round in 0..rounds {
         let name = format!("c{round}");
-        let leader = wait("a leader", TEST_TIMEOUT, || datacenter.leader().ok_or("none".to_owned()));
+        let leader = wait("a leader", TEST_TIMEOUT, || {
+            datacenter.leader().ok_or("none".to_owned())
+        });
         let other = (leader + rng.random_range(1..3)) % 3;
         let (what, victims) = match round % 10 {
             0 | 5 => ("all killed", vec![0, 1, 2]),
             1 | 6 => ("the leader killed", vec![leader]),
             2 => ("a lost directory", vec![other]),
             3 | 7 => ("the leader's disk full", vec![leader]),
-            4 => ("a flipped bit", vec![[leader, other][rng.random_range(0..2)]]),
+            4 => (
+                "a flipped bit",
+                vec![[leader, other][rng.random_range(0..2)]],
+            ),
             8 => ("the leader's disk read-only", vec![leader]),
             _ => ("two killed", vec![leader, other]),
         };
@@ -347,20 +423,31 @@ fn crash_of_three() {
                 datacenter.turn(leader, Knob::Error, error);
                 // The others continue without it.
                 wait("a write without the leader's disk", TEST_TIMEOUT, || {
-                    let answer = datacenter.request(other, "PUT", &format!("/v1/kv/{name}/on"), b"on")?;
-                    if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
+                    let answer =
+                        datacenter.request(other, "PUT", &format!("/v1/kv/{name}/on"), b"on")?;
+                    if answer.code == 200 {
+                        Ok(())
+                    } else {
+                        Err(answer.text())
+                    }
                 });
             }
             kill_now(&datacenter, victims.iter().copied());
         });
         victims.iter().for_each(|i| datacenter.kill(*i));
-        victims.iter().for_each(|i| datacenter.turn(*i, Knob::Error, 0));
+        victims
+            .iter()
+            .for_each(|i| datacenter.turn(*i, Knob::Error, 0));
         let raft = datacenter.node(victims[0]).dir.join("data/raft");
         let mut gone = what == "a lost directory";
         if what == "a flipped bit" {
             let (path, at, _) = flip(&raft, &mut rng);
             if let Some(refusal) = start(&mut datacenter, victims[0]) {
-                assert!(is_named(&refusal, &path), "byte {at} of {} was changed: {refusal}", path.display());
+                assert!(
+                    is_named(&refusal, &path),
+                    "byte {at} of {} was changed: {refusal}",
+                    path.display()
+                );
                 gone = true;
             }
         }
@@ -368,9 +455,16 @@ fn crash_of_three() {
             // As the refusal advises: move the directory away.
             std::fs::remove_dir_all(&raft).unwrap();
         }
-        for i in victims.iter().copied().filter(|i| what != "a flipped bit" || gone && *i == victims[0]) {
+        for i in victims
+            .iter()
+            .copied()
+            .filter(|i| what != "a flipped bit" || gone && *i == victims[0])
+        {
             if let Some(refusal) = start(&mut datacenter, i) {
-                panic!("round {round}, {what}: {} does not start again: {refusal}", datacenter.node(i).name);
+                panic!(
+                    "round {round}, {what}: {} does not start again: {refusal}",
+                    datacenter.node(i).name
+                );
             }
         }
         datacenter.settle(TEST_TIMEOUT);
@@ -379,7 +473,13 @@ fn crash_of_three() {
         }
         *counts.entry(what).or_default() += 1;
         let reader = rng.random_range(0..3);
-        verify(&datacenter, reader, &format!("{name}/"), &acknowledged, &format!("round {round}, {what}"));
+        verify(
+            &datacenter,
+            reader,
+            &format!("{name}/"),
+            &acknowledged,
+            &format!("round {round}, {what}"),
+        );
         keep(&datacenter, reader, &name, &acknowledged, &mut retained);
         if round % 20 == 19 || round + 1 == rounds {
             verify(&datacenter, reader, "kept/", &retained, "many rounds");
@@ -388,22 +488,48 @@ fn crash_of_three() {
     }
 }
 
-/// Waits until a server that lost its log has caught up and is one of three voters, with its new identity only.
+/// Waits until a server that lost its log has caught up and is one of three voters, with its new
+/// identity only.
 fn taken_in_anew(datacenter: &Datacenter, i: usize, round: usize) {
     let key = format!("anew/{round}");
     wait("a write", TEST_TIMEOUT, || {
-        let answer = datacenter.ask_within(i, Duration::from_secs(10), "PUT", &format!("/v1/kv/{key}"), b"x")?;
-        if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
+        let answer = datacenter.ask_within(
+            i,
+            Duration::from_secs(10),
+            "PUT",
+            &format!("/v1/kv/{key}"),
+            b"x",
+        )?;
+        if answer.code == 200 {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
     wait("it to have what was written since", TEST_TIMEOUT, || {
         let answer = datacenter.request(i, "GET", &format!("/v1/kv/{key}?stale"), b"")?;
-        if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
+        if answer.code == 200 {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
     wait("three voters", REJOIN_TIMEOUT, || {
         let at = datacenter.leader().ok_or("no leader")?;
-        let servers = datacenter.request(at, "GET", "/v1/operator/raft/configuration", b"")?.json()["Servers"].clone();
+        let servers = datacenter
+            .request(at, "GET", "/v1/operator/raft/configuration", b"")?
+            .json()["Servers"]
+            .clone();
         let servers = servers.as_array().cloned().unwrap_or_default();
-        let names: BTreeSet<_> = servers.iter().filter(|s| s["Voter"] == true).map(|s| s["Node"].to_string()).collect();
-        if servers.len() == 3 && names.len() == 3 { Ok(()) } else { Err(format!("{servers:?}")) }
+        let names: BTreeSet<_> = servers
+            .iter()
+            .filter(|s| s["Voter"] == true)
+            .map(|s| s["Node"].to_string())
+            .collect();
+        if servers.len() == 3 && names.len() == 3 {
+            Ok(())
+        } else {
+            Err(format!("{servers:?}"))
+        }
     });
 }

@@ -1,5 +1,6 @@
-//! Servers of a datacenter with fault injection. With root, each has its own network namespace behind a router whose firewall cuts
-//! connections. With a C compiler, each has a disk that loses unsynced data, and adjustable clocks.
+//! Servers of a datacenter with fault injection. With root, each has its own network namespace
+//! behind a router whose firewall cuts connections. With a C compiler, each has a disk that loses
+//! unsynced data, and adjustable clocks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -113,9 +114,15 @@ impl Datacenter {
         federation.nodes.retain(|n| n.role == NodeKind::Server);
         let shim = shim(&federation.dir.0).unwrap();
         // In its own namespace, a dead server's ports cannot be taken.
-        let net = lab::unavailable_reason().is_none().then(|| Net::new(name, servers));
+        let net = lab::unavailable_reason()
+            .is_none()
+            .then(|| Net::new(name, servers));
         let incarnations = Arc::new((0..servers).map(|_| AtomicUsize::new(0)).collect());
-        let datacenter = Self { federation, net, incarnations };
+        let datacenter = Self {
+            federation,
+            net,
+            incarnations,
+        };
         let serfs: Vec<String> = datacenter
             .federation
             .nodes
@@ -143,9 +150,13 @@ impl Datacenter {
             for (name, value) in [
                 ("LD_PRELOAD", shim.clone()),
                 ("FAULTS_CONTROL", control),
-                ("FAULTS_DIR", fs::canonicalize(&node.dir).unwrap().join("data")),
+                (
+                    "FAULTS_DIR",
+                    fs::canonicalize(&node.dir).unwrap().join("data"),
+                ),
             ] {
-                node.env.push((name.to_owned(), value.to_string_lossy().into_owned()));
+                node.env
+                    .push((name.to_owned(), value.to_string_lossy().into_owned()));
             }
         }
         datacenter
@@ -160,13 +171,24 @@ impl Datacenter {
     }
 
     fn ip(&self, i: usize) -> String {
-        if self.net.is_some() { format!("10.77.{}.2", i + 1) } else { "127.0.0.1".to_owned() }
+        if self.net.is_some() {
+            format!("10.77.{}.2", i + 1)
+        } else {
+            "127.0.0.1".to_owned()
+        }
     }
 
     pub fn endpoint(&self, i: usize) -> Endpoint {
-        let addr = format!("{}:{}", self.ip(i), self.node(i).http).parse().unwrap();
+        let addr = format!("{}:{}", self.ip(i), self.node(i).http)
+            .parse()
+            .unwrap();
         let space = self.net.as_ref().map(|net| net.hub.name.clone());
-        Endpoint { server: i, addr, space, incarnations: Arc::clone(&self.incarnations) }
+        Endpoint {
+            server: i,
+            addr,
+            space,
+            incarnations: Arc::clone(&self.incarnations),
+        }
     }
 
     pub fn is_up(&self, i: usize) -> bool {
@@ -200,16 +222,24 @@ impl Datacenter {
     /// Changes the set of blocked directions atomically.
     fn change(&self, verb: &str, pairs: &[(usize, usize)]) {
         if let Some(net) = &self.net {
-            let pairs: Vec<_> =
-                pairs.iter().map(|(from, to)| format!("{} . {}", self.ip(*from), self.ip(*to))).collect();
-            net.hub.nft(&format!("{verb} element ip cut pairs {{ {} }}", pairs.join(", ")));
+            let pairs: Vec<_> = pairs
+                .iter()
+                .map(|(from, to)| format!("{} . {}", self.ip(*from), self.ip(*to)))
+                .collect();
+            net.hub.nft(&format!(
+                "{verb} element ip cut pairs {{ {} }}",
+                pairs.join(", ")
+            ));
         }
     }
 
-    /// Cuts these servers off from the others: `out` drops what they send, `back` what is sent to them.
+    /// Cuts these servers off from the others: `out` drops what they send, `back` what is sent to
+    /// them.
     pub fn part(&self, these: &[usize], out: bool, back: bool) {
         let others = (0..self.servers()).filter(|other| !these.contains(other));
-        let sent: Vec<_> = others.flat_map(|other| these.iter().map(move |i| (*i, other))).collect();
+        let sent: Vec<_> = others
+            .flat_map(|other| these.iter().map(move |i| (*i, other)))
+            .collect();
         let mut pairs = if out { sent.clone() } else { Vec::new() };
         pairs.extend(sent.iter().filter(|_| back).map(|(i, other)| (*other, *i)));
         self.change("add", &pairs);
@@ -217,7 +247,10 @@ impl Datacenter {
 
     /// Messages from the others reach this server again.
     pub fn heal_to(&self, i: usize) {
-        let others: Vec<_> = (0..self.servers()).filter(|other| *other != i).map(|other| (other, i)).collect();
+        let others: Vec<_> = (0..self.servers())
+            .filter(|other| *other != i)
+            .map(|other| (other, i))
+            .collect();
         self.change("delete", &others);
     }
 
@@ -230,20 +263,32 @@ impl Datacenter {
 
     pub fn turn(&self, i: usize, knob: Knob, value: i64) {
         use std::os::unix::fs::FileExt as _;
-        let file = fs::File::options().write(true).open(self.node(i).dir.join("control")).unwrap();
-        file.write_all_at(&value.to_ne_bytes(), knob as u64 * 8).unwrap();
+        let file = fs::File::options()
+            .write(true)
+            .open(self.node(i).dir.join("control"))
+            .unwrap();
+        file.write_all_at(&value.to_ne_bytes(), knob as u64 * 8)
+            .unwrap();
     }
 
     /// Adds to the value of a knob.
     pub fn advance(&self, i: usize, knob: Knob, more: i64) {
         let at = knob as usize * 8;
         let control = fs::read(self.node(i).dir.join("control")).unwrap_or_default();
-        let now = control.get(at..at + 8).map_or(0, |b| i64::from_ne_bytes(b.try_into().unwrap()));
+        let now = control
+            .get(at..at + 8)
+            .map_or(0, |b| i64::from_ne_bytes(b.try_into().unwrap()));
         self.turn(i, knob, now + more);
     }
 
     /// Sends a request with a timeout of 1 s.
-    pub fn request(&self, i: usize, method: &str, path: &str, body: &[u8]) -> Result<Answer, String> {
+    pub fn request(
+        &self,
+        i: usize,
+        method: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Answer, String> {
         self.ask_within(i, Duration::from_secs(1), method, path, body)
     }
 
@@ -259,7 +304,10 @@ impl Datacenter {
         let endpoint = self.endpoint(i);
         let send = || {
             endpoint.enter();
-            endpoint.client(timeout).request(method, path, body).map_err(|e| format!("{e:?}"))
+            endpoint
+                .client(timeout)
+                .request(method, path, body)
+                .map_err(|e| format!("{e:?}"))
         };
         std::thread::scope(|scope| scope.spawn(send).join()).unwrap()
     }
@@ -268,19 +316,27 @@ impl Datacenter {
     pub fn leader(&self) -> Option<usize> {
         let mut votes = vec![0; self.servers()];
         for i in (0..self.servers()).filter(|i| self.is_up(*i)) {
-            let response = self.request(i, "GET", "/v1/status/leader", b"").map(|a| a.text()).unwrap_or_default();
+            let response = self
+                .request(i, "GET", "/v1/status/leader", b"")
+                .map(|a| a.text())
+                .unwrap_or_default();
             let response = response.trim().trim_matches('"').to_owned();
-            let at = (0..self.servers()).find(|i| response == format!("{}:{}", self.ip(*i), self.node(*i).rpc));
+            let at = (0..self.servers())
+                .find(|i| response == format!("{}:{}", self.ip(*i), self.node(*i).rpc));
             at.into_iter().for_each(|at| votes[at] += 1);
         }
-        (0..self.servers()).max_by_key(|i| votes[*i]).filter(|i| votes[*i] * 2 > self.servers())
+        (0..self.servers())
+            .max_by_key(|i| votes[*i])
+            .filter(|i| votes[*i] * 2 > self.servers())
     }
 
     /// Waits until all running servers vote and a write succeeds. Returns the leader.
     pub fn settle(&self, within: Duration) -> usize {
         wait("a leader and all that run among its voters", within, || {
             let at = self.leader().ok_or("no leader")?;
-            let answer = self.request(at, "GET", "/v1/operator/raft/configuration", b"")?.json();
+            let answer = self
+                .request(at, "GET", "/v1/operator/raft/configuration", b"")?
+                .json();
             let voters: BTreeSet<String> = answer["Servers"]
                 .as_array()
                 .into_iter()
@@ -288,13 +344,20 @@ impl Datacenter {
                 .filter(|s| s["Voter"] == true)
                 .filter_map(|s| Some(s["Node"].as_str()?.to_owned()))
                 .collect();
-            let up: BTreeSet<String> =
-                (0..self.servers()).filter(|i| self.is_up(*i)).map(|i| self.node(i).name.clone()).collect();
+            let up: BTreeSet<String> = (0..self.servers())
+                .filter(|i| self.is_up(*i))
+                .map(|i| self.node(i).name.clone())
+                .collect();
             if !up.is_subset(&voters) {
                 return Err(format!("{up:?} run, {voters:?} vote"));
             }
-            let written = self.ask_within(at, Duration::from_secs(10), "PUT", "/v1/kv/settled", b"yes")?;
-            if written.code == 200 { Ok(at) } else { Err(written.text()) }
+            let written =
+                self.ask_within(at, Duration::from_secs(10), "PUT", "/v1/kv/settled", b"yes")?;
+            if written.code == 200 {
+                Ok(at)
+            } else {
+                Err(written.text())
+            }
         })
     }
 }

@@ -1,5 +1,6 @@
-//! A deposed leader: it is cut off or paused until another one leads, and returns while delayed responses are in flight. Any read that
-//! starts after the new leader acknowledged a write must return that write, from any server, with and without `?consistent`.
+//! A deposed leader: it is cut off or paused until another one leads, and returns while delayed
+//! responses are in flight. Any read that starts after the new leader acknowledged a write must
+//! return that write, from any server, with and without `?consistent`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +37,8 @@ struct Read {
 
 fn read(endpoint: &Endpoint, mode: &'static str, key: &str, stop: &AtomicBool) -> Vec<Read> {
     endpoint.enter();
-    // A short timeout, so that requests queued at a paused server started only shortly before it resumes.
+    // A short timeout, so that requests queued at a paused server started only shortly before it
+    // resumes.
     let mut client = endpoint.client(Duration::from_millis(250));
     let mut all = Vec::new();
     while !stop.load(Ordering::SeqCst) {
@@ -44,7 +46,11 @@ fn read(endpoint: &Endpoint, mode: &'static str, key: &str, stop: &AtomicBool) -
         if let Ok(answer) = client.request("GET", &format!("/v1/kv/{key}{mode}"), b"")
             && answer.code == 200
         {
-            all.push(Read { began, mode, value: answer.text() });
+            all.push(Read {
+                began,
+                mode,
+                value: answer.text(),
+            });
         }
         harness::short_poll_delay();
     }
@@ -56,9 +62,11 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
     let old = datacenter.settle(TEST_TIMEOUT);
     let key = format!("deposed/{number}");
     let path = format!("/v1/kv/{key}");
-    wait("the first write", TEST_TIMEOUT, || match datacenter.request(old, "PUT", &path, b"old") {
-        Ok(answer) if answer.code == 200 => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait("the first write", TEST_TIMEOUT, || {
+        match datacenter.request(old, "PUT", &path, b"old") {
+            Ok(answer) if answer.code == 200 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -80,7 +88,11 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
     let endpoint = datacenter.endpoint(old);
     let write = std::thread::spawn(move || {
         endpoint.enter();
-        let _ = endpoint.client(Duration::from_secs(1)).request("PUT", "/v1/kv/deposed/in-flight", b"x");
+        let _ = endpoint.client(Duration::from_secs(1)).request(
+            "PUT",
+            "/v1/kv/deposed/in-flight",
+            b"x",
+        );
     });
     pace_until(Instant::now() + Duration::from_millis(3));
     match fault {
@@ -93,7 +105,11 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
     wait("a write by the next leader", TEST_TIMEOUT, || {
         let at = *tries.next().ok_or("no other server")?;
         let answer = datacenter.request(at, "PUT", &path, b"new")?;
-        if answer.code == 200 { Ok(()) } else { Err(answer.text()) }
+        if answer.code == 200 {
+            Ok(())
+        } else {
+            Err(answer.text())
+        }
     });
 
     let acknowledged = Instant::now();
@@ -116,20 +132,41 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
             wait("an answer of the old leader", TEST_TIMEOUT, || {
                 let began = Instant::now();
                 let answer = datacenter.request(old, "GET", &format!("{path}{mode}"), b"")?;
-                if answer.code == 200 { Ok(Read { began, mode, value: answer.text() }) } else { Err(answer.text()) }
+                if answer.code == 200 {
+                    Ok(Read {
+                        began,
+                        mode,
+                        value: answer.text(),
+                    })
+                } else {
+                    Err(answer.text())
+                }
             })
         })
         .collect();
     stop.store(true, Ordering::SeqCst);
     write.join().expect("the write ends");
-    reads.extend(readers.into_iter().flat_map(|reader| reader.join().expect("the reader ends")));
-    let judged: Vec<&Read> = reads.iter().filter(|read| read.began > acknowledged).collect();
+    reads.extend(
+        readers
+            .into_iter()
+            .flat_map(|reader| reader.join().expect("the reader ends")),
+    );
+    let judged: Vec<&Read> = reads
+        .iter()
+        .filter(|read| read.began > acknowledged)
+        .collect();
     let late = |read: &&Read| read.value != "new";
     let describe = |read: &Read| {
         let after = read.began.duration_since(acknowledged);
-        format!("{fault:?}: {} gave {:?}, asked {after:?} after \"new\" was acknowledged", read.mode, read.value)
+        format!(
+            "{fault:?}: {} gave {:?}, asked {after:?} after \"new\" was acknowledged",
+            read.mode, read.value
+        )
     };
-    (judged.len(), judged.iter().copied().filter(late).map(describe).collect())
+    (
+        judged.len(),
+        judged.iter().copied().filter(late).map(describe).collect(),
+    )
 }
 
 /// `LENGTH`: duration; `FAULTS`: a selection.
@@ -137,12 +174,18 @@ fn round(datacenter: &Datacenter, fault: Fault, number: usize) -> (usize, Vec<St
 #[ignore = "needs root"]
 fn deposed() {
     causeway_testkit::lab::require();
-    let length =
-        std::env::var("LENGTH").ok().and_then(|text| crate::linearizability::length(&text)).unwrap_or_default();
+    let length = std::env::var("LENGTH")
+        .ok()
+        .and_then(|text| crate::linearizability::length(&text))
+        .unwrap_or_default();
     let selected = std::env::var("FAULTS").ok();
     let mut datacenter = Datacenter::prepare("deposed", 3, &json!({}));
     (0..3).for_each(|i| datacenter.start(i));
-    let faults = FAULTS.into_iter().filter(|fault| selected.as_ref().is_none_or(|w| w.contains(&format!("{fault:?}"))));
+    let faults = FAULTS.into_iter().filter(|fault| {
+        selected
+            .as_ref()
+            .is_none_or(|w| w.contains(&format!("{fault:?}")))
+    });
     let faults: Vec<Fault> = faults.collect();
     let began = Instant::now();
     let mut judged = 0;

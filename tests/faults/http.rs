@@ -25,7 +25,10 @@ impl Answer {
 
     /// A numeric header; 0 if it is missing.
     pub fn number(&self, name: &str) -> u64 {
-        let found = self.headers.iter().find(|(k, _)| k.eq_ignore_ascii_case(name));
+        let found = self
+            .headers
+            .iter()
+            .find(|(k, _)| k.eq_ignore_ascii_case(name));
         found.and_then(|(_, v)| v.parse().ok()).unwrap_or(0)
     }
 }
@@ -47,7 +50,11 @@ pub struct Client {
 
 impl Client {
     pub fn new(addr: SocketAddr, timeout: Duration) -> Self {
-        Self { addr, timeout, stream: None }
+        Self {
+            addr,
+            timeout,
+            stream: None,
+        }
     }
 
     pub fn request(&mut self, method: &str, path: &str, body: &[u8]) -> Result<Answer, NoResponse> {
@@ -55,8 +62,8 @@ impl Client {
         let mut stream = match reused {
             Some(stream) => stream,
             None => {
-                let stream =
-                    TcpStream::connect_timeout(&self.addr, Duration::from_secs(1)).map_err(|_| NoResponse::Unsent)?;
+                let stream = TcpStream::connect_timeout(&self.addr, Duration::from_secs(1))
+                    .map_err(|_| NoResponse::Unsent)?;
                 let _ = stream.set_nodelay(true);
                 BufReader::new(stream)
             }
@@ -79,8 +86,11 @@ fn exchange(
     body: &[u8],
 ) -> std::io::Result<(Answer, bool)> {
     stream.get_ref().set_read_timeout(Some(timeout))?;
-    let mut request =
-        format!("{method} {path} HTTP/1.1\r\nHost: faults\r\nContent-Length: {}\r\n\r\n", body.len()).into_bytes();
+    let mut request = format!(
+        "{method} {path} HTTP/1.1\r\nHost: faults\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    )
+    .into_bytes();
     request.extend_from_slice(body);
     stream.get_mut().write_all(&request)?;
     let mut line = String::new();
@@ -92,23 +102,38 @@ fn exchange(
         }
     };
     let bad = |what: &str| std::io::Error::new(std::io::ErrorKind::InvalidData, what.to_owned());
-    let code = next(stream)?.split(' ').nth(1).and_then(|c| c.parse().ok()).ok_or_else(|| bad("no status"))?;
-    let mut answer = Answer { code, headers: Vec::new(), body: Vec::new() };
+    let code = next(stream)?
+        .split(' ')
+        .nth(1)
+        .and_then(|c| c.parse().ok())
+        .ok_or_else(|| bad("no status"))?;
+    let mut answer = Answer {
+        code,
+        headers: Vec::new(),
+        body: Vec::new(),
+    };
     loop {
         let line = next(stream)?;
         if line.is_empty() {
             break;
         }
-        answer.headers.extend(line.split_once(": ").map(|(k, v)| (k.to_owned(), v.to_owned())));
+        answer.headers.extend(
+            line.split_once(": ")
+                .map(|(k, v)| (k.to_owned(), v.to_owned())),
+        );
     }
 
     let has_header = |name: &str, value: &str| {
-        answer.headers.iter().any(|(k, v)| k.eq_ignore_ascii_case(name) && v.eq_ignore_ascii_case(value))
+        answer
+            .headers
+            .iter()
+            .any(|(k, v)| k.eq_ignore_ascii_case(name) && v.eq_ignore_ascii_case(value))
     };
     let keep = !has_header("connection", "close");
     if has_header("transfer-encoding", "chunked") {
         loop {
-            let size = usize::from_str_radix(&next(stream)?, 16).map_err(|_| bad("no size of a chunk"))?;
+            let size =
+                usize::from_str_radix(&next(stream)?, 16).map_err(|_| bad("no size of a chunk"))?;
             let mut chunk = vec![0; size + 2];
             stream.read_exact(&mut chunk)?;
             if size == 0 {

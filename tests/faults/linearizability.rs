@@ -1,5 +1,5 @@
-//! Clients on every server while leaders are killed, paused and cut off, disks fill up and clocks jump. Afterwards the checkers judge the
-//! recorded histories.
+//! Clients on every server while leaders are killed, paused and cut off, disks fill up and clocks
+//! jump. Afterwards the checkers judge the recorded histories.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,13 @@ use serde_json::json;
 use crate::check::stale::{Index, Sighting};
 use crate::check::{locks, registers, stale, watch};
 use crate::clients::{
-    KeyClient, LOCK_DELAY, LOCKS, Last, LockId, PAIRS, PairId, Registers, SESSION_TTL, World, is_own, locker, shown,
-    watcher,
+    KeyClient, LOCK_DELAY, LOCKS, Last, LockId, PAIRS, PairId, Registers, SESSION_TTL, World,
+    is_own, locker, shown, watcher,
 };
 use crate::datacenter::{Datacenter, FULL, Knob};
 
-/// Tolerance for stale reads: a server has to apply what it knows to be committed, and may wait for a processor.
+/// Tolerance for stale reads: a server has to apply what it knows to be committed, and may wait for
+/// a processor.
 const STALENESS_TOLERANCE: Duration = Duration::from_millis(1000);
 /// Paths that are watched at each server.
 const WATCHED: [&str; 6] = [
@@ -33,7 +34,8 @@ const WATCHED: [&str; 6] = [
     "/v1/health/service/watched?cached",
 ];
 
-/// Faults of the leader unless named otherwise. With five servers, sometimes of another one as well.
+/// Faults of the leader unless named otherwise. With five servers, sometimes of another one as
+/// well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Kill,
@@ -63,14 +65,25 @@ enum Fault {
 use Fault::*;
 
 fn possible() -> Vec<Fault> {
-    let mut faults = vec![Kill, KillAll, Pause, KillFollower, PauseFollower, Transfer, Nothing];
+    let mut faults = vec![
+        Kill,
+        KillAll,
+        Pause,
+        KillFollower,
+        PauseFollower,
+        Transfer,
+        Nothing,
+    ];
     faults.extend([Cut, Mute, Deaf, Partial, CutFollower]);
     faults.extend([Full, Slow, Day, Monotonic]);
     // Selects some.
     if let Ok(selected) = std::env::var("FAULTS") {
         faults.retain(|fault| selected.split(',').any(|name| name == format!("{fault:?}")));
     }
-    assert!(!faults.is_empty(), "none of the wanted faults is possible here");
+    assert!(
+        !faults.is_empty(),
+        "none of the wanted faults is possible here"
+    );
     faults
 }
 
@@ -87,7 +100,11 @@ fn begin(
     let other = others[rng.random_range(0..others.len())];
     // Always a minority.
     let with_another = datacenter.servers() > 3 && rng.random_range(0..2) == 0;
-    let struck = if with_another { vec![leader, other] } else { vec![leader] };
+    let struck = if with_another {
+        vec![leader, other]
+    } else {
+        vec![leader]
+    };
     let mut dead = Vec::new();
     let mut again = Vec::new();
     match fault {
@@ -105,13 +122,18 @@ fn begin(
             datacenter.cut(other, leader);
         }
         Full => {
-            struck.iter().for_each(|i| datacenter.turn(*i, Knob::Error, FULL));
+            struck
+                .iter()
+                .for_each(|i| datacenter.turn(*i, Knob::Error, FULL));
             // A running server does not trust a log again after a failed write.
             again = struck;
         }
-        Slow => struck.iter().for_each(|i| datacenter.turn(*i, Knob::Slow, 200_000)),
+        Slow => struck
+            .iter()
+            .for_each(|i| datacenter.turn(*i, Knob::Slow, 200_000)),
         Day => {
-            let minutes = rng.random_range(10..50) * if rng.random_range(0..2) == 0 { 1 } else { -1 };
+            let minutes =
+                rng.random_range(10..50) * if rng.random_range(0..2) == 0 { 1 } else { -1 };
             datacenter.turn(leader, Knob::Day, minutes * 60_000_000_000);
         }
         // Less than the extra time that a session has beyond its TTL, which equals the TTL.
@@ -119,7 +141,11 @@ fn begin(
             let from = world.now();
             let by = rng.random_range(200..1500) * 1_000_000_u32;
             datacenter.advance(leader, Knob::Monotonic, i64::from(by));
-            jumps.push(locks::Jump { from, until: world.now(), by: by.into() });
+            jumps.push(locks::Jump {
+                from,
+                until: world.now(),
+                by: by.into(),
+            });
         }
         Transfer => {
             let _ = datacenter.request(other, "PUT", "/v1/operator/raft/transfer-leader", b"");
@@ -146,7 +172,8 @@ fn end(datacenter: &mut Datacenter, again: Vec<usize>) {
     }
 }
 
-/// Writes to the watched keys and service through any server that accepts it; `None` after `within`.
+/// Writes to the watched keys and service through any server that accepts it; `None` after
+/// `within`.
 fn mark(datacenter: &Datacenter, name: &str, within: Duration) -> Option<()> {
     let began = Instant::now();
     let mut tries = 0;
@@ -157,10 +184,13 @@ fn mark(datacenter: &Datacenter, name: &str, within: Duration) -> Option<()> {
             let mut text = format!("{name}.{tries}");
             if path.ends_with("register") {
                 let service = json!({"Service": "watched", "Tags": [BASE64.encode(text)]});
-                text = json!({"Node": "watched", "Address": "10.0.0.1", "Service": service}).to_string();
+                text = json!({"Node": "watched", "Address": "10.0.0.1", "Service": service})
+                    .to_string();
             }
             if datacenter.is_up(server)
-                && datacenter.request(server, "PUT", path, text.as_bytes()).is_ok_and(|a| a.code == 200)
+                && datacenter
+                    .request(server, "PUT", path, text.as_bytes())
+                    .is_ok_and(|a| a.code == 200)
             {
                 break;
             }
@@ -177,23 +207,38 @@ fn await_mark(datacenter: &Datacenter, watchers: &[(String, Last)], name: &str) 
     // A prefix of the text that no other mark has, in whole base64 groups of three bytes.
     let text = format!("{name}.");
     let selected = BASE64.encode(&text.as_bytes()[..text.len() / 3 * 3]);
-    let mentions = |text: &str| !text.is_empty() && text.split_terminator(';').all(|entry| entry.contains(&selected));
+    let mentions = |text: &str| {
+        !text.is_empty()
+            && text
+                .split_terminator(';')
+                .all(|entry| entry.contains(&selected))
+    };
     for (watcher, last) in watchers {
-        wait(&format!("{watcher} to be told of {name}"), TEST_TIMEOUT, || {
-            let last = last.lock().unwrap().clone();
-            if mentions(&last) {
-                return Ok(());
-            }
-            // An older, unacknowledged mark may be applied after this one. Then write this one again.
-            let stands = |path| {
-                let answer = datacenter.request(0, "GET", path, b"").ok().filter(|answer| answer.code == 200);
-                answer.is_none_or(|answer| mentions(&shown(&answer.json())))
-            };
-            if !(stands("/v1/kv/watch/?recurse&consistent") && stands("/v1/health/service/watched?consistent")) {
-                mark(datacenter, name, TEST_TIMEOUT);
-            }
-            Err(last)
-        });
+        wait(
+            &format!("{watcher} to be told of {name}"),
+            TEST_TIMEOUT,
+            || {
+                let last = last.lock().unwrap().clone();
+                if mentions(&last) {
+                    return Ok(());
+                }
+                // An older, unacknowledged mark may be applied after this one. Then write this one
+                // again.
+                let stands = |path| {
+                    let answer = datacenter
+                        .request(0, "GET", path, b"")
+                        .ok()
+                        .filter(|answer| answer.code == 200);
+                    answer.is_none_or(|answer| mentions(&shown(&answer.json())))
+                };
+                if !(stands("/v1/kv/watch/?recurse&consistent")
+                    && stands("/v1/health/service/watched?consistent"))
+                {
+                    mark(datacenter, name, TEST_TIMEOUT);
+                }
+                Err(last)
+            },
+        );
     }
 }
 
@@ -235,13 +280,21 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
         let way_ = endpoint.clone();
         let world_ = Arc::clone(&world);
         let seed = rng.random();
-        lockers.push(std::thread::spawn(move || locker(&way_, &world_, server, seed)));
+        lockers.push(std::thread::spawn(move || {
+            locker(&way_, &world_, server, seed)
+        }));
         for path in WATCHED {
             let last = Last::new(Mutex::default());
-            lasts.push((format!("{path} at {}", datacenter.node(server).name), Arc::clone(&last)));
+            lasts.push((
+                format!("{path} at {}", datacenter.node(server).name),
+                Arc::clone(&last),
+            ));
             let endpoint = endpoint.clone();
             let world = Arc::clone(&world);
-            watchers.push((path, std::thread::spawn(move || watcher(&endpoint, &world, path, &last))));
+            watchers.push((
+                path,
+                std::thread::spawn(move || watcher(&endpoint, &world, path, &last)),
+            ));
         }
     }
 
@@ -259,13 +312,20 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
             let leader = datacenter.leader().unwrap_or(0);
             let fault = turn.swap_remove(rng.random_range(0..turn.len()));
             harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(100..600)));
-            println!("{:7.3} round {round}: {fault:?} of {}", world.now() as f64 / 1e9, datacenter.node(leader).name);
+            println!(
+                "{:7.3} round {round}: {fault:?} of {}",
+                world.now() as f64 / 1e9,
+                datacenter.node(leader).name
+            );
             let dead = begin(&mut datacenter, fault, leader, &mut rng, &world, &mut jumps);
             let name = format!("m:{round:06}");
-            // A mark during the fault: readers that miss it must receive it afterwards, without another change.
+            // A mark during the fault: readers that miss it must receive it afterwards, without
+            // another change.
             let timeout = Duration::from_secs(if dead.len() == servers { 0 } else { 5 });
             let marked = mark(&datacenter, &name, timeout).is_some();
-            harness::pace_until(Instant::now() + Duration::from_millis(rng.random_range(100..1200)));
+            harness::pace_until(
+                Instant::now() + Duration::from_millis(rng.random_range(100..1200)),
+            );
             end(&mut datacenter, dead);
             let healed = Instant::now();
             datacenter.settle(TEST_TIMEOUT);
@@ -280,14 +340,29 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
             // Read the results of this round from all servers.
             last_reads.extend((0..PAIRS).map(|pair| (round, pair)));
             world.round.fetch_add(1, Ordering::SeqCst);
-            read_all(&datacenter, &world, (0..PAIRS).map(|pair| (round, pair)), &mut keys);
+            read_all(
+                &datacenter,
+                &world,
+                (0..PAIRS).map(|pair| (round, pair)),
+                &mut keys,
+            );
         }
     }));
     if let Err(panic) = rounds {
         // Blocking readers may take long to end. The other histories may explain the panic.
         world.stop.store(true, Ordering::SeqCst);
-        let keys = keys.into_iter().map(|thread| thread.join().unwrap()).collect();
-        println!("{}", judge(&Harvest { keys, ..Harvest::default() }).join("\n\n"));
+        let keys = keys
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect();
+        println!(
+            "{}",
+            judge(&Harvest {
+                keys,
+                ..Harvest::default()
+            })
+            .join("\n\n")
+        );
         std::panic::resume_unwind(panic);
     }
 
@@ -296,15 +371,25 @@ pub fn run(servers: usize, length: Duration, seed: u64) {
     world.stop.store(true, Ordering::SeqCst);
     mark(&datacenter, "m:finished", TEST_TIMEOUT).expect("a last write to each watched key");
     let mut harvest = Harvest {
-        keys: keys.into_iter().map(|thread| thread.join().unwrap()).collect(),
-        locks: lockers.into_iter().flat_map(|thread| thread.join().unwrap()).collect(),
+        keys: keys
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect(),
+        locks: lockers
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .collect(),
         jumps,
         ..Harvest::default()
     };
     for (path, thread) in watchers {
         let name = path.split('?').next().unwrap().to_owned();
         let own = is_own(path);
-        harvest.watches.entry((name, own)).or_default().push(thread.join().unwrap());
+        harvest
+            .watches
+            .entry((name, own))
+            .or_default()
+            .push(thread.join().unwrap());
     }
 
     println!("faults, how often, and the longest until all was well: {done:?}");
@@ -325,18 +410,26 @@ fn read_all(
     keys: &mut Vec<std::thread::JoinHandle<Registers>>,
 ) {
     let pairs: Vec<PairId> = pairs.collect();
-    let endpoints = (0..datacenter.servers()).map(|i| datacenter.endpoint(i)).collect::<Vec<_>>();
+    let endpoints = (0..datacenter.servers())
+        .map(|i| datacenter.endpoint(i))
+        .collect::<Vec<_>>();
     let world = Arc::clone(world);
     let id = 1000 + keys.len();
     let thread = std::thread::spawn(move || {
         endpoints[0].enter();
-        let mut readers: Vec<KeyClient> =
-            endpoints.into_iter().map(|endpoint| KeyClient::new(endpoint, Arc::clone(&world), id).patient()).collect();
+        let mut readers: Vec<KeyClient> = endpoints
+            .into_iter()
+            .map(|endpoint| KeyClient::new(endpoint, Arc::clone(&world), id).patient())
+            .collect();
         for (n, pair) in pairs.into_iter().enumerate() {
             for slot in 0..2 {
                 let at = n % readers.len();
                 wait("a last read", TEST_TIMEOUT, || {
-                    readers[at].read(pair, slot, "").0.then_some(()).ok_or("no answer".into())
+                    readers[at]
+                        .read(pair, slot, "")
+                        .0
+                        .then_some(())
+                        .ok_or("no answer".into())
                 });
             }
         }
@@ -366,7 +459,10 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         *counts.entry(what).or_default() += 1;
     }
 
-    println!("operations on keys: {counts:?}, in {} histories", pairs.len());
+    println!(
+        "operations on keys: {counts:?}, in {} histories",
+        pairs.len()
+    );
     for (pair, history) in &mut pairs {
         history.sort_by_key(|op| op.start);
         if let Err(reason) = registers::check(history) {
@@ -377,9 +473,15 @@ fn judge(harvest: &Harvest) -> Vec<String> {
     // The index of each value's write, and when that was acknowledged.
     let mut indexes: BTreeMap<(PairId, usize), BTreeMap<Index, registers::Value>> = BTreeMap::new();
     for (at, index, value) in harvest.keys.iter().flat_map(|log| &log.indexes) {
-        let known = indexes.entry(*at).or_default().entry(*index).or_insert(*value);
+        let known = indexes
+            .entry(*at)
+            .or_default()
+            .entry(*index)
+            .or_insert(*value);
         if known != value {
-            wrong.push(format!("{at:?}: index {index} was of {known} and of {value}"));
+            wrong.push(format!(
+                "{at:?}: index {index} was of {known} and of {value}"
+            ));
         }
     }
 
@@ -390,11 +492,14 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         sightings.entry(*at).or_default().push(sighting.clone());
         let written = |value| {
             pairs.get(&at.0).is_some_and(|ops| {
-                ops.iter().any(|op| op.start <= sighting.end && op.call.writes().contains(&(at.1, value)))
+                ops.iter()
+                    .any(|op| op.start <= sighting.end && op.call.writes().contains(&(at.1, value)))
             })
         };
         if let Some(value) = value.filter(|value| !written(*value)) {
-            wrong.push(format!("{at:?}: {value} was shown by {sighting:?}, and nobody had written it"));
+            wrong.push(format!(
+                "{at:?}: {value} was shown by {sighting:?}, and nobody had written it"
+            ));
         }
     }
 
@@ -403,17 +508,32 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         let acked: BTreeMap<registers::Value, u64> = pairs[&at.0]
             .iter()
             .filter(|op| op.answer == Some(registers::Answer::Done(true)))
-            .flat_map(|op| op.call.writes().into_iter().filter(|w| w.0 == at.1).map(|w| (w.1, op.end)))
+            .flat_map(|op| {
+                op.call
+                    .writes()
+                    .into_iter()
+                    .filter(|w| w.0 == at.1)
+                    .map(|w| (w.1, op.end))
+            })
             .collect();
         let known = indexes.get(at).into_iter().flatten();
-        let acknowledged = known.filter_map(|(index, value)| Some((*index, *acked.get(value)?))).collect();
-        match stale::check(sightings, &acknowledged, u64::try_from(STALENESS_TOLERANCE.as_nanos()).unwrap()) {
+        let acknowledged = known
+            .filter_map(|(index, value)| Some((*index, *acked.get(value)?)))
+            .collect();
+        match stale::check(
+            sightings,
+            &acknowledged,
+            u64::try_from(STALENESS_TOLERANCE.as_nanos()).unwrap(),
+        ) {
             Ok(age) => oldest = oldest.max(age),
             Err(reason) => wrong.push(format!("stale, {at:?}: {reason}")),
         }
     }
 
-    println!("stale answers: {count}, the oldest {:.1} ms older than it said", oldest as f64 / 1e6);
+    println!(
+        "stale answers: {count}, the oldest {:.1} ms older than it said",
+        oldest as f64 / 1e6
+    );
 
     let mut by_lock: BTreeMap<LockId, Vec<locks::Operation>> = BTreeMap::new();
     for (lock, op) in &harvest.locks {
@@ -424,7 +544,12 @@ fn judge(harvest: &Harvest) -> Vec<String> {
         history.sort_by_key(|op| op.start);
         let expires = lock.1 == LOCKS;
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap();
-        match locks::exclusive(history, expires.then(|| nanos(SESSION_TTL)), nanos(LOCK_DELAY), &harvest.jumps) {
+        match locks::exclusive(
+            history,
+            expires.then(|| nanos(SESSION_TTL)),
+            nanos(LOCK_DELAY),
+            &harvest.jumps,
+        ) {
             Ok(count) => hold_counts[usize::from(expires)] += count,
             Err(reason) => wrong.push(format!("lock {lock:?}: {reason}")),
         }
@@ -471,8 +596,12 @@ pub fn length(text: &str) -> Option<Duration> {
 fn linear() {
     causeway_testkit::lab::require();
     let var = |name: &str| std::env::var(name).ok();
-    let seed = var("SEED").and_then(|s| s.parse().ok()).unwrap_or_else(|| rand::random::<u32>().into());
+    let seed = var("SEED")
+        .and_then(|s| s.parse().ok())
+        .unwrap_or_else(|| rand::random::<u32>().into());
     let servers = var("SERVERS").and_then(|s| s.parse().ok()).unwrap_or(3);
-    let length = var("LENGTH").and_then(|text| length(&text)).unwrap_or(Duration::from_secs(6));
+    let length = var("LENGTH")
+        .and_then(|text| length(&text))
+        .unwrap_or(Duration::from_secs(6));
     run(servers, length, seed);
 }

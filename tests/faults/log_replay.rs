@@ -14,9 +14,18 @@ const WRITERS: usize = 16;
 
 #[test]
 fn long_log() {
-    let var = |name: &str, or: usize| std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(or);
+    let var = |name: &str, or: usize| {
+        std::env::var(name)
+            .ok()
+            .and_then(|v| v.parse().ok())
+            .unwrap_or(or)
+    };
     let (size, value) = (var("LOG_MB", 2) << 20, vec![7; var("VALUE", 4096)]);
-    let mut datacenter = Datacenter::prepare("long-log", 1, &json!({"raft_snapshot_threshold": 1_000_000_000}));
+    let mut datacenter = Datacenter::prepare(
+        "long-log",
+        1,
+        &json!({"raft_snapshot_threshold": 1_000_000_000}),
+    );
     datacenter.start(0);
     datacenter.settle(TEST_TIMEOUT);
     let written = AtomicUsize::new(0);
@@ -32,7 +41,9 @@ fn long_log() {
                     if n * value.len() > size {
                         return;
                     }
-                    let answer = client.request("PUT", &format!("/v1/kv/{}", n % 100_000), &value).expect("an answer");
+                    let answer = client
+                        .request("PUT", &format!("/v1/kv/{}", n % 100_000), &value)
+                        .expect("an answer");
                     assert_eq!(answer.code, 200, "{}", answer.text());
                 }
             });
@@ -47,9 +58,16 @@ fn long_log() {
         let first = scope.spawn(|| {
             endpoint.enter();
             wait("an answer", TEST_TIMEOUT, || {
-                let answer = endpoint.client(Duration::from_secs(10)).request("GET", "/v1/kv/1?raw", b"");
+                let answer =
+                    endpoint
+                        .client(Duration::from_secs(10))
+                        .request("GET", "/v1/kv/1?raw", b"");
                 short_poll_delay();
-                if answer.as_ref().is_ok_and(|a| a.code == 200) { Ok(()) } else { Err(format!("{answer:?}")) }
+                if answer.as_ref().is_ok_and(|a| a.code == 200) {
+                    Ok(())
+                } else {
+                    Err(format!("{answer:?}"))
+                }
             });
             began.elapsed()
         });

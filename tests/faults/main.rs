@@ -1,5 +1,5 @@
-//! Fault injection: servers are killed, paused, cut off and deprived of their disks under load, and the responses to their clients are
-//! judged. Prints its seed.
+//! Fault injection: servers are killed, paused, cut off and deprived of their disks under load, and
+//! the responses to their clients are judged. Prints its seed.
 //!
 //! ```text
 //! cargo test --test faults                                           short, as part of `cargo test`

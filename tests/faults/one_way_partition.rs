@@ -1,4 +1,5 @@
-//! A follower is cut off in one direction for long: it receives nothing but can send, or the reverse. It must not disturb the majority.
+//! A follower is cut off in one direction for long: it receives nothing but can send, or the
+//! reverse. It must not disturb the majority.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,9 @@ use crate::datacenter::Datacenter;
 fn term(datacenter: &Datacenter, i: usize) -> u64 {
     wait("the server's term", TEST_TIMEOUT, || {
         let all = datacenter.request(i, "GET", "/v1/agent/self", b"")?.json();
-        let term = all["Stats"]["raft"]["term"].as_str().and_then(|text| text.parse().ok());
+        let term = all["Stats"]["raft"]["term"]
+            .as_str()
+            .and_then(|text| text.parse().ok());
         term.ok_or_else(|| all["Stats"].to_string())
     })
 }
@@ -20,7 +23,11 @@ fn term(datacenter: &Datacenter, i: usize) -> u64 {
 /// Runs each direction for this time.
 fn run(length: Duration) {
     // A busy machine may silence a leader for a second. One election is tolerated.
-    let mut datacenter = Datacenter::prepare("halfcut", 3, &json!({"performance": {"raft_multiplier": 3}}));
+    let mut datacenter = Datacenter::prepare(
+        "halfcut",
+        3,
+        &json!({"performance": {"raft_multiplier": 3}}),
+    );
     (0..3).for_each(|i| datacenter.start(i));
     for deaf in [true, false] {
         let leader = datacenter.settle(TEST_TIMEOUT);
@@ -73,10 +80,18 @@ fn run(length: Duration) {
             println!(
                 "{what} for {length:?}: {written} writes, the longest took {longest:?}; term {before}, then {after}"
             );
-            assert!(failed.is_empty(), "{what}: {} writes failed: {:?}", failed.len(), &failed[..failed.len().min(5)]);
+            assert!(
+                failed.is_empty(),
+                "{what}: {} writes failed: {:?}",
+                failed.len(),
+                &failed[..failed.len().min(5)]
+            );
             assert!(written > 0, "{what}: nothing was written");
         }
-        assert!(after <= before + 1, "{what}: the term went from {before} to {after}");
+        assert!(
+            after <= before + 1,
+            "{what}: the term went from {before} to {after}"
+        );
     }
 }
 
@@ -84,6 +99,8 @@ fn run(length: Duration) {
 #[ignore = "needs root"]
 fn half_cut() {
     causeway_testkit::lab::require();
-    let length = std::env::var("LENGTH").ok().and_then(|text| crate::linearizability::length(&text));
+    let length = std::env::var("LENGTH")
+        .ok()
+        .and_then(|text| crate::linearizability::length(&text));
     run(length.unwrap_or(Duration::from_secs(10)));
 }

@@ -18,7 +18,11 @@ pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
         let others = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             if IS_CATCHING.get() {
-                LOCATION.set(panic.location().map_or_else(String::new, |at| format!("{}:{}", at.file(), at.line())));
+                LOCATION.set(
+                    panic
+                        .location()
+                        .map_or_else(String::new, |at| format!("{}:{}", at.file(), at.line())),
+                );
             } else {
                 others(panic);
             }
@@ -29,7 +33,9 @@ pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     IS_CATCHING.set(false);
     ran.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without text");
+        let text = text
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("a panic without text");
         format!("{text}\n    at {}", LOCATION.take())
     })
 }

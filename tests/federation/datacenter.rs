@@ -1,4 +1,5 @@
-//! A simulated datacenter: machines that gossip, and three servers with the product's store on a model of Raft.
+//! A simulated datacenter: machines that gossip, and three servers with the product's store on a
+//! model of Raft.
 //!
 //! This file has the state, the clock and the event queue. Each job has a module:
 //!
@@ -11,7 +12,8 @@
 //! | [`token_copies`], [`join_tokens`] | serve other datacenters |
 //! | [`faults`] | injects faults, and judges the recovery |
 //!
-//! A machine is identified by its slot, `at`, which a replacement inherits together with the address.
+//! A machine is identified by its slot, `at`, which a replacement inherits together with the
+//! address.
 
 mod clients;
 mod faults;
@@ -61,8 +63,8 @@ pub(crate) const GATEWAYS: [usize; 2] = [GATEWAY, AGENT];
 pub(crate) const SERVICE: &str = "web";
 /// TTL of sessions.
 const SESSION_TTL: Duration = Duration::from_secs(3);
-/// Shortest life of a session after a request that creates or renews it: twice the TTL, as in Consul. It does not count from the response,
-/// which may be delayed for any time.
+/// Shortest life of a session after a request that creates or renews it: twice the TTL, as in
+/// Consul. It does not count from the response, which may be delayed for any time.
 const MIN_SESSION_LIFETIME: Duration = SESSION_TTL.saturating_mul(2);
 /// Concurrent sessions.
 const MAX_SESSIONS: usize = 2;
@@ -216,7 +218,8 @@ pub(crate) struct Datacenter {
     sequence: u64,
     /// Cached time of the next event.
     next: Cell<Option<Duration>>,
-    /// Arrival of the last message between two servers. Connections keep the order, so a late message delays those behind it.
+    /// Arrival of the last message between two servers. Connections keep the order, so a late
+    /// message delays those behind it.
     arrives: BTreeMap<(usize, usize), Duration>,
     /// Blocked directions, with the number of faults that block them.
     cut: BTreeMap<(usize, usize), u32>,
@@ -251,7 +254,8 @@ pub(crate) struct Datacenter {
     lists: Vec<(TokenRequest, Vec<Token>)>,
     /// This datacenter's last request for the tokens of the first one.
     token_request: Option<TokenRequest>,
-    /// Join tokens handed out, the response that each was exchanged for, and responses ready to send.
+    /// Join tokens handed out, the response that each was exchanged for, and responses ready to
+    /// send.
     offers: Vec<u64>,
     redeemed: BTreeMap<u64, Vec<u8>>,
     answers: Vec<(Request, Result<Vec<u8>, Refusal>)>,
@@ -326,10 +330,19 @@ impl Datacenter {
         };
 
         for at in 0..HOST_COUNT {
-            let supported_level = if datacenter.was_old { feature::FIRST } else { feature::KNOWN };
-            let identity = Identity { name: datacenter.name_of(at), raft: at, supported_level };
+            let supported_level = if datacenter.was_old {
+                feature::FIRST
+            } else {
+                feature::KNOWN
+            };
+            let identity = Identity {
+                name: datacenter.name_of(at),
+                raft: at,
+                supported_level,
+            };
             let gossip = datacenter.gossip(at, &identity, 0);
-            let server = (at < SERVER_COUNT).then(|| datacenter.server(&identity, 0, Image::default()));
+            let server =
+                (at < SERVER_COUNT).then(|| datacenter.server(&identity, 0, Image::default()));
             let paused = Duration::ZERO;
             let joins = JoinSchedule::new(MAX_RETRY_DELAY, 0);
             datacenter.hosts.push(Host {
@@ -345,7 +358,10 @@ impl Datacenter {
             });
             datacenter.push(Duration::ZERO, DatacenterEvent::Join { at, incarnation: 0 });
             if at < SERVER_COUNT {
-                datacenter.push(Duration::from_millis(100), DatacenterEvent::CheckMembership(at));
+                datacenter.push(
+                    Duration::from_millis(100),
+                    DatacenterEvent::CheckMembership(at),
+                );
             }
         }
         datacenter.push(Duration::from_secs(1), DatacenterEvent::ClientRequest);
@@ -353,11 +369,13 @@ impl Datacenter {
     }
 
     fn event(&self, text: std::fmt::Arguments<'_>) {
-        self.trace.event(self.now, format_args!("{}: {text}", self.name));
+        self.trace
+            .event(self.now, format_args!("{}: {text}", self.name));
     }
 
     fn detail(&self, text: std::fmt::Arguments<'_>) {
-        self.trace.detail(self.now, format_args!("{}: {text}", self.name));
+        self.trace
+            .detail(self.now, format_args!("{}: {text}", self.name));
     }
 
     /// Unix milliseconds on a wall clock with this offset.
@@ -385,22 +403,42 @@ impl Datacenter {
     /// Starts a machine's gossip; `clock_offset`: offset of its wall clock, milliseconds.
     fn gossip(&mut self, at: usize, identity: &Identity, clock_offset: i64) -> Machine {
         let role = if at < SERVER_COUNT { "consul" } else { "node" };
-        let mut tags =
-            vec![(tag::DC, self.name.clone()), (tag::ID, identity.name.clone()), (tag::ROLE, role.to_owned())];
+        let mut tags = vec![
+            (tag::DC, self.name.clone()),
+            (tag::ID, identity.name.clone()),
+            (tag::ROLE, role.to_owned()),
+        ];
         if at < SERVER_COUNT {
             let raft = identity.raft.to_string();
             let expect = SERVER_COUNT.to_string();
-            tags.extend([(tag::PORT, "8300".to_owned()), (tag::RAFT, raft), (tag::EXPECT, expect)]);
+            tags.extend([
+                (tag::PORT, "8300".to_owned()),
+                (tag::RAFT, raft),
+                (tag::EXPECT, expect),
+            ]);
             if identity.supported_level > feature::FIRST {
                 tags.push((tag::FEATURE_LEVEL, identity.supported_level.to_string()));
             }
         }
-        if let Some((_, address)) = GATEWAYS.iter().zip(&self.gateways).find(|(gateway, _)| **gateway == at) {
-            tags.extend([(tag::GATEWAY, "8443".to_owned()), (tag::GATEWAY_WAN, address.clone())]);
+        if let Some((_, address)) = GATEWAYS
+            .iter()
+            .zip(&self.gateways)
+            .find(|(gateway, _)| **gateway == at)
+        {
+            tags.extend([
+                (tag::GATEWAY, "8443".to_owned()),
+                (tag::GATEWAY_WAN, address.clone()),
+            ]);
         }
-        let tags = tags.into_iter().map(|(tag, value)| (tag.to_owned(), value)).collect();
-        let id =
-            Id { name: identity.name.as_str().into(), generation: self.wall(clock_offset), addr: self.address(at) };
+        let tags = tags
+            .into_iter()
+            .map(|(tag, value)| (tag.to_owned(), value))
+            .collect();
+        let id = Id {
+            name: identity.name.as_str().into(),
+            generation: self.wall(clock_offset),
+            addr: self.address(at),
+        };
         Machine::new(id, tags, Timing::default(), self.rng.random(), self.now)
     }
 
@@ -408,7 +446,9 @@ impl Datacenter {
     fn server(&mut self, identity: &Identity, clock_offset: i64, disk: Image<Command>) -> Server {
         let store = Store::of(&self.name);
         if disk.base.index > 0 {
-            store.restore(&mut disk.base.state.as_slice()).expect("a server reads its own snapshot");
+            store
+                .restore(&mut disk.base.state.as_slice())
+                .expect("a server reads its own snapshot");
         }
         let raft = Raft::new(identity.raft, disk, self.now, self.rng.random()).with(self.flaw);
         let watch = store.watch(&[Topic::Key(KEYS[0].into())]);
@@ -471,25 +511,40 @@ impl Datacenter {
 
     /// Staleness that a server reports, as `Consensus::age` computes it.
     pub(crate) fn contact(&self, at: usize) -> Duration {
-        let Some(server) = &self.hosts[at].server else { return Duration::MAX };
+        let Some(server) = &self.hosts[at].server else {
+            return Duration::MAX;
+        };
         let since = |ms| self.now.saturating_sub(Duration::from_millis(ms)) + MIN_NETWORK_DELAY;
-        server.raft.since_quorum_contact(self.now).unwrap_or_else(|| server.current.map_or(Duration::MAX, since))
+        server
+            .raft
+            .since_quorum_contact(self.now)
+            .unwrap_or_else(|| server.current.map_or(Duration::MAX, since))
     }
 
     /// The newest registration acknowledged before this time.
     pub(crate) fn registered_before(&self, then: Duration) -> u64 {
         let before = self.registered.partition_point(|(at, _)| *at < then);
-        before.checked_sub(1).map_or(0, |last| self.registered[last].1)
+        before
+            .checked_sub(1)
+            .map_or(0, |last| self.registered[last].1)
     }
 
     /// Ports of the service as of this index.
     pub(crate) fn ports_at(&self, index: u64) -> Vec<i32> {
-        self.instances.range(..=index).next_back().map(|(_, (port, _))| *port).into_iter().collect()
+        self.instances
+            .range(..=index)
+            .next_back()
+            .map(|(_, (port, _))| *port)
+            .into_iter()
+            .collect()
     }
 
     /// Whether the service had a healthy instance as of this index.
     pub(crate) fn is_healthy_at(&self, index: u64) -> bool {
-        self.instances.range(..=index).next_back().is_some_and(|(_, (_, is_healthy))| *is_healthy)
+        self.instances
+            .range(..=index)
+            .next_back()
+            .is_some_and(|(_, (_, is_healthy))| *is_healthy)
     }
 
     pub(crate) fn is_up(&self, at: usize) -> bool {
@@ -505,15 +560,23 @@ impl Datacenter {
         if !host.up {
             return Duration::MAX;
         }
-        let raft = host.server.as_ref().map_or(Duration::MAX, |server| server.raft.wakeup());
+        let raft = host
+            .server
+            .as_ref()
+            .map_or(Duration::MAX, |server| server.raft.wakeup());
         host.gossip.next_wakeup().min(raft).max(host.paused)
     }
 
     /// Time of the next event.
     pub(crate) fn next_wakeup(&self) -> Duration {
         let next = self.next.get().unwrap_or_else(|| {
-            let event = self.queue.first_key_value().map_or(Duration::MAX, |((at, _), _)| *at);
-            (0..HOST_COUNT).map(|at| self.wakeup(at)).fold(event, Duration::min)
+            let event = self
+                .queue
+                .first_key_value()
+                .map_or(Duration::MAX, |((at, _), _)| *at);
+            (0..HOST_COUNT)
+                .map(|at| self.wakeup(at))
+                .fold(event, Duration::min)
         });
         self.next.set(Some(next));
         next
@@ -528,11 +591,16 @@ impl Datacenter {
     pub(crate) fn step(&mut self) {
         let now = self.now;
         self.next.set(None);
-        let is_due = self.queue.first_key_value().is_some_and(|((at, _), _)| *at <= now);
+        let is_due = self
+            .queue
+            .first_key_value()
+            .is_some_and(|((at, _), _)| *at <= now);
         if is_due && let Some((_, what)) = self.queue.pop_first() {
             return self.handle_event(what);
         }
-        let Some(at) = (0..HOST_COUNT).find(|at| self.wakeup(*at) <= now) else { return };
+        let Some(at) = (0..HOST_COUNT).find(|at| self.wakeup(*at) <= now) else {
+            return;
+        };
         if self.hosts[at].gossip.next_wakeup() <= now {
             self.hosts[at].gossip.handle_timeout(now);
             self.drive_gossip(at);
@@ -548,13 +616,24 @@ impl Datacenter {
     fn handle_event(&mut self, what: DatacenterEvent) {
         match what {
             DatacenterEvent::Arrive { from, to, payload } => self.arrive(from, to, payload),
-            DatacenterEvent::Synced { at, incarnation, write } => {
+            DatacenterEvent::Synced {
+                at,
+                incarnation,
+                write,
+            } => {
                 if self.hosts[at].incarnation != incarnation || !self.hosts[at].up {
                     return;
                 }
                 if !self.runs(at) {
                     let rest = self.hosts[at].paused - self.now;
-                    return self.push(rest, DatacenterEvent::Synced { at, incarnation, write });
+                    return self.push(
+                        rest,
+                        DatacenterEvent::Synced {
+                            at,
+                            incarnation,
+                            write,
+                        },
+                    );
                 }
                 if let Some(server) = &mut self.hosts[at].server {
                     server.raft.synced(write);
@@ -567,10 +646,21 @@ impl Datacenter {
                 self.check_membership(at);
                 self.push(MEMBERSHIP_INTERVAL, DatacenterEvent::CheckMembership(at));
             }
-            DatacenterEvent::StartCluster { at, incarnation, voters } => {
+            DatacenterEvent::StartCluster {
+                at,
+                incarnation,
+                voters,
+            } => {
                 if !self.runs(at) && self.hosts[at].up {
                     let rest = self.hosts[at].paused - self.now;
-                    return self.push(rest, DatacenterEvent::StartCluster { at, incarnation, voters });
+                    return self.push(
+                        rest,
+                        DatacenterEvent::StartCluster {
+                            at,
+                            incarnation,
+                            voters,
+                        },
+                    );
                 }
                 self.start_cluster(at, incarnation, voters);
             }

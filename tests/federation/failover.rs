@@ -1,5 +1,6 @@
-//! An agent's choice of the datacenter that answers for a service: the product's rules and state machine, fed with its views, and judged by
-//! what the datacenters had registered at the index of each view.
+//! An agent's choice of the datacenter that answers for a service: the product's rules and state
+//! machine, fed with its views, and judged by what the datacenters had registered at the index of
+//! each view.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +20,8 @@ const HYSTERESIS: Duration = Duration::from_secs(1);
 /// One agent's failover state, and what the checks need to judge it.
 pub(crate) struct Failover {
     own: usize,
-    /// The datacenters that it may take answers from, and whether it prefers them in this order instead of by distance.
+    /// The datacenters that it may take answers from, and whether it prefers them in this order
+    /// instead of by distance.
     imported: Vec<usize>,
     is_listed: bool,
     definitions: Definitions,
@@ -34,16 +36,30 @@ pub(crate) struct Failover {
 }
 
 impl Failover {
-    /// The agent of a datacenter. The seed decides between the nearest datacenter and a list, and whether one is not imported.
+    /// The agent of a datacenter. The seed decides between the nearest datacenter and a list, and
+    /// whether one is not imported.
     pub(crate) fn new(seed: u64, own: usize, datacenters: usize, trace: Trace) -> Self {
         let others: Vec<usize> = (1..datacenters).map(|n| (own + n) % datacenters).collect();
         let imported = others[usize::from(seed % 7 == 3)..].to_vec();
         let is_listed = seed % 4 >= 2;
-        let names =
-            |datacenters: &[usize]| datacenters.iter().map(|datacenter| format!("dc{datacenter}")).collect::<Vec<_>>();
-        let rules = names(&imported).into_iter().map(|from| Import { from, services: vec![SERVICE.into()] }).collect();
+        let names = |datacenters: &[usize]| {
+            datacenters
+                .iter()
+                .map(|datacenter| format!("dc{datacenter}"))
+                .collect::<Vec<_>>()
+        };
+        let rules = names(&imported)
+            .into_iter()
+            .map(|from| Import {
+                from,
+                services: vec![SERVICE.into()],
+            })
+            .collect();
         let resolver = ServiceResolver {
-            failover: Some(Rule { datacenters: names(&others), nearest: !is_listed }),
+            failover: Some(Rule {
+                datacenters: names(&others),
+                nearest: !is_listed,
+            }),
             hysteresis: format!("{}ms", HYSTERESIS.as_millis()),
             ..ServiceResolver::default()
         };
@@ -55,7 +71,17 @@ impl Failover {
         };
         let definitions = Definitions::of(&[entry], Some(Imports { rules }));
         let (machine, healthy_since) = Default::default();
-        Self { own, imported, is_listed, definitions, incarnation: 0, machine, chosen: own, healthy_since, trace }
+        Self {
+            own,
+            imported,
+            is_listed,
+            definitions,
+            incarnation: 0,
+            machine,
+            chosen: own,
+            healthy_since,
+            trace,
+        }
     }
 
     /// Decides again, as the runtime does. `views`: the agent's, by datacenter.
@@ -75,8 +101,8 @@ impl Failover {
         }
 
         let known = |datacenter: usize| {
-            let rtt =
-                Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0).map(|route| 2 * route.delay(wan));
+            let rtt = Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0)
+                .map(|route| 2 * route.delay(wan));
             let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
             failover::KnownDatacenter {
                 datacenter: datacenters[datacenter].name().into(),
@@ -86,38 +112,69 @@ impl Failover {
         };
         let known: Vec<failover::KnownDatacenter> = (0..datacenters.len()).map(known).collect();
         let number = |name: &str| {
-            datacenters.iter().position(|datacenter| datacenter.name() == name).expect("a known datacenter")
+            datacenters
+                .iter()
+                .position(|datacenter| datacenter.name() == name)
+                .expect("a known datacenter")
         };
         let fit = |datacenter: usize, linked: bool| {
             let view = views[datacenter].seen();
             let mut instances = view.value.iter().flat_map(|value| value.instances.iter());
-            Availability::of(instances.any(|it| is_suitable(it, &[], false)), view.up && linked, datacenter == self.own)
+            Availability::of(
+                instances.any(|it| is_suitable(it, &[], false)),
+                view.up && linked,
+                datacenter == self.own,
+            )
         };
-        let rule = self.definitions.find(SERVICE).expect("the service fails over");
-        let others =
-            rule.candidates(&known, datacenters[self.own].name(), |from| self.definitions.is_imported(from, SERVICE));
+        let rule = self
+            .definitions
+            .find(SERVICE)
+            .expect("the service fails over");
+        let others = rule.candidates(&known, datacenters[self.own].name(), |from| {
+            self.definitions.is_imported(from, SERVICE)
+        });
         let others = others.into_iter().map(|(name, cost, linked)| Candidate {
             availability: fit(number(&name), linked),
             datacenter: Some(name),
             cost,
         });
-        let own = Candidate { datacenter: None, availability: fit(self.own, true), cost: 0 };
+        let own = Candidate {
+            datacenter: None,
+            availability: fit(self.own, true),
+            cost: 0,
+        };
         let candidates: Vec<Candidate> = std::iter::once(own).chain(others).collect();
-        self.machine.step(start + now, rule.hysteresis, rule.is_measured(), &candidates);
+        self.machine.step(
+            start + now,
+            rule.hysteresis,
+            rule.is_measured(),
+            &candidates,
+        );
         let chosen = self.machine.current().map_or(self.own, |name| number(name));
         let before = std::mem::replace(&mut self.chosen, chosen);
         if before != chosen {
-            self.trace.event(now, format_args!("dc{}: dc{chosen} answers for {SERVICE}", self.own));
+            self.trace.event(
+                now,
+                format_args!("dc{}: dc{chosen} answers for {SERVICE}", self.own),
+            );
         }
         let had_one = |datacenter: usize| {
             views[datacenter].seen().value.is_some()
                 && datacenters[datacenter].is_healthy_at(views[datacenter].seen().index)
         };
-        let is_current =
-            |datacenter: usize| datacenter == self.own || views[datacenter].seen().up && known[datacenter].linked;
-        let healthy = self.usable().filter(|datacenter| had_one(*datacenter) && is_current(*datacenter));
+        let is_current = |datacenter: usize| {
+            datacenter == self.own || views[datacenter].seen().up && known[datacenter].linked
+        };
+        let healthy = self
+            .usable()
+            .filter(|datacenter| had_one(*datacenter) && is_current(*datacenter));
         self.healthy_since = healthy
-            .map(|datacenter| (datacenter, self.healthy_since.get(&datacenter).copied().unwrap_or(now)))
+            .map(|datacenter| {
+                (
+                    datacenter,
+                    self.healthy_since.get(&datacenter).copied().unwrap_or(now),
+                )
+            })
             .collect();
         self.check_choice(now, before, had_one(chosen));
     }
@@ -127,11 +184,16 @@ impl Failover {
         std::iter::once(self.own).chain(self.imported.iter().copied())
     }
 
-    /// `before`: the choice until now. `had_one`: whether the view of the chosen datacenter, current or not, is of a healthy instance.
+    /// `before`: the choice until now. `had_one`: whether the view of the chosen datacenter,
+    /// current or not, is of a healthy instance.
     fn check_choice(&self, now: Duration, before: usize, had_one: bool) {
         let own = self.own;
         let chosen = self.chosen;
-        let healthy_for = |datacenter: usize| self.healthy_since.get(&datacenter).map(|since| now - *since);
+        let healthy_for = |datacenter: usize| {
+            self.healthy_since
+                .get(&datacenter)
+                .map(|since| now - *since)
+        };
         let mut preferred = self
             .usable()
             .take_while(|datacenter| *datacenter != chosen)
@@ -142,7 +204,10 @@ impl Failover {
             "which has no healthy instance"
         } else if healthy_for(chosen).is_none() && !self.healthy_since.is_empty() {
             "though another is known to be healthy"
-        } else if chosen != before && healthy_for(before).is_some() && healthy_for(chosen) < Some(HYSTERESIS) {
+        } else if chosen != before
+            && healthy_for(before).is_some()
+            && healthy_for(chosen) < Some(HYSTERESIS)
+        {
             "before it was healthy for long enough"
         } else if preferred.any(|datacenter| healthy_for(datacenter) >= Some(HYSTERESIS)) {
             "though a preferred one is healthy again"
@@ -154,14 +219,22 @@ impl Failover {
 
     /// Why the answer does not come from where it should by what is registered now.
     pub(crate) fn unrecovered(&self, datacenters: &[Datacenter], wan: &World) -> Option<String> {
-        let members = self.usable().filter(|datacenter| !wan.removed.contains(datacenter));
-        let healthy: Vec<usize> =
-            members.filter(|datacenter| datacenters[*datacenter].is_healthy_at(u64::MAX)).collect();
+        let members = self
+            .usable()
+            .filter(|datacenter| !wan.removed.contains(datacenter));
+        let healthy: Vec<usize> = members
+            .filter(|datacenter| datacenters[*datacenter].is_healthy_at(u64::MAX))
+            .collect();
         let is_right = if healthy.contains(&self.own) {
             self.chosen == self.own
         } else {
             healthy.is_empty() || healthy.contains(&self.chosen) || wan.removed.contains(&self.own)
         };
-        (!is_right).then(|| format!("dc{} answers from dc{}, and {healthy:?} are healthy", self.own, self.chosen))
+        (!is_right).then(|| {
+            format!(
+                "dc{} answers from dc{}, and {healthy:?} are healthy",
+                self.own, self.chosen
+            )
+        })
     }
 }

@@ -89,7 +89,9 @@ impl fmt::Display for FaultKind {
                 let these: Vec<String> = these.map(|host| Machine(host).to_string()).collect();
                 write!(f, "{} {direction} the other machines", these.join(" with "))
             }
-            Self::PairCut(one, other, direction) => write!(f, "{} {direction} {}", Machine(*one), Machine(*other)),
+            Self::PairCut(one, other, direction) => {
+                write!(f, "{} {direction} {}", Machine(*one), Machine(*other))
+            }
             Self::ServiceFailure => f.write_str("the check of the service fails"),
             Self::Storm => f.write_str("the LAN loses, delays and doubles packets"),
             Self::Paused(host) => write!(f, "{} is paused", Machine(*host)),
@@ -97,12 +99,21 @@ impl fmt::Display for FaultKind {
             Self::Replaced(host) => write!(f, "{} is lost, and replaced", Machine(*host)),
             Self::Upgraded(host) => write!(f, "an upgrade keeps {} down", Machine(*host)),
             Self::Clock(host, ahead) => {
-                write!(f, "the clock of {} jumps to {:+} s", Machine(*host), ahead / 1000)
+                write!(
+                    f,
+                    "the clock of {} jumps to {:+} s",
+                    Machine(*host),
+                    ahead / 1000
+                )
             }
             Self::Unlinked(other, direction) => write!(f, "it {direction} dc{other}"),
             Self::NoUdp(other) => write!(f, "no UDP gets through to dc{other}"),
             Self::Isolated(None) => f.write_str("it is cut off from all other datacenters"),
-            Self::Isolated(Some(host)) => write!(f, "{} is cut off from all other datacenters", Machine(*host)),
+            Self::Isolated(Some(host)) => write!(
+                f,
+                "{} is cut off from all other datacenters",
+                Machine(*host)
+            ),
             Self::WanStorm => f.write_str("the ways between all datacenters lose packets"),
             Self::Removed => f.write_str("it is removed from the federation"),
         }
@@ -141,19 +152,38 @@ pub(crate) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             5..8 => FaultKind::Paused(host),
             8 => FaultKind::Replaced(host),
             9 | 10 => FaultKind::Killed(host),
-            11 => FaultKind::Clock(host, rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS)),
+            11 => FaultKind::Clock(
+                host,
+                rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS),
+            ),
             12 | 13 => FaultKind::Unlinked(other, direction),
-            14 => [FaultKind::NoUdp(other), FaultKind::Isolated(None), FaultKind::Isolated(Some(gateway))]
-                [rng.random_range(0..3)],
+            14 => [
+                FaultKind::NoUdp(other),
+                FaultKind::Isolated(None),
+                FaultKind::Isolated(Some(gateway)),
+            ][rng.random_range(0..3)],
             15 => FaultKind::Upgraded(server),
-            16 => FaultKind::PairCut(host, (host + rng.random_range(1..HOST_COUNT)) % HOST_COUNT, direction),
+            16 => FaultKind::PairCut(
+                host,
+                (host + rng.random_range(1..HOST_COUNT)) % HOST_COUNT,
+                direction,
+            ),
             17..20 => FaultKind::ServiceFailure,
             _ => FaultKind::WanStorm,
         };
         // The other datacenters do not need the last one to reach each other.
         let is_last = datacenters > 2 && rng.random_bool(0.05);
-        let (datacenter, what) = if is_last { (datacenters - 1, FaultKind::Removed) } else { (datacenter, what) };
-        faults.push(Fault { at, duration, datacenter, what });
+        let (datacenter, what) = if is_last {
+            (datacenters - 1, FaultKind::Removed)
+        } else {
+            (datacenter, what)
+        };
+        faults.push(Fault {
+            at,
+            duration,
+            datacenter,
+            what,
+        });
         at += Duration::from_millis(rng.random_range(10..1_500));
     }
     faults
@@ -165,13 +195,26 @@ mod tests {
 
     #[test]
     fn faults_are_described_in_words() {
-        let describe =
-            |what| Fault { at: Duration::ZERO, duration: Duration::from_millis(1500), datacenter: 1, what }.to_string();
+        let describe = |what| {
+            Fault {
+                at: Duration::ZERO,
+                duration: Duration::from_millis(1500),
+                datacenter: 1,
+                what,
+            }
+            .to_string()
+        };
         assert_eq!(
             describe(FaultKind::Partition(0b1001, Direction::In)),
             "dc1: server 0 with the gateway hears nothing of the other machines for 1.500 s"
         );
-        assert_eq!(describe(FaultKind::Clock(4, -61_000)), "dc1: the clock of the agent jumps to -61 s");
-        assert_eq!(describe(FaultKind::Unlinked(0, Direction::Both)), "dc1: it is cut off from dc0 for 1.500 s");
+        assert_eq!(
+            describe(FaultKind::Clock(4, -61_000)),
+            "dc1: the clock of the agent jumps to -61 s"
+        );
+        assert_eq!(
+            describe(FaultKind::Unlinked(0, Direction::Both)),
+            "dc1: it is cut off from dc0 for 1.500 s"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Join tokens of the first datacenter: the records that its servers store, and the gateway's responses.
+//! Join tokens of the first datacenter: the records that its servers store, and the gateway's
+//! responses.
 
 use causeway_gateway::federation::join::token_record::{JoinDecision, TokenRecord};
 use causeway_gateway::federation::join::{DEFAULT_LIFETIME, Refusal};
@@ -46,18 +47,27 @@ fn seal() -> hmac::Key {
 
 /// Record of a new token; `unix`: seconds by the clock of the gateway that creates it.
 pub(crate) fn record(token: u64, datacenter: &str, unix: u64) -> Vec<u8> {
-    TokenRecord::new(secret(token).as_bytes(), datacenter, unix + DEFAULT_LIFETIME.as_secs()).seal(&seal())
+    TokenRecord::new(
+        secret(token).as_bytes(),
+        datacenter,
+        unix + DEFAULT_LIFETIME.as_secs(),
+    )
+    .seal(&seal())
 }
 
 impl Request {
-    /// Handles the request as a gateway that has read this record; `number`: of the certificate, if it issues one.
+    /// Handles the request as a gateway that has read this record; `number`: of the certificate, if
+    /// it issues one.
     pub(crate) fn decide(&self, record: &[u8], unix: u64, number: u64) -> Step {
         let record = TokenRecord::open(record, &seal()).expect("gateways read what they keep");
         let keys = format!("keys of {:?}", self.requester).into_bytes();
         match record.decide(unix, secret(self.token).as_bytes(), &self.datacenter, &keys) {
             JoinDecision::Issue => {
                 let answer = format!("certificate {number} for {:?}", self.requester).into_bytes();
-                Step::Keep { record: record.used(unix, &keys, answer.clone()).seal(&seal()), answer }
+                Step::Keep {
+                    record: record.used(unix, &keys, answer.clone()).seal(&seal()),
+                    answer,
+                }
             }
             JoinDecision::Again(answer) => Step::Answer(answer),
             JoinDecision::Refuse(refusal, _) => Step::Refuse(refusal),

@@ -1,29 +1,39 @@
-//! Deterministic simulation of a whole federation: datacenters whose machines gossip, whose servers apply a replicated log, and whose gateways,
-//! one or two each, link them. It runs the product's own code, except for networks, disks and Raft, which is a model (`raft_model`) that is held to
-//! openraft's recorded steps. One clock and one seed decide all that happens. With some seeds datacenters start with the first release and are
-//! upgraded server by server.
+//! Deterministic simulation of a whole federation: datacenters whose machines gossip, whose servers
+//! apply a replicated log, and whose gateways, one or two each, link them. It runs the product's
+//! own code, except for networks, disks and Raft, which is a model (`raft_model`) that is held to
+//! openraft's recorded steps. One clock and one seed decide all that happens. With some seeds
+//! datacenters start with the first release and are upgraded server by server.
 //!
 //! Invariants, at every moment:
 //! - A term has one leader, and servers agree on every applied entry and on the keys after it.
 //! - Reads are linearizable, and watches report every change.
-//! - A session lives for twice its TTL after the last confirmed renewal was requested, a lock has one holder, and its lock delay is kept.
+//! - A session lives for twice its TTL after the last confirmed renewal was requested, a lock has
+//!   one holder, and its lock delay is kept.
 //! - No server receives a command or snapshot that its release does not know.
-//! - A deleted token opens nothing and does not return by replication; an expired one stays expired, whatever clocks do.
-//! - An agent's view of a service in any datacenter is no staler than it claims, and correct for its index.
-//! - A service fails over at once, only to an imported datacenter where it was healthy, and moves to a preferred one after its hysteresis.
-//! - A connection through the gateways delivers each byte once and in order, however often it resumes on another path.
+//! - A deleted token opens nothing and does not return by replication; an expired one stays
+//!   expired, whatever clocks do.
+//! - An agent's view of a service in any datacenter is no staler than it claims, and correct for
+//!   its index.
+//! - A service fails over at once, only to an imported datacenter where it was healthy, and moves
+//!   to a preferred one after its hysteresis.
+//! - A connection through the gateways delivers each byte once and in order, however often it
+//!   resumes on another path.
 //! - A join token is exchanged for one response only.
-//! - Calls between datacenters do not loop, a gateway's record never goes back, and a removed datacenter is linked to no gateway that knows of the
-//!   removal.
+//! - Calls between datacenters do not loop, a gateway's record never goes back, and a removed
+//!   datacenter is linked to no gateway that knows of the removal.
 //!
 //! Recovery, soon after the last fault:
 //! - Every datacenter accepts writes and has all acknowledged ones, and exactly its servers vote.
-//! - Every machine and the catalog list all machines of the datacenter, and every gateway the servers of all.
-//! - Tokens are known everywhere, new datacenters have joined, views are current, healthy services answer, and connections go on.
+//! - Every machine and the catalog list all machines of the datacenter, and every gateway the
+//!   servers of all.
+//! - Tokens are known everywhere, new datacenters have joined, views are current, healthy services
+//!   answer, and connections go on.
 //!
-//! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60` injects faults for that long in each, `FLAW=Lease` puts a
-//! bug into the model of Raft ([`Flaw`]). For the first failing seed, the test prints the fewest faults that still make it fail; with
-//! `KEEP_GOING=1` it lists all failing seeds instead. `undetectable` lists the product's faults that the simulation cannot detect.
+//! `SEED=7` runs one seed, `SEEDS=10000` that many on all cores, from `SEED` on. `SECONDS=60`
+//! injects faults for that long in each, `FLAW=Lease` puts a bug into the model of Raft ([`Flaw`]).
+//! For the first failing seed, the test prints the fewest faults that still make it fail; with
+//! `KEEP_GOING=1` it lists all failing seeds instead. `undetectable` lists the product's faults
+//! that the simulation cannot detect.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads variables and the clock, for progress and for the time that a search may take"
@@ -85,7 +95,8 @@ impl Settings {
         })
     }
 
-    /// Runs seeds on all cores until one fails. Returns the simulated time, and the failing seeds with their errors.
+    /// Runs seeds on all cores until one fails. Returns the simulated time, and the failing seeds
+    /// with their errors.
     fn run_all(self, seeds: Range<u64>) -> (Duration, BTreeMap<u64, String>) {
         let began = Instant::now();
         let count = seeds.end - seeds.start;
@@ -127,7 +138,10 @@ impl Settings {
                         done += 1;
                     }
                     Err(RecvTimeoutError::Timeout) => {
-                        println!("{done} of {count} seeds in {} min", began.elapsed().as_secs() / 60);
+                        println!(
+                            "{done} of {count} seeds in {} min",
+                            began.elapsed().as_secs() / 60
+                        );
                         progress_at += PROGRESS_INTERVAL;
                     }
                     Err(RecvTimeoutError::Disconnected) => return (ran, failures),
@@ -140,18 +154,26 @@ impl Settings {
     fn explain(self, seed: u64, reason: &str) -> String {
         let all = plan(seed, self.time);
         let until = Instant::now() + SHRINK_TIMEOUT;
-        let fails = |fewer: &[Fault]| Instant::now() < until && self.run(seed, fewer, &Trace::default()).is_err();
+        let fails = |fewer: &[Fault]| {
+            Instant::now() < until && self.run(seed, fewer, &Trace::default()).is_err()
+        };
         let faults = shortest(all.clone(), fails);
         let trace = Trace::recording();
         let again = self.run(seed, &faults, &trace).err();
         let reason = again.unwrap_or_else(|| {
             format!("{reason}\n    (the second time it passed: something here is not decided by the seed)")
         });
-        let flaw = self.flaw.map_or_else(String::new, |flaw| format!("FLAW={flaw:?} "));
-        let is_optimised = std::env::current_exe().is_ok_and(|path| path.iter().any(|part| part == "release"));
+        let flaw = self
+            .flaw
+            .map_or_else(String::new, |flaw| format!("FLAW={flaw:?} "));
+        let is_optimised =
+            std::env::current_exe().is_ok_and(|path| path.iter().any(|part| part == "release"));
         let release = if is_optimised { "--release " } else { "" };
         let seconds = self.time.as_secs();
-        let list: String = faults.iter().map(|fault| format!("{:>9.3} s  {fault}\n", fault.at.as_secs_f64())).collect();
+        let list: String = faults
+            .iter()
+            .map(|fault| format!("{:>9.3} s  {fault}\n", fault.at.as_secs_f64()))
+            .collect();
         format!(
             "seed {seed} fails with {} of its {} faults:\n{list}\n{reason}\n\nWhat happened:\n{trace}\nAgain: \
              {flaw}SEED={seed} SECONDS={seconds} cargo test {release}--test federation -- no_fault --nocapture\n",
@@ -169,18 +191,32 @@ fn number(name: &str) -> Option<u64> {
 fn no_fault_breaks_a_promise_of_the_federation() {
     let began = Instant::now();
     let flaw = std::env::var("FLAW").ok().map(|name| {
-        let named = Flaw::ALL.into_iter().find(|flaw| format!("{flaw:?}") == name);
+        let named = Flaw::ALL
+            .into_iter()
+            .find(|flaw| format!("{flaw:?}") == name);
         named.unwrap_or_else(|| panic!("FLAW={name} is none of {:?}", Flaw::ALL))
     });
     let keeps_going = number("KEEP_GOING") == Some(1);
-    let settings = Settings { time: Duration::from_secs(number("SECONDS").unwrap_or(3)), flaw, keeps_going };
+    let settings = Settings {
+        time: Duration::from_secs(number("SECONDS").unwrap_or(3)),
+        flaw,
+        keeps_going,
+    };
     let (first, count) = number("SEED").map_or((0, 50), |seed| (seed, 1));
     let count = number("SEEDS").unwrap_or(count);
     let (ran, failures) = settings.run_all(first..first + count);
     // Of concurrent failures, explain the lowest seed, so that the result is reproducible.
     if let Some((seed, reason)) = failures.first_key_value() {
-        assert!(!keeps_going, "{} of {count} seeds fail: {:?}", failures.len(), failures.keys());
+        assert!(
+            !keeps_going,
+            "{} of {count} seeds fail: {:?}",
+            failures.len(),
+            failures.keys()
+        );
         panic!("{}", settings.explain(*seed, reason));
     }
-    println!("{count} seeds: {ran:?} of a federation in {:?}", began.elapsed());
+    println!(
+        "{count} seeds: {ran:?} of a federation in {:?}",
+        began.elapsed()
+    );
 }

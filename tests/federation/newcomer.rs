@@ -1,5 +1,6 @@
-//! A datacenter that joins a running federation. Its operator gets a join token, which it presents to the gateway of the first datacenter
-//! until it has its certificates. An attacker with a copy of the token tries as well.
+//! A datacenter that joins a running federation. Its operator gets a join token, which it presents
+//! to the gateway of the first datacenter until it has its certificates. An attacker with a copy of
+//! the token tries as well.
 
 use std::time::Duration;
 
@@ -22,11 +23,17 @@ pub(crate) struct Newcomer {
 impl Newcomer {
     /// A datacenter that starts to join at this time.
     pub(crate) fn new(number: usize, next_attempt: Duration) -> Self {
-        Self { number, datacenter: format!("dc{number}"), token: 1, next_attempt }
+        Self {
+            number,
+            datacenter: format!("dc{number}"),
+            token: 1,
+            next_attempt,
+        }
     }
 
-    /// Advances the simulation. `first`: the datacenter with the CA key; `is_reachable`: whether its gateway can be reached; `thief_is_faster`: whether
-    /// the attacker is faster. Returns whether the datacenter has its certificates.
+    /// Advances the simulation. `first`: the datacenter with the CA key; `is_reachable`: whether
+    /// its gateway can be reached; `thief_is_faster`: whether the attacker is faster. Returns
+    /// whether the datacenter has its certificates.
     pub(crate) fn step(
         &mut self,
         now: Duration,
@@ -36,14 +43,19 @@ impl Newcomer {
     ) -> bool {
         for (request, answer) in first.answers() {
             // A lost response can be requested again with the same keys.
-            if !is_reachable || request.requester == Requester::Thief || request.token != self.token {
+            if !is_reachable || request.requester == Requester::Thief || request.token != self.token
+            {
                 continue;
             }
             match answer {
                 Ok(_) => return true,
-                // The attacker was faster, or the gateway's clock jumped: the operator creates another token.
+                // The attacker was faster, or the gateway's clock jumped: the operator creates
+                // another token.
                 Err(Refusal::Used | Refusal::Expired) => self.token += 1,
-                Err(refusal) => panic!("{} shows a good join token, and is refused: {refusal:?}", self.datacenter),
+                Err(refusal) => panic!(
+                    "{} shows a good join token, and is refused: {refusal:?}",
+                    self.datacenter
+                ),
             }
         }
 
@@ -52,9 +64,15 @@ impl Newcomer {
             if !first.has_offered(self.token) {
                 first.offer(self.token, &self.datacenter);
             } else if is_reachable {
-                for requester in [Requester::Thief, Requester::Newcomer].into_iter().skip(usize::from(!thief_is_faster))
+                for requester in [Requester::Thief, Requester::Newcomer]
+                    .into_iter()
+                    .skip(usize::from(!thief_is_faster))
                 {
-                    first.request_join(Request { token: self.token, datacenter: self.datacenter.clone(), requester });
+                    first.request_join(Request {
+                        token: self.token,
+                        datacenter: self.datacenter.clone(),
+                        requester,
+                    });
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! The path of a connection from an agent to a machine of any datacenter, through the gateways as their tables lead.
+//! The path of a connection from an agent to a machine of any datacenter, through the gateways as
+//! their tables lead.
 
 use std::time::Duration;
 
@@ -27,7 +28,12 @@ impl Route {
         wan: &mut World,
         random: f64,
     ) -> Option<Self> {
-        let route = |gateways| Self { from, to, incarnation: datacenters[to.0].incarnation(to.1), gateways };
+        let route = |gateways| Self {
+            from,
+            to,
+            incarnation: datacenters[to.0].incarnation(to.1),
+            gateways,
+        };
         let arrives = |route: &Self| datacenters[to.0].passes(route.ends(datacenters)[1], to.1);
         if from == to.0 {
             return Some(route(Vec::new())).filter(arrives);
@@ -36,8 +42,13 @@ impl Route {
         let first = (random * 100.0) as usize % near.len();
         near.rotate_left(first);
         near.retain(|(_, at)| datacenters[from].passes(AGENT, *at));
-        let paths = near.into_iter().map(|(gateway, _)| wan.follow(gateway, datacenters[to.0].name()));
-        paths.filter(|(_, arrives)| *arrives).map(|(path, _)| route(path)).find(arrives)
+        let paths = near
+            .into_iter()
+            .map(|(gateway, _)| wan.follow(gateway, datacenters[to.0].name()));
+        paths
+            .filter(|(_, arrives)| *arrives)
+            .map(|(path, _)| route(path))
+            .find(arrives)
     }
 
     /// The machines of the first and the last gateway; without any, the agent's.
@@ -55,7 +66,8 @@ impl Route {
         self.to.1
     }
 
-    /// Whether the far end and all links still exist. Otherwise the connection is lost, with all that is in flight.
+    /// Whether the far end and all links still exist. Otherwise the connection is lost, with all
+    /// that is in flight.
     pub(crate) fn is_intact(&self, datacenters: &[Datacenter], wan: &World) -> bool {
         datacenters[self.to.0].incarnation(self.to.1) == self.incarnation
             && self.hops().all(|(near, far)| wan.is_linked(near, far))

@@ -1,7 +1,7 @@
 //! Shrinks a failing test case (delta debugging).
 
-/// Removes half of the list if it still `fails` without it, then quarters, down to single items, until nothing more can be removed. A
-/// caller that runs out of time returns false.
+/// Removes half of the list if it still `fails` without it, then quarters, down to single items,
+/// until nothing more can be removed. A caller that runs out of time returns false.
 pub(crate) fn shortest<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut size = list.len().div_ceil(2);
     while size > 0 {
@@ -17,7 +17,11 @@ pub(crate) fn shortest<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -
             }
         }
         // An item may become removable once others are gone.
-        size = if size > 1 { size.div_ceil(2) } else { usize::from(list.len() < before) };
+        size = if size > 1 {
+            size.div_ceil(2)
+        } else {
+            usize::from(list.len() < before)
+        };
     }
     list
 }
@@ -28,7 +32,8 @@ mod tests {
 
     #[test]
     fn what_is_not_needed_is_taken_out() {
-        let needs = |needed: &'static [u32]| move |list: &[u32]| needed.iter().all(|n| list.contains(n));
+        let needs =
+            |needed: &'static [u32]| move |list: &[u32]| needed.iter().all(|n| list.contains(n));
         for needed in [&[][..], &[0], &[99], &[3, 4, 77], &[0, 50, 99]] {
             let mut runs = 0;
             let fails = needs(needed);
@@ -40,7 +45,9 @@ mod tests {
             assert!(runs < 60, "{runs} runs for {needed:?}");
         }
         // One item needs the other, unless both are gone.
-        let left = shortest(vec![1, 2, 3], |list| list.contains(&3) && (list.contains(&1) || !list.contains(&2)));
+        let left = shortest(vec![1, 2, 3], |list| {
+            list.contains(&3) && (list.contains(&1) || !list.contains(&2))
+        });
         assert_eq!(left, [3]);
         assert_eq!(shortest(vec![1, 2, 3], |_| false), [1, 2, 3]);
     }

@@ -17,7 +17,8 @@ use crate::tokens::PRIMARY;
 use crate::trace::Trace;
 use crate::tunnel::Tunnel;
 
-/// After the last fault, everything must have recovered within this time. Gossip retries failed members every ten seconds.
+/// After the last fault, everything must have recovered within this time. Gossip retries failed
+/// members every ten seconds.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time without faults at the start, in which all nodes find each other.
 pub(crate) const WARM_UP_TIME: Duration = Duration::from_secs(3);
@@ -40,11 +41,19 @@ pub(crate) fn gateways(
     datacenter: usize,
     datacenters: usize,
 ) -> impl Iterator<Item = (usize, usize)> + use<> {
-    (datacenter..wan.gateways.len()).step_by(datacenters).zip(GATEWAYS)
+    (datacenter..wan.gateways.len())
+        .step_by(datacenters)
+        .zip(GATEWAYS)
 }
 
 /// Cuts these machines off from those.
-fn partition(datacenter: &mut Datacenter, these: &[usize], those: &[usize], direction: Direction, duration: Duration) {
+fn partition(
+    datacenter: &mut Datacenter,
+    these: &[usize],
+    those: &[usize],
+    direction: Direction,
+    duration: Duration,
+) {
     if direction != Direction::Out {
         datacenter.cut(those, these, duration);
     }
@@ -56,7 +65,8 @@ fn partition(datacenter: &mut Datacenter, these: &[usize], those: &[usize], dire
 pub(crate) struct Federation {
     wan: World,
     datacenters: Vec<Datacenter>,
-    /// For the agent of each datacenter: its views of the service in all of them, its failover, and its connections to the next one.
+    /// For the agent of each datacenter: its views of the service in all of them, its failover, and
+    /// its connections to the next one.
     subscribers: Vec<Subscriber>,
     failovers: Vec<Failover>,
     tunnels: Vec<Tunnel>,
@@ -71,8 +81,9 @@ pub(crate) struct Federation {
 
 impl Federation {
     pub(crate) fn new(seed: u64, flaw: Option<Flaw>, trace: &Trace) -> Self {
-        // Topologies: with even seeds only the first datacenter accepts dials, so that the others reach each other through it. With some
-        // each datacenter has two gateways, of which the others know the first one's address; they may share one address.
+        // Topologies: with even seeds only the first datacenter accepts dials, so that the others
+        // reach each other through it. With some each datacenter has two gateways, of which the
+        // others know the first one's address; they may share one address.
         let is_hub = seed.is_multiple_of(2);
         let has_two = seed / 4 % 2 == 1;
         let shares = seed / 8 % 2 == 1;
@@ -88,18 +99,32 @@ impl Federation {
             Plan {
                 datacenter: format!("dc{i}"),
                 gateway: format!("dc{i}-{at}"),
-                peers: (0..i).filter(|peer| *peer == 0 || !is_hub).map(|peer| peer.to_string()).collect(),
+                peers: (0..i)
+                    .filter(|peer| *peer == 0 || !is_hub)
+                    .map(|peer| peer.to_string())
+                    .collect(),
                 addresses: addresses(gateway),
             }
         };
-        let all = if has_two { 2 * datacenters } else { datacenters };
+        let all = if has_two {
+            2 * datacenters
+        } else {
+            datacenters
+        };
         let mut wan = World::new(seed, (0..all).map(plan).collect(), BTreeSet::new());
         let newcomer = (seed % 5 == 4).then(|| {
-            gateways(&wan, datacenters - 1, datacenters).for_each(|(gateway, _)| wan.leave_outside(gateway));
-            Newcomer::new(datacenters - 1, WARM_UP_TIME + Duration::from_millis(wan.rng.random_range(0..5000)))
+            gateways(&wan, datacenters - 1, datacenters)
+                .for_each(|(gateway, _)| wan.leave_outside(gateway));
+            Newcomer::new(
+                datacenters - 1,
+                WARM_UP_TIME + Duration::from_millis(wan.rng.random_range(0..5000)),
+            )
         });
         let datacenter = |i: usize| {
-            let dialled = (i..all).step_by(datacenters).map(|gateway| addresses(gateway).concat()).collect();
+            let dialled = (i..all)
+                .step_by(datacenters)
+                .map(|gateway| addresses(gateway).concat())
+                .collect();
             Datacenter::new((seed, i), dialled, wan.start, flaw, trace.clone())
         };
         let mut federation = Self {
@@ -108,8 +133,12 @@ impl Federation {
             subscribers: (0..datacenters * datacenters)
                 .map(|n| Subscriber::new(n / datacenters, n % datacenters))
                 .collect(),
-            failovers: (0..datacenters).map(|i| Failover::new(seed, i, datacenters, trace.clone())).collect(),
-            tunnels: (0..datacenters).map(|i| Tunnel::new([i, (i + 1) % datacenters], trace.clone())).collect(),
+            failovers: (0..datacenters)
+                .map(|i| Failover::new(seed, i, datacenters, trace.clone()))
+                .collect(),
+            tunnels: (0..datacenters)
+                .map(|i| Tunnel::new([i, (i + 1) % datacenters], trace.clone()))
+                .collect(),
             next_agent_step: Duration::ZERO,
             next_token_copy: Duration::ZERO,
             newcomer,
@@ -125,8 +154,8 @@ impl Federation {
         gateways(&self.wan, i, self.datacenters.len())
     }
 
-    /// Applies the state of a datacenter's machines to its gateways: a gateway starts and stops with its machine, and announces the servers
-    /// and gateways that the machine knows by gossip.
+    /// Applies the state of a datacenter's machines to its gateways: a gateway starts and stops
+    /// with its machine, and announces the servers and gateways that the machine knows by gossip.
     fn connect(&mut self, i: usize) {
         if self.wan.outside.contains(&i) {
             return;
@@ -155,18 +184,27 @@ impl Federation {
         }
     }
 
-    /// Whether a call from one datacenter reaches another and is answered. Tries the gateways one after the other.
+    /// Whether a call from one datacenter reaches another and is answered. Tries the gateways one
+    /// after the other.
     fn reaches(&mut self, from: usize, to: &str) -> bool {
         self.gateways(from).any(|(gateway, _)| {
             let (path, arrives) = self.wan.follow(gateway, to);
-            arrives && path.windows(2).all(|hop| self.wan.passes(hop[0], hop[1]) && self.wan.passes(hop[1], hop[0]))
+            arrives
+                && path
+                    .windows(2)
+                    .all(|hop| self.wan.passes(hop[0], hop[1]) && self.wan.passes(hop[1], hop[0]))
         })
     }
 
     /// Advances the simulation to this time.
     fn advance_to(&mut self, until: Duration) {
         loop {
-            let next = self.datacenters.iter().map(Datacenter::next_wakeup).enumerate().min_by_key(|(_, at)| *at);
+            let next = self
+                .datacenters
+                .iter()
+                .map(Datacenter::next_wakeup)
+                .enumerate()
+                .min_by_key(|(_, at)| *at);
             let (i, next) = next.unwrap_or((0, Duration::MAX));
             let at = next.min(until).min(self.next_agent_step).max(self.now);
             let then = self.wan.start + at;
@@ -176,18 +214,35 @@ impl Federation {
                 false
             });
             self.now = at;
-            self.datacenters.iter_mut().for_each(|datacenter| datacenter.set_time(at));
+            self.datacenters
+                .iter_mut()
+                .for_each(|datacenter| datacenter.set_time(at));
             if self.next_agent_step <= at {
                 self.next_agent_step = at + STEP_INTERVAL;
                 for subscriber in &mut self.subscribers {
                     let random = self.wan.rng.random();
-                    subscriber.step((self.wan.start, at), &self.datacenters, &mut self.wan, random);
+                    subscriber.step(
+                        (self.wan.start, at),
+                        &self.datacenters,
+                        &mut self.wan,
+                        random,
+                    );
                 }
-                for (failover, views) in self.failovers.iter_mut().zip(self.subscribers.chunks(self.datacenters.len()))
+                for (failover, views) in self
+                    .failovers
+                    .iter_mut()
+                    .zip(self.subscribers.chunks(self.datacenters.len()))
                 {
-                    failover.step((self.wan.start, at), views, &self.datacenters, &mut self.wan);
+                    failover.step(
+                        (self.wan.start, at),
+                        views,
+                        &self.datacenters,
+                        &mut self.wan,
+                    );
                 }
-                self.tunnels.iter_mut().for_each(|tunnel| tunnel.step(at, &self.datacenters, &mut self.wan));
+                self.tunnels
+                    .iter_mut()
+                    .for_each(|tunnel| tunnel.step(at, &self.datacenters, &mut self.wan));
                 self.copy_tokens();
                 self.admit_newcomer();
                 continue;
@@ -221,7 +276,9 @@ impl Federation {
 
     /// The new datacenter presents its token to the gateway of the first one.
     fn admit_newcomer(&mut self) {
-        let Some(newcomer) = &mut self.newcomer else { return };
+        let Some(newcomer) = &mut self.newcomer else {
+            return;
+        };
         // The request or its response may be lost.
         let reaches = self.wan.can_dial(newcomer.number, 0) && self.wan.rng.random_bool(0.7);
         let thief_is_faster = self.wan.rng.random_bool(0.2);
@@ -230,7 +287,9 @@ impl Federation {
             self.newcomer = None;
             self.trace.event(self.now, format_args!("dc{i} joins"));
             let gateways: Vec<usize> = self.gateways(i).map(|(gateway, _)| gateway).collect();
-            self.wan.outside.retain(|outside| !gateways.contains(outside));
+            self.wan
+                .outside
+                .retain(|outside| !gateways.contains(outside));
             self.connect(i);
         }
     }
@@ -252,9 +311,22 @@ impl Federation {
         self.wan.heal_all();
     }
 
-    fn inject(&mut self, Fault { duration, datacenter: i, what, .. }: Fault) {
+    fn inject(
+        &mut self,
+        Fault {
+            duration,
+            datacenter: i,
+            what,
+            ..
+        }: Fault,
+    ) {
         let gateways: Vec<(usize, usize)> = self.gateways(i).collect();
-        let on = |host: usize| gateways.iter().find(|(_, at)| *at == host).map(|(gateway, _)| *gateway);
+        let on = |host: usize| {
+            gateways
+                .iter()
+                .find(|(_, at)| *at == host)
+                .map(|(gateway, _)| *gateway)
+        };
         let datacenter = &mut self.datacenters[i];
         match what {
             FaultKind::Partition(side, direction) => {
@@ -262,7 +334,9 @@ impl Federation {
                     (0..HOST_COUNT).partition(|host| (side >> host) & 1 == 1);
                 partition(datacenter, &these, &those, direction, duration);
             }
-            FaultKind::PairCut(one, other, direction) => partition(datacenter, &[one], &[other], direction, duration),
+            FaultKind::PairCut(one, other, direction) => {
+                partition(datacenter, &[one], &[other], direction, duration)
+            }
             FaultKind::ServiceFailure => datacenter.fail_service(duration),
             FaultKind::Storm => datacenter.storm(duration),
             FaultKind::Paused(host) => {
@@ -282,25 +356,33 @@ impl Federation {
             }
             FaultKind::Unlinked(other, direction) => {
                 for (other, _) in self.gateways(other) {
-                    gateways.iter().for_each(|(gateway, _)| self.unlink(*gateway, other, direction, duration));
+                    gateways
+                        .iter()
+                        .for_each(|(gateway, _)| self.unlink(*gateway, other, direction, duration));
                 }
             }
             FaultKind::NoUdp(other) => {
                 for (other, _) in self.gateways(other) {
-                    gateways.iter().for_each(|(gateway, _)| self.wan.block_udp(*gateway, other, duration));
+                    gateways
+                        .iter()
+                        .for_each(|(gateway, _)| self.wan.block_udp(*gateway, other, duration));
                 }
             }
             FaultKind::Isolated(host) => {
-                let alone = gateways.iter().filter(|(_, at)| host.is_none_or(|host| host == *at));
+                let alone = gateways
+                    .iter()
+                    .filter(|(_, at)| host.is_none_or(|host| host == *at));
                 for (gateway, _) in alone {
-                    let others =
-                        (0..self.wan.gateways.len()).filter(|other| !gateways.iter().any(|(own, _)| own == other));
+                    let others = (0..self.wan.gateways.len())
+                        .filter(|other| !gateways.iter().any(|(own, _)| own == other));
                     others.for_each(|other| self.wan.cut(*gateway, other, duration));
                 }
             }
             FaultKind::WanStorm => self.wan.storm(duration),
             // The first datacenter has the CA key.
-            FaultKind::Removed if self.wan.runs(0) && !self.wan.outside.contains(&i) => self.wan.remove(i, 0),
+            FaultKind::Removed if self.wan.runs(0) && !self.wan.outside.contains(&i) => {
+                self.wan.remove(i, 0)
+            }
             FaultKind::Removed => {}
         }
         self.connect(i);
@@ -320,8 +402,13 @@ impl Federation {
         let healed = self.now;
         loop {
             self.advance_to(self.now + RECOVERY_POLL_INTERVAL);
-            let Some(reason) = self.unrecovered(healed) else { return self.now };
-            assert!(self.now < healed + RECOVERY_TIMEOUT, "{RECOVERY_TIMEOUT:?} after the last fault {reason}");
+            let Some(reason) = self.unrecovered(healed) else {
+                return self.now;
+            };
+            assert!(
+                self.now < healed + RECOVERY_TIMEOUT,
+                "{RECOVERY_TIMEOUT:?} after the last fault {reason}"
+            );
         }
     }
 
@@ -334,28 +421,50 @@ impl Federation {
         }
         let gone = self.datacenters[0].gone();
         let members = (0..self.datacenters.len()).filter(|i| !self.wan.removed.contains(i));
-        let open = members.filter_map(|i| Some((i, self.datacenters[i].still_open(gone)?))).next();
+        let open = members
+            .filter_map(|i| Some((i, self.datacenters[i].still_open(gone)?)))
+            .next();
         let open = open.map(|(i, token)| format!("token {token} is gone, and opens dc{i}"));
         let valid = self.datacenters[0].valid();
         let open = open.or_else(|| {
             let mut members = (0..self.datacenters.len()).filter(|i| !self.wan.removed.contains(i));
-            let (i, token) = members.find_map(|i| Some((i, self.datacenters[i].unknown(valid)?)))?;
+            let (i, token) =
+                members.find_map(|i| Some((i, self.datacenters[i].unknown(valid)?)))?;
             Some(format!("dc{i} does not know token {token}"))
         });
         let unknown = |wan: &World| {
-            let short = wan.gateways.iter().find(|gateway| gateway.directory.own().servers.len() != SERVER_COUNT)?;
+            let short = wan
+                .gateways
+                .iter()
+                .find(|gateway| gateway.directory.own().servers.len() != SERVER_COUNT)?;
             let name = &short.plan.datacenter;
-            Some(format!("the gateway of {name} tells of {} servers", short.directory.own().servers.len()))
+            Some(format!(
+                "the gateway of {name} tells of {} servers",
+                short.directory.own().servers.len()
+            ))
         };
         let now = self.wan.start + self.now;
         let removed = &self.wan.removed;
-        let members =
-            self.subscribers.iter().filter(|subscriber| subscriber.between().iter().all(|i| !removed.contains(i)));
+        let members = self
+            .subscribers
+            .iter()
+            .filter(|subscriber| subscriber.between().iter().all(|i| !removed.contains(i)));
         let open = open.or_else(|| {
-            members.map(|subscriber| subscriber.unrecovered(now, &self.datacenters)).find_map(|reason| reason)
+            members
+                .map(|subscriber| subscriber.unrecovered(now, &self.datacenters))
+                .find_map(|reason| reason)
         });
-        let open = open.or_else(|| self.failovers.iter().find_map(|it| it.unrecovered(&self.datacenters, &self.wan)));
-        let open = open.or_else(|| self.tunnels.iter().find_map(|it| it.unrecovered(healed, &self.wan)));
-        open.or_else(|| unknown(&self.wan)).or_else(|| self.wan.unsettled())
+        let open = open.or_else(|| {
+            self.failovers
+                .iter()
+                .find_map(|it| it.unrecovered(&self.datacenters, &self.wan))
+        });
+        let open = open.or_else(|| {
+            self.tunnels
+                .iter()
+                .find_map(|it| it.unrecovered(healed, &self.wan))
+        });
+        open.or_else(|| unknown(&self.wan))
+            .or_else(|| self.wan.unsettled())
     }
 }

@@ -1,6 +1,8 @@
-//! An agent's view of a service in any datacenter: the server that publishes it, the gateways that forward it, and the agent's state machine.
+//! An agent's view of a service in any datacenter: the server that publishes it, the gateways that
+//! forward it, and the agent's state machine.
 //!
-//! Streams advance step by step and imitate the runtime: a silent stream is closed and reopened at any server.
+//! Streams advance step by step and imitate the runtime: a silent stream is closed and reopened at
+//! any server.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,7 +10,8 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use causeway_agent::views::State;
 use causeway_agent::views::view::{
-    Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, ServiceContent, ServiceView, Violation, backoff,
+    Effect, Machine, STALE_THRESHOLD, STREAM_TIMEOUT, ServiceContent, ServiceView, Violation,
+    backoff,
 };
 use causeway_gateway::calls::views::topic::{Next, Position, Topic};
 use causeway_gateway::calls::views::wire::{PREFIX, Splitter, with_complete};
@@ -27,9 +30,9 @@ use crate::route::Route;
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between a server's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time for which a change may be missing in a view that claims to be current: the last event may have been in flight for almost
-/// [`SILENCE`], the stream may have been silent since for [`BEHIND`], and its server may have heard no leader for as long, which it reports
-/// each second.
+/// Longest time for which a change may be missing in a view that claims to be current: the last
+/// event may have been in flight for almost [`SILENCE`], the stream may have been silent since for
+/// [`BEHIND`], and its server may have heard no leader for as long, which it reports each second.
 const MAX_UNSEEN_CHANGE_AGE: Duration = Duration::from_secs(10);
 
 /// The stream of one view.
@@ -58,7 +61,9 @@ impl Stream {
 
     /// The server publishes changes, of which only its watch informs it, and heartbeats.
     fn publish(&mut self, now: Duration, datacenter: &Datacenter) {
-        let Some(store) = datacenter.store(self.route.host()) else { return };
+        let Some(store) = datacenter.store(self.route.host()) else {
+            return;
+        };
         if self.watch.changed().now_or_never().is_some() {
             let subject_state = SubjectState::at(&store.state(), &subject());
             for event in subject_state.since(&self.subject_state) {
@@ -69,24 +74,43 @@ impl Stream {
         }
         if self.next_heartbeat <= now {
             self.next_heartbeat = now + HEARTBEAT_INTERVAL;
-            self.send(now, &heartbeat(self.index, datacenter.contact(self.route.host())));
+            self.send(
+                now,
+                &heartbeat(self.index, datacenter.contact(self.route.host())),
+            );
         }
     }
 
     /// Events that have arrived by now, as the agent's gateway forwards them.
     fn arrived(&mut self, now: Duration, wan: &World) -> Vec<ViewEvent> {
         let delay = self.route.delay(wan);
-        while self.in_flight.front().is_some_and(|(sent, _)| *sent + delay <= now) {
-            let Some((_, bytes)) = self.in_flight.pop_front() else { break };
+        while self
+            .in_flight
+            .front()
+            .is_some_and(|(sent, _)| *sent + delay <= now)
+        {
+            let Some((_, bytes)) = self.in_flight.pop_front() else {
+                break;
+            };
             self.splitter.push(&bytes);
-            while let Some(event) = self.splitter.take().expect("a gateway reads what a server sends") {
-                self.topic.take(event).expect("a stream begins with a snapshot");
+            while let Some(event) = self
+                .splitter
+                .take()
+                .expect("a gateway reads what a server sends")
+            {
+                self.topic
+                    .take(event)
+                    .expect("a stream begins with a snapshot");
             }
         }
         let mut events = Vec::new();
         while let Next::Event { bytes, complete } = self.topic.next(&mut self.position) {
-            let bytes = complete.map_or_else(|| bytes.clone(), |complete| with_complete(&bytes, complete));
-            events.push(ViewEvent::decode(bytes.slice(PREFIX..)).expect("an agent reads what a gateway sends"));
+            let bytes =
+                complete.map_or_else(|| bytes.clone(), |complete| with_complete(&bytes, complete));
+            events.push(
+                ViewEvent::decode(bytes.slice(PREFIX..))
+                    .expect("an agent reads what a gateway sends"),
+            );
         }
         events
     }
@@ -119,7 +143,17 @@ impl Subscriber {
         let seen = view.state();
         let last_received = Duration::ZERO;
         let retry_at = Duration::ZERO;
-        Self { own, of, incarnation: 0, view, seen, stream: None, last_received, retry_at, attempt: 0 }
+        Self {
+            own,
+            of,
+            incarnation: 0,
+            view,
+            seen,
+            stream: None,
+            last_received,
+            retry_at,
+            attempt: 0,
+        }
     }
 
     /// Advances by one step. `start`: origin of the simulated clock; `random`: random, 0 to 1.
@@ -136,16 +170,27 @@ impl Subscriber {
             return;
         }
         if self.incarnation != own.incarnation(AGENT) {
-            *self = Self { incarnation: own.incarnation(AGENT), ..Self::new(self.own, self.of) };
+            *self = Self {
+                incarnation: own.incarnation(AGENT),
+                ..Self::new(self.own, self.of)
+            };
         }
         if self.stream.is_none() && self.retry_at <= now {
             self.stream = self.open(now, datacenters, wan, random);
-            let contact = self.stream.as_ref().map(|stream| of.contact(stream.route.host()));
-            self.view.opened(start + now, Duration::ZERO, contact.unwrap_or_default());
+            let contact = self
+                .stream
+                .as_ref()
+                .map(|stream| of.contact(stream.route.host()));
+            self.view
+                .opened(start + now, Duration::ZERO, contact.unwrap_or_default());
             self.last_received = now;
         }
 
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.route.is_intact(datacenters, wan)) else {
+        let Some(stream) = self
+            .stream
+            .as_mut()
+            .filter(|stream| stream.route.is_intact(datacenters, wan))
+        else {
             if self.retry_at <= now {
                 self.fail(now, random);
             }
@@ -154,7 +199,11 @@ impl Subscriber {
         if of.runs(stream.route.host()) {
             stream.publish(now, of);
         }
-        let events = if stream.route.passes_in(datacenters, wan) { stream.arrived(now, wan) } else { Vec::new() };
+        let events = if stream.route.passes_in(datacenters, wan) {
+            stream.arrived(now, wan)
+        } else {
+            Vec::new()
+        };
 
         for event in events {
             match self.view.handle(start + now, event) {
@@ -181,17 +230,26 @@ impl Subscriber {
             };
         } else if now >= self.last_received + STREAM_TIMEOUT {
             self.fail(now, random);
-        } else if now >= self.last_received + STALE_THRESHOLD && self.view.silent() == Effect::Publish {
+        } else if now >= self.last_received + STALE_THRESHOLD
+            && self.view.silent() == Effect::Publish
+        {
             self.seen = self.view.state();
         }
         self.check_staleness(start + now, now, of);
     }
 
-    fn open(&self, now: Duration, datacenters: &[Datacenter], wan: &mut World, random: f64) -> Option<Stream> {
+    fn open(
+        &self,
+        now: Duration,
+        datacenters: &[Datacenter],
+        wan: &mut World,
+        random: f64,
+    ) -> Option<Stream> {
         let of = &datacenters[self.of];
         let server = (random * SERVER_COUNT as f64) as usize;
         let route = Route::find(self.own, (self.of, server), datacenters, wan, random)?;
-        // A server that has heard no leader since its start does not know its own staleness, and its view does not report one.
+        // A server that has heard no leader since its start does not know its own staleness, and
+        // its view does not report one.
         let is_dated = of.contact(server) < Duration::MAX;
         let store = of.store(server).filter(|_| is_dated && of.runs(server))?;
         // Registered before the first read, so that no change is missed in between.
@@ -203,13 +261,19 @@ impl Subscriber {
             index: subject_state.index,
             subject_state: subject_state.clone(),
             // A server that is cut off reports this at once.
-            next_heartbeat: if of.contact(server) > HEARTBEAT_INTERVAL { now } else { now + HEARTBEAT_INTERVAL },
+            next_heartbeat: if of.contact(server) > HEARTBEAT_INTERVAL {
+                now
+            } else {
+                now + HEARTBEAT_INTERVAL
+            },
             in_flight: VecDeque::new(),
             splitter: Splitter::default(),
             topic: Topic::default(),
             position: Position::default(),
         };
-        subject_state.snapshot().for_each(|event| stream.send(now, &event));
+        subject_state
+            .snapshot()
+            .for_each(|event| stream.send(now, &event));
         Some(stream)
     }
 
@@ -225,9 +289,14 @@ impl Subscriber {
 
     /// Asserts that the view is no staler than it claims.
     fn check_staleness(&self, instant: Instant, now: Duration, of: &Datacenter) {
-        let Some(value) = &self.seen.value else { return };
+        let Some(value) = &self.seen.value else {
+            return;
+        };
         let age = self.seen.age(instant).unwrap_or_default();
-        let newest = of.registered_before(now.saturating_sub(age).saturating_sub(MAX_UNSEEN_CHANGE_AGE));
+        let newest = of.registered_before(
+            now.saturating_sub(age)
+                .saturating_sub(MAX_UNSEEN_CHANGE_AGE),
+        );
         let reader = self.own;
         let name = of.name();
         let index = self.seen.index;
@@ -235,8 +304,16 @@ impl Subscriber {
             index >= newest,
             "an agent of dc{reader} says that its view of {name} is {age:?} old: it has index {index}, and {newest} was acknowledged before that"
         );
-        let ports: Vec<i32> = value.instances.iter().filter_map(|i| Some(i.service.as_ref()?.port)).collect();
-        assert_eq!(ports, of.ports_at(index), "an agent of dc{reader} has another {SERVICE} than {name} at {index}");
+        let ports: Vec<i32> = value
+            .instances
+            .iter()
+            .filter_map(|i| Some(i.service.as_ref()?.port))
+            .collect();
+        assert_eq!(
+            ports,
+            of.ports_at(index),
+            "an agent of dc{reader} has another {SERVICE} than {name} at {index}"
+        );
     }
 
     /// The view as readers see it.
@@ -257,7 +334,10 @@ impl Subscriber {
         let of = self.of;
         let index = self.seen.index;
         // A service that was never registered has no view.
-        (newest > 0 && (age.is_some() || index < newest))
-            .then(|| format!("an agent of dc{own} has index {index} of dc{of}, which is at {newest}; age {age:?}"))
+        (newest > 0 && (age.is_some() || index < newest)).then(|| {
+            format!(
+                "an agent of dc{own} has index {index} of dc{of}, which is at {newest}; age {age:?}"
+            )
+        })
     }
 }

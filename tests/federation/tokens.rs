@@ -22,17 +22,37 @@ fn accessor(number: u64) -> String {
 
 /// Creates a token; `now_ms`: by the leader's clock. Every second one expires.
 pub(crate) fn make(number: u64, now_ms: u64) -> Command {
-    let expiration_time_ms = if number.is_multiple_of(2) { now_ms + TOKEN_LIFETIME_MS } else { 0 };
+    let expiration_time_ms = if number.is_multiple_of(2) {
+        now_ms + TOKEN_LIFETIME_MS
+    } else {
+        0
+    };
     let accessor_id = accessor(number);
     let secret_id = secret(number);
-    let token = Token { accessor_id, secret_id, expiration_time_ms, ..Token::default() };
-    Command::Acl(Change { set: vec![Item { item: Some(Of::Token(token)) }], ..Change::default() })
+    let token = Token {
+        accessor_id,
+        secret_id,
+        expiration_time_ms,
+        ..Token::default()
+    };
+    Command::Acl(Change {
+        set: vec![Item {
+            item: Some(Of::Token(token)),
+        }],
+        ..Change::default()
+    })
 }
 
 /// Deletes a token.
 pub(crate) fn revoke(number: u64) -> Command {
-    let of = Ref { kind: Table::Token.into(), id: accessor(number) };
-    Command::Acl(Change { delete: vec![of], ..Change::default() })
+    let of = Ref {
+        kind: Table::Token.into(),
+        id: accessor(number),
+    };
+    Command::Acl(Change {
+        delete: vec![of],
+        ..Change::default()
+    })
 }
 
 /// Accessor IDs of the tokens that a change creates or updates.
@@ -54,26 +74,58 @@ pub(crate) fn is_valid(state: &State, number: u64, now_ms: u64) -> bool {
 }
 
 fn items<'a>(tokens: impl Iterator<Item = &'a std::sync::Arc<Token>>) -> Vec<Item> {
-    tokens.map(|token| Item { item: Some(Of::Token(Token::clone(token))) }).collect()
+    tokens
+        .map(|token| Item {
+            item: Some(Of::Token(Token::clone(token))),
+        })
+        .collect()
 }
 
 /// As [`opens`], for a server of the first release, which compares secrets.
 pub(crate) fn has_secret(state: &State, number: u64) -> bool {
-    state.acl_tokens().any(|token| token.secret_id == secret(number))
+    state
+        .acl_tokens()
+        .any(|token| token.secret_id == secret(number))
 }
 
-/// All tokens as another datacenter receives them, `derived` or not; `is_old`: sent by a server of the first release.
+/// All tokens as another datacenter receives them, `derived` or not; `is_old`: sent by a server of
+/// the first release.
 pub(crate) fn list(state: &State, to: &str, derived: bool, is_old: bool) -> Vec<Token> {
     let tokens = state.acl_tokens().map(|token| Token::clone(token));
-    tokens.map(|token| if is_old { token } else { copy_for_datacenter(token, to, !derived) }).collect()
+    tokens
+        .map(|token| {
+            if is_old {
+                token
+            } else {
+                copy_for_datacenter(token, to, !derived)
+            }
+        })
+        .collect()
 }
 
 /// Commands that make this datacenter's copies equal to such a list.
 pub(crate) fn copy(state: &State, own: &str, derived: bool, theirs: Vec<Token>) -> Vec<Command> {
-    let theirs: Vec<Item> = theirs.into_iter().map(|token| Item { item: Some(Of::Token(token)) }).collect();
-    let keep = if derived { TokenCopy::Derived(own) } else { TokenCopy::Secret };
+    let theirs: Vec<Item> = theirs
+        .into_iter()
+        .map(|token| Item {
+            item: Some(Of::Token(token)),
+        })
+        .collect();
+    let keep = if derived {
+        TokenCopy::Derived(own)
+    } else {
+        TokenCopy::Secret
+    };
     let (delete, set) = changes(PRIMARY, keep, &items(state.acl_tokens()), &theirs);
-    let delete = (!delete.is_empty()).then(|| Change { delete, copied: true, ..Change::default() });
-    let set = (!set.is_empty()).then(|| Change { set, copied: true, ..Change::default() });
+    let delete = (!delete.is_empty()).then(|| Change {
+        delete,
+        copied: true,
+        ..Change::default()
+    });
+    let set = (!set.is_empty()).then(|| Change {
+        set,
+        copied: true,
+        ..Change::default()
+    });
     delete.into_iter().chain(set).map(Command::Acl).collect()
 }

@@ -47,7 +47,9 @@ impl Trace {
         let Some(lines) = &self.0 else { return };
         let lines = &mut *lines.borrow_mut();
         let number = lines.text.last_key_value().map_or(0, |(last, _)| last + 1);
-        lines.text.insert(number, format!("{:>9.3} s  {text}", now.as_secs_f64()));
+        lines
+            .text
+            .insert(number, format!("{:>9.3} s  {text}", now.as_secs_f64()));
         of(lines).push_back(number);
         if of(lines).len() > max_lines
             && let Some(oldest) = of(lines).pop_front()
@@ -60,7 +62,11 @@ impl Trace {
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(lines) = &self.0 else { return Ok(()) };
-        lines.borrow().text.values().try_for_each(|line| writeln!(f, "{line}"))
+        lines
+            .borrow()
+            .text
+            .values()
+            .try_for_each(|line| writeln!(f, "{line}"))
     }
 }
 
@@ -77,8 +83,14 @@ mod tests {
         let text = trace.to_string();
         assert_eq!(text.lines().count(), MAX_DETAILS + 2, "{text}");
         let ends = (text.lines().next(), text.lines().last());
-        assert_eq!(ends, (Some("    0.000 s  a fault"), Some("    1.000 s  another")));
-        assert!(text.contains("    0.999 s  write 999\n") && !text.contains("write 9\n"), "{text}");
+        assert_eq!(
+            ends,
+            (Some("    0.000 s  a fault"), Some("    1.000 s  another"))
+        );
+        assert!(
+            text.contains("    0.999 s  write 999\n") && !text.contains("write 9\n"),
+            "{text}"
+        );
         let silent = Trace::default();
         silent.event(Duration::ZERO, "nobody looks");
         assert_eq!(silent.to_string(), "");

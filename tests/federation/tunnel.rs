@@ -1,5 +1,6 @@
-//! Connections of a program to one in another datacenter, one after the other: the product's two ends of a flow, over the links of the
-//! simulated gateways. A flow resumes on any path; no fault lasts until an agent would give it up.
+//! Connections of a program to one in another datacenter, one after the other: the product's two
+//! ends of a flow, over the links of the simulated gateways. A flow resumes on any path; no fault
+//! lasts until an agent would give it up.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -44,7 +45,11 @@ struct End {
 
 impl End {
     fn new(datacenter: usize, datacenters: &[Datacenter], rng: &mut StdRng) -> Self {
-        let max_length = if rng.random_bool(0.02) { MAX_BULK_TRANSFER_BYTES } else { MAX_TRANSFER_BYTES };
+        let max_length = if rng.random_bool(0.02) {
+            MAX_BULK_TRANSFER_BYTES
+        } else {
+            MAX_TRANSFER_BYTES
+        };
         let incarnation = datacenters[datacenter].incarnation(AGENT);
         let flow = Flow::new(INITIAL_WINDOW);
         let length = rng.random_range(0..max_length);
@@ -62,14 +67,26 @@ impl End {
 
     /// Takes the frames that were sent before this time. The last of them may arrive in part.
     fn receive(&mut self, before: Duration, rng: &mut StdRng) {
-        while let Some((_, waiting)) = self.in_flight.front_mut().filter(|(sent, _)| *sent <= before) {
-            let size = if rng.random_bool(0.2) { rng.random_range(0..=waiting.len()) } else { waiting.len() };
+        while let Some((_, waiting)) = self
+            .in_flight
+            .front_mut()
+            .filter(|(sent, _)| *sent <= before)
+        {
+            let size = if rng.random_bool(0.2) {
+                rng.random_range(0..=waiting.len())
+            } else {
+                waiting.len()
+            };
             let mut bytes = waiting.split_to(size);
             let is_all = waiting.is_empty();
-            while let Some(frame) = self.decoder.next(&mut bytes).expect("an end reads what the other one sends") {
-                self.flow
-                    .receive(frame)
-                    .unwrap_or_else(|reason| panic!("a connection at dc{}: {reason}", self.datacenter));
+            while let Some(frame) = self
+                .decoder
+                .next(&mut bytes)
+                .expect("an end reads what the other one sends")
+            {
+                self.flow.receive(frame).unwrap_or_else(|reason| {
+                    panic!("a connection at dc{}: {reason}", self.datacenter)
+                });
             }
             if !is_all {
                 return;
@@ -84,7 +101,8 @@ impl End {
             .random_range(1..=1 + 2 * self.length / STEPS_PER_TRANSFER)
             .min(self.length - self.written)
             .min(self.flow.send_capacity() as u64);
-        self.flow.push((self.written..self.written + size).map(pattern).collect());
+        self.flow
+            .push((self.written..self.written + size).map(pattern).collect());
         self.written += size;
         if self.written == self.length {
             self.flow.finish();
@@ -123,19 +141,33 @@ pub(crate) struct Tunnel {
 impl Tunnel {
     /// Connections from the agent of the first datacenter to that of the second.
     pub(crate) fn new(between: [usize; 2], trace: Trace) -> Self {
-        Self { between, ends: None, route: None, carried: Duration::ZERO, trace }
+        Self {
+            between,
+            ends: None,
+            route: None,
+            carried: Duration::ZERO,
+            trace,
+        }
     }
 
     /// Advances by one step.
     pub(crate) fn step(&mut self, now: Duration, datacenters: &[Datacenter], wan: &mut World) {
-        if self.ends.iter().flatten().any(|end| end.incarnation != datacenters[end.datacenter].incarnation(AGENT)) {
+        if self
+            .ends
+            .iter()
+            .flatten()
+            .any(|end| end.incarnation != datacenters[end.datacenter].incarnation(AGENT))
+        {
             // The flow was lost with an agent's memory.
             (self.ends, self.route) = (None, None);
         }
         if self.route.as_ref().is_some_and(|(route, last_received)| {
             !route.is_intact(datacenters, wan) || now > *last_received + PATH_IDLE_TIMEOUT
         }) {
-            self.trace.event(now, format_args!("a connection between {:?} loses its path", self.between));
+            self.trace.event(
+                now,
+                format_args!("a connection between {:?} loses its path", self.between),
+            );
             self.route = None;
             for end in self.ends.iter_mut().flatten() {
                 end.flow.disconnected();
@@ -148,7 +180,10 @@ impl Tunnel {
         }
         let Some(ends) = &mut self.ends else { return };
         if let Some((route, last_received)) = &mut self.route {
-            let passes = [route.passes_in(datacenters, wan), route.passes_out(datacenters, wan)];
+            let passes = [
+                route.passes_in(datacenters, wan),
+                route.passes_out(datacenters, wan),
+            ];
             for (end, _) in ends.iter_mut().zip(passes).filter(|(_, passes)| *passes) {
                 end.receive(now.saturating_sub(route.delay(wan)), &mut wan.rng);
             }
@@ -167,7 +202,11 @@ impl Tunnel {
         if ends.iter().all(|end| end.flow.is_over()) {
             let read = [ends[0].read, ends[1].read];
             let written = [ends[1].length, ends[0].length];
-            assert_eq!(read, written, "a connection between {:?} ends without all that was written", self.between);
+            assert_eq!(
+                read, written,
+                "a connection between {:?} ends without all that was written",
+                self.between
+            );
             (self.ends, self.route, self.carried) = (None, None, now);
         }
     }
@@ -175,9 +214,16 @@ impl Tunnel {
     /// Resumes the flow, or opens the next one, if there is a path.
     fn connect(&mut self, now: Duration, datacenters: &[Datacenter], wan: &mut World) {
         let random = wan.rng.random();
-        let route = Route::find(self.between[0], (self.between[1], AGENT), datacenters, wan, random);
-        let Some(route) = route.filter(|route| route.passes_out(datacenters, wan) && route.passes_in(datacenters, wan))
-        else {
+        let route = Route::find(
+            self.between[0],
+            (self.between[1], AGENT),
+            datacenters,
+            wan,
+            random,
+        );
+        let Some(route) = route.filter(|route| {
+            route.passes_out(datacenters, wan) && route.passes_in(datacenters, wan)
+        }) else {
             return;
         };
         self.route = Some((route, now));
@@ -195,22 +241,36 @@ impl Tunnel {
             }
             Some(ends) => ends.each_mut().map(|end| end.flow.position()),
             None => {
-                let [near, far] =
-                    self.ends.insert(self.between.map(|datacenter| End::new(datacenter, datacenters, &mut wan.rng)));
+                let [near, far] = self.ends.insert(
+                    self.between
+                        .map(|datacenter| End::new(datacenter, datacenters, &mut wan.rng)),
+                );
                 far.flow.connected(near.flow.open()).expect("a flow opens");
-                return near.flow.receive(Frame::Ack(far.flow.position())).expect("a flow is accepted");
+                return near
+                    .flow
+                    .receive(Frame::Ack(far.flow.position()))
+                    .expect("a flow is accepted");
             }
         };
-        for (end, other) in self.ends.iter_mut().flatten().zip(positions.into_iter().rev()) {
-            end.flow
-                .connected(other)
-                .unwrap_or_else(|reason| panic!("a connection at dc{} resumes: {reason}", end.datacenter));
+        for (end, other) in self
+            .ends
+            .iter_mut()
+            .flatten()
+            .zip(positions.into_iter().rev())
+        {
+            end.flow.connected(other).unwrap_or_else(|reason| {
+                panic!("a connection at dc{} resumes: {reason}", end.datacenter)
+            });
         }
     }
 
     /// Why connections do not work again yet; `healed`: when the faults ended.
     pub(crate) fn unrecovered(&self, healed: Duration, wan: &World) -> Option<String> {
-        let are_members = self.between.iter().all(|datacenter| !wan.removed.contains(datacenter));
-        (are_members && self.carried < healed).then(|| format!("no connection between {:?} has ended", self.between))
+        let are_members = self
+            .between
+            .iter()
+            .all(|datacenter| !wan.removed.contains(datacenter));
+        (are_members && self.carried < healed)
+            .then(|| format!("no connection between {:?} has ended", self.between))
     }
 }

@@ -1,5 +1,5 @@
-//! Two Causeway datacenters and one of Consul discover each other's services. The second and third are each behind two NATs and reach nothing
-//! but port 443 of the first.
+//! Two Causeway datacenters and one of Consul discover each other's services. The second and third
+//! are each behind two NATs and reach nothing but port 443 of the first.
 
 use std::time::Duration;
 
@@ -33,14 +33,20 @@ impl World {
     }
 
     fn put(&self, name: &str, path: &str, body: &str) {
-        wait(&format!("{name} to take {path}"), TEST_TIMEOUT, || self.at(name, |node| node.put(path, body)).ok());
+        wait(&format!("{name} to take {path}"), TEST_TIMEOUT, || {
+            self.at(name, |node| node.put(path, body)).ok()
+        });
     }
 
     /// Waits until a node's DNS returns exactly one instance of this service.
     fn finds(&self, from: &str, service: &str) {
         wait(&format!("{from} to find {service}"), TEST_TIMEOUT, || {
             let reply = self.at(from, |node| node.dig(service, RecordType::SRV))?;
-            if reply.answers.len() == 1 { Ok(()) } else { Err(format!("{} {:?}", reply.code, reply.answers)) }
+            if reply.answers.len() == 1 {
+                Ok(())
+            } else {
+                Err(format!("{} {:?}", reply.code, reply.answers))
+            }
         });
     }
 }
@@ -48,7 +54,9 @@ impl World {
 pub(crate) fn run(consul: &str) {
     let lab = Lab::new(2, ONE_WAY_DELAY);
     let mut federation = Federation::prepare("consul-behind-nats", 3, 1);
-    federation.nodes.retain(|node| !matches!(node.name.as_str(), "dc2-agent" | "dc3-agent"));
+    federation
+        .nodes
+        .retain(|node| !matches!(node.name.as_str(), "dc2-agent" | "dc3-agent"));
     let api = federation.node("dc3-server-1").http;
     federation.configure(|node| {
         let dials = json!({"listen": "none", "lan_port": node.lan, "peers": [Lab::HUB]});
@@ -73,13 +81,26 @@ pub(crate) fn run(consul: &str) {
         },
     }));
     for node in &mut federation.nodes {
-        space(&lab, &node.dc)
-            .within(|| if node.name == "dc3-server-1" { node.start_consul(consul, "warn") } else { node.start() });
+        space(&lab, &node.dc).within(|| {
+            if node.name == "dc3-server-1" {
+                node.start_consul(consul, "warn")
+            } else {
+                node.start()
+            }
+        });
     }
 
     let world = World { federation, lab };
-    for (node, service) in [("dc1-agent", "web"), ("dc2-server-1", "db"), ("dc3-server-1", "mail")] {
-        world.put(node, "/v1/agent/service/register", &format!(r#"{{"Name": "{service}", "Port": 80}}"#));
+    for (node, service) in [
+        ("dc1-agent", "web"),
+        ("dc2-server-1", "db"),
+        ("dc3-server-1", "mail"),
+    ] {
+        world.put(
+            node,
+            "/v1/agent/service/register",
+            &format!(r#"{{"Name": "{service}", "Port": 80}}"#),
+        );
     }
 
     // Consul's own DNS answers for services that the gateway copied into Consul's catalog.
@@ -96,6 +117,10 @@ pub(crate) fn run(consul: &str) {
     }
 
     for spoke in &world.lab.spokes {
-        assert_eq!(spoke.refused(), 0, "a datacenter tried something other than port 443");
+        assert_eq!(
+            spoke.refused(),
+            0,
+            "a datacenter tried something other than port 443"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! One federation whose spokes are behind two NATs each: they join, and reads go on through a series of network faults.
+//! One federation whose spokes are behind two NATs each: they join, and reads go on through a
+//! series of network faults.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{
-    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, is_borrowed, poll_delay, printed, read_expanded_config,
-    wait,
+    Federation, Node, NodeKind, TEST_TIMEOUT, causeway, http, is_borrowed, poll_delay, printed,
+    read_expanded_config, wait,
 };
 use causeway_testkit::lab::{Lab, Space, enter};
 use hickory_proto::rr::RecordType;
@@ -24,7 +25,11 @@ const SMALL: &str = "small";
 const BIG: &str = "big";
 
 fn value(key: &str) -> String {
-    if key == BIG { "0123456789".repeat(20_000) } else { "there".to_owned() }
+    if key == BIG {
+        "0123456789".repeat(20_000)
+    } else {
+        "there".to_owned()
+    }
 }
 
 fn right(key: &str, answer: &Answer) -> Result<(), String> {
@@ -48,14 +53,22 @@ fn pass(time: Duration) {
     }
 }
 
-/// The path to another datacenter in a response of `/v1/federation/sites`, if the gateway has a link of its own.
+/// The path to another datacenter in a response of `/v1/federation/sites`, if the gateway has a
+/// link of its own.
 fn path_in(datacenters: &Answer, other: &str) -> Result<String, String> {
     let datacenters = datacenters.json()?;
-    let datacenter = datacenters.as_array().and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
-    Ok(datacenter.filter(|s| !is_borrowed(s)).and_then(|s| s["Path"].as_str()).unwrap_or_default().to_owned())
+    let datacenter = datacenters
+        .as_array()
+        .and_then(|s| s.iter().find(|s| s["Datacenter"] == other));
+    Ok(datacenter
+        .filter(|s| !is_borrowed(s))
+        .and_then(|s| s["Path"].as_str())
+        .unwrap_or_default()
+        .to_owned())
 }
 
-/// The hub dc1 and the spokes dc2 and dc3. Each spoke runs a server and a gateway with the configuration that `federation join` wrote.
+/// The hub dc1 and the spokes dc2 and dc3. Each spoke runs a server and a gateway with the
+/// configuration that `federation join` wrote.
 struct World {
     // First, so that the processes end before their namespaces are deleted.
     federation: Federation,
@@ -76,7 +89,11 @@ impl World {
         config["gateway"]["listen"] = json!(Lab::HUB);
         config["gateway"]["ca_key_file"] = json!(certs.join("consul-agent-ca-key.pem"));
         gateway.write_config(&config);
-        let mut world = Self { federation, lab, tokens: Vec::new() };
+        let mut world = Self {
+            federation,
+            lab,
+            tokens: Vec::new(),
+        };
         for part in ["server-1", "gateway", "agent"] {
             world.start(&format!("dc1-{part}"));
         }
@@ -113,7 +130,10 @@ impl World {
         for key in [SMALL, BIG] {
             let path = format!("/v1/kv/{key}");
             wait(&format!("{node} to write"), TEST_TIMEOUT, || {
-                self.space(node).within(|| at.put(&path, &value(key))).ok().map(|_| ())
+                self.space(node)
+                    .within(|| at.put(&path, &value(key)))
+                    .ok()
+                    .map(|_| ())
             });
         }
     }
@@ -128,14 +148,21 @@ impl World {
 
     /// The path by which a datacenter's gateway reaches another datacenter.
     fn path(&self, dc: &str, other: &str) -> Result<String, String> {
-        path_in(&self.get(&format!("{dc}-gateway"), "/v1/federation/sites"), other)
+        path_in(
+            &self.get(&format!("{dc}-gateway"), "/v1/federation/sites"),
+            other,
+        )
     }
 
     fn await_path(&self, dc: &str, other: &str, path: &str) {
-        wait(&format!("{dc} to reach {other} by {path}"), TEST_TIMEOUT, || match self.path(dc, other)? {
-            found if found == path => Ok(()),
-            found => Err(found),
-        });
+        wait(
+            &format!("{dc} to reach {other} by {path}"),
+            TEST_TIMEOUT,
+            || match self.path(dc, other)? {
+                found if found == path => Ok(()),
+                found => Err(found),
+            },
+        );
     }
 
     /// Measures in the background when the path from dc2 to dc1 is QUIC again.
@@ -149,7 +176,9 @@ impl World {
                 let datacenters = http::request(port, "GET", "/v1/federation/sites", b"");
                 match path_in(&datacenters, "dc1") {
                     Ok(path) if path == "quic" => return Ok(begun.elapsed()),
-                    other if begun.elapsed() > TEST_TIMEOUT => return Err(format!("still {other:?}")),
+                    other if begun.elapsed() > TEST_TIMEOUT => {
+                        return Err(format!("still {other:?}"));
+                    }
                     _ => poll_delay(),
                 }
             }
@@ -158,44 +187,94 @@ impl World {
 
     /// The node that receives the requests in each datacenter.
     fn queried_node(dc: &str) -> String {
-        if dc == "dc1" { "dc1-agent".to_owned() } else { format!("{dc}-server-1") }
+        if dc == "dc1" {
+            "dc1-agent".to_owned()
+        } else {
+            format!("{dc}-server-1")
+        }
     }
 
     fn read(&self, from: &str, to: &str, key: &str) -> Result<(), String> {
-        right(key, &self.get(&Self::queried_node(from), &format!("/v1/kv/{key}?raw&dc={to}")))
+        right(
+            key,
+            &self.get(
+                &Self::queried_node(from),
+                &format!("/v1/kv/{key}?raw&dc={to}"),
+            ),
+        )
     }
 
     /// Waits until both datacenters read from each other over HTTP and DNS.
     fn await_both_ways(&self, one: &str, other: &str) {
         for (from, to) in [(one, other), (other, one)] {
-            wait(&format!("{from} to read at {to}"), TEST_TIMEOUT, || self.read(from, to, SMALL));
+            wait(&format!("{from} to read at {to}"), TEST_TIMEOUT, || {
+                self.read(from, to, SMALL)
+            });
             let queried_node = Self::queried_node(from);
             let at = self.federation.node(&queried_node);
             let name = format!("{to}-server-1.node.{to}.consul.");
-            wait(&format!("{from} to resolve names of {to}"), TEST_TIMEOUT, || {
-                match self.space(&queried_node).within(|| at.dig(&name, RecordType::A))?.answers.len() {
+            wait(
+                &format!("{from} to resolve names of {to}"),
+                TEST_TIMEOUT,
+                || match self
+                    .space(&queried_node)
+                    .within(|| at.dig(&name, RecordType::A))?
+                    .answers
+                    .len()
+                {
                     1 => Ok(()),
                     n => Err(format!("{n} answers")),
-                }
-            });
+                },
+            );
         }
     }
 
-    /// Joins a new datacenter and waits until both sides read from each other. Returns the time since `federation join`, and since the
-    /// gateway's start. `one_after_another`: starts the gateway only after the server has a leader.
+    /// Joins a new datacenter and waits until both sides read from each other. Returns the time
+    /// since `federation join`, and since the gateway's start. `one_after_another`: starts the
+    /// gateway only after the server has a leader.
     fn join(&mut self, dc: &str, one_after_another: bool) -> (Duration, Duration) {
-        let hub = format!("-http-addr=127.0.0.1:{}", self.federation.node("dc1-gateway").http);
-        let token = self.command("dc1", &["federation", "token", "create", &hub, "--datacenter", dc, "-format=json"]);
-        let token: Value = serde_json::from_str(token.lines().collect::<String>().as_str()).unwrap();
+        let hub = format!(
+            "-http-addr=127.0.0.1:{}",
+            self.federation.node("dc1-gateway").http
+        );
+        let token = self.command(
+            "dc1",
+            &[
+                "federation",
+                "token",
+                "create",
+                &hub,
+                "--datacenter",
+                dc,
+                "-format=json",
+            ],
+        );
+        let token: Value =
+            serde_json::from_str(token.lines().collect::<String>().as_str()).unwrap();
         let token = token["Token"].as_str().unwrap();
         self.tokens.push((dc.to_owned(), token.to_owned()));
         let out = self.federation.dir.0.join(format!("{dc}-joined"));
         let begun = Instant::now();
-        let joined = self.command(dc, &["federation", "join", token, &format!("-out={}", out.display())]);
-        println!("{dc}: `federation join` took {:?}: {}", begun.elapsed(), joined.lines().last().unwrap_or_default());
+        let joined = self.command(
+            dc,
+            &[
+                "federation",
+                "join",
+                token,
+                &format!("-out={}", out.display()),
+            ],
+        );
+        println!(
+            "{dc}: `federation join` took {:?}: {}",
+            begun.elapsed(),
+            joined.lines().last().unwrap_or_default()
+        );
 
         let serf = self.federation.node(&format!("{dc}-server-1")).serf;
-        for (part, written) in [("server-1", "server/server.json"), ("gateway", "gateway.json")] {
+        for (part, written) in [
+            ("server-1", "server/server.json"),
+            ("gateway", "gateway.json"),
+        ] {
             let name = format!("{dc}-{part}");
             let node = self.federation.node(&name);
             let mut config = read_expanded_config(&out.join(written));
@@ -205,7 +284,10 @@ impl World {
                 "ports": {"serf_lan": node.serf, "http": node.http, "dns": node.dns, "server": node.rpc},
                 "limits": {"http_max_conns_per_client": 1000},
             });
-            config.as_object_mut().unwrap().extend(own.as_object().unwrap().clone());
+            config
+                .as_object_mut()
+                .unwrap()
+                .extend(own.as_object().unwrap().clone());
             if part == "gateway" {
                 assert_eq!(config["gateway"]["listen"], "none", "{config}");
                 config["gateway"]["lan_port"] = json!(node.lan);
@@ -229,11 +311,16 @@ impl World {
         (begun.elapsed(), gateway.elapsed())
     }
 
-    /// Reads every 40 ms, alternately from each of the two datacenters, and within the first one as a control.
+    /// Reads every 40 ms, alternately from each of the two datacenters, and within the first one as
+    /// a control.
     fn load(&self, one: &str, other: &str) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let every = Duration::from_millis(40);
-        let threads = [(one, other, Duration::ZERO), (other, one, every), (one, one, every)];
+        let threads = [
+            (one, other, Duration::ZERO),
+            (other, one, every),
+            (one, one, every),
+        ];
         let threads = threads.map(|(from, to, first)| {
             let from = Self::queried_node(from);
             let space = self.space(&from).name.clone();
@@ -247,17 +334,32 @@ impl World {
 
     /// Handshakes that the hub's gateway refused.
     fn refused_handshakes(&self) -> f64 {
-        let metrics = self.get("dc1-gateway", "/v1/agent/metrics?format=prometheus").text();
-        let lines = metrics.lines().filter(|l| l.starts_with("causeway_gateway_handshakes_refused_total"));
-        lines.filter_map(|l| l.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        let metrics = self
+            .get("dc1-gateway", "/v1/agent/metrics?format=prometheus")
+            .text();
+        let lines = metrics
+            .lines()
+            .filter(|l| l.starts_with("causeway_gateway_handshakes_refused_total"));
+        lines
+            .filter_map(|l| l.rsplit(' ').next()?.parse::<f64>().ok())
+            .sum()
     }
 
     /// Asserts that all traffic used port 443.
     fn only_one_port(&self) {
         for (n, spoke) in self.lab.spokes.iter().enumerate() {
-            assert_eq!(spoke.refused(), 0, "dc{} tried something other than port 443", n + 2);
+            assert_eq!(
+                spoke.refused(),
+                0,
+                "dc{} tried something other than port 443",
+                n + 2
+            );
         }
-        assert_eq!(self.lab.hub.counted("other"), 0, "the hub heard or said something on another port than 443");
+        assert_eq!(
+            self.lab.hub.counted("other"),
+            0,
+            "the hub heard or said something on another port than 443"
+        );
     }
 }
 
@@ -284,10 +386,19 @@ fn reads(
             let start = Instant::now();
             let outcome = right(SMALL, &http::request(port, "GET", &path, b""));
             let took = start.elapsed();
-            (took, outcome.err().map(|e| format!("{path} at {:?} for {took:?}: {e}", start.duration_since(begun))))
+            (
+                took,
+                outcome.err().map(|e| {
+                    format!(
+                        "{path} at {:?} for {took:?}: {e}",
+                        start.duration_since(begun)
+                    )
+                }),
+            )
         }));
     }
-    let (took, failed): (Vec<_>, Vec<_>) = calls.into_iter().map(|call| call.join().unwrap()).unzip();
+    let (took, failed): (Vec<_>, Vec<_>) =
+        calls.into_iter().map(|call| call.join().unwrap()).unzip();
     (took, failed.into_iter().flatten().collect())
 }
 
@@ -310,9 +421,12 @@ impl Load {
         let p50 = took[n / 2];
         let p99 = took[n * 99 / 100];
         let worst = took[n - 1];
-        println!("{what}: {n} reads, {} failed (target: 0), p50 {p50:?}, p99 {p99:?}", failed.len());
-        // No link is involved in the control. Where three quarters of it took this long, the machine is overloaded, and gateways rightly
-        // time out links.
+        println!(
+            "{what}: {n} reads, {} failed (target: 0), p50 {p50:?}, p99 {p99:?}",
+            failed.len()
+        );
+        // No link is involved in the control. Where three quarters of it took this long, the
+        // machine is overloaded, and gateways rightly time out links.
         let busy = control.0[control.0.len() / 4] > 4 * ONE_WAY_DELAY;
         assert!(failed.is_empty() || busy, "{what}: {failed:#?}");
         worst
@@ -325,11 +439,18 @@ pub(crate) fn run() {
     let seconds = Duration::from_secs;
 
     let (all, started) = world.join("dc2", false);
-    show("both ways by API and DNS, from `federation join` on, with all of the datacenter's starts", all, seconds(1));
+    show(
+        "both ways by API and DNS, from `federation join` on, with all of the datacenter's starts",
+        all,
+        seconds(1),
+    );
     println!("of it since the datacenter's server and gateway were started: {started:?}");
     world.await_path("dc2", "dc1", "quic");
     world.only_one_port();
-    println!("{} packets of UDP to port 443 of the hub, none to another", world.lab.hub.counted("quic"));
+    println!(
+        "{} packets of UDP to port 443 of the hub, none to another",
+        world.lab.hub.counted("quic")
+    );
 
     survives_the_end_of_udp(&mut world);
     let dead = Instant::now();
@@ -356,22 +477,36 @@ pub(crate) fn run() {
 /// UDP is blocked during a session, TCP takes over. UDP stays blocked.
 fn survives_the_end_of_udp(world: &mut World) {
     for (dc, other) in [("dc1", "dc2"), ("dc2", "dc1")] {
-        wait(&format!("a TCP link of {dc} that stands by"), TEST_TIMEOUT, || {
-            let shown = world.get(&format!("{dc}-gateway"), "/v1/internal/federation").json()?;
-            let mut datacenters = shown["Sites"].as_array().into_iter().flatten();
-            let links = datacenters
-                .find(|datacenter| datacenter["Datacenter"] == other)
-                .and_then(|datacenter| datacenter["Links"].as_array());
-            let up = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
-            if links.is_some_and(|links| links.iter().any(up)) { Ok(()) } else { Err(shown.to_string()) }
-        });
+        wait(
+            &format!("a TCP link of {dc} that stands by"),
+            TEST_TIMEOUT,
+            || {
+                let shown = world
+                    .get(&format!("{dc}-gateway"), "/v1/internal/federation")
+                    .json()?;
+                let mut datacenters = shown["Sites"].as_array().into_iter().flatten();
+                let links = datacenters
+                    .find(|datacenter| datacenter["Datacenter"] == other)
+                    .and_then(|datacenter| datacenter["Links"].as_array());
+                let up = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
+                if links.is_some_and(|links| links.iter().any(up)) {
+                    Ok(())
+                } else {
+                    Err(shown.to_string())
+                }
+            },
+        );
     }
     let load = world.load("dc1", "dc2");
     pass(Duration::from_millis(600));
     world.lab.spokes[0].block_udp(true);
     let dead = Instant::now();
     world.await_path("dc2", "dc1", "tcp");
-    show("UDP dead, declared bad", dead.elapsed(), Duration::from_secs(2));
+    show(
+        "UDP dead, declared bad",
+        dead.elapsed(),
+        Duration::from_secs(2),
+    );
     pass(Duration::from_millis(600));
     let worst = load.unharmed("UDP dies in mid-session");
     show("the worst read", worst, Duration::from_millis(2500));
@@ -383,14 +518,21 @@ fn joins_without_udp(world: &mut World) {
     let (_, linking) = world.join("dc3", true);
     world.await_path("dc3", "dc1", "tcp");
     let goal = Duration::from_secs(1) + 6 * ONE_WAY_DELAY;
-    show("without UDP, both ways by API and DNS, from the gateway's start on", linking, goal);
+    show(
+        "without UDP, both ways by API and DNS, from the gateway's start on",
+        linking,
+        goal,
+    );
 }
 
 /// dc2 and dc3 reach each other only through the hub.
 fn asks_through_the_hub(world: &mut World) {
     let begun = Instant::now();
     world.await_both_ways("dc2", "dc3");
-    println!("dc2 and dc3 ask each other by API and DNS, {:?} after both were linked", begun.elapsed());
+    println!(
+        "dc2 and dc3 ask each other by API and DNS, {:?} after both were linked",
+        begun.elapsed()
+    );
     let median = |from: &str, to: &str| {
         let mut took: Vec<Duration> = (0..11)
             .map(|_| {
@@ -409,7 +551,11 @@ fn asks_through_the_hub(world: &mut World) {
     world.await_path("dc2", "dc3", "relay via dc1");
     // The requests themselves take time as well, as those to the hub show.
     let more = whole.saturating_sub(first + 2 * ONE_WAY_DELAY);
-    show("what the way through the hub adds to two round trips", more, Duration::from_millis(5));
+    show(
+        "what the way through the hub adds to two round trips",
+        more,
+        Duration::from_millis(5),
+    );
 }
 
 /// Both NATs lose their state three times; each connection continues from another port.
@@ -419,10 +565,14 @@ fn survives_rebinding(world: &mut World) {
         pass(Duration::from_millis(800));
         let callers = world.lab.callers();
         world.lab.spokes[0].rebind();
-        wait("the hub to hear another port", TEST_TIMEOUT, || match world.lab.callers() {
-            now if now > callers => Ok(()),
-            now => Err(format!("{now} callers")),
-        });
+        wait(
+            "the hub to hear another port",
+            TEST_TIMEOUT,
+            || match world.lab.callers() {
+                now if now > callers => Ok(()),
+                now => Err(format!("{now} callers")),
+            },
+        );
     }
     pass(Duration::from_millis(800));
     let worst = load.unharmed("both NATs forget, three times");
@@ -442,7 +592,8 @@ fn survives_a_blackout(world: &mut World) {
     show("the worst read", worst, Duration::from_secs(5));
 }
 
-/// Refuses a used and an altered join token, a gateway with the certificate of another datacenter, and one of another authority.
+/// Refuses a used and an altered join token, a gateway with the certificate of another datacenter,
+/// and one of another authority.
 fn refuses_tokens_and_certificates(world: &mut World) {
     let out = world.federation.dir.0.join("again");
     for (dc, token) in &world.tokens {
@@ -450,11 +601,23 @@ fn refuses_tokens_and_certificates(world: &mut World) {
         let middle = altered.len() / 2;
         altered[middle] = if altered[middle] == b'A' { b'B' } else { b'A' };
         let altered = String::from_utf8(altered).unwrap();
-        for (token, words) in [(token, "the token was used"), (&altered, "incomplete or altered")] {
+        for (token, words) in [
+            (token, "the token was used"),
+            (&altered, "incomplete or altered"),
+        ] {
             let mut command = Command::new(causeway());
-            command.args(["federation", "join", token, &format!("-out={}", out.display())]);
+            command.args([
+                "federation",
+                "join",
+                token,
+                &format!("-out={}", out.display()),
+            ]);
             let outcome = world.space(dc).within(|| command.output()).unwrap();
-            assert!(!outcome.status.success() && printed(&outcome).contains(words), "{dc}: {}", printed(&outcome));
+            assert!(
+                !outcome.status.success() && printed(&outcome).contains(words),
+                "{dc}: {}",
+                printed(&outcome)
+            );
             assert!(!out.exists(), "{} was left behind", out.display());
         }
     }
@@ -464,13 +627,21 @@ fn refuses_tokens_and_certificates(world: &mut World) {
     let dir = world.federation.dir.0.clone();
     let foreign = dir.join("foreign");
     fs::create_dir_all(&foreign).unwrap();
-    for args in [&["tls", "ca", "create"][..], &["tls", "cert", "create", "-gateway", "-dc", "dc2"]] {
-        let out = Command::new(causeway()).args(args).current_dir(&foreign).output().unwrap();
+    for args in [
+        &["tls", "ca", "create"][..],
+        &["tls", "cert", "create", "-gateway", "-dc", "dc2"],
+    ] {
+        let out = Command::new(causeway())
+            .args(args)
+            .current_dir(&foreign)
+            .output()
+            .unwrap();
         assert!(out.status.success(), "{}", printed(&out));
     }
 
     let base = world.federation.node("dc2-gateway").config();
-    // `liar` has the certificate of dc2 and claims to be dc4; `stranger` has one of another authority and claims to be dc2.
+    // `liar` has the certificate of dc2 and claims to be dc4; `stranger` has one of another
+    // authority and claims to be dc2.
     for (name, dc) in [("liar", "dc4"), ("stranger", "dc2")] {
         let mut impostor = Node::new(name, dc, NodeKind::Gateway, &dir);
         let mut config = base.clone();
@@ -478,8 +649,7 @@ fn refuses_tokens_and_certificates(world: &mut World) {
         config["datacenter"] = json!(dc);
         config["data_dir"] = json!(impostor.dir.join("data"));
         config["retry_join"] = json!([]);
-        config["ports"] =
-            json!({"serf_lan": impostor.serf, "http": impostor.http, "dns": impostor.dns, "server": impostor.rpc});
+        config["ports"] = json!({"serf_lan": impostor.serf, "http": impostor.http, "dns": impostor.dns, "server": impostor.rpc});
         config["gateway"]["lan_port"] = json!(impostor.lan);
         if name == "stranger" {
             let file = |name: &str| json!(foreign.join(name));
@@ -489,21 +659,37 @@ fn refuses_tokens_and_certificates(world: &mut World) {
             });
             let gateway = config["gateway"].as_object_mut().unwrap();
             gateway.retain(|key, _| !own.as_object().unwrap().contains_key(key));
-            config.as_object_mut().unwrap().extend(own.as_object().unwrap().clone());
+            config
+                .as_object_mut()
+                .unwrap()
+                .extend(own.as_object().unwrap().clone());
         }
         impostor.write_config(&config);
         let before = world.refused_handshakes();
         world.lab.spokes[0].datacenter.within(|| impostor.start());
         // The impostor either refuses to start or keeps dialling.
         wait(&format!("{name} to try"), TEST_TIMEOUT, || {
-            let over = impostor.child.as_mut().is_some_and(|c| c.try_wait().unwrap().is_some());
+            let over = impostor
+                .child
+                .as_mut()
+                .is_some_and(|c| c.try_wait().unwrap().is_some());
             let refused = world.refused_handshakes() - before;
-            if over || refused >= 3.0 { Ok(()) } else { Err(format!("{refused} handshakes were refused")) }
+            if over || refused >= 3.0 {
+                Ok(())
+            } else {
+                Err(format!("{refused} handshakes were refused"))
+            }
         });
         let seen = world.get("dc1-gateway", "/v1/federation/sites").text();
-        assert!(seen.contains("dc2-gateway") && !seen.contains(name) && !seen.contains("dc4"), "{seen}");
+        assert!(
+            seen.contains("dc2-gateway") && !seen.contains(name) && !seen.contains("dc4"),
+            "{seen}"
+        );
         let unknown = world.get("dc1-agent", "/v1/catalog/nodes?dc=dc4");
-        assert_eq!((unknown.code, unknown.text().as_str()), (500, "No path to datacenter"));
+        assert_eq!(
+            (unknown.code, unknown.text().as_str()),
+            (500, "No path to datacenter")
+        );
         println!("{name} was not let in");
     }
     world.read("dc1", "dc2", SMALL).unwrap();
@@ -513,9 +699,17 @@ fn refuses_tokens_and_certificates(world: &mut World) {
 fn survives_killed_gateways(world: &mut World) {
     let first = world.federation.node("dc1-gateway");
     let mut config = first.config();
-    let second = Node::new("dc1-second", "dc1", NodeKind::Gateway, &world.federation.dir.0);
+    let second = Node::new(
+        "dc1-second",
+        "dc1",
+        NodeKind::Gateway,
+        &world.federation.dir.0,
+    );
     second.set_identity(&mut config);
-    config["retry_join"] = json!([format!("127.0.0.1:{}", world.federation.node("dc1-server-1").serf)]);
+    config["retry_join"] = json!([format!(
+        "127.0.0.1:{}",
+        world.federation.node("dc1-server-1").serf
+    )]);
     config["gateway"] = json!({"listen": Lab::SECOND_GATEWAY, "lan_port": second.lan});
     second.write_config(&config);
     world.federation.nodes.push(second);
@@ -524,14 +718,21 @@ fn survives_killed_gateways(world: &mut World) {
 
     for killed in both {
         // Also wait for the gateway that was killed before, since it has to take over.
-        for (gateway, dc) in both.into_iter().flat_map(|gateway| [(gateway, "dc2"), (gateway, "dc3")]) {
-            wait(&format!("{dc} to be linked to {gateway}"), TEST_TIMEOUT, || {
-                let linked = world.get(gateway, "/v1/federation/sites");
-                match path_in(&linked, dc)?.as_str() {
-                    "quic" | "tcp" => Ok(()),
-                    path => Err(format!("by {path:?}: {}", linked.text())),
-                }
-            });
+        for (gateway, dc) in both
+            .into_iter()
+            .flat_map(|gateway| [(gateway, "dc2"), (gateway, "dc3")])
+        {
+            wait(
+                &format!("{dc} to be linked to {gateway}"),
+                TEST_TIMEOUT,
+                || {
+                    let linked = world.get(gateway, "/v1/federation/sites");
+                    match path_in(&linked, dc)?.as_str() {
+                        "quic" | "tcp" => Ok(()),
+                        path => Err(format!("by {path:?}: {}", linked.text())),
+                    }
+                },
+            );
         }
         let load = world.load("dc1", "dc2");
         pass(Duration::from_millis(1500));
@@ -539,7 +740,11 @@ fn survives_killed_gateways(world: &mut World) {
         pass(Duration::from_millis(2500));
         let worst = load.unharmed(&format!("{killed} killed with kill -9"));
         let more = worst.saturating_sub(2 * ONE_WAY_DELAY);
-        show("the worst read beyond its round trip", more, 4 * ONE_WAY_DELAY);
+        show(
+            "the worst read beyond its round trip",
+            more,
+            4 * ONE_WAY_DELAY,
+        );
         world.start(killed);
         world.await_path("dc2", "dc1", "quic");
     }
@@ -548,23 +753,49 @@ fn survives_killed_gateways(world: &mut World) {
 }
 
 /// The hub's gateways behind one address. The load balancer selects one by the source address.
-const SHARING: [(&str, &str); 3] = [("dc1-gateway", "10.9.0.1"), ("dc1-second", "10.9.0.2"), ("dc1-third", "10.9.0.3")];
+const SHARING: [(&str, &str); 3] = [
+    ("dc1-gateway", "10.9.0.1"),
+    ("dc1-second", "10.9.0.2"),
+    ("dc1-third", "10.9.0.3"),
+];
 
-/// Configures the load balancer of docs/load-balancers.md with these gateways, as its health checks would, and flushes its connections.
+/// Configures the load balancer of docs/load-balancers.md with these gateways, as its health checks
+/// would, and flushes its connections.
 fn balance(world: &World, to: &[&str]) {
     let page = include_str!("../../docs/load-balancers.md");
-    let rules = page.split("\n## nftables\n").nth(1).and_then(|section| section.split("```\n").nth(1)).unwrap();
+    let rules = page
+        .split("\n## nftables\n")
+        .nth(1)
+        .and_then(|section| section.split("```\n").nth(1))
+        .unwrap();
     let all = "mod 3 map { 0 : 10.1.0.1, 1 : 10.1.0.2, 2 : 10.1.0.3 }";
-    assert!(rules.contains(all) && rules.contains("daddr 198.51.100.2 "), "{rules}");
-    let map: Vec<String> = to.iter().enumerate().map(|(n, addr)| format!("{n} : {addr}")).collect();
-    let rules = rules.replace(all, &format!("mod {} map {{ {} }}", to.len(), map.join(", ")));
-    world.lab.hub.nft(&format!("table ip gateways\ndelete table ip gateways\n{rules}"));
+    assert!(
+        rules.contains(all) && rules.contains("daddr 198.51.100.2 "),
+        "{rules}"
+    );
+    let map: Vec<String> = to
+        .iter()
+        .enumerate()
+        .map(|(n, addr)| format!("{n} : {addr}"))
+        .collect();
+    let rules = rules.replace(
+        all,
+        &format!("mod {} map {{ {} }}", to.len(), map.join(", ")),
+    );
+    world.lab.hub.nft(&format!(
+        "table ip gateways\ndelete table ip gateways\n{rules}"
+    ));
     world.lab.hub.flush_conntrack();
 }
 
 /// Three gateways share one address. Each is linked to, and each in turn is killed and restarted.
 fn shares_one_address(world: &mut World) {
-    let third = Node::new("dc1-third", "dc1", NodeKind::Gateway, &world.federation.dir.0);
+    let third = Node::new(
+        "dc1-third",
+        "dc1",
+        NodeKind::Gateway,
+        &world.federation.dir.0,
+    );
     let mut config = world.federation.node("dc1-second").config();
     third.set_identity(&mut config);
     config["gateway"]["lan_port"] = json!(third.lan);
@@ -587,21 +818,31 @@ fn shares_one_address(world: &mut World) {
     }
     let linked = |world: &World, name: &str| {
         for dc in ["dc2", "dc3"] {
-            wait(&format!("{dc} to be linked to {name}"), TEST_TIMEOUT, || {
-                match path_in(&world.get(name, "/v1/federation/sites"), dc)?.as_str() {
+            wait(
+                &format!("{dc} to be linked to {name}"),
+                TEST_TIMEOUT,
+                || match path_in(&world.get(name, "/v1/federation/sites"), dc)?.as_str() {
                     "quic" | "tcp" => Ok(()),
                     path => Err(format!("by {path:?}")),
-                }
-            });
+                },
+            );
         }
     };
     for (name, _) in SHARING {
         linked(world, name);
     }
-    let links = |world: &World| world.federation.node("dc2-gateway").log().matches("link established").count();
+    let links = |world: &World| {
+        world
+            .federation
+            .node("dc2-gateway")
+            .log()
+            .matches("link established")
+            .count()
+    };
 
     for (name, address) in SHARING {
-        // TCP connections break when the load balancer loses its state, and are dialled again. Wait until that is over.
+        // TCP connections break when the load balancer loses its state, and are dialled again. Wait
+        // until that is over.
         wait("no new links", TEST_TIMEOUT, || {
             let before = links(world);
             pass(Duration::from_millis(1500));
@@ -614,10 +855,16 @@ fn shares_one_address(world: &mut World) {
         pass(Duration::from_millis(500));
         world.federation.node_mut(name).kill();
         pass(Duration::from_millis(500));
-        let others: Vec<&str> = all.iter().copied().filter(|other| *other != address).collect();
+        let others: Vec<&str> = all
+            .iter()
+            .copied()
+            .filter(|other| *other != address)
+            .collect();
         balance(world, &others);
         pass(Duration::from_millis(2500));
-        let worst = load.unharmed(&format!("{name}, one of three behind one address, killed with kill -9"));
+        let worst = load.unharmed(&format!(
+            "{name}, one of three behind one address, killed with kill -9"
+        ));
         println!("the worst read: {worst:?}");
         world.start(name);
         balance(world, &all);
@@ -636,7 +883,8 @@ fn shares_one_address(world: &mut World) {
     world.await_path("dc2", "dc1", "quic");
 }
 
-/// MTU black hole: packets of more than 1280 bytes are silently dropped, for QUIC (dc2) and for TCP (dc3).
+/// MTU black hole: packets of more than 1280 bytes are silently dropped, for QUIC (dc2) and for TCP
+/// (dc3).
 fn passes_a_black_hole(world: &mut World) {
     for spoke in &world.lab.spokes {
         spoke.black_hole(1280);
@@ -656,19 +904,34 @@ fn passes_a_black_hole(world: &mut World) {
             for n in 0..5 {
                 let start = Instant::now();
                 let outcome = world.read(from, to, BIG);
-                assert!(outcome.is_ok(), "{path}, {from} to {to}, read {n}: {outcome:?}");
+                assert!(
+                    outcome.is_ok(),
+                    "{path}, {from} to {to}, read {n}: {outcome:?}"
+                );
                 worst = worst.max(start.elapsed());
             }
         }
-        assert!(path == "tcp" || world.lab.spokes[0].nats[0].too_large() > 0, "nothing was too large");
-        println!("MTU 1280 and no ICMP, {path}: 10 reads of 200 KB, 0 failed, worst {worst:?} (target: works)");
+        assert!(
+            path == "tcp" || world.lab.spokes[0].nats[0].too_large() > 0,
+            "nothing was too large"
+        );
+        println!(
+            "MTU 1280 and no ICMP, {path}: 10 reads of 200 KB, 0 failed, worst {worst:?} (target: works)"
+        );
     }
 }
 
 /// Control: a plain TCP connection stalls in the black hole.
 fn nothing_large_passes(world: &World) {
-    let listener = world.lab.inet.within(|| TcpListener::bind("203.0.1.1:443")).unwrap();
-    let near = world.lab.spokes[0].datacenter.within(|| TcpStream::connect("203.0.1.1:443")).unwrap();
+    let listener = world
+        .lab
+        .inet
+        .within(|| TcpListener::bind("203.0.1.1:443"))
+        .unwrap();
+    let near = world.lab.spokes[0]
+        .datacenter
+        .within(|| TcpStream::connect("203.0.1.1:443"))
+        .unwrap();
     let (mut far, _) = listener.accept().unwrap();
     far.write_all(&[b'.'; 10_000]).unwrap();
     near.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -679,16 +942,28 @@ fn nothing_large_passes(world: &World) {
 /// Control: the counters that stayed at 0 do count.
 fn counts_what_it_says(world: &World) {
     let stray = |space: &Space| {
-        space.within(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"?", "198.51.100.2:8300")).unwrap();
+        space
+            .within(|| {
+                UdpSocket::bind("0.0.0.0:0")
+                    .unwrap()
+                    .send_to(b"?", "198.51.100.2:8300")
+            })
+            .unwrap();
     };
     let spoke = &world.lab.spokes[0];
     stray(&spoke.datacenter);
     wait("the firewall to count", TEST_TIMEOUT, || {
-        if spoke.refused() == 1 { Ok(()) } else { Err(spoke.refused().to_string()) }
+        if spoke.refused() == 1 {
+            Ok(())
+        } else {
+            Err(spoke.refused().to_string())
+        }
     });
     stray(&world.lab.inet);
-    wait("the hub to count", TEST_TIMEOUT, || match world.lab.hub.counted("other") {
-        1 => Ok(()),
-        n => Err(n.to_string()),
+    wait("the hub to count", TEST_TIMEOUT, || {
+        match world.lab.hub.counted("other") {
+            1 => Ok(()),
+            n => Err(n.to_string()),
+        }
     });
 }

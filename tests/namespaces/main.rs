@@ -1,6 +1,7 @@
-//! Federation over Linux network namespaces: datacenters behind two symmetric NATs each, with firewalls that allow only outbound UDP and
-//! TCP to port 443, and 40 ms of delay to the hub. No read may fail, whatever the network does. Durations are printed beside their targets
-//! and not asserted. Needs root, `ip` and `nft`.
+//! Federation over Linux network namespaces: datacenters behind two symmetric NATs each, with
+//! firewalls that allow only outbound UDP and TCP to port 443, and 40 ms of delay to the hub. No
+//! read may fail, whatever the network does. Durations are printed beside their targets and not
+//! asserted. Needs root, `ip` and `nft`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 

@@ -1,4 +1,5 @@
-//! Long-lived connections to a database in another datacenter survive lost NAT state, blocked UDP and an outage of 40 s, busy and idle.
+//! Long-lived connections to a database in another datacenter survive lost NAT state, blocked UDP
+//! and an outage of 40 s, busy and idle.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -18,8 +19,8 @@ const MESSAGE_BYTES: usize = 5000;
 /// Requests that must be answered after a fault before the next one.
 const REQUESTS_BETWEEN_FAULTS: u64 = 20;
 
-/// Echoes each request with every byte raised by the number of earlier requests on this connection. Bytes of another connection, lost ones
-/// and repeated ones change the response.
+/// Echoes each request with every byte raised by the number of earlier requests on this connection.
+/// Bytes of another connection, lost ones and repeated ones change the response.
 fn database(listener: &TcpListener) {
     for stream in listener.incoming() {
         let mut stream = stream.unwrap();
@@ -29,7 +30,9 @@ fn database(listener: &TcpListener) {
                 if stream.read_exact(&mut bytes).is_err() {
                     return;
                 }
-                bytes.iter_mut().for_each(|byte| *byte = byte.wrapping_add(n));
+                bytes
+                    .iter_mut()
+                    .for_each(|byte| *byte = byte.wrapping_add(n));
                 if stream.write_all(&bytes).is_err() {
                     return;
                 }
@@ -48,7 +51,10 @@ impl Program {
     fn connect(space: &Space, at: SocketAddr) -> Self {
         let stream = space.within(|| TcpStream::connect(at)).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        Self { stream, requests: 0 }
+        Self {
+            stream,
+            requests: 0,
+        }
     }
 
     fn request(&mut self) {
@@ -57,7 +63,11 @@ impl Program {
         let mut answer = vec![0; MESSAGE_BYTES];
         self.stream.read_exact(&mut answer).unwrap();
         let raised = (self.requests % 100) as u8;
-        assert!(question.iter().zip(&answer).all(|(q, a)| q + raised == *a), "question {}", self.requests);
+        assert!(
+            question.iter().zip(&answer).all(|(q, a)| q + raised == *a),
+            "question {}",
+            self.requests
+        );
         self.requests += 1;
     }
 }
@@ -69,7 +79,9 @@ pub(crate) fn run() {
         "dc1" => json!({"listen": Lab::HUB}),
         _ => json!({"listen": "none", "peers": [Lab::HUB]}),
     });
-    federation.configure(|_| json!({"exports": [{"to": "*", "services": ["db"], "operations": ["connect"]}]}));
+    federation.configure(
+        |_| json!({"exports": [{"to": "*", "services": ["db"], "operations": ["connect"]}]}),
+    );
     let hub = &lab.hub;
     let spoke = &lab.spokes[0];
     for (name, space) in [("dc1-server-1", hub), ("dc2-server-1", &spoke.datacenter)] {
@@ -83,11 +95,18 @@ pub(crate) fn run() {
     let near = federation.node("dc2-server-1");
     let service = json!({"Name": "db", "Address": "127.0.0.1", "Port": 5432}).to_string();
     wait("the database to be registered", TEST_TIMEOUT, || {
-        hub.within(|| far.put("/v1/agent/service/register", &service)).ok().map(drop)
+        hub.within(|| far.put("/v1/agent/service/register", &service))
+            .ok()
+            .map(drop)
     });
 
     let at = wait("its virtual address", TEST_TIMEOUT, || {
-        match spoke.datacenter.within(|| near.dig("db.service.dc1.consul.", RecordType::A))?.answers.as_slice() {
+        match spoke
+            .datacenter
+            .within(|| near.dig("db.service.dc1.consul.", RecordType::A))?
+            .answers
+            .as_slice()
+        {
             [RData::A(a)] if a.0.octets()[1] >= 64 => Ok(SocketAddr::from((a.0, 5432))),
             other => Err(format!("{other:?}")),
         }
@@ -110,9 +129,11 @@ pub(crate) fn run() {
     };
     let goes_on = |what: &str| {
         let before = answered.load(Ordering::SeqCst);
-        wait(&format!("answers {what}"), TEST_TIMEOUT, || match answered.load(Ordering::SeqCst) - before {
-            n if n >= REQUESTS_BETWEEN_FAULTS || busy.is_finished() => Ok(()),
-            n => Err(format!("{n} of {REQUESTS_BETWEEN_FAULTS}")),
+        wait(&format!("answers {what}"), TEST_TIMEOUT, || {
+            match answered.load(Ordering::SeqCst) - before {
+                n if n >= REQUESTS_BETWEEN_FAULTS || busy.is_finished() => Ok(()),
+                n => Err(format!("{n} of {REQUESTS_BETWEEN_FAULTS}")),
+            }
         });
         assert!(!busy.is_finished(), "the connection ended {what}");
     };
@@ -127,14 +148,21 @@ pub(crate) fn run() {
     spoke.blackout(true);
     let cut = Instant::now();
     while cut.elapsed() < OUTAGE_DURATION {
-        assert!(!busy.is_finished(), "the connection ended {:?} after the cut", cut.elapsed());
+        assert!(
+            !busy.is_finished(),
+            "the connection ended {:?} after the cut",
+            cut.elapsed()
+        );
         poll_delay();
     }
 
     spoke.blackout(false);
     let back = Instant::now();
     goes_on("after the outage");
-    println!("{REQUESTS_BETWEEN_FAULTS} answers {:?} after an outage of {OUTAGE_DURATION:?}", back.elapsed());
+    println!(
+        "{REQUESTS_BETWEEN_FAULTS} answers {:?} after an outage of {OUTAGE_DURATION:?}",
+        back.elapsed()
+    );
     idle.request();
     stop.store(true, Ordering::SeqCst);
     busy.join().unwrap();

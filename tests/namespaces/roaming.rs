@@ -1,5 +1,6 @@
-//! Address changes in a closed network: machines with one address each, no default route and no `advertise_addr`. An address is replaced
-//! while the agent runs, a machine is rebuilt with another address under the same name, and one has only IPv6.
+//! Address changes in a closed network: machines with one address each, no default route and no
+//! `advertise_addr`. An address is replaced while the agent runs, a machine is rebuilt with another
+//! address under the same name, and one has only IPv6.
 
 use causeway_testkit::harness::{Dir, Node, NodeKind, TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Space, cable};
@@ -15,7 +16,8 @@ struct Machine {
 }
 
 impl Machine {
-    /// Starts an agent that has a name and members to join, but no address of its own in its configuration.
+    /// Starts an agent that has a name and members to join, but no address of its own in its
+    /// configuration.
     fn start(name: &str, dir: &Dir, space: Space, more: &Value) -> Self {
         let mut node = Node::new(&space.name, "dc1", NodeKind::Agent, &dir.0);
         node.name = name.to_owned();
@@ -23,7 +25,10 @@ impl Machine {
             "node_name": name, "data_dir": node.dir.join("data"),
             "ports": {"serf_lan": 8301, "http": node.http, "dns": node.dns, "server": 8300},
         });
-        config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        config
+            .as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
         node.write_config(&config);
         space.within(|| node.start());
         Self { node, space }
@@ -37,7 +42,11 @@ impl Machine {
     fn finds(&self, name: &str, address: &str) {
         wait(&format!("{name} to be at {address}"), TEST_TIMEOUT, || {
             let nodes = self.get("/v1/catalog/nodes")?;
-            let found = nodes.as_array().into_iter().flatten().find(|n| n["Node"] == name);
+            let found = nodes
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|n| n["Node"] == name);
             match found.and_then(|n| n["Address"].as_str()) {
                 Some(found) if found == address => Ok(()),
                 _ => Err(nodes.to_string()),
@@ -47,22 +56,33 @@ impl Machine {
 
     /// Waits until DNS returns exactly these addresses for a service.
     fn resolves(&self, service: &str, addresses: &[&str]) {
-        wait(&format!("{service} to be at {addresses:?}"), TEST_TIMEOUT, || {
-            let name = format!("{service}.service.consul");
-            let reply = self.space.within(|| self.node.dig(&name, RecordType::A))?;
-            let found = reply.answers.iter().filter_map(|record| match record {
-                RData::A(ip) => Some(ip.to_string()),
-                _ => None,
-            });
-            let found: Vec<String> = found.collect();
-            if found == addresses { Ok(()) } else { Err(format!("{found:?}")) }
-        });
+        wait(
+            &format!("{service} to be at {addresses:?}"),
+            TEST_TIMEOUT,
+            || {
+                let name = format!("{service}.service.consul");
+                let reply = self.space.within(|| self.node.dig(&name, RecordType::A))?;
+                let found = reply.answers.iter().filter_map(|record| match record {
+                    RData::A(ip) => Some(ip.to_string()),
+                    _ => None,
+                });
+                let found: Vec<String> = found.collect();
+                if found == addresses {
+                    Ok(())
+                } else {
+                    Err(format!("{found:?}"))
+                }
+            },
+        );
     }
 
     fn register(&self, service: &str) {
         let body = json!({"Name": service, "Port": 80}).to_string();
         wait("the agent to take a service", TEST_TIMEOUT, || {
-            self.space.within(|| self.node.put("/v1/agent/service/register", &body)).ok().map(|_| ())
+            self.space
+                .within(|| self.node.put("/v1/agent/service/register", &body))
+                .ok()
+                .map(|_| ())
         });
     }
 }
@@ -70,7 +90,14 @@ impl Machine {
 /// A machine behind the router, with a route to the other machines and no default route.
 fn machine(n: usize, router: &Space) -> Space {
     let space = Space::new(&format!("machine{n}"));
-    cable(&space, "lan", &format!("10.9.{n}.2/24"), router, &format!("to{n}"), &format!("10.9.{n}.1/24"));
+    cable(
+        &space,
+        "lan",
+        &format!("10.9.{n}.2/24"),
+        router,
+        &format!("to{n}"),
+        &format!("10.9.{n}.1/24"),
+    );
     space.ip(&format!("route add 10.9.0.0/16 via 10.9.{n}.1"));
     space
 }
@@ -104,8 +131,22 @@ pub(crate) fn run() {
 
     // IPv6 only.
     let alone = Space::new("six");
-    alone.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0")).unwrap();
-    cable(&alone, "lan", "fd00:9::2/64 nodad", &router, "six", "10.9.6.1/24");
-    let alone = Machine::start("six", &dir, alone, &json!({"server": true, "bootstrap_expect": 1}));
+    alone
+        .within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0"))
+        .unwrap();
+    cable(
+        &alone,
+        "lan",
+        "fd00:9::2/64 nodad",
+        &router,
+        "six",
+        "10.9.6.1/24",
+    );
+    let alone = Machine::start(
+        "six",
+        &dir,
+        alone,
+        &json!({"server": true, "bootstrap_expect": 1}),
+    );
     alone.finds("six", "fd00:9::2");
 }

@@ -25,10 +25,17 @@ const STATE_MACHINES: &[&str] = &[
 /// Clippy keeps I/O out of every module without the exemption, so it must stay visible and narrow.
 #[test]
 fn only_modules_that_say_so_do_io() {
-    for (path, text) in whole_product().into_iter().filter(|(path, _)| !path.starts_with("src")) {
+    for (path, text) in whole_product()
+        .into_iter()
+        .filter(|(path, _)| !path.starts_with("src"))
+    {
         let code = code(&text);
         let is_crate_root = path.ends_with("lib.rs");
-        assert!(!is_crate_root || !code.contains(EXEMPTION), "{} exempts a whole crate", path.display());
+        assert!(
+            !is_crate_root || !code.contains(EXEMPTION),
+            "{} exempts a whole crate",
+            path.display()
+        );
         assert!(
             !code.contains(&format!("#[{EXEMPTION}")),
             "{} hides its I/O; say so at the top of a module",
@@ -38,11 +45,18 @@ fn only_modules_that_say_so_do_io() {
 
     for machine in STATE_MACHINES {
         // A module inherits the exemption of its parents.
-        for module in Path::new(machine).ancestors().take_while(|module| !module.ends_with("src")) {
+        for module in Path::new(machine)
+            .ancestors()
+            .take_while(|module| !module.ends_with("src"))
+        {
             let path = module.with_extension("rs");
-            let text =
-                std::fs::read_to_string(root().join(&path)).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-            assert!(!code(&text).contains(EXEMPTION), "{} lets the state machine {machine} do I/O", path.display());
+            let text = std::fs::read_to_string(root().join(&path))
+                .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+            assert!(
+                !code(&text).contains(EXEMPTION),
+                "{} lets the state machine {machine} do I/O",
+                path.display()
+            );
         }
     }
 }
@@ -50,7 +64,11 @@ fn only_modules_that_say_so_do_io() {
 #[test]
 fn files_are_named_after_their_job_and_belong_to_one_crate() {
     for (path, text) in all_sources() {
-        assert!(!path.ends_with("driver.rs"), "name {} after its job", path.display());
+        assert!(
+            !path.ends_with("driver.rs"),
+            "name {} after its job",
+            path.display()
+        );
         // Cargo would take `tests/x.rs` for a test of its own.
         assert!(
             !path.ends_with("mod.rs") || path.ends_with("tests/common/mod.rs"),
@@ -67,9 +85,16 @@ fn files_are_named_after_their_job_and_belong_to_one_crate() {
 
 #[test]
 fn a_file_is_one_thing() {
-    for (path, text) in all_sources().into_iter().filter(|(path, _)| !path.starts_with("tests")) {
+    for (path, text) in all_sources()
+        .into_iter()
+        .filter(|(path, _)| !path.starts_with("tests"))
+    {
         let lines = text.lines().count();
-        assert!(lines <= 1200, "{} has {lines} lines; is it still one thing?", path.display());
+        assert!(
+            lines <= 1200,
+            "{} has {lines} lines; is it still one thing?",
+            path.display()
+        );
     }
 }
 
@@ -86,25 +111,53 @@ fn nothing_is_left_behind() {
 #[test]
 fn texts_begin_with_their_subject() {
     let evades = |text: &str| {
-        let word = text.split(|c: char| !c.is_alphabetic()).next().unwrap_or_default();
-        matches!(word, "What" | "Who" | "Whoever" | "Whom" | "Whether" | "Which" | "How" | "When" | "Where" | "Why")
+        let word = text
+            .split(|c: char| !c.is_alphabetic())
+            .next()
+            .unwrap_or_default();
+        matches!(
+            word,
+            "What"
+                | "Who"
+                | "Whoever"
+                | "Whom"
+                | "Whether"
+                | "Which"
+                | "How"
+                | "When"
+                | "Where"
+                | "Why"
+        )
     };
-    let tables = ["src/config/src/options/table.rs", "src/cli/src", "client-agent/http/src/router/endpoints.rs"];
+    let tables = [
+        "src/config/src/options/table.rs",
+        "src/cli/src",
+        "client-agent/http/src/router/endpoints.rs",
+    ];
     let mut wrong = Vec::new();
     for (path, text) in whole_product() {
         let first = text.lines().find_map(|line| line.strip_prefix("//! "));
         let texts = code(&text);
-        let texts = texts.split('"').skip(1).step_by(2).filter(|_| tables.iter().any(|table| path.starts_with(table)));
+        let texts = texts
+            .split('"')
+            .skip(1)
+            .step_by(2)
+            .filter(|_| tables.iter().any(|table| path.starts_with(table)));
         let found = first.into_iter().chain(texts).filter(|text| evades(text));
         wrong.extend(found.map(|text| format!("{}: {text}", path.display())));
     }
-    assert!(wrong.is_empty(), "name the thing, not what it is asked:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "name the thing, not what it is asked:\n{}",
+        wrong.join("\n")
+    );
 }
 
 #[test]
 fn formats_are_known_in_one_place_each() {
     for (word, homes) in [
-        // HTTP API requests and responses, filters, configuration files, JWTs, and `peers.json`, with which operators recover Raft.
+        // HTTP API requests and responses, filters, configuration files, JWTs, and `peers.json`,
+        // with which operators recover Raft.
         (
             "serde_json",
             &[
@@ -119,7 +172,13 @@ fn formats_are_known_in_one_place_each() {
         ),
         ("hickory_proto", &["client-agent/dns/src"]),
         // Decisions about permissions: one gate for all calls of a server.
-        ("authorize::", &["dc-server/src/access", "dc-server/src/route/router/authorize.rs"]),
+        (
+            "authorize::",
+            &[
+                "dc-server/src/access",
+                "dc-server/src/route/router/authorize.rs",
+            ],
+        ),
         // Links between datacenters, and DNS over QUIC.
         (
             "quinn::",
@@ -156,7 +215,11 @@ fn formats_are_known_in_one_place_each() {
 fn the_product_unwraps_nothing() {
     for (path, text) in whole_product() {
         for word in [".unwrap()", ".expect("] {
-            assert!(!code(&text).contains(word), "{} says {word}", path.display());
+            assert!(
+                !code(&text).contains(word),
+                "{} says {word}",
+                path.display()
+            );
         }
     }
 }
@@ -173,7 +236,11 @@ fn no_decision_reads_the_text_of_an_error() {
         for text in ["message()", "message", "to_string()"] {
             for read in ["contains(", "starts_with(", "ends_with("] {
                 let word = format!("{text}.{read}");
-                assert!(!code.contains(&word), "{} says {word}; tell errors apart by type", path.display());
+                assert!(
+                    !code.contains(&word),
+                    "{} says {word}; tell errors apart by type",
+                    path.display()
+                );
             }
         }
     }
@@ -210,35 +277,64 @@ fn log_text(arguments: &str) -> Option<&str> {
 /// Users search and count log lines by message, so variable values must be fields.
 #[test]
 fn log_lines_have_constant_texts() {
-    assert_eq!(log_text(r#"%error, n = f("a, b", "c"), "cannot \"go\" on")"#), Some(r#"cannot \"go\" on"#));
+    assert_eq!(
+        log_text(r#"%error, n = f("a, b", "c"), "cannot \"go\" on")"#),
+        Some(r#"cannot \"go\" on"#)
+    );
     assert_eq!(log_text(r#"name = "a")"#), None);
     let mut wrong = Vec::new();
     for (path, text) in whole_product() {
         let code = code(&text);
         for level in ["trace!(", "debug!(", "info!(", "warn!(", "error!("] {
-            let texts = code.match_indices(level).filter_map(|(at, _)| log_text(&code[at + level.len()..]));
+            let texts = code
+                .match_indices(level)
+                .filter_map(|(at, _)| log_text(&code[at + level.len()..]));
             let varying = texts.filter(|text| text.replace("{{", "").contains('{'));
             wrong.extend(varying.map(|text| format!("{}: {text}", path.display())));
         }
     }
-    assert!(wrong.is_empty(), "make the values fields:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "make the values fields:\n{}",
+        wrong.join("\n")
+    );
 }
 
 #[test]
 fn the_store_has_no_clock_no_randomness_and_no_configuration() {
     for (path, text) in product("dc-server/src/store") {
-        for word in ["Instant", "SystemTime", "rand::", "ServerConfig", "std::env"] {
-            assert!(!code(&text).contains(word), "{} says {word}", path.display());
+        for word in [
+            "Instant",
+            "SystemTime",
+            "rand::",
+            "ServerConfig",
+            "std::env",
+        ] {
+            assert!(
+                !code(&text).contains(word),
+                "{} says {word}",
+                path.display()
+            );
         }
     }
 }
 
-/// `idna_adapter` is selected without Unicode tables, which hickory would need to parse Unicode names.
+/// `idna_adapter` is selected without Unicode tables, which hickory would need to parse Unicode
+/// names.
 #[test]
 fn dns_names_are_ascii_or_bytes() {
     for (path, text) in whole_product() {
-        for reads in ["Name::from_utf8", "Name::from_str", "Name::parse", "from_str_relaxed"] {
-            assert!(!code(&text).contains(reads), "{} calls {reads}: use Name::from_ascii", path.display());
+        for reads in [
+            "Name::from_utf8",
+            "Name::from_str",
+            "Name::parse",
+            "from_str_relaxed",
+        ] {
+            assert!(
+                !code(&text).contains(reads),
+                "{} calls {reads}: use Name::from_ascii",
+                path.display()
+            );
         }
     }
 }

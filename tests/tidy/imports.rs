@@ -7,16 +7,28 @@ use crate::sources::{code, product};
 
 /// The module path of a source file, from the crate root.
 pub(crate) fn module(path: &Path) -> Vec<String> {
-    let parts: Vec<String> = path.with_extension("").iter().map(|part| part.to_string_lossy().into_owned()).collect();
+    let parts: Vec<String> = path
+        .with_extension("")
+        .iter()
+        .map(|part| part.to_string_lossy().into_owned())
+        .collect();
     let source = parts.iter().rposition(|part| part == "src").unwrap();
     let names = parts[source + 1..].to_vec();
-    names.into_iter().filter(|name| !matches!(name.as_str(), "lib" | "main")).collect()
+    names
+        .into_iter()
+        .filter(|name| !matches!(name.as_str(), "lib" | "main"))
+        .collect()
 }
 
-/// Parses a path or a group of paths after `base`: pushes each with the name that it gets in the importing module. Returns the remaining text.
+/// Parses a path or a group of paths after `base`: pushes each with the name that it gets in the
+/// importing module. Returns the remaining text.
 fn read<'a>(text: &'a str, base: &[String], out: &mut Vec<(String, Vec<String>)>) -> &'a str {
-    let word =
-        |text: &'a str| text.split_at(text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len()));
+    let word = |text: &'a str| {
+        text.split_at(
+            text.find(|c: char| !c.is_alphanumeric() && c != '_')
+                .unwrap_or(text.len()),
+        )
+    };
     let text = text.trim_start();
     if let Some(mut rest) = text.strip_prefix('{') {
         loop {
@@ -25,16 +37,25 @@ fn read<'a>(text: &'a str, base: &[String], out: &mut Vec<(String, Vec<String>)>
                 return rest.strip_prefix('}').unwrap_or(rest);
             }
             let after = read(rest, base, out);
-            rest =
-                if after.len() == rest.len() { &rest[rest.chars().next().map_or(0, char::len_utf8)..] } else { after };
+            rest = if after.len() == rest.len() {
+                &rest[rest.chars().next().map_or(0, char::len_utf8)..]
+            } else {
+                after
+            };
         }
     }
     let (name, rest) = word(text);
-    let path: Vec<String> = base.iter().cloned().chain((name != "self").then(|| name.to_owned())).collect();
+    let path: Vec<String> = base
+        .iter()
+        .cloned()
+        .chain((name != "self").then(|| name.to_owned()))
+        .collect();
     if let Some(rest) = rest.strip_prefix("::") {
         return read(rest, &path, out);
     }
-    let (alias, rest) = rest.strip_prefix(" as ").map_or((path.last().map_or("", |name| name), rest), word);
+    let (alias, rest) = rest
+        .strip_prefix(" as ")
+        .map_or((path.last().map_or("", |name| name), rest), word);
     out.push((alias.to_owned(), path.clone()));
     rest
 }
@@ -54,7 +75,8 @@ pub(crate) fn named(module: &[String], code: &str) -> Vec<Vec<String>> {
     out.into_iter().map(|(_, path)| path).collect()
 }
 
-/// Resolves the beginning of a path (`crate`, `self`, `super`); returns the module and the remaining path.
+/// Resolves the beginning of a path (`crate`, `self`, `super`); returns the module and the
+/// remaining path.
 fn from_root<'a>(module: &[String], path: &'a str) -> (Vec<String>, &'a str) {
     if let Some(rest) = path.strip_prefix("crate::") {
         return (Vec::new(), rest);
@@ -78,18 +100,30 @@ pub(crate) struct Modules {
 impl Modules {
     pub(crate) fn of(source: &str) -> Self {
         let read = |(path, text): (PathBuf, String)| (path.clone(), module(&path), code(&text));
-        let mut modules = Self { files: product(source).into_iter().map(read).collect(), uses: BTreeMap::new() };
-        let all: BTreeSet<Vec<String>> = modules.files.iter().map(|(_, module, _)| module.clone()).collect();
+        let mut modules = Self {
+            files: product(source).into_iter().map(read).collect(),
+            uses: BTreeMap::new(),
+        };
+        let all: BTreeSet<Vec<String>> = modules
+            .files
+            .iter()
+            .map(|(_, module, _)| module.clone())
+            .collect();
         for (_, module, code) in &modules.files {
             let mut uses = Vec::new();
             for line in code.split_inclusive(';') {
-                let Some((before, path)) = line.rsplit_once("use ") else { continue };
+                let Some((before, path)) = line.rsplit_once("use ") else {
+                    continue;
+                };
                 let visible = before.rsplit('\n').next().unwrap_or_default().trim();
                 if !visible.is_empty() && !visible.starts_with("pub") {
                     continue;
                 }
                 let (base, rest) = from_root(module, path);
-                let first = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+                let first = rest
+                    .split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .next()
+                    .unwrap_or_default();
                 let child: Vec<String> = module.iter().cloned().chain([first.to_owned()]).collect();
                 if rest.len() < path.len() || all.contains(&child) {
                     self::read(rest, &base, &mut uses);
@@ -105,10 +139,18 @@ impl Modules {
         let mut path = path.to_vec();
         // Limit the length of a chain of re-exports, in case it is a cycle.
         for _ in 0..8 {
-            let depth = (0..=path.len()).rev().find(|depth| self.uses.contains_key(&path[..*depth])).unwrap_or(0);
+            let depth = (0..=path.len())
+                .rev()
+                .find(|depth| self.uses.contains_key(&path[..*depth]))
+                .unwrap_or(0);
             let (module, rest) = path.split_at(depth);
-            let Some(name) = rest.first() else { return path };
-            let Some((_, target)) = self.uses.get(module).and_then(|uses| uses.iter().find(|(known, _)| known == name))
+            let Some(name) = rest.first() else {
+                return path;
+            };
+            let Some((_, target)) = self
+                .uses
+                .get(module)
+                .and_then(|uses| uses.iter().find(|(known, _)| known == name))
             else {
                 return module.to_vec();
             };
@@ -131,13 +173,19 @@ impl Modules {
                 }
             }
         }
-        paths.into_iter().map(|path| (self.home(&path), path)).collect()
+        paths
+            .into_iter()
+            .map(|path| (self.home(&path), path))
+            .collect()
     }
 }
 
 #[test]
 fn groups_and_relative_paths_are_resolved() {
     let code = "use super::{b::{C, d}, e};\n crate::x::y(super::super::f);";
-    let found: Vec<String> = named(&["m".into(), "a".into()], code).iter().map(|path| path.join("::")).collect();
+    let found: Vec<String> = named(&["m".into(), "a".into()], code)
+        .iter()
+        .map(|path| path.join("::"))
+        .collect();
     assert_eq!(found, ["x::y", "m::b::C", "m::b::d", "m::e", "f"]);
 }

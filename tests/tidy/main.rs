@@ -1,4 +1,5 @@
-//! Architecture tests: rules for dependencies, imports and source code that the compiler does not enforce. They read manifests and sources.
+//! Architecture tests: rules for dependencies, imports and source code that the compiler does not
+//! enforce. They read manifests and sources.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod code_rules;

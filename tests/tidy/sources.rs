@@ -18,19 +18,28 @@ pub(crate) fn is_test(path: &Path) -> bool {
             || name == "suite"
             || name.ends_with("_tests")
     };
-    path.file_stem().is_some_and(|n| named(&n.to_string_lossy()))
-        || path.components().any(|c| named(&c.as_os_str().to_string_lossy()))
+    path.file_stem()
+        .is_some_and(|n| named(&n.to_string_lossy()))
+        || path
+            .components()
+            .any(|c| named(&c.as_os_str().to_string_lossy()))
 }
 
 /// All Rust sources in a directory except tests, with their paths from the repository root.
 pub(crate) fn product(directory: &str) -> Vec<(PathBuf, String)> {
-    sources(directory).into_iter().filter(|(path, _)| !is_test(path)).collect()
+    sources(directory)
+        .into_iter()
+        .filter(|(path, _)| !is_test(path))
+        .collect()
 }
 
 /// All Rust sources in a directory, with their paths from the repository root.
 pub(crate) fn sources(directory: &str) -> Vec<(PathBuf, String)> {
     fn walk(dir: &Path, out: &mut Vec<(PathBuf, String)>) {
-        let mut entries: Vec<_> = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
+        let mut entries: Vec<_> = fs::read_dir(dir)
+            .unwrap()
+            .map(|e| e.unwrap().path())
+            .collect();
         entries.sort();
         for path in entries {
             if path.is_dir() {
@@ -51,16 +60,25 @@ pub(crate) fn sources(directory: &str) -> Vec<(PathBuf, String)> {
 
 /// The code of a source file, without tests and comments.
 pub(crate) fn code(text: &str) -> String {
-    let text = text.find("#[cfg(test)]\nmod tests {").map_or(text, |end| &text[..end]);
-    let text = text.find("#[cfg(test)]\n#[allow").map_or(text, |end| &text[..end]);
-    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let text = text
+        .find("#[cfg(test)]\nmod tests {")
+        .map_or(text, |end| &text[..end]);
+    let text = text
+        .find("#[cfg(test)]\n#[allow")
+        .map_or(text, |end| &text[..end]);
+    let mut lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
     let mut code = String::new();
     while let Some(line) = lines.next() {
         if line.trim_start() == "#[cfg(test)]" {
-            // The last line of an item has the indentation of its first line, as the code is formatted.
+            // The last line of an item has the indentation of its first line, as the code is
+            // formatted.
             let margin = line.len() - line.trim_start().len();
             let ends = |line: &&str| {
-                let is_inside = line.get(margin..).is_none_or(|rest| rest.is_empty() || rest.starts_with([' ', '#']));
+                let is_inside = line
+                    .get(margin..)
+                    .is_none_or(|rest| rest.is_empty() || rest.starts_with([' ', '#']));
                 !is_inside && line.ends_with(['}', ';', ','])
             };
             lines.find(ends);
@@ -75,24 +93,53 @@ pub(crate) fn code(text: &str) -> String {
 /// The directories of all crates except the executable's.
 pub(crate) fn members() -> Vec<String> {
     let manifest = manifest("");
-    let list = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
-    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+    let list = manifest
+        .split_once("members = [")
+        .unwrap()
+        .1
+        .split_once(']')
+        .unwrap()
+        .0;
+    list.split('"')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The directories of the crates that are part of the product.
 pub(crate) fn product_crates() -> Vec<String> {
-    members().into_iter().filter(|directory| !directory.starts_with("tests/")).collect()
+    members()
+        .into_iter()
+        .filter(|directory| !directory.starts_with("tests/"))
+        .collect()
 }
 
 /// The sources of the whole product, without tests.
 pub(crate) fn whole_product() -> Vec<(PathBuf, String)> {
-    product_crates().iter().flat_map(|directory| product(&format!("{directory}/src"))).collect()
+    product_crates()
+        .iter()
+        .flat_map(|directory| product(&format!("{directory}/src")))
+        .collect()
 }
 
 /// All Rust sources of the workspace, except those of these rules, which quote what is forbidden.
 pub(crate) fn all_sources() -> Vec<(PathBuf, String)> {
-    let directories = ["src", "proto", "certs", "dc-server", "client-agent", "wan-gateway", "tests", "benches"];
-    directories.into_iter().flat_map(sources).filter(|(path, _)| !path.starts_with("tests/tidy")).collect()
+    let directories = [
+        "src",
+        "proto",
+        "certs",
+        "dc-server",
+        "client-agent",
+        "wan-gateway",
+        "tests",
+        "benches",
+    ];
+    directories
+        .into_iter()
+        .flat_map(sources)
+        .filter(|(path, _)| !path.starts_with("tests/tidy"))
+        .collect()
 }
 
 /// The manifest of the crate in a directory.
@@ -103,7 +150,18 @@ pub(crate) fn manifest(directory: &str) -> String {
 /// The names in the section `[dependencies]` of the crate in a directory.
 pub(crate) fn dependencies(directory: &str) -> Vec<String> {
     let manifest = manifest(directory);
-    let section = manifest.split_once("\n[dependencies]").unwrap().1.split("\n[").next().unwrap();
-    let names = section.lines().filter_map(|line| line.split(['.', ' ', '=']).next());
-    names.filter(|name| !name.is_empty() && *name != "#").map(str::to_owned).collect()
+    let section = manifest
+        .split_once("\n[dependencies]")
+        .unwrap()
+        .1
+        .split("\n[")
+        .next()
+        .unwrap();
+    let names = section
+        .lines()
+        .filter_map(|line| line.split(['.', ' ', '=']).next());
+    names
+        .filter(|name| !name.is_empty() && *name != "#")
+        .map(str::to_owned)
+        .collect()
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use crate::sources::{all_sources, root};
 
-/// The scripts in `.ci` select ignored tests by their reasons, so a test with another reason would never run.
+/// The scripts in `.ci` select ignored tests by their reasons, so a test with another reason would
+/// never run.
 #[test]
 fn ignored_tests_say_what_they_need_and_none_skips() {
     const NEEDS: [&str; 10] = [
@@ -22,68 +23,119 @@ fn ignored_tests_say_what_they_need_and_none_skips() {
     ];
     for (path, text) in all_sources() {
         for line in text.lines().map(str::trim) {
-            let says_it_skips = line.contains("println!(") && line.to_lowercase().contains("(\"skip");
-            assert!(!says_it_skips, "{}: use #[ignore = \"needs ...\"] instead of {line}", path.display());
+            let says_it_skips =
+                line.contains("println!(") && line.to_lowercase().contains("(\"skip");
+            assert!(
+                !says_it_skips,
+                "{}: use #[ignore = \"needs ...\"] instead of {line}",
+                path.display()
+            );
 
-            let Some(reason) = line.strip_prefix("#[ignore = \"").and_then(|rest| rest.strip_suffix("\"]")) else {
+            let Some(reason) = line
+                .strip_prefix("#[ignore = \"")
+                .and_then(|rest| rest.strip_suffix("\"]"))
+            else {
                 continue;
             };
             let is_known = match reason.strip_prefix("needs ") {
                 Some(needs) => needs.split(" and ").all(|need| NEEDS.contains(&need)),
                 None => reason.starts_with("fails until ") || reason.starts_with("on request: "),
             };
-            assert!(is_known, "{}: no script runs a test that {reason}; known needs: {NEEDS:?}", path.display());
+            assert!(
+                is_known,
+                "{}: no script runs a test that {reason}; known needs: {NEEDS:?}",
+                path.display()
+            );
         }
     }
 }
 
 #[test]
 fn tests_wait_for_conditions() {
-    // The functions that may wait for a time, and the reasons. All other code waits for a condition with a deadline: `harness::wait`, a
-    // channel, a watch.
+    // The functions that may wait for a time, and the reasons. All other code waits for a condition
+    // with a deadline: `harness::wait`, a channel, a watch.
     let allowed = [
         // The WAN emulator delays packets.
         ("sleep_until(", ["tests/kit/src/wan.rs"].as_slice()),
-        // The interval between two checks of a condition, the rate of a load generator, and the delay of packets between threads.
-        ("park_timeout(", &["tests/kit/src/harness.rs", "tests/kit/src/lab.rs"]),
+        // The interval between two checks of a condition, the rate of a load generator, and the
+        // delay of packets between threads.
+        (
+            "park_timeout(",
+            &["tests/kit/src/harness.rs", "tests/kit/src/lab.rs"],
+        ),
         ("sleep(", &[]),
     ];
     // The gateways' kit runs inside tokio, and is shared with the gateway's own tests.
-    let is_checked = |path: &Path| path.starts_with("tests") && !path.starts_with("tests/gateway-kit");
-    for (path, text) in all_sources().into_iter().filter(|(path, _)| is_checked(path)) {
+    let is_checked =
+        |path: &Path| path.starts_with("tests") && !path.starts_with("tests/gateway-kit");
+    for (path, text) in all_sources()
+        .into_iter()
+        .filter(|(path, _)| is_checked(path))
+    {
         for (word, homes) in allowed {
             let is_home = homes.iter().any(|home| path == Path::new(home));
-            assert!(is_home || !text.contains(word), "{} says {word}; wait for a condition", path.display());
+            assert!(
+                is_home || !text.contains(word),
+                "{} says {word}; wait for a condition",
+                path.display()
+            );
         }
     }
 }
 
-/// SECURITY.md lists tests for each promise, as `file.rs::test`: each of them must exist, and a mutation must break at least one per promise.
+/// SECURITY.md lists tests for each promise, as `file.rs::test`: each of them must exist, and a
+/// mutation must break at least one per promise.
 #[test]
 fn every_promise_of_security_has_its_test() {
-    let patches = fs::read_dir(root().join("tests/mutations")).unwrap().map(|entry| entry.unwrap().path());
+    let patches = fs::read_dir(root().join("tests/mutations"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let patches = patches.filter(|path| path.extension().is_some_and(|end| end == "patch"));
     let found: Vec<String> = patches
         .flat_map(|path| {
             let text = fs::read_to_string(path).unwrap();
-            let lines = text.lines().filter_map(|line| line.strip_prefix("found by: "));
-            lines.map(|line| line.replace("::", " ")).collect::<Vec<_>>()
+            let lines = text
+                .lines()
+                .filter_map(|line| line.strip_prefix("found by: "));
+            lines
+                .map(|line| line.replace("::", " "))
+                .collect::<Vec<_>>()
         })
         .collect();
     let text = fs::read_to_string(root().join("SECURITY.md")).unwrap();
-    let promises = text.split("## Promises").nth(1).expect("the section of promises");
-    let rows: Vec<&str> = promises.lines().filter(|l| l.starts_with("| ") && !l.starts_with("| promise")).collect();
+    let promises = text
+        .split("## Promises")
+        .nth(1)
+        .expect("the section of promises");
+    let rows: Vec<&str> = promises
+        .lines()
+        .filter(|l| l.starts_with("| ") && !l.starts_with("| promise"))
+        .collect();
     assert!(rows.len() > 20, "{} promises", rows.len());
     for row in rows {
-        let named: Vec<(&str, &str)> = row.split('`').filter_map(|word| word.split_once(".rs::")).collect();
+        let named: Vec<(&str, &str)> = row
+            .split('`')
+            .filter_map(|word| word.split_once(".rs::"))
+            .collect();
         assert!(!named.is_empty(), "no test is named: {row}");
-        let breaks = |test: &str| found.iter().any(|line| line.split(' ').any(|word| word == test));
-        assert!(named.iter().any(|(_, test)| breaks(test)), "no patch in tests/mutations breaks this promise: {row}");
+        let breaks = |test: &str| {
+            found
+                .iter()
+                .any(|line| line.split(' ').any(|word| word == test))
+        };
+        assert!(
+            named.iter().any(|(_, test)| breaks(test)),
+            "no patch in tests/mutations breaks this promise: {row}"
+        );
         for (file, test) in named {
             let path = root().join(format!("{file}.rs"));
-            let source = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-            let found =
-                source.lines().any(|l| l.trim_start().trim_start_matches("async ").starts_with(&format!("fn {test}(")));
+            let source =
+                fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+            let found = source.lines().any(|l| {
+                l.trim_start()
+                    .trim_start_matches("async ")
+                    .starts_with(&format!("fn {test}("))
+            });
             assert!(found, "{} has no test {test}", path.display());
         }
     }
@@ -93,11 +145,22 @@ fn every_promise_of_security_has_its_test() {
 #[test]
 fn fuzzed_calls_are_of_the_methods_that_they_were_made_for() {
     let table = fs::read_to_string(root().join("proto/src/call/method.rs")).unwrap();
-    let rows = table.split("pub const TABLE").nth(1).and_then(|rows| rows.split("];").next()).unwrap();
+    let rows = table
+        .split("pub const TABLE")
+        .nth(1)
+        .and_then(|rows| rows.split("];").next())
+        .unwrap();
     let rows: Vec<&str> = rows.lines().filter(|line| line.contains("row(")).collect();
-    for (file, method) in [("register", "Catalog/Register"), ("kv", "Kv/Apply"), ("restore", "Snapshots/Restore")] {
+    for (file, method) in [
+        ("register", "Catalog/Register"),
+        ("kv", "Kv/Apply"),
+        ("restore", "Snapshots/Restore"),
+    ] {
         let input = fs::read(root().join("fuzz/corpus/call").join(file)).unwrap();
         let is = rows.get(usize::from(input[0])).copied().unwrap_or_default();
-        assert!(is.contains(&format!(".{method}\"")), "fuzz/corpus/call/{file} calls {is}: run fuzz/seeds.py");
+        assert!(
+            is.contains(&format!(".{method}\"")),
+            "fuzz/corpus/call/{file} calls {is}: run fuzz/seeds.py"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! A browser without a window, driven by WebDriver (W3C): JSON over HTTP, which the harness speaks already.
+//! A browser without a window, driven by WebDriver (W3C): JSON over HTTP, which the harness speaks
+//! already.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -24,8 +25,13 @@ impl Browser {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn();
-        let driver = driver.expect("this test needs a browser: apt-get install chromium chromium-driver");
-        let mut browser = Self { driver, port, session: String::new() };
+        let driver =
+            driver.expect("this test needs a browser: apt-get install chromium chromium-driver");
+        let mut browser = Self {
+            driver,
+            port,
+            session: String::new(),
+        };
         let args = [
             "--headless=new",
             "--disable-gpu",
@@ -42,22 +48,33 @@ impl Browser {
             "browserName": "chrome", "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"},
             "timeouts": {"script": TEST_TIMEOUT.as_millis(), "pageLoad": TEST_TIMEOUT.as_millis()},
         }}});
-        let session =
-            wait("a session of the browser", TEST_TIMEOUT, || browser.request("POST", "/session", &capabilities));
+        let session = wait("a session of the browser", TEST_TIMEOUT, || {
+            browser.request("POST", "/session", &capabilities)
+        });
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
         let path = format!("{}{path}", self.session);
-        let body = if method == "GET" { String::new() } else { body.to_string() };
+        let body = if method == "GET" {
+            String::new()
+        } else {
+            body.to_string()
+        };
         let answer = http::request(self.port, method, &path, body.as_bytes());
-        let value: Value = serde_json::from_slice(&answer.body).map_err(|e| format!("{e}: {}", answer.text()))?;
-        if answer.code == 200 { Ok(value["value"].clone()) } else { Err(value["value"]["message"].to_string()) }
+        let value: Value =
+            serde_json::from_slice(&answer.body).map_err(|e| format!("{e}: {}", answer.text()))?;
+        if answer.code == 200 {
+            Ok(value["value"].clone())
+        } else {
+            Err(value["value"]["message"].to_string())
+        }
     }
 
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
-        self.request(method, path, body).unwrap_or_else(|e| panic!("{method} {path}: {e}"))
+        self.request(method, path, body)
+            .unwrap_or_else(|e| panic!("{method} {path}: {e}"))
     }
 
     pub fn go(&self, address: &str) {
@@ -66,13 +83,19 @@ impl Browser {
 
     /// What a function's body returns; a promise is waited for.
     pub fn run(&self, script: &str) -> Value {
-        self.call("POST", "/execute/sync", &json!({"script": script, "args": []}))
+        self.call(
+            "POST",
+            "/execute/sync",
+            &json!({"script": script, "args": []}),
+        )
     }
 
     /// Waits until an expression is true, and says what the page showed if it never is.
     pub fn see(&self, expression: &str) {
         wait(expression, TEST_TIMEOUT, || {
-            match self.run(&format!("return !!({expression}) || document.body.innerText")) {
+            match self.run(&format!(
+                "return !!({expression}) || document.body.innerText"
+            )) {
                 Value::Bool(true) => Ok(()),
                 text => Err(text.as_str().unwrap_or_default().to_owned()),
             }
@@ -81,12 +104,17 @@ impl Browser {
 
     /// Waits until the page shows a text.
     pub fn read(&self, text: &str) {
-        self.see(&format!("document.body.innerText.includes({})", json!(text)));
+        self.see(&format!(
+            "document.body.innerText.includes({})",
+            json!(text)
+        ));
     }
 
     /// Waits until an expression gives an element, and clicks it before the page can change again.
     pub fn click(&self, element: &str) {
-        self.see(&format!("(found => found && (found.click(), true))({element})"));
+        self.see(&format!(
+            "(found => found && (found.click(), true))({element})"
+        ));
     }
 
     /// Waits for a button or link of this name that can be pressed, and presses it.
@@ -98,16 +126,30 @@ impl Browser {
         self.click(&found);
     }
 
-    /// Types as a hand does, wherever the focus is; keys without a character are those of WebDriver.
+    /// Types as a hand does, wherever the focus is; keys without a character are those of
+    /// WebDriver.
     pub fn keys(&self, text: &str) {
-        let down = |c: char| [json!({"type": "keyDown", "value": c}), json!({"type": "keyUp", "value": c})];
+        let down = |c: char| {
+            [
+                json!({"type": "keyDown", "value": c}),
+                json!({"type": "keyUp", "value": c}),
+            ]
+        };
         let actions: Vec<Value> = text.chars().flat_map(down).collect();
-        self.call("POST", "/actions", &json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]}));
+        self.call(
+            "POST",
+            "/actions",
+            &json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]}),
+        );
     }
 
     fn element(&self, selector: &str) -> String {
         self.see(&format!("document.querySelector({})", json!(selector)));
-        let found = self.call("POST", "/element", &json!({"using": "css selector", "value": selector}));
+        let found = self.call(
+            "POST",
+            "/element",
+            &json!({"using": "css selector", "value": selector}),
+        );
         format!("/element/{}", found[ELEMENT].as_str().unwrap())
     }
 
@@ -126,7 +168,10 @@ impl Browser {
 
     /// Another tab, which the next calls are for.
     pub fn tab(&self) -> String {
-        let tab = self.call("POST", "/window/new", &json!({"type": "tab"}))["handle"].as_str().unwrap().to_owned();
+        let tab = self.call("POST", "/window/new", &json!({"type": "tab"}))["handle"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         self.switch(&tab);
         tab
     }
@@ -140,7 +185,10 @@ impl Browser {
     }
 
     pub fn this_tab(&self) -> String {
-        self.call("GET", "/window", &json!({})).as_str().unwrap().to_owned()
+        self.call("GET", "/window", &json!({}))
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// The system's theme.
@@ -153,7 +201,8 @@ impl Browser {
     pub fn width(&self, width: Option<u32>) {
         match width {
             Some(width) => {
-                let metrics = json!({"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": false});
+                let metrics =
+                    json!({"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": false});
                 self.devtools("Emulation.setDeviceMetricsOverride", &metrics)
             }
             None => self.devtools("Emulation.clearDeviceMetricsOverride", &json!({})),
@@ -162,13 +211,21 @@ impl Browser {
 
     /// A command of Chrome's developer tools.
     pub fn devtools(&self, command: &str, params: &Value) -> Value {
-        self.call("POST", "/goog/cdp/execute", &json!({"cmd": command, "params": params}))
+        self.call(
+            "POST",
+            "/goog/cdp/execute",
+            &json!({"cmd": command, "params": params}),
+        )
     }
 
     /// What the browser complained of since the last look.
     pub fn complaints(&self) -> Vec<String> {
         let log = self.call("POST", "/se/log", &json!({"type": "browser"}));
-        log.as_array().unwrap().iter().map(|entry| entry["message"].as_str().unwrap_or_default().to_owned()).collect()
+        log.as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["message"].as_str().unwrap_or_default().to_owned())
+            .collect()
     }
 }
 

@@ -46,16 +46,24 @@ fn what_is_gone_is_deregistered(browser: &Browser, agent: &Node) {
     register(agent, &json!({"ID": "old-1", "Name": "old"}));
     // A node without an agent.
     let other = json!({"Node": "gone", "Address": "192.0.2.9", "Service": {"ID": "old-2", "Service": "old"}});
-    agent.put("/v1/catalog/register", &other.to_string()).ok().unwrap();
+    agent
+        .put("/v1/catalog/register", &other.to_string())
+        .ok()
+        .unwrap();
     for (id, left) in [("old-1", 1), ("old-2", 0)] {
         browser.go(&address(agent, "dc1/services/old"));
-        let own = format!("[...document.querySelectorAll('.instances > li')].find(e => e.innerText.includes('{id}'))");
+        let own = format!(
+            "[...document.querySelectorAll('.instances > li')].find(e => e.innerText.includes('{id}'))"
+        );
         browser.click(&format!("{own}?.querySelector('.acts .danger')"));
         confirm(browser);
         browser.see(&format!("!{own}"));
         assert_eq!(list(agent, "/v1/catalog/service/old").len(), left, "{id}");
     }
-    assert_eq!(agent.get("/v1/agent/services").json().unwrap()["old-1"], Value::Null);
+    assert_eq!(
+        agent.get("/v1/agent/services").json().unwrap()["old-1"],
+        Value::Null
+    );
     browser.go(&address(agent, "dc1/nodes/gone"));
     browser.press("Deregister");
     confirm(browser);
@@ -66,7 +74,10 @@ fn what_is_gone_is_deregistered(browser: &Browser, agent: &Node) {
 fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
     let script = json!(["/bin/sh", "-c", "echo the disk is nearly full; exit 1"]);
     let check = json!({"CheckID": "disk", "Name": "disk", "Args": script, "Interval": "10h"});
-    register(agent, &json!({"ID": "store-1", "Name": "store", "Check": check}));
+    register(
+        agent,
+        &json!({"ID": "store-1", "Name": "store", "Check": check}),
+    );
     browser.go(&address(agent, "dc1/services/store"));
     browser.press("Run it now");
     browser.read("the disk is nearly full");
@@ -89,7 +100,10 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
     browser.press("Begin");
     browser.see("!document.querySelector('dialog')");
     browser.press("End maintenance");
-    assert_eq!(checks()["_service_maintenance:store-1"]["Notes"], "new disk");
+    assert_eq!(
+        checks()["_service_maintenance:store-1"]["Notes"],
+        "new disk"
+    );
 
     browser.press("End it");
     browser.see("!document.querySelector('dialog')");
@@ -98,23 +112,36 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
     browser.go(&address(agent, "dc1/nodes/dc1-agent"));
     browser.press("Maintenance");
     browser.press("End maintenance");
-    browser.see("[...document.querySelectorAll('button')].some(e => e.innerText === 'Maintenance')");
+    browser
+        .see("[...document.querySelectorAll('button')].some(e => e.innerText === 'Maintenance')");
     assert_eq!(checks()["_node_maintenance"], Value::Null);
 }
 
 fn the_doctor_is_asked(browser: &Browser, agent: &Node) {
     browser.go(&address(agent, "~datacenters/dc2"));
     browser.press("Check");
-    browser.see("[...document.querySelectorAll('button')].some(e => e.innerText === 'Check again')");
+    browser
+        .see("[...document.querySelectorAll('button')].some(e => e.innerText === 'Check again')");
     let section = "[...document.querySelectorAll('section')].find(e => e.querySelector('h2')?.innerText === 'Doctor')";
-    let shown = browser.run(&format!("return {section}.innerText")).as_str().unwrap().to_owned();
+    let shown = browser
+        .run(&format!("return {section}.innerText"))
+        .as_str()
+        .unwrap()
+        .to_owned();
     // The other end answers once a minute.
     let mut findings = list(agent, "/v1/federation/doctor/dc2");
     findings.retain(|finding| finding["Check"] != "far end");
     assert!(findings.len() > 4, "{findings:?}");
     for finding in &findings {
-        let words = format!("{} {}", finding["Check"].as_str().unwrap(), finding["Subject"].as_str().unwrap());
-        assert!(shown.contains(words.trim_end_matches(" -")), "{words} is missing in {shown}");
+        let words = format!(
+            "{} {}",
+            finding["Check"].as_str().unwrap(),
+            finding["Subject"].as_str().unwrap()
+        );
+        assert!(
+            shown.contains(words.trim_end_matches(" -")),
+            "{words} is missing in {shown}"
+        );
     }
 }
 
@@ -136,13 +163,19 @@ fn keys_are_made_copied_and_deleted(browser: &Browser, agent: &Node) {
     );
     browser.press("copy the value");
     browser.see("window.said");
-    assert_eq!(browser.run("return navigator.clipboard.readText()"), "größer");
+    assert_eq!(
+        browser.run("return navigator.clipboard.readText()"),
+        "größer"
+    );
 
     browser.press("Copy or rename");
     browser.write("dialog input", "app/other");
     browser.press("Copy");
     browser.see("location.pathname === '/ui/dc1/kv/app/other/edit'");
-    assert_eq!(agent.get("/v1/kv/app/?keys").json().unwrap(), json!(["app/a new one", "app/other"]));
+    assert_eq!(
+        agent.get("/v1/kv/app/?keys").json().unwrap(),
+        json!(["app/a new one", "app/other"])
+    );
     browser.press("Delete");
     confirm(browser);
     browser.see("location.pathname === '/ui/dc1/kv/app/'");
@@ -150,10 +183,23 @@ fn keys_are_made_copied_and_deleted(browser: &Browser, agent: &Node) {
 }
 
 fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Path) {
-    let keys = |prefix: &str| agent.get(&format!("/v1/kv/{prefix}?keys")).json().unwrap_or_default();
+    let keys = |prefix: &str| {
+        agent
+            .get(&format!("/v1/kv/{prefix}?keys"))
+            .json()
+            .unwrap_or_default()
+    };
     // More than a transaction takes.
     for n in 0..70 {
-        assert_eq!(agent.put(&format!("/v1/kv/many/{n:02}?flags={n}"), &format!("value {n}")).code, 200);
+        assert_eq!(
+            agent
+                .put(
+                    &format!("/v1/kv/many/{n:02}?flags={n}"),
+                    &format!("value {n}")
+                )
+                .code,
+            200
+        );
     }
     browser.go(&address(agent, "dc1/kv/many/"));
     browser.press("Copy or rename");
@@ -167,19 +213,32 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     );
     browser.press("Rename");
     browser.read("64 of 70 keys were copied");
-    assert_eq!(["many/", "moved/"].map(|prefix| keys(prefix).as_array().map(Vec::len)), [Some(70), Some(64)]);
+    assert_eq!(
+        ["many/", "moved/"].map(|prefix| keys(prefix).as_array().map(Vec::len)),
+        [Some(70), Some(64)]
+    );
 
     browser.press("Rename");
     browser.see("location.pathname === '/ui/dc1/kv/moved/'");
-    assert_eq!((keys("many/"), keys("moved/").as_array().map(Vec::len)), (Value::Null, Some(70)));
+    assert_eq!(
+        (keys("many/"), keys("moved/").as_array().map(Vec::len)),
+        (Value::Null, Some(70))
+    );
 
-    browser.devtools("Browser.setDownloadBehavior", &json!({"behavior": "allow", "downloadPath": dir}));
+    browser.devtools(
+        "Browser.setDownloadBehavior",
+        &json!({"behavior": "allow", "downloadPath": dir}),
+    );
     browser.press("Export");
     let file = dir.join("moved-keys.json");
-    wait("the file of the folder", TEST_TIMEOUT, || match std::fs::read_to_string(&file) {
-        Ok(text) if text.ends_with("]\n") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    wait(
+        "the file of the folder",
+        TEST_TIMEOUT,
+        || match std::fs::read_to_string(&file) {
+            Ok(text) if text.ends_with("]\n") => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    );
 
     browser.press("Delete");
     browser.write("dialog input", "moved/");
@@ -193,7 +252,10 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     browser.press("Write");
     browser.see("!document.querySelector('dialog')");
     let entry = &list(agent, "/v1/kv/moved/69")[0];
-    assert_eq!((&entry["Flags"], &entry["Value"]), (&json!(69), &json!("dmFsdWUgNjk=")));
+    assert_eq!(
+        (&entry["Flags"], &entry["Value"]),
+        (&json!(69), &json!("dmFsdWUgNjk="))
+    );
 }
 
 fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation) {
@@ -217,11 +279,22 @@ fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation)
     remove(two, "dc1");
     browser.read("Only this gateway, dc2-gateway, refuses dc1 now");
     assert_eq!((known(one), known(two)), (2, 1));
-    assert_eq!(two.put("/v1/federation/readmit/dc1?old-certificates", "").code, 200);
+    assert_eq!(
+        two.put("/v1/federation/readmit/dc1?old-certificates", "")
+            .code,
+        200
+    );
     wait("both to be linked again", TEST_TIMEOUT, || {
         let datacenters = list(one, "/v1/federation/sites");
-        let linked = datacenters.iter().filter(|datacenter| datacenter["State"] == "linked").count();
-        if linked == 2 && known(two) == 2 { Ok(()) } else { Err(json!(datacenters).to_string()) }
+        let linked = datacenters
+            .iter()
+            .filter(|datacenter| datacenter["State"] == "linked")
+            .count();
+        if linked == 2 && known(two) == 2 {
+            Ok(())
+        } else {
+            Err(json!(datacenters).to_string())
+        }
     });
 
     remove(one, "dc2");

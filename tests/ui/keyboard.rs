@@ -1,4 +1,5 @@
-//! What those without a mouse or a screen have: Tab reaches everything, and each thing says its role and name.
+//! What those without a mouse or a screen have: Tab reaches everything, and each thing says its
+//! role and name.
 
 use std::collections::HashMap;
 use std::fs;
@@ -16,14 +17,23 @@ pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {
         browser.read(shown);
         browser.run("window.reached = new Set(); addEventListener('focusin', event => reached.add(event.target))");
         // Something may be drawn meanwhile, behind what has the focus.
-        wait(&format!("Tab to reach everything on /ui/{path}"), TEST_TIMEOUT, || {
-            let count = browser.run(&format!("return {all}.length")).as_u64().unwrap();
-            browser.keys(&TAB.to_string().repeat(usize::try_from(count).unwrap() + 2));
-            match browser.run(&format!("return {all}.filter(e => !reached.has(e)).map(e => e.outerHTML)")) {
-                left if left == json!([]) => Ok(()),
-                left => Err(left.to_string()),
-            }
-        });
+        wait(
+            &format!("Tab to reach everything on /ui/{path}"),
+            TEST_TIMEOUT,
+            || {
+                let count = browser
+                    .run(&format!("return {all}.length"))
+                    .as_u64()
+                    .unwrap();
+                browser.keys(&TAB.to_string().repeat(usize::try_from(count).unwrap() + 2));
+                match browser.run(&format!(
+                    "return {all}.filter(e => !reached.has(e)).map(e => e.outerHTML)"
+                )) {
+                    left if left == json!([]) => Ok(()),
+                    left => Err(left.to_string()),
+                }
+            },
+        );
     }
 }
 
@@ -63,13 +73,23 @@ pub fn names_and_roles_are_kept(browser: &Browser, agent: &Node) {
         browser.go(&address(agent, path));
         browser.read(shown);
         let head = format!("/ui/{path}\n");
-        let expected = recorded.split("== ").find_map(|page| page.strip_prefix(&head));
+        let expected = recorded
+            .split("== ")
+            .find_map(|page| page.strip_prefix(&head));
         let mut last = String::new();
         // Some parts come later than others.
         let found = wait(&format!("the outline of /ui/{path}"), TEST_TIMEOUT, || {
             let before = std::mem::replace(&mut last, outline(browser));
-            let settled = if record { last == before } else { Some(last.as_str()) == expected };
-            if settled { Ok(last.clone()) } else { Err(last.clone()) }
+            let settled = if record {
+                last == before
+            } else {
+                Some(last.as_str()) == expected
+            };
+            if settled {
+                Ok(last.clone())
+            } else {
+                Err(last.clone())
+            }
         });
         all.push_str(&format!("== {head}{found}"));
     }
@@ -78,11 +98,15 @@ pub fn names_and_roles_are_kept(browser: &Browser, agent: &Node) {
     }
 }
 
-/// A line for each element with a role. What comes and goes is left out: items of lists, rows of tables, datacenters on the map.
+/// A line for each element with a role. What comes and goes is left out: items of lists, rows of
+/// tables, datacenters on the map.
 fn outline(browser: &Browser) -> String {
     let tree = browser.devtools("Accessibility.getFullAXTree", &json!({}));
     let nodes = tree["nodes"].as_array().unwrap();
-    let by_id: HashMap<&str, &Value> = nodes.iter().map(|node| (node["nodeId"].as_str().unwrap(), node)).collect();
+    let by_id: HashMap<&str, &Value> = nodes
+        .iter()
+        .map(|node| (node["nodeId"].as_str().unwrap(), node))
+        .collect();
     let mut lines = String::new();
     add(&nodes[0], 0, &by_id, &mut lines);
     lines
@@ -91,10 +115,14 @@ fn outline(browser: &Browser) -> String {
 fn add(node: &Value, depth: usize, by_id: &HashMap<&str, &Value>, lines: &mut String) {
     let text = |of: &str| node[of]["value"].as_str().unwrap_or_default();
     let ids = node["childIds"].as_array().into_iter().flatten();
-    let children: Vec<&Value> = ids.filter_map(|id| by_id.get(id.as_str()?).copied()).collect();
+    let children: Vec<&Value> = ids
+        .filter_map(|id| by_id.get(id.as_str()?).copied())
+        .collect();
     let role = text("role");
     let name = text("name");
-    let is_head = children.iter().any(|child| child["role"]["value"] == "columnheader");
+    let is_head = children
+        .iter()
+        .any(|child| child["role"]["value"] == "columnheader");
     if role == "list" || (role == "row" && !is_head) || VOLATILE_SECTIONS.contains(&name) {
         return;
     }

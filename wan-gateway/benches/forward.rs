@@ -1,10 +1,17 @@
-//! Row 19: cost of forwarding. Calls of 256 bytes each way through two gateways, compared with bare gRPC over one QUIC connection with the
-//! same certificates and congestion control: HTTP/2 in a single stream, and a new HTTP/2 connection in a stream for each call. The
-//! limit is a stream for each call that carries the message alone.
+//! Row 19: cost of forwarding. Calls of 256 bytes each way through two gateways, compared with bare
+//! gRPC over one QUIC connection with the same certificates and congestion control: HTTP/2 in a
+//! single stream, and a new HTTP/2 connection in a stream for each call. The limit is a stream for
+//! each call that carries the message alone.
 //!
-//! `cargo bench -p causeway-gateway --bench forward`; `ROUNDS=5` and `SECONDS=4` set the number and length of rounds. Subjects alternate,
-//! and the medians are printed. All run in one process, so its CPU time covers both ends and the load generator, which is the same for all.
-#![allow(clippy::disallowed_methods, dead_code, missing_docs, reason = "a benchmark touches the world")]
+//! `cargo bench -p causeway-gateway --bench forward`; `ROUNDS=5` and `SECONDS=4` set the number and
+//! length of rounds. Subjects alternate, and the medians are printed. All run in one process, so
+//! its CPU time covers both ends and the load generator, which is the same for all.
+#![allow(
+    clippy::disallowed_methods,
+    dead_code,
+    missing_docs,
+    reason = "a benchmark touches the world"
+)]
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -37,7 +44,11 @@ const CONCURRENT: usize = 64;
 const MESSAGE: usize = 256;
 
 fn runtime() -> Runtime {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap()
 }
 
 fn message() -> Bytes {
@@ -47,16 +58,23 @@ fn message() -> Bytes {
 }
 
 /// Echoes the request as a gRPC server does: reads all of it first and ends with trailers.
-async fn echo<B: http_body::Body<Data = Bytes> + Send>(request: http::Request<B>) -> Response<Body> {
+async fn echo<B: http_body::Body<Data = Bytes> + Send>(
+    request: http::Request<B>,
+) -> Response<Body> {
     let data = match request.into_body().collect().await {
         Ok(data) => data.to_bytes(),
         Err(_) => return tonic::Status::internal("the request broke off").into_http(),
     };
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    let frames = [Ok::<_, tonic::Status>(Frame::data(data)), Ok(Frame::trailers(trailers))];
+    let frames = [
+        Ok::<_, tonic::Status>(Frame::data(data)),
+        Ok(Frame::trailers(trailers)),
+    ];
     let mut response = Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
-    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    response
+        .headers_mut()
+        .insert("content-type", HeaderValue::from_static("application/grpc"));
     response
 }
 
@@ -96,25 +114,50 @@ impl Gateways {
     async fn start(federation: &Federation) -> Self {
         let mut datacenters: Vec<(Runtime, Gateway)> = Vec::new();
         for dc in ["dc2", "dc1"] {
-            let dialled: Vec<SocketAddr> = datacenters.iter().map(|(_, gateway)| gateway.local_addr()).collect();
+            let dialled: Vec<SocketAddr> = datacenters
+                .iter()
+                .map(|(_, gateway)| gateway.local_addr())
+                .collect();
             let plan = federation.datacenter(dc).dials(&dialled);
-            let servers = Channel::from_fn(|request: Request| async move { Ok(echo(request).await) });
+            let servers =
+                Channel::from_fn(|request: Request| async move { Ok(echo(request).await) });
             let members = watch::channel(Members::default()).1;
-            let world = Dependencies { material: plan.material, servers, members };
+            let world = Dependencies {
+                material: plan.material,
+                servers,
+                members,
+            };
             let runtime = runtime();
             let config = plan.config;
-            let start = runtime.spawn(async move { Gateway::start(config, world, CancellationToken::new()).await });
+            let start = runtime.spawn(async move {
+                Gateway::start(config, world, CancellationToken::new()).await
+            });
             let gateway = start.await.unwrap().unwrap();
             datacenters.push((runtime, gateway));
         }
         let mut known = datacenters[1].1.statuses();
-        known.wait_for(|datacenters| datacenters.iter().any(|s| !s.local && s.path == "quic")).await.unwrap();
-        Self { channel: datacenters[1].1.channel(), sites: datacenters }
+        known
+            .wait_for(|datacenters| datacenters.iter().any(|s| !s.local && s.path == "quic"))
+            .await
+            .unwrap();
+        Self {
+            channel: datacenters[1].1.channel(),
+            sites: datacenters,
+        }
     }
 
     async fn call(channel: Channel, message: Bytes) -> usize {
-        let response = channel.call(support::request(GET, "dc2", message)).await.unwrap();
-        response.into_body().collect().await.unwrap().to_bytes().len()
+        let response = channel
+            .call(support::request(GET, "dc2", message))
+            .await
+            .unwrap();
+        response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .len()
     }
 }
 
@@ -143,18 +186,26 @@ impl Bare {
         let near = runtime();
         let far = runtime();
         let local = SocketAddr::from(([127, 0, 0, 1], 0));
-        let crypto = QuicServerConfig::try_from(tls_config::wan_server(&federation.material("dc2"))).unwrap();
+        let crypto =
+            QuicServerConfig::try_from(tls_config::wan_server(&federation.material("dc2")))
+                .unwrap();
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         server.transport_config(transport());
-        let endpoint = far.spawn(async move { quinn::Endpoint::server(server, local).unwrap() }).await.unwrap();
+        let endpoint = far
+            .spawn(async move { quinn::Endpoint::server(server, local).unwrap() })
+            .await
+            .unwrap();
         let addr = endpoint.local_addr().unwrap();
         far.spawn(async move {
             let conn = endpoint.accept().await.unwrap().await.unwrap();
-            tokio::spawn(Self::echo_streams(endpoint.accept().await.unwrap().await.unwrap()));
+            tokio::spawn(Self::echo_streams(
+                endpoint.accept().await.unwrap().await.unwrap(),
+            ));
             while let Ok((send, recv)) = conn.accept_bi().await {
                 tokio::spawn(async move {
-                    let service =
-                        hyper::service::service_fn(|request| async move { Ok::<_, Infallible>(echo(request).await) });
+                    let service = hyper::service::service_fn(|request| async move {
+                        Ok::<_, Infallible>(echo(request).await)
+                    });
                     let io = TokioIo::new(tokio::io::join(recv, send));
                     // The client ends the connection.
                     let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
@@ -164,22 +215,38 @@ impl Bare {
             }
         });
 
-        let crypto =
-            QuicClientConfig::try_from(tls_config::wan_client(&federation.material("dc1"), Some("dc2"))).unwrap();
+        let crypto = QuicClientConfig::try_from(tls_config::wan_client(
+            &federation.material("dc1"),
+            Some("dc2"),
+        ))
+        .unwrap();
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(transport());
         let dial = near.spawn(async move {
             let endpoint = quinn::Endpoint::client(local).unwrap();
-            let connect = || endpoint.connect_with(client.clone(), addr, "gateway.dc2.consul").unwrap();
+            let connect = || {
+                endpoint
+                    .connect_with(client.clone(), addr, "gateway.dc2.consul")
+                    .unwrap()
+            };
             (connect().await.unwrap(), connect().await.unwrap())
         });
         let (conn, raw) = dial.await.unwrap();
-        Self { near, far, conn, raw }
+        Self {
+            near,
+            far,
+            conn,
+            raw,
+        }
     }
 
     async fn echo_streams(conn: quinn::Connection) {
         while let Ok((mut send, mut recv)) = conn.accept_bi().await {
-            tokio::spawn(async move { send.write_all(&recv.read_to_end(MESSAGE).await.unwrap()).await.unwrap() });
+            tokio::spawn(async move {
+                send.write_all(&recv.read_to_end(MESSAGE).await.unwrap())
+                    .await
+                    .unwrap()
+            });
         }
     }
 
@@ -194,19 +261,31 @@ impl Bare {
     async fn open(conn: quinn::Connection) -> hyper::client::conn::http2::SendRequest<Full<Bytes>> {
         let (send, recv) = conn.open_bi().await.unwrap();
         let io = TokioIo::new(tokio::io::join(recv, send));
-        let (requests, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+        let (requests, connection) =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
+                .await
+                .unwrap();
         tokio::spawn(connection);
         requests
     }
 
-    async fn call(mut requests: hyper::client::conn::http2::SendRequest<Full<Bytes>>, message: Bytes) -> usize {
+    async fn call(
+        mut requests: hyper::client::conn::http2::SendRequest<Full<Bytes>>,
+        message: Bytes,
+    ) -> usize {
         let request = http::Request::post(format!("http://gateway{GET}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(Full::new(message))
             .unwrap();
         let response = requests.send_request(request).await.unwrap();
-        response.into_body().collect().await.unwrap().to_bytes().len()
+        response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .len()
     }
 }
 
@@ -216,7 +295,12 @@ fn median(values: &mut [f64]) -> f64 {
 }
 
 fn main() {
-    let number = |name: &str, default: f64| std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default);
+    let number = |name: &str, default: f64| {
+        std::env::var(name)
+            .ok()
+            .and_then(|v| v.parse().ok())
+            .unwrap_or(default)
+    };
     let rounds = number("ROUNDS", 5.0) as usize;
     let seconds = number("SECONDS", 4.0);
 
@@ -225,15 +309,25 @@ fn main() {
         let federation = Federation::new(&["dc1", "dc2"]);
         let gateways = Gateways::start(&federation).await;
         let bare = Bare::start(&federation).await;
-        let shared = bare.near.spawn(Bare::open(bare.conn.clone())).await.unwrap();
+        let shared = bare
+            .near
+            .spawn(Bare::open(bare.conn.clone()))
+            .await
+            .unwrap();
         let (message, mut found) = (message(), [const { Vec::new() }; 4]);
         for round in 0..rounds {
             let channel = gateways.channel.clone();
             let body = message.clone();
-            found[0].push(measure(seconds, move || Gateways::call(channel.clone(), body.clone())).await);
+            found[0].push(
+                measure(seconds, move || {
+                    Gateways::call(channel.clone(), body.clone())
+                })
+                .await,
+            );
             let requests = shared.clone();
             let body = message.clone();
-            found[1].push(measure(seconds, move || Bare::call(requests.clone(), body.clone())).await);
+            found[1]
+                .push(measure(seconds, move || Bare::call(requests.clone(), body.clone())).await);
             let conn = bare.conn.clone();
             let body = message.clone();
             let anew = move || {
@@ -244,21 +338,39 @@ fn main() {
             found[2].push(measure(seconds, anew).await);
             let conn = bare.raw.clone();
             let body = message.clone();
-            found[3].push(measure(seconds, move || Bare::raw_call(conn.clone(), body.clone())).await);
-            let last: Vec<String> = found.iter().filter_map(|v| Some(format!("{:.0}", v.last()?))).collect();
+            found[3]
+                .push(measure(seconds, move || Bare::raw_call(conn.clone(), body.clone())).await);
+            let last: Vec<String> = found
+                .iter()
+                .filter_map(|v| Some(format!("{:.0}", v.last()?)))
+                .collect();
             println!("round {round}: {} calls per CPU-second", last.join(", "));
         }
         let [ours, shared, anew, raw] = found.each_mut().map(|v| median(v));
         println!("19 forwarding of {MESSAGE} B, calls per CPU-second");
         println!("  gateway to gateway                 {ours:>9.0}");
-        println!("  bare gRPC, one stream for all      {shared:>9.0}  ours is {:.2}x (goal: 1.0x)", ours / shared);
-        println!("  bare gRPC, a stream for each call  {anew:>9.0}  ours is {:.2}x", ours / anew);
-        println!("  bare QUIC, a stream for each call  {raw:>9.0}  ours is {:.2}x", ours / raw);
+        println!(
+            "  bare gRPC, one stream for all      {shared:>9.0}  ours is {:.2}x (goal: 1.0x)",
+            ours / shared
+        );
+        println!(
+            "  bare gRPC, a stream for each call  {anew:>9.0}  ours is {:.2}x",
+            ours / anew
+        );
+        println!(
+            "  bare QUIC, a stream for each call  {raw:>9.0}  ours is {:.2}x",
+            ours / raw
+        );
         for (_, gateway) in &gateways.sites {
             gateway.stop().await;
         }
         // Dropping a runtime within another one panics.
-        for runtime in gateways.sites.into_iter().map(|(runtime, _)| runtime).chain([bare.near, bare.far]) {
+        for runtime in gateways
+            .sites
+            .into_iter()
+            .map(|(runtime, _)| runtime)
+            .chain([bare.near, bare.far])
+        {
             runtime.shutdown_background();
         }
     });

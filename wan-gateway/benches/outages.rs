@@ -1,10 +1,17 @@
-//! Latencies of calls and links during network failures, each beside its goal. The gateways run in one process over the WAN emulator. The
-//! tests in `tests/sites` show that no call fails in the same scenes.
+//! Latencies of calls and links during network failures, each beside its goal. The gateways run in
+//! one process over the WAN emulator. The tests in `tests/sites` show that no call fails in the
+//! same scenes.
 //!
-//! `cargo bench -p causeway-gateway --bench outages [-- ROW ...]`; rows: blocked nat address blackout udp satellite loss alone transfers
-//! relay gateway flapping restart crowd cut removal junk. `LINK_SECONDS=600` sets how long the satellite link is measured. The round trip
-//! is 80 ms unless noted.
-#![allow(clippy::disallowed_methods, dead_code, missing_docs, reason = "a benchmark touches the world")]
+//! `cargo bench -p causeway-gateway --bench outages [-- ROW ...]`; rows: blocked nat address
+//! blackout udp satellite loss alone transfers relay gateway flapping restart crowd cut removal
+//! junk. `LINK_SECONDS=600` sets how long the satellite link is measured. The round trip is 80 ms
+//! unless noted.
+#![allow(
+    clippy::disallowed_methods,
+    dead_code,
+    missing_docs,
+    reason = "a benchmark touches the world"
+)]
 #![allow(clippy::large_futures, reason = "one after the other, and once")]
 
 use std::sync::Arc;
@@ -15,7 +22,8 @@ use causeway_gateway::{Dependencies, Extras, Gateway, Proxy, SharedState};
 use causeway_gateway_testkit::load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
 use causeway_gateway_testkit::scenes::pass;
 use causeway_gateway_testkit::support::{
-    Dir, Federation, GET, Plan, TEST_TIMEOUT, TestDatacenter, all_linked, answered, send_request, until,
+    Dir, Federation, GET, Plan, TEST_TIMEOUT, TestDatacenter, all_linked, answered, send_request,
+    until,
 };
 use causeway_gateway_testkit::wan::{ConnectProxy, Wan};
 use causeway_gateway_testkit::{scenes, support, usage};
@@ -26,7 +34,11 @@ use tokio_util::sync::CancellationToken;
 /// Prints a measurement and its goal.
 fn row(what: &str, measured: Duration, goal: Duration) {
     let missed = if measured > goal { "  missed" } else { "" };
-    println!("{what:<84} {:>9.1} ms   goal {:>7.1} ms{missed}", 1e3 * measured.as_secs_f64(), 1e3 * goal.as_secs_f64());
+    println!(
+        "{what:<84} {:>9.1} ms   goal {:>7.1} ms{missed}",
+        1e3 * measured.as_secs_f64(),
+        1e3 * goal.as_secs_f64()
+    );
 }
 
 /// The slowest call of a scene in which none may fail.
@@ -41,10 +53,26 @@ type Row = (&'static str, fn(&Wan), Duration);
 /// Time to link dc1 where the network blocks QUIC.
 async fn blocked() {
     let rows: [Row; 4] = [
-        ("UDP blocked from the start: linked by TCP", |wan| wan.block_udp(true), ms(1000) + RTT * 3),
-        ("three UDP packets pass: by TCP", |wan| wan.half_block_udp(3), ms(3000)),
-        ("25 UDP packets pass: by TCP", |wan| wan.half_block_udp(25), ms(3000)),
-        ("packets over 1220 bytes vanish: by TCP", |wan| wan.mtu(1220), ms(3000)),
+        (
+            "UDP blocked from the start: linked by TCP",
+            |wan| wan.block_udp(true),
+            ms(1000) + RTT * 3,
+        ),
+        (
+            "three UDP packets pass: by TCP",
+            |wan| wan.half_block_udp(3),
+            ms(3000),
+        ),
+        (
+            "25 UDP packets pass: by TCP",
+            |wan| wan.half_block_udp(25),
+            ms(3000),
+        ),
+        (
+            "packets over 1220 bytes vanish: by TCP",
+            |wan| wan.mtu(1220),
+            ms(3000),
+        ),
     ];
     for (what, change, goal) in rows {
         let federation = Federation::new(&["dc1", "dc2"]);
@@ -53,7 +81,12 @@ async fn blocked() {
         wan.delay(RTT / 2, Duration::ZERO);
         change(&wan);
         let started = Instant::now();
-        let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+        let one = federation
+            .datacenter("dc1")
+            .outbound_only()
+            .dials(&[wan.addr])
+            .start()
+            .await;
         until("TCP", || one.path("dc2") == "tcp").await;
         row(what, started.elapsed(), goal);
     }
@@ -62,15 +95,18 @@ async fn blocked() {
     let two = federation.hub().await;
     let proxy = ConnectProxy::start(None, two.addr()).await;
     let through = Proxy::parse(&format!("http://{}", proxy.addr), "").unwrap();
-    let plan = federation.datacenter("dc1").outbound_only().with(|c| c.peers = vec!["127.0.0.1:9".into()]);
+    let plan = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .with(|c| c.peers = vec!["127.0.0.1:9".into()]);
     let started = Instant::now();
     let one = plan.with(|c| c.proxy = Some(through)).start().await;
     one.linked("dc2").await;
     row("through an HTTP proxy: linked", started.elapsed(), ms(2000));
 }
 
-/// Sequential reads, so that QUIC detects losses by its own timers only. QUIC's estimates of a path vary with chance, hence several links,
-/// each with its own losses.
+/// Sequential reads, so that QUIC detects losses by its own timers only. QUIC's estimates of a path
+/// vary with chance, hence several links, each with its own losses.
 async fn alone() {
     let mut links = tokio::task::JoinSet::new();
     for _ in 0..8 {
@@ -90,8 +126,15 @@ async fn alone() {
     }
     let mut took = links.join_all().await.concat();
     took.sort();
-    let figures = Figures { took, ..Figures::default() };
-    row("5 % loss, one read after another, p99", figures.percentile(99), RTT.mul_f64(3.5));
+    let figures = Figures {
+        took,
+        ..Figures::default()
+    };
+    row(
+        "5 % loss, one read after another, p99",
+        figures.percentile(99),
+        RTT.mul_f64(3.5),
+    );
 }
 
 /// Median of some sequential calls.
@@ -99,14 +142,17 @@ async fn median(dc: &TestDatacenter, datacenter: &str) -> Duration {
     let mut took = Vec::new();
     for _ in 0..25 {
         let started = Instant::now();
-        send_request(&dc.channel(), GET, datacenter, "x").await.unwrap();
+        send_request(&dc.channel(), GET, datacenter, "x")
+            .await
+            .unwrap();
         took.push(started.elapsed());
     }
     took.sort();
     took[took.len() / 2]
 }
 
-/// A call through a third datacenter, and the time until another path takes over when that datacenter dies or becomes slow.
+/// A call through a third datacenter, and the time until another path takes over when that
+/// datacenter dies or becomes slow.
 async fn relay() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
@@ -117,7 +163,9 @@ async fn relay() {
     by_two.delay(ms(5), Duration::ZERO);
     by_four.delay(ms(40), Duration::ZERO);
 
-    let spoke = |dc: &str, peers: &[std::net::SocketAddr]| federation.datacenter(dc).outbound_only().dials(peers);
+    let spoke = |dc: &str, peers: &[std::net::SocketAddr]| {
+        federation.datacenter(dc).outbound_only().dials(peers)
+    };
     let one = spoke("dc1", &[by_two.addr, by_four.addr]).start().await;
     let three = spoke("dc3", &[two.addr(), four.addr()]).start().await;
     let carries = async |way: &str| {
@@ -129,14 +177,26 @@ async fn relay() {
 
     let both = median(&one, "dc2").await + median(&three, "dc2").await;
     let more = median(&one, "dc3").await.saturating_sub(both);
-    row("a call through dc2, above the round trips to and from it, median", more, ms(5));
+    row(
+        "a call through dc2, above the round trips to and from it, median",
+        more,
+        ms(5),
+    );
     by_two.delay(ms(250), Duration::ZERO);
-    row("its round trip rises from 10 to 500 ms: another carries", carries("relay via dc4").await, ms(1000));
+    row(
+        "its round trip rises from 10 to 500 ms: another carries",
+        carries("relay via dc4").await,
+        ms(1000),
+    );
     by_two.delay(ms(5), Duration::ZERO);
     carries("relay via dc2").await;
     two.kill().await;
     drop(by_two);
-    row("it is killed: another carries", carries("relay via dc4").await, ms(1000));
+    row(
+        "it is killed: another carries",
+        carries("relay via dc4").await,
+        ms(1000),
+    );
 }
 
 /// Restarts: time until calls succeed both ways.
@@ -147,18 +207,34 @@ async fn restart() {
     };
     let (_federation, wan, one, two) = pair().await;
     let one = one.kill().await.start().await;
-    row("who dials restarts, the old connection half open: both ways", back(&one, &two).await, ms(2000));
+    row(
+        "who dials restarts, the old connection half open: both ways",
+        back(&one, &two).await,
+        ms(2000),
+    );
     let two = two.kill().await.start().await;
-    row("the acceptor restarts: both ways", back(&one, &two).await, ms(2500));
+    row(
+        "the acceptor restarts: both ways",
+        back(&one, &two).await,
+        ms(2500),
+    );
     let plan = two.kill().await;
     // Some dials fail, so that the backoff is at its maximum.
     pass(ms(4000)).await;
     let two = plan.start().await;
-    row("the acceptor is back after 4 s: both ways", back(&one, &two).await, ms(2000));
+    row(
+        "the acceptor is back after 4 s: both ways",
+        back(&one, &two).await,
+        ms(2000),
+    );
     wan.blackout(true);
     pass(ms(8300)).await;
     wan.blackout(false);
-    row("21 the network is back after 8 s: both ways", back(&one, &two).await, ms(1000));
+    row(
+        "21 the network is back after 8 s: both ways",
+        back(&one, &two).await,
+        ms(1000),
+    );
 }
 
 /// Many gateways in this process, and one hub.
@@ -167,9 +243,16 @@ async fn crowd() {
     let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let dir = Dir::new();
-    let hub = federation.datacenter("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let hub = federation
+        .datacenter("dc0")
+        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
-    let plans = names[1..].iter().map(|name| federation.datacenter(name).outbound_only().dials(&[hub.addr()]));
+    let plans = names[1..].iter().map(|name| {
+        federation
+            .datacenter(name)
+            .outbound_only()
+            .dials(&[hub.addr()])
+    });
     let plans: Vec<Plan> = plans.collect();
     let link = async |plan: &Plan| {
         let datacenter = plan.start().await;
@@ -180,16 +263,31 @@ async fn crowd() {
 
     let before = usage::cpu();
     let (datacenters, mut took): (Vec<TestDatacenter>, Vec<Duration>) =
-        futures::future::join_all(plans.iter().map(link)).await.into_iter().unzip();
+        futures::future::join_all(plans.iter().map(link))
+            .await
+            .into_iter()
+            .unzip();
     took.sort();
-    row("24 64 gateways dial one at once: linked, p99", took[COUNT * 99 / 100], ms(250));
-    println!("24 CPU until then, of all {} gateways with their start: {:.2} s", COUNT + 1, usage::cpu() - before);
+    row(
+        "24 64 gateways dial one at once: linked, p99",
+        took[COUNT * 99 / 100],
+        ms(250),
+    );
+    println!(
+        "24 CPU until then, of all {} gateways with their start: {:.2} s",
+        COUNT + 1,
+        usage::cpu() - before
+    );
     all_linked(&hub, COUNT).await;
 
     let hub = hub.kill().await.start().await;
     let started = Instant::now();
     all_linked(&hub, COUNT).await;
-    row("the hub of 64 datacenters restarts: all are linked", started.elapsed(), ms(3000));
+    row(
+        "the hub of 64 datacenters restarts: all are linked",
+        started.elapsed(),
+        ms(3000),
+    );
     drop(datacenters);
 }
 
@@ -204,15 +302,32 @@ async fn cut() {
         } else {
             wan.blackout(true);
         }
-        send_request(&one.channel(), GET, "dc2", "x").await.unwrap_err();
-        let (what, goal) = if killed { ("killed", ms(3000)) } else { ("cut off", ms(4500)) };
-        row(&format!("dc2 is {what}: calls in flight end"), started.elapsed(), goal);
-        one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
+        send_request(&one.channel(), GET, "dc2", "x")
+            .await
+            .unwrap_err();
+        let (what, goal) = if killed {
+            ("killed", ms(3000))
+        } else {
+            ("cut off", ms(4500))
+        };
+        row(
+            &format!("dc2 is {what}: calls in flight end"),
+            started.elapsed(),
+            goal,
+        );
+        one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT)
+            .await;
         let started = Instant::now();
         for _ in 0..20 {
-            send_request(&one.channel(), GET, "dc2", "x").await.unwrap_err();
+            send_request(&one.channel(), GET, "dc2", "x")
+                .await
+                .unwrap_err();
         }
-        row(&format!("dc2 is {what}, and known to be: a call is refused"), started.elapsed() / 20, ms(5));
+        row(
+            &format!("dc2 is {what}, and known to be: a call is refused"),
+            started.elapsed() / 20,
+            ms(5),
+        );
     }
 }
 
@@ -220,22 +335,49 @@ async fn cut() {
 async fn removal() {
     let federation = Federation::new(&["a", "c"]);
     let read = |name: &str| std::fs::read(federation.dir.0.join(name)).unwrap();
-    let authority = Authority::from_pem(&read("consul-agent-ca.pem"), &read("consul-agent-ca-key.pem")).unwrap();
+    let authority = Authority::from_pem(
+        &read("consul-agent-ca.pem"),
+        &read("consul-agent-ca-key.pem"),
+    )
+    .unwrap();
     let plan = federation.datacenter("a");
     let toy = Arc::default();
     let members = tokio::sync::watch::channel(Members::default()).1;
-    let world = Dependencies { material: plan.material, servers: support::channel(&toy), members };
-    let extras =
-        Extras { authority: Some(Arc::new(authority)), shared_state: Some(SharedState::memory()), ..Extras::default() };
-    let a = Gateway::start_with(plan.config, world, extras, CancellationToken::new()).await.unwrap();
-    let c = federation.datacenter("c").outbound_only().dials(&[a.local_addr()]).start().await;
+    let world = Dependencies {
+        material: plan.material,
+        servers: support::channel(&toy),
+        members,
+    };
+    let extras = Extras {
+        authority: Some(Arc::new(authority)),
+        shared_state: Some(SharedState::memory()),
+        ..Extras::default()
+    };
+    let a = Gateway::start_with(plan.config, world, extras, CancellationToken::new())
+        .await
+        .unwrap();
+    let c = federation
+        .datacenter("c")
+        .outbound_only()
+        .dials(&[a.local_addr()])
+        .start()
+        .await;
     c.linked("a").await;
-    let knows = || a.statuses().borrow().iter().any(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "c"));
+    let knows = || {
+        a.statuses()
+            .borrow()
+            .iter()
+            .any(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "c"))
+    };
     until("a knows c", knows).await;
     let started = Instant::now();
     a.remove("c".into()).await.unwrap();
     until("c is gone", || !knows()).await;
-    row("a datacenter is removed: its links are cut", started.elapsed(), ms(5000));
+    row(
+        "a datacenter is removed: its links are cut",
+        started.elapsed(),
+        ms(5000),
+    );
     a.stop().await;
 }
 
@@ -268,7 +410,11 @@ async fn junk() {
     stop.cancel();
     junk.await.unwrap();
     figures.assert_no_failures();
-    row("10,000 packets of junk a second, p99", figures.percentile(99), RTT.mul_f64(1.5));
+    row(
+        "10,000 packets of junk a second, p99",
+        figures.percentile(99),
+        RTT.mul_f64(1.5),
+    );
 }
 
 async fn measure(on: impl Fn(&str) -> bool) {
@@ -276,14 +422,26 @@ async fn measure(on: impl Fn(&str) -> bool) {
         blocked().await;
     }
     if on("nat") {
-        row("a NAT forgets, five times: worst", worst(&scenes::nat_forgets(5).await), ms(500));
+        row(
+            "a NAT forgets, five times: worst",
+            worst(&scenes::nat_forgets(5).await),
+            ms(500),
+        );
     }
     #[cfg(target_os = "linux")]
     if on("address") {
-        row("a new source address, four times: worst", worst(&scenes::addresses_change(4).await), ms(300));
+        row(
+            "a new source address, four times: worst",
+            worst(&scenes::addresses_change(4).await),
+            ms(300),
+        );
     }
     if on("blackout") {
-        row("nothing passes for 3 s: worst", worst(&scenes::blackout().await), ms(5000));
+        row(
+            "nothing passes for 3 s: worst",
+            worst(&scenes::blackout().await),
+            ms(5000),
+        );
     }
     if on("udp") {
         let (figures, noticed) = scenes::udp_dies().await;
@@ -293,13 +451,22 @@ async fn measure(on: impl Fn(&str) -> bool) {
     if on("satellite") {
         let figures = scenes::satellite(watch_time(20)).await;
         figures.assert_no_failures();
-        row("round trip 1 s, 7 % loss, p50", figures.percentile(50), ms(1050));
-        row("round trip 1 s, 7 % loss, p99", figures.percentile(99), ms(3100));
+        row(
+            "round trip 1 s, 7 % loss, p50",
+            figures.percentile(50),
+            ms(1050),
+        );
+        row(
+            "round trip 1 s, 7 % loss, p99",
+            figures.percentile(99),
+            ms(3100),
+        );
     }
     if on("loss") {
-        for (what, per_thousand, rate, trips) in
-            [("5 % loss at 50 KB/s, p99", 50, 50 << 10, 3.5), ("1 % loss at 400 KB/s, p99", 10, 400 << 10, 2.1)]
-        {
+        for (what, per_thousand, rate, trips) in [
+            ("5 % loss at 50 KB/s, p99", 50, 50 << 10, 3.5),
+            ("1 % loss at 400 KB/s, p99", 10, 400 << 10, 2.1),
+        ] {
             let figures = scenes::loss(per_thousand, rate, ms(8000)).await;
             figures.assert_no_failures();
             row(what, figures.percentile(99), RTT.mul_f64(trips));
@@ -311,7 +478,11 @@ async fn measure(on: impl Fn(&str) -> bool) {
     }
     if on("transfers") {
         let figures = scenes::beside_transfers(ms(8000)).await;
-        row("beside transfers of 1 MB, 1 % loss, 50 Mbit/s, p99", figures.percentile(99), RTT * 4);
+        row(
+            "beside transfers of 1 MB, 1 % loss, 50 Mbit/s, p99",
+            figures.percentile(99),
+            RTT * 4,
+        );
     }
     if on("relay") {
         relay().await;
@@ -319,11 +490,21 @@ async fn measure(on: impl Fn(&str) -> bool) {
     if on("gateway") {
         let figures = scenes::gateway_killed().await;
         let more = worst(&figures).saturating_sub(figures.percentile(50));
-        row("one of two gateways killed: worst, above the median", more, RTT * 2);
+        row(
+            "one of two gateways killed: worst, above the median",
+            more,
+            RTT * 2,
+        );
     }
     if on("flapping") {
-        let [quiet, beside] = scenes::flapping(11, 3).await.map(|figures| figures.percentile(99));
-        row("one of 11 datacenters flaps: p99 of the others", beside, quiet.mul_f64(1.05));
+        let [quiet, beside] = scenes::flapping(11, 3)
+            .await
+            .map(|figures| figures.percentile(99));
+        row(
+            "one of 11 datacenters flaps: p99 of the others",
+            beside,
+            quiet.mul_f64(1.05),
+        );
     }
     if on("restart") {
         restart().await;
@@ -343,7 +524,15 @@ async fn measure(on: impl Fn(&str) -> bool) {
 }
 
 fn main() {
-    let selected: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with('-')).collect();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    runtime.block_on(measure(|name| selected.is_empty() || selected.iter().any(|w| w == name)));
+    let selected: Vec<String> = std::env::args()
+        .skip(1)
+        .filter(|a| !a.starts_with('-'))
+        .collect();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    runtime.block_on(measure(|name| {
+        selected.is_empty() || selected.iter().any(|w| w == name)
+    }));
 }

@@ -1,4 +1,5 @@
-//! Calls between datacenters: forwarded, accepted or relayed; shared views; the tunnel for connections of programs.
+//! Calls between datacenters: forwarded, accepted or relayed; shared views; the tunnel for
+//! connections of programs.
 
 pub mod accept;
 pub mod admission;

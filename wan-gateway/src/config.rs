@@ -17,7 +17,8 @@ pub struct Limits {
     pub views_in: usize,
     /// Open streams of one datacenter, over all its links.
     pub streams_in: usize,
-    /// Open streams of one datacenter for flows of the tunnel, over all connections that carry them.
+    /// Open streams of one datacenter for flows of the tunnel, over all connections that carry
+    /// them.
     pub flow_streams: usize,
     /// Size of a request's body, in bytes.
     pub request_bytes: usize,
@@ -27,7 +28,8 @@ pub struct Limits {
     pub stream_window: u32,
     /// Links, established or not.
     pub connections: usize,
-    /// Streams of relayed links for one neighbour, through this gateway or to it; each holds at most two stream windows.
+    /// Streams of relayed links for one neighbour, through this gateway or to it; each holds at
+    /// most two stream windows.
     pub relayed: usize,
     /// Bytes relayed for one neighbour in a second.
     pub relayed_rate: usize,
@@ -35,11 +37,12 @@ pub struct Limits {
     pub views: usize,
     /// Subscribers of all shared views; further ones are refused as overloaded.
     pub view_subscribers: usize,
-    /// Memory for shared views, in bytes, a quarter of it for one datacenter; a view that does not fit is ended as overloaded. The last
-    /// content of ended views takes up another quarter at most.
+    /// Memory for shared views, in bytes, a quarter of it for one datacenter; a view that does not
+    /// fit is ended as overloaded. The last content of ended views takes up another quarter at
+    /// most.
     pub view_bytes: usize,
-    /// Handshakes in flight before clients must prove their address (QUIC Retry). One address may have twice as many, all together four
-    /// times.
+    /// Handshakes in flight before clients must prove their address (QUIC Retry). One address may
+    /// have twice as many, all together four times.
     pub handshakes: usize,
 }
 
@@ -76,7 +79,8 @@ pub struct Config {
     pub domain: String,
     /// Address to accept links at, UDP and TCP; `None`: only dial out.
     pub listen: Option<SocketAddr>,
-    /// `host:port` at which other datacenters can dial this gateway. Empty: `listen`, unless that is a wildcard address.
+    /// `host:port` at which other datacenters can dial this gateway. Empty: `listen`, unless that
+    /// is a wildcard address.
     pub advertise: Vec<String>,
     /// `host:port` of gateways of other datacenters to dial (`retry_join_wan`).
     pub peers: Vec<String>,
@@ -86,11 +90,13 @@ pub struct Config {
     pub limits: Limits,
     /// Congestion control.
     pub congestion: Congestion,
-    /// Directory for qlog traces of QUIC connections, one file each; `None`: no traces. [`crate::Gateway::set_qlog`] changes it later.
+    /// Directory for qlog traces of QUIC connections, one file each; `None`: no traces.
+    /// [`crate::Gateway::set_qlog`] changes it later.
     pub qlog_dir: Option<PathBuf>,
     /// Whether this gateway relays links between other datacenters. They are encrypted end to end.
     pub relay: bool,
-    /// Datacenters of an older release that receive ACL tokens themselves; `None`: those that were known before this gateway was upgraded.
+    /// Datacenters of an older release that receive ACL tokens themselves; `None`: those that were
+    /// known before this gateway was upgraded.
     pub send_tokens_to: Option<BTreeSet<String>>,
     /// HTTP CONNECT proxy for TCP links, where a firewall allows no direct connection.
     pub proxy: Option<Proxy>,

@@ -1,4 +1,5 @@
-//! Link status, its history, and connectivity checks, for operators. Read only: no decision depends on it.
+//! Link status, its history, and connectivity checks, for operators. Read only: no decision depends
+//! on it.
 
 pub mod doctor;
 pub mod history;

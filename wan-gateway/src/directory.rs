@@ -64,7 +64,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, Server, SignedRecord};
+use causeway_proto::federation::v1::{
+    CatalogSummary, Gateway, GatewayRecord, Server, SignedRecord,
+};
 pub use skew::SkewWarnings;
 
 use self::merge::{Entry, Origin, RecordChange, rank};
@@ -74,22 +76,27 @@ use self::rtt_damping::RttDamping;
 pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD_BYTES;
-use self::validate::{MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit, take_sources};
+use self::validate::{
+    MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit, take_sources,
+};
 
 /// Time after which a record is dropped if it was neither updated nor linked.
 pub const UNSIGNED_RECORD_TTL: Duration = Duration::from_secs(72 * 3600);
-/// Time for which the record of a gateway that left is kept, so that late gossip does not restore it.
+/// Time for which the record of a gateway that left is kept, so that late gossip does not restore
+/// it.
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Records in total; further ones are rejected.
 pub const MAX_RECORDS: usize = 4096;
 /// Gateways of one datacenter; beyond that, the one silent for longest is evicted.
 pub const MAX_GATEWAYS: usize = 32;
-/// Gateways of other datacenters known through one datacenter only; further ones from it are rejected.
+/// Gateways of other datacenters known through one datacenter only; further ones from it are
+/// rejected.
 pub const MAX_SECOND_HAND: usize = 1024;
-/// Neighbours in all such records; longer lists are truncated. Ninety datacenters with links between all of them have as many.
+/// Neighbours in all such records; longer lists are truncated. Ninety datacenters with links
+/// between all of them have as many.
 pub const MAX_HEARSAY_EDGES: usize = 8192;
-/// Gateways without signatures (of older releases) that a signing gateway forwards from one other datacenter. Those of datacenters to which
-/// it was linked itself are not limited.
+/// Gateways without signatures (of older releases) that a signing gateway forwards from one other
+/// datacenter. Those of datacenters to which it was linked itself are not limited.
 pub const MAX_UNSIGNED: usize = 256;
 /// Incarnations that start within so many milliseconds never raise themselves to the same number.
 const INCARNATION_SPREAD_MS: u64 = 1 << 16;
@@ -152,14 +159,18 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// `incarnation`: higher than that of any earlier process of this gateway (its start in Unix milliseconds).
+    /// `incarnation`: higher than that of any earlier process of this gateway (its start in Unix
+    /// milliseconds).
     pub fn new(datacenter: &str, gateway: &str, incarnation: u64, addresses: Vec<String>) -> Self {
         let own = GatewayRecord {
             datacenter: datacenter.to_owned(),
             gateway: gateway.to_owned(),
             incarnation,
             version: 1,
-            gateways: vec![Gateway { name: gateway.to_owned(), addresses }],
+            gateways: vec![Gateway {
+                name: gateway.to_owned(),
+                addresses,
+            }],
             ..GatewayRecord::default()
         };
 
@@ -183,7 +194,10 @@ impl Directory {
             // The configured addresses alone are too long: keep the first ones.
             let mut gateways = self.whole.gateways.clone();
             gateways.truncate(1);
-            gateways.iter_mut().for_each(|g| g.addresses.truncate(MAX_RECORD_BYTES / (2 * MAX_ADDRESS_BYTES)));
+            gateways.iter_mut().for_each(|g| {
+                g.addresses
+                    .truncate(MAX_RECORD_BYTES / (2 * MAX_ADDRESS_BYTES))
+            });
             GatewayRecord {
                 gateways,
                 servers: Vec::new(),
@@ -232,7 +246,11 @@ impl Directory {
 
     /// Updates our advertised addresses; returns whether they changed.
     pub fn set_addresses(&mut self, addresses: Vec<String>) -> bool {
-        let own = self.whole.gateways.first_mut().filter(|own| own.addresses != addresses);
+        let own = self
+            .whole
+            .gateways
+            .first_mut()
+            .filter(|own| own.addresses != addresses);
         let Some(own) = own else { return false };
         own.addresses = addresses;
         self.raise_version();
@@ -259,7 +277,8 @@ impl Directory {
         true
     }
 
-    /// Updates the other gateways of our datacenter, so that peers of one gateway learn of all; returns whether they changed.
+    /// Updates the other gateways of our datacenter, so that peers of one gateway learn of all;
+    /// returns whether they changed.
     pub fn set_colleagues(&mut self, mut others: Vec<Gateway>) -> bool {
         others.retain(|g| g.name != self.whole.gateway && !g.addresses.is_empty());
         others.sort_by(|a, b| a.name.cmp(&b.name));
@@ -273,7 +292,8 @@ impl Directory {
         true
     }
 
-    /// Updates the round trips to our neighbours; returns whether one changed enough to announce it. Call after [`Directory::update`].
+    /// Updates the round trips to our neighbours; returns whether one changed enough to announce
+    /// it. Call after [`Directory::update`].
     pub fn set_round_trips(&mut self, now: Instant, rtts: &BTreeMap<String, Duration>) -> bool {
         if self.whole.left || !self.rtt_damping.set_round_trips(now, rtts) {
             return false;
@@ -287,8 +307,9 @@ impl Directory {
         true
     }
 
-    /// Updates the catalog summary, and returns the record to announce; the caller limits the rate. The version stays the same: catalogs
-    /// change all the time, and directories would always differ.
+    /// Updates the catalog summary, and returns the record to announce; the caller limits the rate.
+    /// The version stays the same: catalogs change all the time, and directories would always
+    /// differ.
     pub fn catalog(&mut self, catalog: CatalogSummary) -> GatewayRecord {
         let number = self.whole.catalog.map_or(0, |c| c.number) + 1;
         self.whole.catalog = Some(CatalogSummary { number, ..catalog });
@@ -296,8 +317,8 @@ impl Directory {
         self.own.clone()
     }
 
-    /// Resets the incarnation of our record to this time, in Unix milliseconds, if it lies so far in the future that peers prefer an older
-    /// record. Returns whether it did.
+    /// Resets the incarnation of our record to this time, in Unix milliseconds, if it lies so far
+    /// in the future that peers prefer an older record. Returns whether it did.
     pub fn renumber(&mut self, unix_ms: u64) -> bool {
         if self::merge::is_plausible(self.whole.incarnation, unix_ms) {
             return false;
@@ -332,12 +353,25 @@ impl Directory {
     }
 
     /// Restores the records of [`Directory::saved`] after a restart.
-    pub fn restore(&mut self, now: Instant, unix_ms: u64, saved: Vec<GatewayRecord>) -> MergeResult {
+    pub fn restore(
+        &mut self,
+        now: Instant,
+        unix_ms: u64,
+        saved: Vec<GatewayRecord>,
+    ) -> MergeResult {
         let mut all = MergeResult::default();
         for mut record in saved {
             // Older releases did not save the source.
             let datacenter = record.told_by.pop().unwrap_or_default();
-            let one = self.merge(now, Source { datacenter: &datacenter, unix_ms, signs: false }, vec![record]);
+            let one = self.merge(
+                now,
+                Source {
+                    datacenter: &datacenter,
+                    unix_ms,
+                    signs: false,
+                },
+                vec![record],
+            );
             all.updates.extend(one.updates);
             all.topology_changed |= one.topology_changed;
             all.own |= one.own;
@@ -348,13 +382,22 @@ impl Directory {
     }
 
     /// Merges records without signatures.
-    pub fn merge(&mut self, now: Instant, source: Source<'_>, records: Vec<GatewayRecord>) -> MergeResult {
-        let mut merged = MergeResult { full: records.len().saturating_sub(MAX_RECORDS), ..MergeResult::default() };
+    pub fn merge(
+        &mut self,
+        now: Instant,
+        source: Source<'_>,
+        records: Vec<GatewayRecord>,
+    ) -> MergeResult {
+        let mut merged = MergeResult {
+            full: records.len().saturating_sub(MAX_RECORDS),
+            ..MergeResult::default()
+        };
         let mut second_hand = None;
         let mut edges = None;
         // Records that the source itself knows by hearsay, by the datacenter that told it.
         let mut hearsay = None;
-        // False once the search for a rumour to evict, which goes through all records, has found none.
+        // False once the search for a rumour to evict, which goes through all records, has found
+        // none.
         let mut has_rumours = true;
 
         for record in records.into_iter().take(MAX_RECORDS) {
@@ -368,7 +411,9 @@ impl Directory {
             };
 
             let is_hearsay = matches!(from, Origin::Others(_)) && !source.datacenter.is_empty();
-            let known = self.records.get(&(record.datacenter.clone(), record.gateway.clone()));
+            let known = self
+                .records
+                .get(&(record.datacenter.clone(), record.gateway.clone()));
             if is_hearsay && known.is_none() && self.signs(&record.datacenter) {
                 // Its signing gateways announce each other, and also those that do not sign yet.
                 continue;
@@ -376,8 +421,11 @@ impl Directory {
 
             // Limit the neighbours that the peer reports for gateways of other datacenters.
             if is_hearsay {
-                let edges = edges.get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
-                let before = known.filter(|r| r.sole_source() == Some(source.datacenter)).map_or(0, edges_of);
+                let edges = edges
+                    .get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
+                let before = known
+                    .filter(|r| r.sole_source() == Some(source.datacenter))
+                    .map_or(0, edges_of);
                 *edges = usize::saturating_sub(*edges, before);
                 let available = MAX_HEARSAY_EDGES.saturating_sub(*edges);
                 if record.neighbours.len() > available {
@@ -395,7 +443,8 @@ impl Directory {
                     && let Origin::Others(sources) = &from
                     && let Some(first) = second_last_source(sources)
                 {
-                    let hearsay = hearsay.get_or_insert_with(|| self.hearsay_by_source(source.datacenter));
+                    let hearsay =
+                        hearsay.get_or_insert_with(|| self.hearsay_by_source(source.datacenter));
                     let hearsay = hearsay.entry(first.to_owned()).or_default();
                     if *hearsay >= MAX_UNSIGNED {
                         merged.full += 1;
@@ -404,11 +453,14 @@ impl Directory {
                     *hearsay += 1;
                 }
 
-                let second_hand = second_hand.get_or_insert_with(|| self.second_hand(source.datacenter).count());
+                let second_hand =
+                    second_hand.get_or_insert_with(|| self.second_hand(source.datacenter).count());
                 if *second_hand >= MAX_SECOND_HAND {
-                    // Gateways to which the source is linked take precedence over those that it knows by hearsay.
+                    // Gateways to which the source is linked take precedence over those that it
+                    // knows by hearsay.
                     let is_rumour = matches!(&from, Origin::Others(sources) if sources.len() > 1);
-                    has_rumours = has_rumours && (is_rumour || self.evict_rumour(source.datacenter));
+                    has_rumours =
+                        has_rumours && (is_rumour || self.evict_rumour(source.datacenter));
                     if is_rumour || !has_rumours {
                         merged.full += 1;
                         continue;
@@ -423,7 +475,8 @@ impl Directory {
         merged
     }
 
-    /// Merges records that were signed by gateways of their own datacenters, whoever forwarded them.
+    /// Merges records that were signed by gateways of their own datacenters, whoever forwarded
+    /// them.
     pub fn merge_signed(
         &mut self,
         now: Instant,
@@ -432,8 +485,13 @@ impl Directory {
     ) -> MergeResult {
         let mut merged = MergeResult::default();
         for (record, proof) in records {
-            match checked(GatewayRecord { told_by: Vec::new(), ..record }) {
-                Some(record) => self.apply(now, unix_ms, record, Origin::Signed(proof), &mut merged),
+            match checked(GatewayRecord {
+                told_by: Vec::new(),
+                ..record
+            }) {
+                Some(record) => {
+                    self.apply(now, unix_ms, record, Origin::Signed(proof), &mut merged)
+                }
                 None => merged.refused += 1,
             }
         }
@@ -442,23 +500,29 @@ impl Directory {
 
     /// Whether a signed record would change anything, so that its signature must be checked.
     pub fn needs(&self, record: &GatewayRecord, unix_ms: u64) -> bool {
-        let entry = self.records.get(&(record.datacenter.clone(), record.gateway.clone()));
+        let entry = self
+            .records
+            .get(&(record.datacenter.clone(), record.gateway.clone()));
         entry.is_none_or(|entry| entry.needs(record, unix_ms))
     }
 
     /// Incarnation of a gateway's newest record; `None`: unknown, or it left.
     pub fn incarnation(&self, datacenter: &str, gateway: &str) -> Option<u64> {
-        let entry = self.records.get(&(datacenter.to_owned(), gateway.to_owned()))?;
+        let entry = self
+            .records
+            .get(&(datacenter.to_owned(), gateway.to_owned()))?;
         (!entry.combined.left).then(|| entry.newest().incarnation)
     }
 
     /// Signature of a gateway's newest record.
     pub fn proof(&self, datacenter: &str, gateway: &str) -> Option<&SignedRecord> {
-        self.records.get(&(datacenter.to_owned(), gateway.to_owned()))?.proof()
+        self.records
+            .get(&(datacenter.to_owned(), gateway.to_owned()))?
+            .proof()
     }
 
-    /// Treats records signed with these expired certificates as hearsay; returns whether there were any. Their datacenters stay known, so
-    /// that they are shown as unreachable, and dialled.
+    /// Treats records signed with these expired certificates as hearsay; returns whether there were
+    /// any. Their datacenters stay known, so that they are shown as unreachable, and dialled.
     pub fn distrust(&mut self, certificates: &BTreeSet<Vec<u8>>) -> bool {
         let mut any = false;
         for entry in self.records.values_mut() {
@@ -467,7 +531,14 @@ impl Directory {
         any
     }
 
-    fn apply(&mut self, now: Instant, unix_ms: u64, record: GatewayRecord, from: Origin, merged: &mut MergeResult) {
+    fn apply(
+        &mut self,
+        now: Instant,
+        unix_ms: u64,
+        record: GatewayRecord,
+        from: Origin,
+        merged: &mut MergeResult,
+    ) {
         if record.datacenter == self.own.datacenter && record.gateway == self.own.gateway {
             merged.own |= self.reassert(&record, unix_ms);
             return;
@@ -500,10 +571,14 @@ impl Directory {
         self.digest.take();
     }
 
-    /// Handles a received record about this gateway: from an earlier process, or from a clock that was set back. Our current record must
-    /// win everywhere. Returns whether it was raised for that.
+    /// Handles a received record about this gateway: from an earlier process, or from a clock that
+    /// was set back. Our current record must win everywhere. Returns whether it was raised for
+    /// that.
     fn reassert(&mut self, record: &GatewayRecord, unix_ms: u64) -> bool {
-        if !record.identity.is_empty() && !self.own.identity.is_empty() && record.identity != self.own.identity {
+        if !record.identity.is_empty()
+            && !self.own.identity.is_empty()
+            && record.identity != self.own.identity
+        {
             // The record of another datacenter with our name.
             return false;
         }
@@ -541,8 +616,11 @@ impl Directory {
             return false;
         }
 
-        // Two incarnations that receive the same old record must not announce different data under the same number.
-        let raised = record.incarnation.saturating_add(1 + self.birth % INCARNATION_SPREAD_MS);
+        // Two incarnations that receive the same old record must not announce different data under
+        // the same number.
+        let raised = record
+            .incarnation
+            .saturating_add(1 + self.birth % INCARNATION_SPREAD_MS);
         if !self::merge::is_plausible(raised, unix_ms) {
             // Peers would reject such a number: the record was forged to silence us.
             return false;
@@ -555,57 +633,79 @@ impl Directory {
 
     /// Gateways known through this datacenter only, other than its own.
     fn second_hand(&self, forwarder: &str) -> impl Iterator<Item = &Entry> {
-        self.records.values().filter(move |r| r.sole_source() == Some(forwarder))
+        self.records
+            .values()
+            .filter(move |r| r.sole_source() == Some(forwarder))
     }
 
     /// How many of these it knows by hearsay, by the datacenter that told it.
     fn hearsay_by_source(&self, forwarder: &str) -> BTreeMap<String, usize> {
         let mut hearsay = BTreeMap::new();
-        for first in self.second_hand(forwarder).filter_map(|entry| second_last_source(entry.sources())) {
+        for first in self
+            .second_hand(forwarder)
+            .filter_map(|entry| second_last_source(entry.sources()))
+        {
             *hearsay.entry(first.to_owned()).or_default() += 1;
         }
         hearsay
     }
 
-    /// Evicts a gateway that this datacenter alone reported, by hearsay; returns whether there was one. Chooses the one that the peer would
-    /// leave out too: see [`Directory::unsigned_to_forward`].
+    /// Evicts a gateway that this datacenter alone reported, by hearsay; returns whether there was
+    /// one. Chooses the one that the peer would leave out too: see
+    /// [`Directory::unsigned_to_forward`].
     fn evict_rumour(&mut self, forwarder: &str) -> bool {
-        let rumours = self.records.iter().filter(|(_, r)| r.sole_source() == Some(forwarder) && r.sources().len() > 1);
+        let rumours = self
+            .records
+            .iter()
+            .filter(|(_, r)| r.sole_source() == Some(forwarder) && r.sources().len() > 1);
         let last = rumours.max_by_key(|(key, r)| (r.sources().len(), *key));
-        let Some(key) = last.map(|(key, _)| key.clone()) else { return false };
+        let Some(key) = last.map(|(key, _)| key.clone()) else {
+            return false;
+        };
         self.records.remove(&key);
         self.digest.take();
         true
     }
 
-    /// Makes room for another gateway of a datacenter; returns whether there is any. Evicts the one silent for longest. A record received
-    /// second-hand evicts only others of that kind.
+    /// Makes room for another gateway of a datacenter; returns whether there is any. Evicts the one
+    /// silent for longest. A record received second-hand evicts only others of that kind.
     fn make_room(&mut self, datacenter: &str, first_hand: bool) -> bool {
         let goes = |r: &Entry| first_hand || r.sole_source().is_some();
         let there = self.records.range((datacenter.to_owned(), String::new())..);
         let there: Vec<_> = there.take_while(|((dc, _), _)| dc == datacenter).collect();
         let oldest = if there.len() >= MAX_GATEWAYS {
-            there.into_iter().filter(|(_, r)| goes(r)).min_by_key(|(_, r)| r.alive)
+            there
+                .into_iter()
+                .filter(|(_, r)| goes(r))
+                .min_by_key(|(_, r)| r.alive)
         } else if self.records.len() >= MAX_RECORDS {
-            let second_hand = self.records.iter().filter(|(_, r)| first_hand && r.sole_source().is_some());
+            let second_hand = self
+                .records
+                .iter()
+                .filter(|(_, r)| first_hand && r.sole_source().is_some());
             second_hand.min_by_key(|(_, r)| r.alive)
         } else {
             return true;
         };
-        let Some(key) = oldest.map(|(key, _)| key.clone()) else { return false };
+        let Some(key) = oldest.map(|(key, _)| key.clone()) else {
+            return false;
+        };
         self.records.remove(&key);
         true
     }
 
     /// Notes that this gateway is linked.
     pub fn linked(&mut self, now: Instant, datacenter: &str, gateway: &str) {
-        if let Some(entry) = self.records.get_mut(&(datacenter.to_owned(), gateway.to_owned())) {
+        if let Some(entry) = self
+            .records
+            .get_mut(&(datacenter.to_owned(), gateway.to_owned()))
+        {
             entry.alive = now;
         }
     }
 
-    /// Drops hearsay from these datacenters; returns whether there was any. Their own records stay, so that a readmitted one can be
-    /// dialled.
+    /// Drops hearsay from these datacenters; returns whether there was any. Their own records stay,
+    /// so that a readmitted one can be dialled.
     pub fn forget_hearsay_from(&mut self, removed: &BTreeSet<String>) -> bool {
         let before = self.records.len();
         self.records.retain(|_, r| r.forget(removed));
@@ -613,12 +713,16 @@ impl Directory {
         before != self.records.len()
     }
 
-    /// Drops expired records, and unsigned ones that were not updated for too long; returns whether there were any. `expired`: whether a
-    /// time in Unix seconds has passed.
+    /// Drops expired records, and unsigned ones that were not updated for too long; returns whether
+    /// there were any. `expired`: whether a time in Unix seconds has passed.
     pub fn expire(&mut self, now: Instant, expired: impl Fn(u64) -> bool) -> bool {
         let before = self.records.len();
         self.records.retain(|_, r| {
-            let keep = if r.combined.left { TOMBSTONE_TTL } else { UNSIGNED_RECORD_TTL };
+            let keep = if r.combined.left {
+                TOMBSTONE_TTL
+            } else {
+                UNSIGNED_RECORD_TTL
+            };
             let is_fresh = r.proof().is_some() || now.saturating_duration_since(r.alive) < keep;
             is_fresh && !expired(r.newest().until)
         });
@@ -631,13 +735,20 @@ impl Directory {
 
     /// All records, our own first.
     pub fn all_records(&self) -> Vec<GatewayRecord> {
-        std::iter::once(self.own.clone()).chain(self.records.values().map(Entry::outgoing)).collect()
+        std::iter::once(self.own.clone())
+            .chain(self.records.values().map(Entry::outgoing))
+            .collect()
     }
 
     /// All records as they are saved; the last source of each is listed.
     pub fn saved(&self) -> Vec<GatewayRecord> {
-        let own = GatewayRecord { told_by: vec![self.own.datacenter.clone()], ..self.own.clone() };
-        std::iter::once(own).chain(self.records.values().flat_map(Entry::saved)).collect()
+        let own = GatewayRecord {
+            told_by: vec![self.own.datacenter.clone()],
+            ..self.own.clone()
+        };
+        std::iter::once(own)
+            .chain(self.records.values().flat_map(Entry::saved))
+            .collect()
     }
 
     /// Equal for directories with the same records, in whatever order these arrived.
@@ -650,7 +761,8 @@ impl Directory {
         all.fold(0, |sum, record| sum ^ fingerprint(record))
     }
 
-    /// Checks the invariants of the module comment. Simulations call it after every change; the product never does.
+    /// Checks the invariants of the module comment. Simulations call it after every change; the
+    /// product never does.
     ///
     /// # Panics
     ///
@@ -658,21 +770,41 @@ impl Directory {
     pub fn check_invariants(&self) {
         let mut gateways = BTreeMap::<&str, usize>::new();
         for ((datacenter, gateway), entry) in &self.records {
-            let is_about = |record: &GatewayRecord| record.datacenter == *datacenter && record.gateway == *gateway;
-            assert!(is_about(entry.newest()) && is_about(&entry.combined), "{datacenter}/{gateway} holds {entry:?}");
-            assert!(!is_about(&self.own), "a received record about this gateway is stored: {entry:?}");
+            let is_about = |record: &GatewayRecord| {
+                record.datacenter == *datacenter && record.gateway == *gateway
+            };
+            assert!(
+                is_about(entry.newest()) && is_about(&entry.combined),
+                "{datacenter}/{gateway} holds {entry:?}"
+            );
+            assert!(
+                !is_about(&self.own),
+                "a received record about this gateway is stored: {entry:?}"
+            );
             entry.check_invariants();
             *gateways.entry(datacenter).or_default() += 1;
         }
 
-        assert!(self.records.len() <= MAX_RECORDS, "the directory has {} records", self.records.len());
+        assert!(
+            self.records.len() <= MAX_RECORDS,
+            "the directory has {} records",
+            self.records.len()
+        );
         for (datacenter, count) in gateways {
             assert!(count <= MAX_GATEWAYS, "{datacenter} has {count} gateways");
         }
 
-        assert_eq!(order(&self.own), order(&self.whole), "the announced record is outdated");
+        assert_eq!(
+            order(&self.own),
+            order(&self.whole),
+            "the announced record is outdated"
+        );
         if let Some(cached) = self.digest.get() {
-            assert_eq!(*cached, self.compute_digest(), "the cached digest is outdated");
+            assert_eq!(
+                *cached,
+                self.compute_digest(),
+                "the cached digest is outdated"
+            );
         }
     }
 }
@@ -690,7 +822,8 @@ fn order(record: &GatewayRecord) -> (u64, u64) {
     (record.incarnation, record.version)
 }
 
-/// FNV-1a hash of what identifies a record's state, mixed so that a fold by exclusive or distinguishes sets.
+/// FNV-1a hash of what identifies a record's state, mixed so that a fold by exclusive or
+/// distinguishes sets.
 fn fingerprint(record: &GatewayRecord) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut eat = |bytes: &[u8]| {

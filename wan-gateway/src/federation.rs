@@ -1,5 +1,5 @@
-//! Membership in the federation: joining, removal, certificate renewal, signed records, identities, and state shared by a datacenter's
-//! gateways.
+//! Membership in the federation: joining, removal, certificate renewal, signed records, identities,
+//! and state shared by a datacenter's gateways.
 
 pub(crate) mod identity;
 pub mod join;

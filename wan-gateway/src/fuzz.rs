@@ -22,24 +22,37 @@ pub fn token(data: &[u8]) {
         assert_eq!(Token::parse(&token.render()), Ok(token));
     }
     // One whose checksum fits.
-    let Ok(token) = Token::decode(data) else { return };
+    let Ok(token) = Token::decode(data) else {
+        return;
+    };
     if let Ok(read) = Token::parse(&token.render()) {
         assert_eq!(read, token);
         assert!(causeway_proto::name::own_datacenter(&token.datacenter).is_ok());
     }
 }
 
-/// The frames of a call (0), events of views (1), gossip (2), the file of removed datacenters (3), prefixes on TCP (4).
+/// The frames of a call (0), events of views (1), gossip (2), the file of removed datacenters (3),
+/// prefixes on TCP (4).
 pub fn frames(data: &[u8]) {
-    let Some(([kind, cut], rest)) = data.split_first_chunk::<2>() else { return };
+    let Some(([kind, cut], rest)) = data.split_first_chunk::<2>() else {
+        return;
+    };
     let cut = usize::from(*cut) + 1;
     match kind % 5 {
         0 => {
             let whole = call([rest].into_iter());
-            assert_eq!(call(rest.chunks(cut)), whole, "chunks of {cut} bytes decode to the same");
+            assert_eq!(
+                call(rest.chunks(cut)),
+                whole,
+                "chunks of {cut} bytes decode to the same"
+            );
         }
         1 => {
-            assert_eq!(events(rest.chunks(cut)), events([rest].into_iter()), "chunks of {cut} bytes decode to the same")
+            assert_eq!(
+                events(rest.chunks(cut)),
+                events([rest].into_iter()),
+                "chunks of {cut} bytes decode to the same"
+            )
         }
         2 => gossip(rest),
         3 => removed(rest),
@@ -71,18 +84,27 @@ fn call<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Call {
         loop {
             match decoder.next(&mut input) {
                 Ok(None) => break,
-                Ok(Some(Item::Head { path, status, headers })) => {
-                    let again =
-                        frame::request_head(&path, &headers).expect("what came within the bounds goes on within them");
+                Ok(Some(Item::Head {
+                    path,
+                    status,
+                    headers,
+                })) => {
+                    let again = frame::request_head(&path, &headers)
+                        .expect("what came within the bounds goes on within them");
                     assert!(again.len() <= MAX_HEAD_BYTES + 5);
                     if let Ok(request) = frame::request(path.clone(), headers.clone()) {
                         assert!(request.uri().authority().is_none());
                         let _ = causeway_proto::meta::Meta::read(request.headers());
                     }
-                    assert!(call.head.replace((path, status, headers)).is_none(), "one head");
+                    assert!(
+                        call.head.replace((path, status, headers)).is_none(),
+                        "one head"
+                    );
                 }
                 Ok(Some(Item::Data(bytes))) => call.body.extend_from_slice(&bytes),
-                Ok(Some(Item::Trailers(headers))) => assert!(call.trailers.replace(headers).is_none(), "trailers once"),
+                Ok(Some(Item::Trailers(headers))) => {
+                    assert!(call.trailers.replace(headers).is_none(), "trailers once")
+                }
                 Err(error) => {
                     call.end = Some(error);
                     return call;
@@ -109,9 +131,15 @@ fn events<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Events {
                     let mut again = Splitter::default();
                     again.push(&with_complete(&event.bytes, !mark.complete));
                     let other = again.take().map(|e| e.map(|e| e.mark));
-                    let expected = crate::calls::views::wire::EventFlags { complete: !mark.complete, ..mark };
+                    let expected = crate::calls::views::wire::EventFlags {
+                        complete: !mark.complete,
+                        ..mark
+                    };
                     assert_eq!(other, Ok(Some(expected)), "only what is changed is changed");
-                    all.push(((mark.reset, mark.complete, mark.heartbeat.is_some()), event.bytes));
+                    all.push((
+                        (mark.reset, mark.complete, mark.heartbeat.is_some()),
+                        event.bytes,
+                    ));
                 }
                 Err(error) => return (all, Some(error)),
             }
@@ -121,14 +149,24 @@ fn events<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Events {
 }
 
 fn gossip(data: &[u8]) {
-    let Ok(frame) = GossipFrame::decode(data) else { return };
+    let Ok(frame) = GossipFrame::decode(data) else {
+        return;
+    };
     let now = Instant::now();
-    let from = |datacenter| Source { datacenter, unix_ms: 1 << 40, signs: false };
+    let from = |datacenter| Source {
+        datacenter,
+        unix_ms: 1 << 40,
+        signs: false,
+    };
     let mut directory = Directory::new("dc1", "gw", 1 << 40, vec!["gw:443".to_owned()]);
     let merged = directory.merge(now, from("dc3"), frame.records.clone());
     assert!(merged.updates.len() <= frame.records.len());
     let own = directory.own();
-    assert_eq!((own.datacenter.as_str(), own.gateway.as_str(), own.left), ("dc1", "gw", false), "nobody speaks for us");
+    assert_eq!(
+        (own.datacenter.as_str(), own.gateway.as_str(), own.left),
+        ("dc1", "gw", false),
+        "nobody speaks for us"
+    );
 
     // A record that was merged before is no update.
     let digest = directory.digest();
@@ -139,25 +177,48 @@ fn gossip(data: &[u8]) {
     let mut other = Directory::new("dc2", "other", 1 << 40, Vec::new());
     other.merge(now, from("dc1"), directory.all_records());
     let received_records: Vec<_> = directory.all_records();
-    assert!(other.merge(now, from("dc1"), received_records).updates.is_empty());
+    assert!(
+        other
+            .merge(now, from("dc1"), received_records)
+            .updates
+            .is_empty()
+    );
 
     for (datacenter, _) in directory.datacenters() {
-        assert!(causeway_proto::name::datacenter(datacenter).is_ok(), "{datacenter:?}");
+        assert!(
+            causeway_proto::name::datacenter(datacenter).is_ok(),
+            "{datacenter:?}"
+        );
     }
-    let _ = (directory.graph(), directory.neighbours(), directory.dialable().count());
+    let _ = (
+        directory.graph(),
+        directory.neighbours(),
+        directory.dialable().count(),
+    );
     directory.expire(now + Duration::from_secs(365 * 86_400), |_| false);
     assert_eq!(directory.all_records().len(), 1);
 }
 
 fn removed(data: &[u8]) {
-    let Ok(received) = Membership::decode(data) else { return };
+    let Ok(received) = Membership::decode(data) else {
+        return;
+    };
     let mut known = Membership::default();
     for notice in &received.notices {
-        assert!(!known.apply_notice(notice, |_| false), "an unverified notice is not applied");
+        assert!(
+            !known.apply_notice(notice, |_| false),
+            "an unverified notice is not applied"
+        );
         known.apply_notice(notice, |_| true);
-        assert!(!known.apply_notice(notice, |_| true), "the same notice is applied only once");
+        assert!(
+            !known.apply_notice(notice, |_| true),
+            "the same notice is applied only once"
+        );
     }
-    assert_eq!(Membership::decode(known.encode_to_vec().as_slice()), Ok(known));
+    assert_eq!(
+        Membership::decode(known.encode_to_vec().as_slice()),
+        Ok(known)
+    );
 }
 
 #[cfg(test)]

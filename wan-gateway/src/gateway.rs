@@ -25,14 +25,16 @@ pub struct Dependencies {
     pub members: watch::Receiver<Members>,
 }
 
-/// Optional parts of a gateway: the authority, and state shared with the other gateways of its datacenter.
+/// Optional parts of a gateway: the authority, and state shared with the other gateways of its
+/// datacenter.
 #[derive(Debug, Clone, Default)]
 pub struct Extras {
     /// Issues certificates to new datacenters and signs removals.
     pub authority: Option<Arc<causeway_certs::authority::Authority>>,
     /// State shared by the datacenter's gateways; `None`: this gateway shares nothing.
     pub shared_state: Option<crate::federation::shared_state::SharedState>,
-    /// Takes the flows that arrive through the tunnel (see `causeway_proto::tunnel`). Without it, they are refused.
+    /// Takes the flows that arrive through the tunnel (see `causeway_proto::tunnel`). Without it,
+    /// they are refused.
     pub services: Option<Channel>,
 }
 
@@ -60,7 +62,9 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// The TCP socket cannot be opened.
-    #[error("cannot open TCP {addr}: {source}; choose another address for the gateway or stop what uses it")]
+    #[error(
+        "cannot open TCP {addr}: {source}; choose another address for the gateway or stop what uses it"
+    )]
     BindTcp {
         /// Address.
         addr: SocketAddr,

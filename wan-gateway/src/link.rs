@@ -122,9 +122,9 @@ pub use self::event::{Effect, Event, State, Target, discovered_key};
 pub use self::scheduler::{MAX_DIALS, MAX_DIALS_PER_DATACENTER, MAX_UNPROVEN_DIALS};
 use self::standby::Standby;
 pub use self::timeouts::{
-    DRAIN_IDLE_TIMEOUT, GREETING_TIMEOUT, LOST_TIMEOUT, MAX_DRAIN_TIME, MISSES_TO_SUSPECT, PROBE_INTERVAL,
-    PROBE_TIMEOUT, REDIAL_TIMEOUT, RELAY_PROBE_INTERVAL, RELAY_PROBE_TIMEOUT, STANDBY_PROBE_INTERVAL,
-    SUSPECT_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_TIMEOUT,
+    DRAIN_IDLE_TIMEOUT, GREETING_TIMEOUT, LOST_TIMEOUT, MAX_DRAIN_TIME, MISSES_TO_SUSPECT,
+    PROBE_INTERVAL, PROBE_TIMEOUT, REDIAL_TIMEOUT, RELAY_PROBE_INTERVAL, RELAY_PROBE_TIMEOUT,
+    STANDBY_PROBE_INTERVAL, SUSPECT_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_TIMEOUT,
 };
 use crate::transport::{CloseCode, TransportKind};
 
@@ -159,7 +159,8 @@ struct Conn {
     next_probe: Instant,
     /// Whether calls used the connection lately; tracked for relayed links only.
     active: bool,
-    /// When the TCP connection to the same gateway broke, if nothing sent since then has arrived: the gateway is likely dead.
+    /// When the TCP connection to the same gateway broke, if nothing sent since then has arrived:
+    /// the gateway is likely dead.
     tcp_closed_at: Option<Instant>,
     /// To be replaced: a new connection is dialled before this one is drained.
     renew: bool,
@@ -192,7 +193,9 @@ impl Conn {
 
     /// When its next timer is due.
     fn due(&self) -> Instant {
-        let probe = self.probe_sent_at.map_or(self.next_probe, |probe_sent_at| probe_sent_at + self.probe_timeout());
+        let probe = self.probe_sent_at.map_or(self.next_probe, |probe_sent_at| {
+            probe_sent_at + self.probe_timeout()
+        });
         let state = match self.state {
             State::Greeting => Some(self.since + GREETING_TIMEOUT),
             State::Draining => Some(self.drained_at()),
@@ -243,12 +246,14 @@ impl Links {
         }
     }
 
-    /// Sets whether other gateways of our datacenter are dialled at our address: any of them may have forwarded an accepted connection.
+    /// Sets whether other gateways of our datacenter are dialled at our address: any of them may
+    /// have forwarded an accepted connection.
     pub fn set_shares_address(&mut self, shares: bool) {
         self.shares_address = shares;
     }
 
-    /// Restores the result of [`Links::answered`] after a restart: these gateways are dialled as often as ones that answered.
+    /// Restores the result of [`Links::answered`] after a restart: these gateways are dialled as
+    /// often as ones that answered.
     pub fn remember(&mut self, answered: BTreeSet<String>) {
         self.remembered = answered;
     }
@@ -261,13 +266,19 @@ impl Links {
     /// When the next [`Event::Tick`] is due.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let standbys = self.standbys.values().map(Standby::due);
-        self.conns.values().map(Conn::due).chain(self.dialings.values().filter_map(Dialing::due)).chain(standbys).min()
+        self.conns
+            .values()
+            .map(Conn::due)
+            .chain(self.dialings.values().filter_map(Dialing::due))
+            .chain(standbys)
+            .min()
     }
 
     /// Processes an event.
     pub fn handle(&mut self, now: Instant, event: Event) {
-        // What to dial depends on timers and states. Most events are answers to probes and timers for the next probe: with fifty
-        // datacenters it would be expensive to check all targets for each.
+        // What to dial depends on timers and states. Most events are answers to probes and timers
+        // for the next probe: with fifty datacenters it would be expensive to check all targets for
+        // each.
         let routine = matches!(
             event,
             Event::ProbeAnswered { .. }
@@ -279,7 +290,11 @@ impl Links {
 
         match event {
             Event::Targets(targets) => self.set_targets(now, targets),
-            Event::DialFailed { key, attempt, reason } => {
+            Event::DialFailed {
+                key,
+                attempt,
+                reason,
+            } => {
                 for standby in self.standbys.values_mut() {
                     standby.ended(now, attempt, &reason, &mut self.rng);
                 }
@@ -287,15 +302,24 @@ impl Links {
                     dialing.failed(now, attempt, reason, &mut self.rng);
                 }
             }
-            Event::Connected { conn, dialled, datacenter, kind } => {
-                self.on_connected(now, conn, dialled, datacenter, kind)
-            }
-            Event::Greeting { conn, gateway, incarnation } => self.on_greeting(now, conn, gateway, incarnation),
+            Event::Connected {
+                conn,
+                dialled,
+                datacenter,
+                kind,
+            } => self.on_connected(now, conn, dialled, datacenter, kind),
+            Event::Greeting {
+                conn,
+                gateway,
+                incarnation,
+            } => self.on_greeting(now, conn, gateway, incarnation),
             Event::ProbeAnswered { conn, rtt } => self.on_sign_of_life(now, conn, rtt, now),
             Event::Acknowledged { conn, rtt, since } => self.on_sign_of_life(now, conn, rtt, since),
             Event::Doubted { conn } => {
-                if let Some(conn) =
-                    self.conns.get_mut(&conn).filter(|c| c.state == State::Up && c.probe_sent_at.is_none())
+                if let Some(conn) = self
+                    .conns
+                    .get_mut(&conn)
+                    .filter(|c| c.state == State::Up && c.probe_sent_at.is_none())
                 {
                     conn.next_probe = conn.next_probe.min(now);
                 }
@@ -307,8 +331,15 @@ impl Links {
             }
             Event::Drained { conn } => {
                 // A response that was written may not have arrived yet.
-                let is_empty = |c: &Conn| c.transferred.is_none_or(|at| now >= at + DRAIN_IDLE_TIMEOUT);
-                if self.conns.get(&conn).is_some_and(|c| c.state == State::Draining && is_empty(c)) {
+                let is_empty = |c: &Conn| {
+                    c.transferred
+                        .is_none_or(|at| now >= at + DRAIN_IDLE_TIMEOUT)
+                };
+                if self
+                    .conns
+                    .get(&conn)
+                    .is_some_and(|c| c.state == State::Draining && is_empty(c))
+                {
                     self.drop_conn(conn, CloseCode::Superseded);
                 }
             }
@@ -332,7 +363,13 @@ impl Links {
             Event::Tick => self.on_tick(now),
         }
 
-        if !routine || self.effects.iter().skip(before).any(|e| !matches!(e, Effect::Probe(_))) {
+        if !routine
+            || self
+                .effects
+                .iter()
+                .skip(before)
+                .any(|e| !matches!(e, Effect::Probe(_)))
+        {
             self.follow_peer_drains(now);
             self.schedule_dials(now);
         }
@@ -353,7 +390,8 @@ impl Links {
         }
     }
 
-    /// Checks the invariants of the module comment. Simulations call it after every step; the product never does.
+    /// Checks the invariants of the module comment. Simulations call it after every step; the
+    /// product never does.
     ///
     /// # Panics
     ///
@@ -361,31 +399,65 @@ impl Links {
     pub fn check_invariants(&self) {
         let mut dialled_links = BTreeSet::new();
         for (id, conn) in &self.conns {
-            assert_ne!(conn.datacenter, self.own, "connection {id} leads to our own datacenter");
-            assert_ne!(conn.state, State::Closed, "connection {id} is kept although it is closed");
+            assert_ne!(
+                conn.datacenter, self.own,
+                "connection {id} leads to our own datacenter"
+            );
+            assert_ne!(
+                conn.state,
+                State::Closed,
+                "connection {id} is kept although it is closed"
+            );
 
             let is_silent = matches!(conn.state, State::Suspected | State::Lost);
             let is_established = is_silent || conn.state == State::Up;
             if conn.state != State::Draining {
-                assert_eq!(conn.gateway.is_some(), is_established, "the state contradicts the greeting: {conn:?}");
+                assert_eq!(
+                    conn.gateway.is_some(),
+                    is_established,
+                    "the state contradicts the greeting: {conn:?}"
+                );
             }
-            assert!(!is_silent || conn.misses > 0, "suspected without a missed probe: {conn:?}");
+            assert!(
+                !is_silent || conn.misses > 0,
+                "suspected without a missed probe: {conn:?}"
+            );
 
             if conn.dialled.is_none() {
-                assert!(conn.expected.is_none() && !conn.renew, "accepted, but treated as dialled: {conn:?}");
+                assert!(
+                    conn.expected.is_none() && !conn.renew,
+                    "accepted, but treated as dialled: {conn:?}"
+                );
             } else if is_established {
-                let is_first = dialled_links.insert((&conn.datacenter, &conn.gateway, conn.kind.class()));
-                assert!(is_first, "a second dialled link of one class to a gateway: {conn:?}");
+                let is_first =
+                    dialled_links.insert((&conn.datacenter, &conn.gateway, conn.kind.class()));
+                assert!(
+                    is_first,
+                    "a second dialled link of one class to a gateway: {conn:?}"
+                );
             }
         }
 
-        let attempts: Vec<(&str, bool)> = self.dialings.values().filter_map(Dialing::attempt_in_flight).collect();
+        let attempts: Vec<(&str, bool)> = self
+            .dialings
+            .values()
+            .filter_map(Dialing::attempt_in_flight)
+            .collect();
         let unproven = attempts.iter().filter(|(_, answered)| !answered).count();
         assert!(attempts.len() <= MAX_DIALS, "too many dials: {attempts:?}");
-        assert!(unproven <= MAX_UNPROVEN_DIALS, "too many dials to unproven gateways: {attempts:?}");
+        assert!(
+            unproven <= MAX_UNPROVEN_DIALS,
+            "too many dials to unproven gateways: {attempts:?}"
+        );
         for (datacenter, _) in &attempts {
-            let count = attempts.iter().filter(|(other, _)| other == datacenter).count();
-            assert!(count <= MAX_DIALS_PER_DATACENTER, "{count} dials to {datacenter}");
+            let count = attempts
+                .iter()
+                .filter(|(other, _)| other == datacenter)
+                .count();
+            assert!(
+                count <= MAX_DIALS_PER_DATACENTER,
+                "{count} dials to {datacenter}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Transports of links: a QUIC connection, or HTTP/2 in TLS over TCP, direct, through a proxy, or relayed by other datacenters.
+//! Transports of links: a QUIC connection, or HTTP/2 in TLS over TCP, direct, through a proxy, or
+//! relayed by other datacenters.
 //!
 //! Either end opens a stream for each call; gossip and probes are sent beside them.
 
@@ -55,7 +56,8 @@ pub enum End {
     Gone,
     /// Timed out here. That points to the network, not to the peer.
     Silent,
-    /// The peer has a newer connection to this gateway. Dial again later only, or the two would replace each other forever.
+    /// The peer has a newer connection to this gateway. Dial again later only, or the two would
+    /// replace each other forever.
     Superseded,
     /// The peer is of our own datacenter, which is not linked.
     OwnSite,
@@ -65,7 +67,8 @@ pub enum End {
     NameTaken,
     /// The peer rejects our certificate: dial less and less often until it is replaced.
     Distrusted,
-    /// As [`End::Distrusted`], because the certificate is not valid at the time of the peer's clock.
+    /// As [`End::Distrusted`], because the certificate is not valid at the time of the peer's
+    /// clock.
     Untimely,
 }
 
@@ -135,7 +138,8 @@ impl TransportKind {
         }
     }
 
-    /// Preference class: calls take the lowest class that works. One link of each class is kept to a gateway.
+    /// Preference class: calls take the lowest class that works. One link of each class is kept to
+    /// a gateway.
     pub fn class(self) -> u8 {
         match self {
             Self::Quic => 0,
@@ -159,7 +163,8 @@ pub struct DelayedTransport {
     pub after: Duration,
 }
 
-/// Replaces rustls' text for a connection that ended without `close_notify`, which links to its manual.
+/// Replaces rustls' text for a connection that ended without `close_notify`, which links to its
+/// manual.
 pub(crate) const BROKEN_OFF: &str = "the connection was reset by the peer or a middlebox";
 
 /// Why a connection ended.
@@ -174,13 +179,20 @@ pub(crate) struct DisconnectReason {
 
 impl DisconnectReason {
     pub(crate) fn gone(reason: impl ToString) -> Self {
-        Self { end: End::Gone, reason: reason.to_string() }
+        Self {
+            end: End::Gone,
+            reason: reason.to_string(),
+        }
     }
 
-    /// A socket error. If the kernel gave up sending, the peer said nothing, which is [`End::Silent`].
+    /// A socket error. If the kernel gave up sending, the peer said nothing, which is
+    /// [`End::Silent`].
     pub(crate) fn failed(error: std::io::Error) -> Self {
         use std::io::ErrorKind::{HostUnreachable, NetworkDown, NetworkUnreachable, TimedOut};
-        let silent = matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable | NetworkDown);
+        let silent = matches!(
+            error.kind(),
+            TimedOut | HostUnreachable | NetworkUnreachable | NetworkDown
+        );
         let DialError { fault, text } = error.into();
         let end = match fault {
             Fault::Distrusted => End::Distrusted,
@@ -194,36 +206,48 @@ impl DisconnectReason {
     /// The peer closed the connection with this code.
     pub(crate) fn by_peer(code: u64) -> Self {
         let (end, reason) = match code {
-            c if c == CloseCode::Stopping as u64 => {
-                (End::Gone, "closed by the other gateway: it stops, or another link took its place")
-            }
-            c if c == CloseCode::Superseded as u64 => {
-                (End::Superseded, "closed by the other gateway: it has a newer link with this one")
-            }
-            c if c == CloseCode::OwnSite as u64 => {
-                (End::OwnSite, "closed by the other gateway: it is of the same datacenter")
-            }
-            c if c == CloseCode::Identity as u64 => {
-                (End::Gone, "refused by the peer: this gateway's certificate names another datacenter or domain")
-            }
-            c if c == CloseCode::Silent as u64 => {
-                (End::Gone, "closed by the other gateway: it heard nothing from this one for too long")
-            }
-            c if c == CloseCode::Full as u64 => {
-                (End::Gone, "refused by the peer: it has too many links, altogether or with this datacenter")
-            }
-            c if c == CloseCode::Removed as u64 => {
-                (End::Refused, "refused by the peer: this datacenter was removed from the federation")
-            }
-            c if c == CloseCode::NameTaken as u64 => {
-                (End::NameTaken, "refused by the peer: another datacenter uses the name of this one")
-            }
-            c if c == CloseCode::Distrusted as u64 => {
-                (End::Gone, "refused by the peer: our certificate is no longer valid")
-            }
+            c if c == CloseCode::Stopping as u64 => (
+                End::Gone,
+                "closed by the other gateway: it stops, or another link took its place",
+            ),
+            c if c == CloseCode::Superseded as u64 => (
+                End::Superseded,
+                "closed by the other gateway: it has a newer link with this one",
+            ),
+            c if c == CloseCode::OwnSite as u64 => (
+                End::OwnSite,
+                "closed by the other gateway: it is of the same datacenter",
+            ),
+            c if c == CloseCode::Identity as u64 => (
+                End::Gone,
+                "refused by the peer: this gateway's certificate names another datacenter or domain",
+            ),
+            c if c == CloseCode::Silent as u64 => (
+                End::Gone,
+                "closed by the other gateway: it heard nothing from this one for too long",
+            ),
+            c if c == CloseCode::Full as u64 => (
+                End::Gone,
+                "refused by the peer: it has too many links, altogether or with this datacenter",
+            ),
+            c if c == CloseCode::Removed as u64 => (
+                End::Refused,
+                "refused by the peer: this datacenter was removed from the federation",
+            ),
+            c if c == CloseCode::NameTaken as u64 => (
+                End::NameTaken,
+                "refused by the peer: another datacenter uses the name of this one",
+            ),
+            c if c == CloseCode::Distrusted as u64 => (
+                End::Gone,
+                "refused by the peer: our certificate is no longer valid",
+            ),
             _ => return Self::gone(format!("closed by the other gateway (code {code})")),
         };
-        Self { end, reason: reason.to_owned() }
+        Self {
+            end,
+            reason: reason.to_owned(),
+        }
     }
 }
 

@@ -1,8 +1,13 @@
-//! Simulates federations in virtual time, by seed: the real state machines of every gateway ([`causeway_gateway::link`], [`causeway_gateway::directory`],
-//! [`causeway_gateway::directory::path`] and the decisions of gossip), on a network that delays, drops, duplicates and reorders packets, and breaks.
+//! Simulates federations in virtual time, by seed: the real state machines of every gateway
+//! ([`causeway_gateway::link`], [`causeway_gateway::directory`],
+//! [`causeway_gateway::directory::path`] and the decisions of gossip), on a network that delays,
+//! drops, duplicates and reorders packets, and breaks.
 //!
 //! `SEED=7` runs one seed, `SEEDS=5000` that many. A failure names its seed.
-#![allow(clippy::disallowed_methods, reason = "reads SEED and SEEDS, and says how long it took")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads SEED and SEEDS, and says how long it took"
+)]
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,14 +28,26 @@ fn plan(i: usize, peers: &[usize], dialable: bool) -> Plan {
         datacenter: format!("dc{i:02}"),
         gateway: "g".into(),
         peers: peers.iter().map(usize::to_string).collect(),
-        addresses: if dialable { vec![i.to_string()] } else { Vec::new() },
+        addresses: if dialable {
+            vec![i.to_string()]
+        } else {
+            Vec::new()
+        },
     }
 }
 
 /// Datacenters that only dial out, and one or two hubs that they dial.
 fn hub(datacenters: usize, hubs: usize) -> Vec<Plan> {
     let all: Vec<usize> = (0..hubs).collect();
-    (0..datacenters).map(|i| if i < hubs { plan(i, &all[..i], true) } else { plan(i, &all, false) }).collect()
+    (0..datacenters)
+        .map(|i| {
+            if i < hubs {
+                plan(i, &all[..i], true)
+            } else {
+                plan(i, &all, false)
+            }
+        })
+        .collect()
 }
 
 /// A random connected graph, dense or sparse, with walls between datacenters without an edge.
@@ -69,7 +86,12 @@ fn settle(world: &mut World, within: Duration, when: &str) -> Duration {
         reason = w.unsettled();
         reason.is_none()
     });
-    assert!(done, "{}: not settled {within:?} after {when}: {}", world.at(), reason.unwrap_or_default());
+    assert!(
+        done,
+        "{}: not settled {within:?} after {when}: {}",
+        world.at(),
+        reason.unwrap_or_default()
+    );
     world.now - began
 }
 
@@ -97,7 +119,10 @@ fn fault(world: &mut World) {
         }
         10 => {
             let servers: Vec<Server> = (0..world.rng.random_range(0..4_u32))
-                .map(|s| Server { name: format!("s{s}"), address: String::new() })
+                .map(|s| Server {
+                    name: format!("s{s}"),
+                    address: String::new(),
+                })
                 .collect();
             let now = world.now;
             if world.gateways[i].alive {
@@ -107,8 +132,13 @@ fn fault(world: &mut World) {
         }
         // Stops a process, which then continues as if nothing had happened.
         11 => world.pause(i, long),
-        // Lets the wall clock jump. Later incarnations have other numbers; nothing else may depend on it.
-        _ => world.gateways[i].clock = world.rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS),
+        // Lets the wall clock jump. Later incarnations have other numbers; nothing else may depend
+        // on it.
+        _ => {
+            world.gateways[i].clock = world
+                .rng
+                .random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS)
+        }
     }
 }
 
@@ -128,10 +158,20 @@ fn weather(seed: u64) -> SeedSummary {
         1 => (hub(datacenters, 2), BTreeSet::new()),
         _ => random(&mut rng, datacenters),
     };
-    run(seed, plans, walls, Duration::from_secs(rng.random_range(5..30)))
+    run(
+        seed,
+        plans,
+        walls,
+        Duration::from_secs(rng.random_range(5..30)),
+    )
 }
 
-fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Duration) -> SeedSummary {
+fn run(
+    seed: u64,
+    plans: Vec<Plan>,
+    walls: BTreeSet<(usize, usize)>,
+    faults: Duration,
+) -> SeedSummary {
     let mut world = World::new(seed, plans, walls);
     let first = settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
     let mut next = world.now;
@@ -152,13 +192,32 @@ fn run(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>, faults: Dur
         false
     };
     world.run(Duration::from_secs(8), quiet);
-    settle(&mut world, CONVERGENCE_TIMEOUT, "what was broken was given up");
+    settle(
+        &mut world,
+        CONVERGENCE_TIMEOUT,
+        "what was broken was given up",
+    );
 
     let digest = world.gateways[0].digest();
     world.run(Duration::from_secs(3), quiet);
-    assert_eq!(world.unsettled(), None, "{}: it did not stay settled", world.at());
-    assert_eq!(world.gateways[0].digest(), digest, "{}: news without a cause", world.at());
-    SeedSummary { first, last, events: world.count, turned: world.turned }
+    assert_eq!(
+        world.unsettled(),
+        None,
+        "{}: it did not stay settled",
+        world.at()
+    );
+    assert_eq!(
+        world.gateways[0].digest(),
+        digest,
+        "{}: news without a cause",
+        world.at()
+    );
+    SeedSummary {
+        first,
+        last,
+        events: world.count,
+        turned: world.turned,
+    }
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -216,26 +275,42 @@ fn a_death_is_known_everywhere_within_three_seconds() {
     let mut worst = Duration::ZERO;
     for seed in seeds(6) {
         let datacenters = if seed == 0 { 50 } else { 12 };
-        let mut world = World::new(seed, hub(datacenters, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        let mut world = World::new(
+            seed,
+            hub(datacenters, 1 + usize::from(seed % 2 == 1)),
+            BTreeSet::new(),
+        );
         settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
         world.loss = 0.05;
         world.run(Duration::from_secs(5), |_| false);
         let dead = world.rng.random_range(2..datacenters);
         world.kill(dead, None);
         let began = world.now;
-        let known = world.run(FAILURE_DETECTION_TIMEOUT, |w| w.gateways_reaching(dead).is_empty());
-        assert!(known, "{}: {:?} still have a way to {dead}", world.at(), world.gateways_reaching(dead));
+        let known = world.run(FAILURE_DETECTION_TIMEOUT, |w| {
+            w.gateways_reaching(dead).is_empty()
+        });
+        assert!(
+            known,
+            "{}: {:?} still have a way to {dead}",
+            world.at(),
+            world.gateways_reaching(dead)
+        );
         worst = worst.max(world.now - began);
     }
     println!("known everywhere after {worst:?} at the latest");
 }
 
-/// Each gateway applies a removal as soon as it receives it, and the others continue without that datacenter.
+/// Each gateway applies a removal as soon as it receives it, and the others continue without that
+/// datacenter.
 #[test]
 fn a_removed_datacenter_has_no_link_and_no_path() {
     for seed in seeds(6) {
         let datacenters = 8;
-        let mut world = World::new(seed, hub(datacenters, 1 + usize::from(seed % 2 == 1)), BTreeSet::new());
+        let mut world = World::new(
+            seed,
+            hub(datacenters, 1 + usize::from(seed % 2 == 1)),
+            BTreeSet::new(),
+        );
         settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
         world.remove(datacenters - 1, 0);
         world.run(Duration::from_secs(10), |w| {
@@ -243,7 +318,11 @@ fn a_removed_datacenter_has_no_link_and_no_path() {
             false
         });
         settle(&mut world, CONVERGENCE_TIMEOUT, "the removal");
-        assert!(world.gateways_reaching(datacenters - 1).is_empty(), "{}: it is still reached", world.at());
+        assert!(
+            world.gateways_reaching(datacenters - 1).is_empty(),
+            "{}: it is still reached",
+            world.at()
+        );
     }
 }
 
@@ -252,7 +331,11 @@ fn a_removed_datacenter_has_no_link_and_no_path() {
 fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
     let datacenters = usize::try_from(number("SITES").unwrap_or(6)).unwrap();
     let began = Instant::now();
-    let mut world = World::new(number("SEED").unwrap_or(1), hub(datacenters, 1), BTreeSet::new());
+    let mut world = World::new(
+        number("SEED").unwrap_or(1),
+        hub(datacenters, 1),
+        BTreeSet::new(),
+    );
     settle(&mut world, CONVERGENCE_TIMEOUT, "the start");
     world.loss = 0.05;
     let mut suspicions = 0;
@@ -260,14 +343,24 @@ fn nobody_is_falsely_dead_for_an_hour_at_five_percent_loss() {
         for i in 0..datacenters {
             let reached = w.gateways_reaching(i);
             suspicions += usize::from(reached.len() < datacenters - 1);
-            assert_eq!(reached.len(), datacenters - 1, "{}: {i} is thought dead by some", w.at());
+            assert_eq!(
+                reached.len(),
+                datacenters - 1,
+                "{}: {i} is thought dead by some",
+                w.at()
+            );
         }
         false
     });
-    println!("{datacenters} sites, {} happenings in {:?}, {suspicions} false deaths", world.count, began.elapsed());
+    println!(
+        "{datacenters} sites, {} happenings in {:?}, {suspicions} false deaths",
+        world.count,
+        began.elapsed()
+    );
 }
 
-/// Twenty datacenters form a full mesh at 5 % loss. Five of them stop or start every two seconds, among them the only configured peers.
+/// Twenty datacenters form a full mesh at 5 % loss. Five of them stop or start every two seconds,
+/// among them the only configured peers.
 #[test]
 fn flapping_datacenters_disturb_no_links_of_the_others() {
     const COUNT: usize = 20;
@@ -306,7 +399,11 @@ fn flapping_datacenters_disturb_no_links_of_the_others() {
             });
         }
         let per_restart = (world.quic_connections_made() - made_before) / (FLAPPING * RESTARTS);
-        assert!(per_restart < 3 * COUNT, "{}: {per_restart} connections for each restart", world.at());
+        assert!(
+            per_restart < 3 * COUNT,
+            "{}: {per_restart} connections for each restart",
+            world.at()
+        );
 
         world.run(Duration::from_secs(15), |_| false);
         world.loss = 0.0;
@@ -315,7 +412,11 @@ fn flapping_datacenters_disturb_no_links_of_the_others() {
         assert_eq!(world.unsettled(), None, "{}", world.at());
         for i in 0..COUNT {
             let open = world.quic_connections_at(i);
-            assert!(open <= 2 * COUNT + 2, "{}: {open} connections are open at {i}", world.at());
+            assert!(
+                open <= 2 * COUNT + 2,
+                "{}: {open} connections are open at {i}",
+                world.at()
+            );
         }
     }
 }

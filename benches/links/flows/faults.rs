@@ -28,8 +28,14 @@ const IN_FLIGHT_TIME: Duration = Duration::from_millis(200);
 /// The memory of a process, in kB.
 fn memory(pid: u32) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
-    line.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(f64::NAN)
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .unwrap_or_default();
+    line.split_whitespace()
+        .next()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(f64::NAN)
 }
 
 /// Opens a connection, and waits for a response.
@@ -44,9 +50,15 @@ fn open(at: SocketAddr, count: usize) -> Vec<TcpStream> {
     let part = |n: usize| (0..n).map(|_| answered(at)).collect::<Vec<_>>();
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..CONCURRENCY)
-            .map(|n| scope.spawn(move || part(count / CONCURRENCY + usize::from(n < count % CONCURRENCY))))
+            .map(|n| {
+                scope
+                    .spawn(move || part(count / CONCURRENCY + usize::from(n < count % CONCURRENCY)))
+            })
             .collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .collect()
     })
 }
 
@@ -56,33 +68,58 @@ fn alive(streams: &mut [TcpStream]) -> usize {
         let size = streams.len().div_ceil(CONCURRENCY).max(1);
         let threads: Vec<_> = streams
             .chunks_mut(size)
-            .map(|part| scope.spawn(|| part.iter_mut().filter_map(|stream| round_trip(stream).ok()).count()))
+            .map(|part| {
+                scope.spawn(|| {
+                    part.iter_mut()
+                        .filter_map(|stream| round_trip(stream).ok())
+                        .count()
+                })
+            })
             .collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .sum()
     })
 }
 
-/// The memory per idle connection in the process with the highest usage, and the impact on the latency of other connections.
+/// The memory per idle connection in the process with the highest usage, and the impact on the
+/// latency of other connections.
 pub(super) fn idle(subject: &Subject, route: &Route, table: &mut Table) {
     let count = number("IDLE", 2000);
     subject.within("dc1", || drop(open(route.at, count.min(200))));
     let alone = subject.within("dc1", || load::questions(route.at));
     let before: Vec<f64> = route.pids.iter().map(|pid| memory(*pid)).collect();
     let connections = subject.within("dc1", || open(route.at, count));
-    let each: Vec<f64> =
-        route.pids.iter().zip(&before).map(|(pid, before)| (memory(*pid) - before) / count as f64).collect();
+    let each: Vec<f64> = route
+        .pids
+        .iter()
+        .zip(&before)
+        .map(|(pid, before)| (memory(*pid) - before) / count as f64)
+        .collect();
     let worst = each.iter().copied().fold(0.0, f64::max);
     if !route.pids.is_empty() {
-        table.add(Goal(9, "20"), &format!("one of {count} idle connections, in any process, kB"), route, worst);
+        table.add(
+            Goal(9, "20"),
+            &format!("one of {count} idle connections, in any process, kB"),
+            route,
+            worst,
+        );
         println!("{:16}by process: {each:.1?}", "");
     }
     let beside = subject.within("dc1", || load::questions(route.at));
     let more = percentile(&beside, 99) - percentile(&alone, 99);
-    table.add(Goal(9, "0"), &format!("what {count} idle connections add to the p99 of another, ms"), route, more);
+    table.add(
+        Goal(9, "0"),
+        &format!("what {count} idle connections add to the p99 of another, ms"),
+        route,
+        more,
+    );
     drop(connections);
 }
 
-/// Waits until a counter of the service has increased by this amount; returns false after a timeout.
+/// Waits until a counter of the service has increased by this amount; returns false after a
+/// timeout.
 fn grows(counter: &AtomicU64, from: u64, by: u64) -> bool {
     let began = Instant::now();
     while counter.load(Ordering::SeqCst) < from + by {
@@ -124,26 +161,51 @@ pub(super) fn ends(subject: &Subject, route: &Route, table: &mut Table) {
         load::reset(stream);
         grows(&load::RESET, before, 1)
     };
-    let passed = subject.within("dc1", || [caller_ends(), service_ends(), service_aborts(), caller_aborts()]);
+    let passed = subject.within("dc1", || {
+        [
+            caller_ends(),
+            service_ends(),
+            service_aborts(),
+            caller_aborts(),
+        ]
+    });
     let count = passed.iter().filter(|passed| **passed).count();
-    table.add(Goal(14, "4"), "ends and resets, of 4, that arrive as they are", route, count as f64);
+    table.add(
+        Goal(14, "4"),
+        "ends and resets, of 4, that arrive as they are",
+        route,
+        count as f64,
+    );
 }
 
 /// The number of idle connections that are lost in a partition.
 pub(super) fn cut(subject: &Subject, routes: &[&Route], table: &mut Table) {
-    let mut connections: Vec<Vec<TcpStream>> =
-        routes.iter().map(|route| subject.within("dc1", || open(route.at, IDLE_CONNECTIONS))).collect();
+    let mut connections: Vec<Vec<TcpStream>> = routes
+        .iter()
+        .map(|route| subject.within("dc1", || open(route.at, IDLE_CONNECTIONS)))
+        .collect();
     let seconds = number("LONG", 40);
     subject.pair.cut(true);
     harness::pace_until(Instant::now() + Duration::from_secs(seconds as u64));
     subject.pair.cut(false);
     let live: Vec<usize> = std::thread::scope(|scope| {
-        let threads: Vec<_> = connections.iter_mut().map(|connections| scope.spawn(|| alive(connections))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        let threads: Vec<_> = connections
+            .iter_mut()
+            .map(|connections| scope.spawn(|| alive(connections)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
     });
     for (route, live) in routes.iter().zip(live) {
         let name = format!("of {IDLE_CONNECTIONS} idle connections, lost by a cut of {seconds} s");
-        table.add(Goal(10, "0"), &name, route, (IDLE_CONNECTIONS - live) as f64);
+        table.add(
+            Goal(10, "0"),
+            &name,
+            route,
+            (IDLE_CONNECTIONS - live) as f64,
+        );
     }
 }
 
@@ -177,25 +239,36 @@ impl Busy {
                 stream.write_all(b"D").unwrap();
                 while !stop.load(Ordering::Relaxed) {
                     let got = stream.read(&mut buffer).unwrap_or(0);
-                    let right = buffer[..got].iter().zip(place..).all(|(byte, at)| *byte == load::pattern(at));
+                    let right = buffer[..got]
+                        .iter()
+                        .zip(place..)
+                        .all(|(byte, at)| *byte == load::pattern(at));
                     if got == 0 || !right {
                         return flow.lost.store(true, Ordering::SeqCst);
                     }
                     place += got as u64;
-                    flow.last.store(began.elapsed().as_millis() as u64, Ordering::SeqCst);
+                    flow.last
+                        .store(began.elapsed().as_millis() as u64, Ordering::SeqCst);
                 }
             })
         };
         let threads = flows.iter().map(read).collect();
-        Self { began, stop, flows, threads }
+        Self {
+            began,
+            stop,
+            flows,
+            threads,
+        }
     }
 
-    /// Returns the seconds until all remaining connections have received data again; at least [`IN_FLIGHT_TIME`].
+    /// Returns the seconds until all remaining connections have received data again; at least
+    /// [`IN_FLIGHT_TIME`].
     fn resumed(&self) -> f64 {
         let now = Instant::now();
         let since = (now.duration_since(self.began) + IN_FLIGHT_TIME).as_millis() as u64;
-        let waits =
-            |flow: &Arc<Checked>| !flow.lost.load(Ordering::SeqCst) && flow.last.load(Ordering::SeqCst) <= since;
+        let waits = |flow: &Arc<Checked>| {
+            !flow.lost.load(Ordering::SeqCst) && flow.last.load(Ordering::SeqCst) <= since
+        };
         while self.flows.iter().any(waits) {
             if now.elapsed() > FLOW_TIMEOUT {
                 return f64::NAN;
@@ -211,7 +284,10 @@ impl Busy {
         for thread in self.threads {
             let _ = thread.join();
         }
-        self.flows.iter().filter(|flow| flow.lost.load(Ordering::SeqCst)).count()
+        self.flows
+            .iter()
+            .filter(|flow| flow.lost.load(Ordering::SeqCst))
+            .count()
     }
 }
 
@@ -234,7 +310,12 @@ pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
     let busy = subject.within("dc1", || Busy::start(route.at));
     busy.resumed();
     let mut stall = |fault: &str, seconds: f64| {
-        table.add(Goal(10, "2"), &format!("{fault}: until all of {FLOWS} busy connections go on, s"), route, seconds);
+        table.add(
+            Goal(10, "2"),
+            &format!("{fault}: until all of {FLOWS} busy connections go on, s"),
+            route,
+            seconds,
+        );
     };
     for gateway in ["dc1-gateway", "dc2-gateway"] {
         subject.terminate(gateway);
@@ -266,5 +347,10 @@ pub(super) fn faults(subject: &mut Subject, route: &Route, table: &mut Table) {
     stall(&format!("a cut of {seconds} s over"), busy.resumed());
     let live = subject.within("dc1", || alive(&mut idle));
     let name = format!("of {count} idle and {FLOWS} busy connections, lost by all of these faults");
-    table.add(Goal(10, "0"), &name, route, (count - live + busy.end()) as f64);
+    table.add(
+        Goal(10, "0"),
+        &name,
+        route,
+        (count - live + busy.end()) as f64,
+    );
 }

@@ -1,4 +1,5 @@
-//! The client and server applications, and their measurements. All of this runs in the network namespace of its datacenter.
+//! The client and server applications, and their measurements. All of this runs in the network
+//! namespace of its datacenter.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -25,7 +26,8 @@ const MEASUREMENT_TIME: Duration = Duration::from_secs(6);
 pub(super) const CALLS: usize = 100;
 const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Bytes that were received after the service had closed its direction, and connections that clients reset.
+/// Bytes that were received after the service had closed its direction, and connections that
+/// clients reset.
 pub(super) static AFTER_END: AtomicU64 = AtomicU64::new(0);
 pub(super) static RESET: AtomicU64 = AtomicU64::new(0);
 
@@ -34,13 +36,16 @@ pub(super) fn pattern(at: u64) -> u8 {
     (at / 8).to_le_bytes()[(at % 8) as usize]
 }
 
-/// Echoes 256 bytes at a time, and sends `bye` after the client has closed its direction. Special requests begin with `D` (send endless
-/// data, see [`pattern`]), `E` (close this direction) or `R` (reset the connection).
+/// Echoes 256 bytes at a time, and sends `bye` after the client has closed its direction. Special
+/// requests begin with `D` (send endless data, see [`pattern`]), `E` (close this direction) or `R`
+/// (reset the connection).
 pub(super) fn serve(listener: &TcpListener) {
     for stream in listener.incoming() {
         let Ok(stream) = stream else { return };
         // Use small stacks, as there are thousands of idle connections.
-        let _ = std::thread::Builder::new().stack_size(96 << 10).spawn(move || talk(stream));
+        let _ = std::thread::Builder::new()
+            .stack_size(96 << 10)
+            .spawn(move || talk(stream));
     }
 }
 
@@ -129,13 +134,19 @@ pub(super) fn many_at_once(at: SocketAddr) -> (usize, f64) {
     std::thread::scope(|scope| {
         for _ in 0..CONCURRENCY {
             scope.spawn(|| {
-                while left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok() {
+                while left
+                    .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
+                    .is_ok()
+                {
                     round_trip(&mut connect(at)).unwrap();
                 }
             });
         }
     });
-    (TOTAL_CONNECTIONS, TOTAL_CONNECTIONS as f64 / began.elapsed().as_secs_f64())
+    (
+        TOTAL_CONNECTIONS,
+        TOTAL_CONNECTIONS as f64 / began.elapsed().as_secs_f64(),
+    )
 }
 
 /// Connections that receive data as fast as possible.
@@ -157,17 +168,26 @@ impl Bulk {
                 let mut buffer = vec![0; 256 << 10];
                 stream.write_all(b"D").unwrap();
                 while !stop.load(Ordering::Relaxed) {
-                    let Ok(n @ 1..) = stream.read(&mut buffer) else { return };
+                    let Ok(n @ 1..) = stream.read(&mut buffer) else {
+                        return;
+                    };
                     taken.fetch_add(n as u64, Ordering::Relaxed);
                 }
             })
         };
         let threads = taken.iter().map(reader).collect();
-        Self { stop, taken, threads }
+        Self {
+            stop,
+            taken,
+            threads,
+        }
     }
 
     fn read(&self) -> Vec<f64> {
-        self.taken.iter().map(|taken| taken.load(Ordering::Relaxed) as f64).collect()
+        self.taken
+            .iter()
+            .map(|taken| taken.load(Ordering::Relaxed) as f64)
+            .collect()
     }
 
     fn end(self) {
@@ -201,10 +221,21 @@ pub(super) fn bulk(at: SocketAddr, flows: usize) -> Rates {
     let seconds = began.elapsed().as_secs_f64();
     let after = bulk.read();
     bulk.end();
-    let taken: Vec<f64> = after.iter().zip(&before).map(|(after, before)| after - before).collect();
-    let (sum, squares): (f64, f64) = taken.iter().fold((0.0, 0.0), |(a, b), n| (a + n, b + n * n));
+    let taken: Vec<f64> = after
+        .iter()
+        .zip(&before)
+        .map(|(after, before)| after - before)
+        .collect();
+    let (sum, squares): (f64, f64) = taken
+        .iter()
+        .fold((0.0, 0.0), |(a, b), n| (a + n, b + n * n));
     let fairness = sum * sum / squares.max(1.0) / taken.len() as f64;
-    Rates { mbit: sum * 8.0 / seconds / 1e6, fairness, beside, bytes: after.iter().sum() }
+    Rates {
+        mbit: sum * 8.0 / seconds / 1e6,
+        fairness,
+        beside,
+        bytes: after.iter().sum(),
+    }
 }
 
 /// The throughput of two connections that share the link, in Mbit/s.
@@ -252,8 +283,13 @@ pub(super) fn calls(port: u16) -> Vec<f64> {
 /// First DNS queries for services of the other datacenter.
 pub(super) fn names(port: u16, names: &[String]) -> Vec<f64> {
     steadily(|n| {
-        let reply =
-            dns::query_within(port, &format!("{}.service.dc2.consul.", names[n]), RecordType::A, FLOW_TIMEOUT).unwrap();
+        let reply = dns::query_within(
+            port,
+            &format!("{}.service.dc2.consul.", names[n]),
+            RecordType::A,
+            FLOW_TIMEOUT,
+        )
+        .unwrap();
         assert_eq!(reply.answers.len(), 1, "{}: {:?}", names[n], reply.code);
     })
 }
@@ -263,7 +299,9 @@ pub(super) fn links(port: u16) -> Vec<f64> {
     let began = Instant::now();
     let rtt = |n: usize| {
         harness::pace_until(began + CALL_INTERVAL * u32::try_from(n).unwrap());
-        let federation: Value = http::request(port, "GET", "/v1/internal/federation", b"").json().unwrap();
+        let federation: Value = http::request(port, "GET", "/v1/internal/federation", b"")
+            .json()
+            .unwrap();
         let links = federation["Sites"]
             .as_array()
             .into_iter()
@@ -278,20 +316,27 @@ pub(super) fn links(port: u16) -> Vec<f64> {
 /// The latency of requests on a single connection.
 pub(super) fn questions(at: SocketAddr) -> Vec<f64> {
     let mut stream = connect(at);
-    (0..CALLS).map(|_| round_trip(&mut stream).unwrap()).collect()
+    (0..CALLS)
+        .map(|_| round_trip(&mut stream).unwrap())
+        .collect()
 }
 
 /// The round trip of UDP datagrams to the service, in ms. Lost ones count as one second.
 pub(super) fn datagrams(at: SocketAddr) -> Vec<f64> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.connect(at).unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(1)))
+        .unwrap();
     let one = |n: usize| {
         let (began, mut answer) = (Instant::now(), [0; 2048]);
         let mut datagram = [b'?'; 1200];
         datagram[..8].copy_from_slice(&n.to_be_bytes());
         socket.send(&datagram).unwrap();
-        while socket.recv(&mut answer).is_ok_and(|len| answer[..len.min(8)] != datagram[..8]) {}
+        while socket
+            .recv(&mut answer)
+            .is_ok_and(|len| answer[..len.min(8)] != datagram[..8])
+        {}
         began.elapsed().as_secs_f64() * 1000.0
     };
     // Skip the first one, which opens the session.

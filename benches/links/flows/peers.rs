@@ -46,30 +46,49 @@ impl Drop for Peers {
 fn found(variable: &str, program: &str) -> Option<PathBuf> {
     let named = std::env::var_os(variable).map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let places = std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|place| place.join(program));
+    let places = std::env::split_paths(&path)
+        .chain(["/usr/sbin".into()])
+        .map(|place| place.join(program));
     named.into_iter().chain(places).find(|file| file.is_file())
 }
 
 fn haproxy(dir: &Path) -> [(String, String); 2] {
     for kind in ["-server", "-client"] {
-        let out =
-            Command::new(causeway()).args(["tls", "cert", "create", kind, "-dc", "dc2"]).current_dir(dir).output();
+        let out = Command::new(causeway())
+            .args(["tls", "cert", "create", kind, "-dc", "dc2"])
+            .current_dir(dir)
+            .output();
         assert!(out.unwrap().status.success());
         let name = dir.join(format!("dc2{kind}-consul-0"));
         let part = |end: &str| fs::read(format!("{}{end}", name.display())).unwrap();
-        fs::write(dir.join(format!("haproxy{kind}.pem")), [part(".pem"), part("-key.pem")].concat()).unwrap();
+        fs::write(
+            dir.join(format!("haproxy{kind}.pem")),
+            [part(".pem"), part("-key.pem")].concat(),
+        )
+        .unwrap();
     }
     let ca = dir.join("consul-agent-ca.pem");
     let far = Pair::ADDRESSES[1];
     let common = "global\n  maxconn 9000\ndefaults\n  mode tcp\n  timeout connect 10s\n  timeout client 1h\n  timeout server 1h\n";
     let tls = |kind: &str| {
-        format!("crt {} ca-file {} verify required", dir.join(format!("haproxy{kind}.pem")).display(), ca.display())
+        format!(
+            "crt {} ca-file {} verify required",
+            dir.join(format!("haproxy{kind}.pem")).display(),
+            ca.display()
+        )
     };
-    let near =
-        format!("{common}listen db\n  bind 127.0.0.1:{HAPROXY}\n  server far {far}:{HAPROXY} ssl {}\n", tls("-client"));
-    let far =
-        format!("{common}listen db\n  bind {far}:{HAPROXY} ssl {}\n  server db 127.0.0.1:{PORT}\n", tls("-server"));
-    [("haproxy-near.cfg".to_owned(), near), ("haproxy-far.cfg".to_owned(), far)]
+    let near = format!(
+        "{common}listen db\n  bind 127.0.0.1:{HAPROXY}\n  server far {far}:{HAPROXY} ssl {}\n",
+        tls("-client")
+    );
+    let far = format!(
+        "{common}listen db\n  bind {far}:{HAPROXY} ssl {}\n  server db 127.0.0.1:{PORT}\n",
+        tls("-server")
+    );
+    [
+        ("haproxy-near.cfg".to_owned(), near),
+        ("haproxy-far.cfg".to_owned(), far),
+    ]
 }
 
 fn rathole() -> [(String, String); 2] {
@@ -81,18 +100,26 @@ fn rathole() -> [(String, String); 2] {
     let client = format!(
         "[client]\nremote_addr = \"{near}:2333\"\n{token}\n[client.services.db]\nlocal_addr = \"127.0.0.1:{PORT}\"\n"
     );
-    [("rathole-server.toml".to_owned(), server), ("rathole-client.toml".to_owned(), client)]
+    [
+        ("rathole-server.toml".to_owned(), server),
+        ("rathole-client.toml".to_owned(), client),
+    ]
 }
 
 impl Peers {
     pub(super) fn start(subject: &Subject) -> Self {
         let dir = Dir::new("peers");
-        let ca = Command::new(causeway()).args(["tls", "ca", "create"]).current_dir(&dir.0).output().unwrap();
+        let ca = Command::new(causeway())
+            .args(["tls", "ca", "create"])
+            .current_dir(&dir.0)
+            .output()
+            .unwrap();
         assert!(ca.status.success());
         let mut running = Vec::new();
-        for (name, variable, program, port) in
-            [("HAProxy", "HAPROXY_BIN", "haproxy", HAPROXY), ("rathole", "RATHOLE_BIN", "rathole", RATHOLE)]
-        {
+        for (name, variable, program, port) in [
+            ("HAProxy", "HAPROXY_BIN", "haproxy", HAPROXY),
+            ("rathole", "RATHOLE_BIN", "rathole", RATHOLE),
+        ] {
             if !is_selected("WAYS", name) {
                 continue;
             }
@@ -100,18 +127,29 @@ impl Peers {
                 println!("SKIP {name}: not on this machine; {variable} may name it");
                 continue;
             };
-            let files = if name == "HAProxy" { haproxy(&dir.0) } else { rathole() };
-            let mut ends = ["dc1", "dc2"].into_iter().zip(files).map(|(dc, (file, text))| {
-                let path = dir.0.join(&file);
-                fs::write(&path, text).unwrap();
-                let log = fs::File::create(path.with_extension("log")).unwrap();
-                let mut command = Command::new(&bin);
-                if name == "HAProxy" {
-                    command.args(["-db", "-f"]);
-                }
-                command.arg(&path).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-                subject.within(dc, || command.spawn()).unwrap()
-            });
+            let files = if name == "HAProxy" {
+                haproxy(&dir.0)
+            } else {
+                rathole()
+            };
+            let mut ends = ["dc1", "dc2"]
+                .into_iter()
+                .zip(files)
+                .map(|(dc, (file, text))| {
+                    let path = dir.0.join(&file);
+                    fs::write(&path, text).unwrap();
+                    let log = fs::File::create(path.with_extension("log")).unwrap();
+                    let mut command = Command::new(&bin);
+                    if name == "HAProxy" {
+                        command.args(["-db", "-f"]);
+                    }
+                    command
+                        .arg(&path)
+                        .stdin(Stdio::null())
+                        .stdout(log.try_clone().unwrap())
+                        .stderr(log);
+                    subject.within(dc, || command.spawn()).unwrap()
+                });
             let ends = [ends.next().unwrap(), ends.next().unwrap()];
             let carries = || {
                 let at = SocketAddr::from((Ipv4Addr::LOCALHOST, port));

@@ -23,16 +23,28 @@ pub(super) struct Table(Vec<Row>);
 impl Table {
     pub(super) fn add(&mut self, goal: Goal, name: &str, route: &Route, value: f64) {
         println!("  {:<10} {:>2} {name:<64} {value:>9.2}", route.name, goal.0);
-        let at = self.0.iter().position(|row| row.name == name).unwrap_or_else(|| {
-            self.0.push(Row { name: name.to_owned(), goal, values: BTreeMap::new() });
-            self.0.len() - 1
-        });
+        let at = self
+            .0
+            .iter()
+            .position(|row| row.name == name)
+            .unwrap_or_else(|| {
+                self.0.push(Row {
+                    name: name.to_owned(),
+                    goal,
+                    values: BTreeMap::new(),
+                });
+                self.0.len() - 1
+            });
         self.0[at].values.entry(route.name).or_default().push(value);
     }
 
     /// Prints the medians, sorted by target number.
     pub(super) fn print(&mut self, routes: &[&str]) {
-        println!("\n| target | figure | {} | goal |\n|{}", routes.join(" | "), "---|".repeat(routes.len() + 3));
+        println!(
+            "\n| target | figure | {} | goal |\n|{}",
+            routes.join(" | "),
+            "---|".repeat(routes.len() + 3)
+        );
         self.0.sort_by_key(|row| row.goal.0);
         for Row { name, goal, values } in &self.0 {
             let median = |route: &&str| match values.get(*route) {
@@ -40,7 +52,12 @@ impl Table {
                 None => "–".to_owned(),
             };
             let columns: Vec<String> = routes.iter().map(median).collect();
-            println!("| {} | {name} | {} | {} |", goal.0, columns.join(" | "), goal.1);
+            println!(
+                "| {} | {name} | {} | {} |",
+                goal.0,
+                columns.join(" | "),
+                goal.1
+            );
         }
     }
 }

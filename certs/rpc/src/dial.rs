@@ -36,11 +36,15 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        Self { connect: CONNECT_TIMEOUT, ping: PING_TIMEOUT }
+        Self {
+            connect: CONNECT_TIMEOUT,
+            ping: PING_TIMEOUT,
+        }
     }
 }
 
-/// Makes channels: gRPC channels over TCP, with TLS where there is material, each verified to be `role.datacenter.domain`.
+/// Makes channels: gRPC channels over TCP, with TLS where there is material, each verified to be
+/// `role.datacenter.domain`.
 #[derive(Debug, Clone)]
 pub struct Dialer(Arc<Inner>);
 
@@ -50,19 +54,26 @@ struct Inner {
     datacenter: String,
     domain: String,
     timeouts: Timeouts,
-    /// Runtime that runs the connections; `None`: the caller's, since the dialer was created outside of any.
+    /// Runtime that runs the connections; `None`: the caller's, since the dialer was created
+    /// outside of any.
     runtime: Option<Handle>,
     channels: Mutex<HashMap<(SocketAddr, Role), Channel>>,
 }
 
 impl Dialer {
-    /// A dialer for one datacenter; `tls: None`: without encryption. Its connections run on the current runtime.
+    /// A dialer for one datacenter; `tls: None`: without encryption. Its connections run on the
+    /// current runtime.
     pub fn new(tls: Option<Arc<Material>>, datacenter: &str, domain: &str) -> Self {
         Self::with_timeouts(tls, datacenter, domain, Timeouts::default())
     }
 
     /// As [`Dialer::new`], with other timeouts, such as for tests on busy machines.
-    pub fn with_timeouts(tls: Option<Arc<Material>>, datacenter: &str, domain: &str, timeouts: Timeouts) -> Self {
+    pub fn with_timeouts(
+        tls: Option<Arc<Material>>,
+        datacenter: &str,
+        domain: &str,
+        timeouts: Timeouts,
+    ) -> Self {
         Self(Arc::new(Inner {
             tls,
             datacenter: datacenter.to_owned(),
@@ -73,31 +84,45 @@ impl Dialer {
         }))
     }
 
-    /// Returns the channel to this address. It connects on the first call, reconnects after a failure, and shares a connection among all
-    /// users of the address and role. Above a thousand calls in flight it opens more connections, at 32,000 it fails with
-    /// [`causeway_proto::rejection::Reason::Overloaded`]. A connect attempt times out after 1 s, for all calls that wait for it; a
-    /// connection that is silent for 3 s ([`PING_INTERVAL`] and [`PING_TIMEOUT`]) is closed.
+    /// Returns the channel to this address. It connects on the first call, reconnects after a
+    /// failure, and shares a connection among all users of the address and role. Above a thousand
+    /// calls in flight it opens more connections, at 32,000 it fails with
+    /// [`causeway_proto::rejection::Reason::Overloaded`]. A connect attempt times out after 1 s,
+    /// for all calls that wait for it; a connection that is silent for 3 s ([`PING_INTERVAL`] and
+    /// [`PING_TIMEOUT`]) is closed.
     ///
-    /// A call with `grpc-timeout` fails with [`causeway_proto::rejection::Reason::Deadline`] if no response starts within it. A
-    /// connection lives until its last channel and last response are dropped.
+    /// A call with `grpc-timeout` fails with [`causeway_proto::rejection::Reason::Deadline`] if no
+    /// response starts within it. A connection lives until its last channel and last response are
+    /// dropped.
     pub fn channel(&self, addr: SocketAddr, role: Role) -> Channel {
         let mut channels = self.0.channels.lock();
-        channels.entry((addr, role)).or_insert_with(|| self.new_channel(addr, role)).clone()
+        channels
+            .entry((addr, role))
+            .or_insert_with(|| self.new_channel(addr, role))
+            .clone()
     }
 
-    /// As [`Dialer::channel`], on connections that are not shared: for calls that would delay others.
+    /// As [`Dialer::channel`], on connections that are not shared: for calls that would delay
+    /// others.
     pub fn dedicated_channel(&self, addr: SocketAddr, role: Role) -> Channel {
         self.new_channel(addr, role)
     }
 
     /// Drops the channels to all other addresses.
     pub fn retain(&self, addrs: &[SocketAddr]) {
-        self.0.channels.lock().retain(|(addr, _), _| addrs.contains(addr));
+        self.0
+            .channels
+            .lock()
+            .retain(|(addr, _), _| addrs.contains(addr));
     }
 
-    /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own connection; `None` without TLS.
+    /// A channel to a server's signing service for agents ([`causeway_certs::agents`]), on its own
+    /// connection; `None` without TLS.
     pub fn signing_channel(&self, addr: SocketAddr) -> Option<Channel> {
-        self.0.tls.is_some().then(|| self.new_channel_with(addr, Role::Server, false, tls_config::signing_client))
+        self.0
+            .tls
+            .is_some()
+            .then(|| self.new_channel_with(addr, Role::Server, false, tls_config::signing_client))
     }
 
     fn new_channel(&self, addr: SocketAddr, role: Role) -> Channel {
@@ -111,24 +136,41 @@ impl Dialer {
         presents_certificate: bool,
         config: impl Fn(&Arc<Material>, &Identity) -> Arc<rustls::ClientConfig>,
     ) -> Channel {
-        let expect = Identity { role, datacenter: self.0.datacenter.clone(), domain: self.0.domain.clone() };
+        let expect = Identity {
+            role,
+            datacenter: self.0.datacenter.clone(),
+            domain: self.0.domain.clone(),
+        };
         let name = expect.dns_name();
         let tls = match &self.0.tls {
             None => None,
             Some(material) => match ServerName::try_from(name.clone()) {
                 Ok(name) => {
                     let connector = config(material, &expect).into();
-                    Some(Tls { connector, name, material: material.clone(), presents_certificate })
+                    Some(Tls {
+                        connector,
+                        name,
+                        material: material.clone(),
+                        presents_certificate,
+                    })
                 }
                 Err(_) => {
                     let text = format!(
                         "{name:?} is not a DNS name, so no certificate can prove it: look at datacenter and domain"
                     );
-                    return Channel::closed(causeway_proto::rejection::Reason::Internal.status(text));
+                    return Channel::closed(
+                        causeway_proto::rejection::Reason::Internal.status(text),
+                    );
                 }
             },
         };
-        pool::channel(Target { addr, name, tls, timeouts: self.0.timeouts, runtime: self.0.runtime.clone() })
+        pool::channel(Target {
+            addr,
+            name,
+            tls,
+            timeouts: self.0.timeouts,
+            runtime: self.0.runtime.clone(),
+        })
     }
 }
 
@@ -158,7 +200,11 @@ const RUSTLS_MANUAL_LINK: &str = ": https://docs.rs/rustls/";
 impl Target {
     /// Error message: the failed operation, the peer, the causes, and a hint.
     fn error_message(&self, operation: &str, error: &(dyn Error + 'static), hint: &str) -> String {
-        let how = if self.tls.is_some() { "TLS" } else { "clear text" };
+        let how = if self.tls.is_some() {
+            "TLS"
+        } else {
+            "clear text"
+        };
         let mut text = format!("{operation} {} ({}, {how}) failed", self.addr, self.name);
 
         let mut last = String::new();
@@ -198,7 +244,9 @@ impl Target {
 fn handshake_hint(e: &std::io::Error) -> &'static str {
     use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
     match e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidMessage(_)) => "the peer does not speak TLS; it runs without certificates",
+        Some(rustls::Error::InvalidMessage(_)) => {
+            "the peer does not speak TLS; it runs without certificates"
+        }
         // Every server of ours speaks RPC; signing is a protocol of its own.
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
             "the server issues no certificates to agents; set auto_encrypt.allow_tls on the servers"
@@ -224,11 +272,22 @@ mod tests {
             timeouts: Timeouts::default(),
             runtime: None,
         };
-        let text = target.error_message("connecting to", &std::io::Error::other("refused"), "start it");
-        assert_eq!(text, "connecting to 10.0.0.1:8300 (server.dc1.consul, clear text) failed: refused: start it");
+        let text = target.error_message(
+            "connecting to",
+            &std::io::Error::other("refused"),
+            "start it",
+        );
+        assert_eq!(
+            text,
+            "connecting to 10.0.0.1:8300 (server.dc1.consul, clear text) failed: refused: start it"
+        );
         let broken = std::io::Error::other(format!(
             "closed without close_notify{RUSTLS_MANUAL_LINK}latest/rustls/manual/index.html"
         ));
-        assert!(target.error_message("a call to", &broken, "").ends_with("failed: closed without close_notify"));
+        assert!(
+            target
+                .error_message("a call to", &broken, "")
+                .ends_with("failed: closed without close_notify")
+        );
     }
 }

@@ -4,8 +4,8 @@
 //! * [`dial`] is the client. It turns an address and the expected role of the peer into a
 //!   [`causeway_proto::channel::Channel`] with a pool of connections. [`dial::http1`] sends single
 //!   HTTP/1 requests.
-//! * [`serve`] is the server. It accepts connections within its limits, and passes each request to a
-//!   channel, together with the identity of the peer.
+//! * [`serve`] is the server. It accepts connections within its limits, and passes each request to
+//!   a channel, together with the identity of the peer.
 //! * [`stream`] gives TCP, TLS and UNIX streams one type.
 //!
 //! Neither side decodes messages. The TLS configurations are in [`causeway_certs::tls_config`], and

@@ -48,15 +48,19 @@ pub struct Tls {
     pub material: Arc<Material>,
     /// Whether clients must present a certificate of our authority (`verify_incoming`).
     pub verify_incoming: ClientAuth,
-    /// Signing service for agents without a certificate ([`causeway_certs::agents::SIGN_ALPN`]), which can reach nothing else. `None`: not
-    /// offered.
+    /// Signing service for agents without a certificate ([`causeway_certs::agents::SIGN_ALPN`]),
+    /// which can reach nothing else. `None`: not offered.
     pub signing: Option<Channel>,
 }
 
 impl Tls {
     /// Without a signing service.
     pub fn new(material: Arc<Material>, verify_incoming: impl Into<ClientAuth>) -> Self {
-        Self { material, verify_incoming: verify_incoming.into(), signing: None }
+        Self {
+            material,
+            verify_incoming: verify_incoming.into(),
+            signing: None,
+        }
     }
 }
 
@@ -66,9 +70,19 @@ const SIGNING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Open connections of each client address.
 type ConnectionCounts = Quotas<IpAddr>;
 
-/// Reserves a connection until the guard is dropped; `None`: a limit is reached, for the address or in total.
-fn admit(counts: &Arc<ConnectionCounts>, ip: IpAddr, limits: &Limits) -> Option<QuotaGuard<IpAddr>> {
-    counts.try_reserve(ip.to_canonical(), 1, limits.max_connections_per_ip.get(), limits.max_connections)
+/// Reserves a connection until the guard is dropped; `None`: a limit is reached, for the address or
+/// in total.
+fn admit(
+    counts: &Arc<ConnectionCounts>,
+    ip: IpAddr,
+    limits: &Limits,
+) -> Option<QuotaGuard<IpAddr>> {
+    counts.try_reserve(
+        ip.to_canonical(),
+        1,
+        limits.max_connections_per_ip.get(),
+        limits.max_connections,
+    )
 }
 
 /// Limits log messages to one a minute for each peer.
@@ -81,11 +95,16 @@ impl LogThrottle {
 
     fn allow(&mut self, now: Instant, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
-        if self.0.get(&ip).is_some_and(|last| now.saturating_duration_since(*last) < Self::INTERVAL) {
+        if self
+            .0
+            .get(&ip)
+            .is_some_and(|last| now.saturating_duration_since(*last) < Self::INTERVAL)
+        {
             return false;
         }
         if self.0.len() >= Self::MAX_PEERS {
-            self.0.retain(|_, last| now.saturating_duration_since(*last) < Self::INTERVAL);
+            self.0
+                .retain(|_, last| now.saturating_duration_since(*last) < Self::INTERVAL);
             // Too many different peers within a minute: further messages would not help.
             if self.0.len() >= Self::MAX_PEERS {
                 return false;
@@ -110,7 +129,10 @@ fn protocol_mismatch(first: &[u8], tls: bool) -> &'static str {
         "the client speaks TLS, but this port does not: configure certificates here (ca_file, cert_file, key_file), or remove them there"
     } else if tls && first.starts_with(b"PRI") {
         "the client does not speak TLS, which this port requires: configure certificates there (ca_file, cert_file, key_file)"
-    } else if [&b"GET "[..], b"PUT ", b"POST", b"HEAD", b"DELE"].iter().any(|m| first.starts_with(m)) {
+    } else if [&b"GET "[..], b"PUT ", b"POST", b"HEAD", b"DELE"]
+        .iter()
+        .any(|m| first.starts_with(m))
+    {
         "the client speaks HTTP/1, but this is the RPC port: use the HTTP port (8500)"
     } else {
         "the client does not speak Causeway's RPC: check which program runs at that address"
@@ -125,12 +147,22 @@ mod tests {
     fn one_address_cannot_take_all_places() {
         let counts = Arc::new(ConnectionCounts::default());
         let (a, b): (IpAddr, IpAddr) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
-        let two = Limits { max_connections_per_ip: 2.into(), max_connections: 3, ..Limits::default() };
+        let two = Limits {
+            max_connections_per_ip: 2.into(),
+            max_connections: 3,
+            ..Limits::default()
+        };
         let slots: Vec<_> = (0..2).map(|_| admit(&counts, a, &two).unwrap()).collect();
         assert!(admit(&counts, a, &two).is_none());
-        assert!(admit(&counts, "::ffff:10.0.0.1".parse().unwrap(), &two).is_none(), "the same address in other words");
+        assert!(
+            admit(&counts, "::ffff:10.0.0.1".parse().unwrap(), &two).is_none(),
+            "the same address in other words"
+        );
         let other = admit(&counts, b, &two).unwrap();
-        assert!(admit(&counts, "10.0.0.3".parse().unwrap(), &two).is_none(), "all places");
+        assert!(
+            admit(&counts, "10.0.0.3".parse().unwrap(), &two).is_none(),
+            "all places"
+        );
         drop((slots, other));
         assert!(admit(&counts, a, &two).is_some());
         assert_eq!(counts.total(), 0);

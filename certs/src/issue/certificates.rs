@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
-    SanType,
+    CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
+    KeyPair, KeyUsagePurpose, SanType,
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
 
@@ -77,7 +77,10 @@ impl Subject {
     pub fn ips(&self) -> Vec<IpAddr> {
         let mut ips = self.additional_ips.clone();
         if self.kind != Kind::Cli {
-            ips.extend([IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)]);
+            ips.extend([
+                IpAddr::V4(Ipv4Addr::LOCALHOST),
+                IpAddr::V6(Ipv6Addr::LOCALHOST),
+            ]);
         }
         let mut seen = std::collections::BTreeSet::new();
         ips.retain(|ip| seen.insert(*ip));
@@ -96,23 +99,38 @@ pub struct Issued {
 impl std::fmt::Debug for Issued {
     /// Never shows the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued").field("cert_pem", &self.cert_pem).finish_non_exhaustive()
+        f.debug_struct("Issued")
+            .field("cert_pem", &self.cert_pem)
+            .finish_non_exhaustive()
     }
 }
 
 impl Authority {
-    /// Issues a certificate with a new key, valid for `days` from `now` (and from [`super::authority::BACKDATE_DURATION`] before), and checks that
-    /// peers that trust this authority accept it.
-    pub fn issue(&self, subject: &Subject, days: u32, now: SystemTime) -> Result<Issued, IssueError> {
+    /// Issues a certificate with a new key, valid for `days` from `now` (and from
+    /// [`super::authority::BACKDATE_DURATION`] before), and checks that peers that trust this
+    /// authority accept it.
+    pub fn issue(
+        &self,
+        subject: &Subject,
+        days: u32,
+        now: SystemTime,
+    ) -> Result<Issued, IssueError> {
         let key = KeyPair::generate()?;
         let cert = params(subject, authority::days(days)?, now)?.signed_by(&key, &self.issuer)?;
         self.accepts(cert.der(), now)?;
-        Ok(Issued { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
+        Ok(Issued {
+            cert_pem: cert.pem(),
+            key_pem: key.serialize_pem(),
+        })
     }
 
-    /// Verifies a certificate as peers do. Finds errors that issuing does not: names outside the authority's constraints, a key that is
-    /// not the authority's.
-    pub(crate) fn accepts(&self, der: &CertificateDer<'_>, now: SystemTime) -> Result<(), IssueError> {
+    /// Verifies a certificate as peers do. Finds errors that issuing does not: names outside the
+    /// authority's constraints, a key that is not the authority's.
+    pub(crate) fn accepts(
+        &self,
+        der: &CertificateDer<'_>,
+        now: SystemTime,
+    ) -> Result<(), IssueError> {
         let unusable = |e: &dyn std::fmt::Display| {
             IssueError(format!(
                 "the authority's own certificate does not allow this one ({e}): look at the domain, the additional names and the CA's name constraints"
@@ -121,11 +139,16 @@ impl Authority {
 
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.der.clone()).map_err(|e| unusable(&e))?;
-        let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider())
-            .build()
-            .map_err(|e| unusable(&e))?;
+        let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(
+            roots.into(),
+            verify::provider(),
+        )
+        .build()
+        .map_err(|e| unusable(&e))?;
 
-        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let now = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or(Duration::ZERO);
         rustls::server::danger::ClientCertVerifier::verify_client_cert(
             &*verifier,
             der,
@@ -138,29 +161,50 @@ impl Authority {
 }
 
 /// Contents of a certificate for this subject, except its key.
-pub(crate) fn params(subject: &Subject, lifetime: Duration, now: SystemTime) -> Result<CertificateParams, IssueError> {
+pub(crate) fn params(
+    subject: &Subject,
+    lifetime: Duration,
+    now: SystemTime,
+) -> Result<CertificateParams, IssueError> {
     let mut params = CertificateParams::default();
     set_validity(&mut params, lifetime, now);
     params.distinguished_name = DistinguishedName::new();
-    let common = format!("{}.{}.{}", subject.kind.as_str(), subject.datacenter, subject.domain);
+    let common = format!(
+        "{}.{}.{}",
+        subject.kind.as_str(),
+        subject.datacenter,
+        subject.domain
+    );
     params.distinguished_name.push(DnType::CommonName, common);
 
     for name in subject.dns_names() {
         let unfit = || IssueError(format!("{name:?} is not a DNS name"));
         rustls_pki_types::DnsName::try_from(name.trim_start_matches("*.")).map_err(|_| unfit())?;
-        params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into().map_err(|_| unfit())?));
+        params.subject_alt_names.push(SanType::DnsName(
+            name.as_str().try_into().map_err(|_| unfit())?,
+        ));
     }
-    params.subject_alt_names.extend(subject.ips().into_iter().map(SanType::IpAddress));
+    params
+        .subject_alt_names
+        .extend(subject.ips().into_iter().map(SanType::IpAddress));
 
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyEncipherment,
+    ];
     params.extended_key_usages = match subject.kind {
         Kind::Cli => vec![ExtendedKeyUsagePurpose::ClientAuth],
         // Servers, gateways and agents are both clients and servers.
-        _ => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
+        _ => vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ],
     };
 
     params.use_authority_key_identifier_extension = true;
     let issued = issue_time::encode(authority::seconds(now));
-    params.custom_extensions.push(CustomExtension::from_oid_content(&issue_time::OID, issued));
+    params
+        .custom_extensions
+        .push(CustomExtension::from_oid_content(&issue_time::OID, issued));
     Ok(params)
 }

@@ -13,7 +13,8 @@ use super::requests;
 use crate::verify;
 
 impl Authority {
-    /// Renews a valid certificate of this authority; returns PEM. `csr` proves that the caller has its key.
+    /// Renews a valid certificate of this authority; returns PEM. `csr` proves that the caller has
+    /// its key.
     pub fn renew(
         &self,
         certificate: &CertificateDer<'_>,
@@ -29,12 +30,19 @@ impl Authority {
 
     /// Whether this authority signed the certificate, which may have expired since.
     pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+        let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
+            return false;
+        };
         let valid_from = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
-        self.accepts(certificate, SystemTime::UNIX_EPOCH + Duration::from_secs(valid_from)).is_ok()
+        self.accepts(
+            certificate,
+            SystemTime::UNIX_EPOCH + Duration::from_secs(valid_from),
+        )
+        .is_ok()
     }
 
-    /// As [`Authority::renew`], for a certificate that the caller has verified, and that another authority may have issued.
+    /// As [`Authority::renew`], for a certificate that the caller has verified, and that another
+    /// authority may have issued.
     pub fn reissue(
         &self,
         certificate: &CertificateDer<'_>,
@@ -46,25 +54,41 @@ impl Authority {
             .map_err(|e| IssueError(format!("the certificate cannot be read: {e}")))?;
         let key: &[u8] = &old.public_key().subject_public_key.data;
         if requests::public_key(csr)?.as_slice() != key {
-            return Err(IssueError("the request is for another key than that of the certificate".to_owned()));
+            return Err(IssueError(
+                "the request is for another key than that of the certificate".to_owned(),
+            ));
         }
-        let lifetime = lifetime(&old).min(self.not_after()?.duration_since(now).unwrap_or_default());
+        let lifetime =
+            lifetime(&old).min(self.not_after()?.duration_since(now).unwrap_or_default());
         self.sign_for(csr, &subject(certificate, &old, domain)?, lifetime, now)
     }
 }
 
-/// The command that creates a similar certificate; `None`: it names no server, gateway, agent or command line of the domain.
+/// The command that creates a similar certificate; `None`: it names no server, gateway, agent or
+/// command line of the domain.
 pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let subject = subject(der, &certificate, domain).ok()?;
-    let plain = Subject { additional_dns: Vec::new(), additional_ips: Vec::new(), ..subject.clone() };
+    let plain = Subject {
+        additional_dns: Vec::new(),
+        additional_ips: Vec::new(),
+        ..subject.clone()
+    };
     let names = plain.dns_names();
     let ips = plain.ips();
-    let mut command = format!("causeway tls cert create -{} -dc {}", subject.kind.as_str(), subject.datacenter);
+    let mut command = format!(
+        "causeway tls cert create -{} -dc {}",
+        subject.kind.as_str(),
+        subject.datacenter
+    );
     if domain != "consul" {
         command.push_str(&format!(" -domain {domain}"));
     }
-    for name in subject.additional_dns.iter().filter(|name| !names.contains(name)) {
+    for name in subject
+        .additional_dns
+        .iter()
+        .filter(|name| !names.contains(name))
+    {
         command.push_str(&format!(" -additional-dnsname '{name}'"));
     }
     for ip in subject.additional_ips.iter().filter(|ip| !ips.contains(ip)) {
@@ -76,14 +100,23 @@ pub(crate) fn command(der: &CertificateDer<'_>, domain: &str) -> Option<String> 
 /// Lifetime of a certificate, from its issue.
 fn lifetime(certificate: &X509Certificate<'_>) -> Duration {
     let validity = certificate.validity();
-    let seconds = validity.not_after.timestamp().saturating_sub(validity.not_before.timestamp());
+    let seconds = validity
+        .not_after
+        .timestamp()
+        .saturating_sub(validity.not_before.timestamp());
     let all = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
     // Certificates of other tools do not start earlier.
-    all.checked_sub(BACKDATE_DURATION).filter(|lifetime| !lifetime.is_zero()).unwrap_or(all)
+    all.checked_sub(BACKDATE_DURATION)
+        .filter(|lifetime| !lifetime.is_zero())
+        .unwrap_or(all)
 }
 
 /// Reads the subject of a certificate.
-fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: &str) -> Result<Subject, IssueError> {
+fn subject(
+    der: &CertificateDer<'_>,
+    certificate: &X509Certificate<'_>,
+    domain: &str,
+) -> Result<Subject, IssueError> {
     let mut additional_dns = Vec::new();
     let mut additional_ips = Vec::new();
     if let Ok(Some(names)) = certificate.subject_alternative_name() {
@@ -97,31 +130,49 @@ fn subject(der: &CertificateDer<'_>, certificate: &X509Certificate<'_>, domain: 
     }
 
     let domain = domain.to_ascii_lowercase();
-    let of_node = verify::identities_of(der, &domain).into_iter().next().map(|identity| {
-        let kind = match identity.role {
-            Role::Server => Kind::Server,
-            Role::Gateway => Kind::Gateway,
-            Role::Agent => Kind::Client,
-        };
-        (kind, identity.datacenter)
-    });
+    let of_node = verify::identities_of(der, &domain)
+        .into_iter()
+        .next()
+        .map(|identity| {
+            let kind = match identity.role {
+                Role::Server => Kind::Server,
+                Role::Gateway => Kind::Gateway,
+                Role::Agent => Kind::Client,
+            };
+            (kind, identity.datacenter)
+        });
 
     let of_command_line = || {
         let is_named = |datacenter: &String| {
-            additional_dns.iter().any(|name| name.eq_ignore_ascii_case(&format!("cli.{datacenter}.{domain}")))
+            additional_dns
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(&format!("cli.{datacenter}.{domain}")))
         };
-        verify::datacenters_of(der, &domain).into_iter().find(is_named).map(|datacenter| (Kind::Cli, datacenter))
+        verify::datacenters_of(der, &domain)
+            .into_iter()
+            .find(is_named)
+            .map(|datacenter| (Kind::Cli, datacenter))
     };
 
     let Some((kind, datacenter)) = of_node.or_else(of_command_line) else {
-        return Err(IssueError(format!("the certificate names no server, gateway, agent or command line of {domain}")));
+        return Err(IssueError(format!(
+            "the certificate names no server, gateway, agent or command line of {domain}"
+        )));
     };
-    Ok(Subject { kind, datacenter, domain, node: None, additional_dns, additional_ips })
+    Ok(Subject {
+        kind,
+        datacenter,
+        domain,
+        node: None,
+        additional_dns,
+        additional_ips,
+    })
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 #[cfg(test)]
@@ -141,7 +192,10 @@ mod tests {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let (subject, ends) = {
             let (_, parsed) = x509_parser::parse_x509_certificate(&der).unwrap();
-            (subject(&der, &parsed, "consul").unwrap(), parsed.validity().not_after.timestamp())
+            (
+                subject(&der, &parsed, "consul").unwrap(),
+                parsed.validity().not_after.timestamp(),
+            )
         };
         (der, subject, ends)
     }
@@ -166,8 +220,14 @@ mod tests {
             let renewed = authority.renew(&der, &request.csr, "consul", now).unwrap();
             let (_, says_now, ends_now) = read(&renewed);
             assert_eq!(says_now, says);
-            assert_eq!(ends_now - ends, i64::try_from((DAY * 300).as_secs()).unwrap());
-            assert!(says.dns_names().contains(&"web.example.net".to_owned()) && says.ips().len() == 4, "{says:?}");
+            assert_eq!(
+                ends_now - ends,
+                i64::try_from((DAY * 300).as_secs()).unwrap()
+            );
+            assert!(
+                says.dns_names().contains(&"web.example.net".to_owned()) && says.ips().len() == 4,
+                "{says:?}"
+            );
 
             let another = KeyRequest::new(None).unwrap();
             let stranger = Authority::create(3650, &[], made).unwrap();
@@ -195,14 +255,23 @@ mod tests {
                 additional_ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
             };
             let pem = authority.issue(&subject, 30, now).unwrap().cert_pem;
-            command(&CertificateDer::from_pem_slice(pem.as_bytes()).unwrap(), domain)
+            command(
+                &CertificateDer::from_pem_slice(pem.as_bytes()).unwrap(),
+                domain,
+            )
         };
         let actual = of(Kind::Server, "consul", &["*.example.net"], &["10.2.0.1"]);
         let expected = "causeway tls cert create -server -dc dc2 -additional-dnsname '*.example.net' -additional-ipaddress 10.2.0.1";
         assert_eq!(actual.as_deref(), Some(expected));
         let actual = of(Kind::Client, "example", &[], &[]);
-        assert_eq!(actual.as_deref(), Some("causeway tls cert create -client -dc dc2 -domain example"));
-        assert_eq!(of(Kind::Cli, "consul", &[], &[]).as_deref(), Some("causeway tls cert create -cli -dc dc2"));
+        assert_eq!(
+            actual.as_deref(),
+            Some("causeway tls cert create -client -dc dc2 -domain example")
+        );
+        assert_eq!(
+            of(Kind::Cli, "consul", &[], &[]).as_deref(),
+            Some("causeway tls cert create -cli -dc dc2")
+        );
     }
 
     /// Simulates weekly renewals from `federation create` to the expiry of the authority.
@@ -217,23 +286,42 @@ mod tests {
                 let domain = "consul".to_owned();
                 let additional_dns = Vec::new();
                 let additional_ips = Vec::new();
-                let subject = Subject { kind, datacenter, domain, node: None, additional_dns, additional_ips };
+                let subject = Subject {
+                    kind,
+                    datacenter,
+                    domain,
+                    node: None,
+                    additional_dns,
+                    additional_ips,
+                };
                 let made = authority.issue(&subject, 365, start).unwrap();
-                all.push((KeyRequest::new(Some(&made.key_pem)).unwrap().csr, read(&made.cert_pem).0, 0));
+                all.push((
+                    KeyRequest::new(Some(&made.key_pem)).unwrap().csr,
+                    read(&made.cert_pem).0,
+                    0,
+                ));
             }
         }
         for week in 0..1825 / 7 {
             let now = start + DAY * 7 * week;
             for (csr, certificate, renewals) in &mut all {
-                authority.accepts(certificate, now).unwrap_or_else(|error| panic!("week {week}: {error}"));
+                authority
+                    .accepts(certificate, now)
+                    .unwrap_or_else(|error| panic!("week {week}: {error}"));
                 let due = {
                     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).unwrap();
-                    let at = |time: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time).unwrap());
+                    let at = |time: i64| {
+                        SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time).unwrap())
+                    };
                     let validity = parsed.validity();
-                    agents::renewal_time(at(validity.not_before.timestamp()), at(validity.not_after.timestamp()))
+                    agents::renewal_time(
+                        at(validity.not_before.timestamp()),
+                        at(validity.not_after.timestamp()),
+                    )
                 };
                 if now >= due {
-                    *certificate = read(&authority.renew(certificate, csr, "consul", now).unwrap()).0;
+                    *certificate =
+                        read(&authority.renew(certificate, csr, "consul", now).unwrap()).0;
                     *renewals += 1;
                 }
             }

@@ -1,9 +1,11 @@
-//! Certificate signing requests (PKCS #10), which keep private keys on their machine. Only the public key of a request is used; the
-//! signer decides all other contents of the certificate.
+//! Certificate signing requests (PKCS #10), which keep private keys on their machine. Only the
+//! public key of a request is used; the signer decides all other contents of the certificate.
 
 use std::time::{Duration, SystemTime};
 
-use rcgen::{CertificateParams, CertificateSigningRequestParams, DistinguishedName, KeyPair, PublicKeyData};
+use rcgen::{
+    CertificateParams, CertificateSigningRequestParams, DistinguishedName, KeyPair, PublicKeyData,
+};
 use rustls_pki_types::CertificateSigningRequestDer;
 
 use super::authority::{self, Authority, IssueError};
@@ -34,7 +36,10 @@ impl KeyRequest {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key)?;
-        Ok(Self { key_pem: key.serialize_pem(), csr: csr.der().to_vec() })
+        Ok(Self {
+            key_pem: key.serialize_pem(),
+            csr: csr.der().to_vec(),
+        })
     }
 }
 
@@ -49,8 +54,15 @@ pub fn public_key(csr: &[u8]) -> Result<Vec<u8>, IssueError> {
 }
 
 impl Authority {
-    /// Issues a certificate for the key of a request, valid for `days` from `now`; returns PEM. Names in the request are ignored.
-    pub fn sign(&self, csr: &[u8], subject: &Subject, days: u32, now: SystemTime) -> Result<String, IssueError> {
+    /// Issues a certificate for the key of a request, valid for `days` from `now`; returns PEM.
+    /// Names in the request are ignored.
+    pub fn sign(
+        &self,
+        csr: &[u8],
+        subject: &Subject,
+        days: u32,
+        now: SystemTime,
+    ) -> Result<String, IssueError> {
         self.sign_for(csr, subject, authority::days(days)?, now)
     }
 
@@ -100,11 +112,20 @@ mod tests {
         };
         let pem = authority.sign(&request.csr, &subject, 30, now).unwrap();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-        let names: Vec<String> = identities_of(&der, "consul").iter().map(|i| i.dns_name()).collect();
+        let names: Vec<String> = identities_of(&der, "consul")
+            .iter()
+            .map(|i| i.dns_name())
+            .collect();
         assert_eq!(names, ["gateway.dc3.consul"]);
         let again = KeyRequest::new(Some(&request.key_pem)).unwrap();
-        assert_eq!(public_key(&again.csr).unwrap(), public_key(&request.csr).unwrap());
-        assert_ne!(public_key(&KeyRequest::new(None).unwrap().csr).unwrap(), public_key(&request.csr).unwrap());
+        assert_eq!(
+            public_key(&again.csr).unwrap(),
+            public_key(&request.csr).unwrap()
+        );
+        assert_ne!(
+            public_key(&KeyRequest::new(None).unwrap().csr).unwrap(),
+            public_key(&request.csr).unwrap()
+        );
     }
 
     #[test]

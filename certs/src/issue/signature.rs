@@ -6,7 +6,12 @@ use crate::verify::provider;
 
 /// Whether an authority signed these bytes, with any algorithm.
 pub(crate) fn signed_by(root: &TrustAnchor<'_>, message: &[u8], signature: &[u8]) -> bool {
-    signed_with(provider().signature_verification_algorithms.all, root, message, signature)
+    signed_with(
+        provider().signature_verification_algorithms.all,
+        root,
+        message,
+        signature,
+    )
 }
 
 /// Whether an authority signed these bytes, with one of these algorithms.
@@ -17,8 +22,11 @@ pub(crate) fn signed_with(
     signature: &[u8],
 ) -> bool {
     let spki = SubjectPublicKeyInfoDer::from(sequence(&root.subject_public_key_info));
-    webpki::RawPublicKeyEntity::try_from(&spki)
-        .is_ok_and(|key| algorithms.iter().any(|a| key.verify_signature(*a, message, signature).is_ok()))
+    webpki::RawPublicKeyEntity::try_from(&spki).is_ok_and(|key| {
+        algorithms
+            .iter()
+            .any(|a| key.verify_signature(*a, message, signature).is_ok())
+    })
 }
 
 /// Adds the outer DER tag of a SEQUENCE, which trust anchors store names and keys without.

@@ -12,7 +12,10 @@ use causeway_util::files;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
-use super::{CaOptions, CertOptions, Kind, TlsError, ca_files, cert_files, check, check_label, permitted, warning};
+use super::{
+    CaOptions, CertOptions, Kind, TlsError, ca_files, cert_files, check, check_label, permitted,
+    warning,
+};
 use crate::issue::authority::Authority;
 use crate::issue::certificates::Subject;
 use crate::trust::material::Files;
@@ -29,17 +32,22 @@ pub fn create_ca(dir: &Path, options: &CaOptions) -> Result<Vec<String>, TlsErro
     let authority = Authority::create(options.days, &permitted(options), SystemTime::now())?;
     write_new(&dir.join(&key), authority.key_pem(), true)?;
     write_new(&dir.join(&cert), authority.cert_pem(), false)?;
-    Ok(vec![format!("==> Saved {cert}"), format!("==> Saved {key}")])
+    Ok(vec![
+        format!("==> Saved {cert}"),
+        format!("==> Saved {key}"),
+    ])
 }
 
-/// Runs `tls cert create` in this directory; returns the lines to print. Files get the first free number.
+/// Runs `tls cert create` in this directory; returns the lines to print. Files get the first free
+/// number.
 pub fn create_cert(dir: &Path, options: &CertOptions) -> Result<Vec<String>, TlsError> {
     let (mut lines, cert, key) = issue(dir, options)?;
     lines.extend([cert, key].map(|name| format!("==> Saved {name}")));
     Ok(lines)
 }
 
-/// Issues a certificate; returns the lines to print before the names of the new files, and those of certificate and key.
+/// Issues a certificate; returns the lines to print before the names of the new files, and those of
+/// certificate and key.
 fn issue(dir: &Path, options: &CertOptions) -> Result<(Vec<String>, String, String), TlsError> {
     let options = &check(options)?;
     let (ca, ca_key, authority) = authority(dir, options)?;
@@ -55,7 +63,11 @@ fn issue(dir: &Path, options: &CertOptions) -> Result<(Vec<String>, String, Stri
     let issued = authority.issue(&subject, options.days, SystemTime::now())?;
 
     let mut lines = warning(options.kind);
-    lines.push(format!("==> Using {} and {}", ca.display(), ca_key.display()));
+    lines.push(format!(
+        "==> Using {} and {}",
+        ca.display(),
+        ca_key.display()
+    ));
     for number in 0..10_000 {
         let (cert, key) = cert_files(options, number);
         if dir.join(&cert).exists() || dir.join(&key).exists() {
@@ -65,26 +77,44 @@ fn issue(dir: &Path, options: &CertOptions) -> Result<(Vec<String>, String, Stri
         write_new(&dir.join(&cert), &issued.cert_pem, false)?;
         return Ok((lines, cert, key));
     }
-    Err(TlsError::Usage("there are 10000 files of this name already: use another directory".to_owned()))
+    Err(TlsError::Usage(
+        "there are 10000 files of this name already: use another directory".to_owned(),
+    ))
 }
 
-/// Runs `tls cert revoke` in this directory: adds the certificates to the revocation list in the authority's file; returns the lines to
-/// print.
-pub fn revoke(dir: &Path, options: &CertOptions, certificates: &[PathBuf]) -> Result<Vec<String>, TlsError> {
+/// Runs `tls cert revoke` in this directory: adds the certificates to the revocation list in the
+/// authority's file; returns the lines to print.
+pub fn revoke(
+    dir: &Path,
+    options: &CertOptions,
+    certificates: &[PathBuf],
+) -> Result<Vec<String>, TlsError> {
     let (ca, _, authority) = authority(dir, options)?;
     let path = dir.join(&ca);
-    let text = std::fs::read_to_string(&path).map_err(|source| file("Error reading CA:", &path, source))?;
+    let text = std::fs::read_to_string(&path)
+        .map_err(|source| file("Error reading CA:", &path, source))?;
     let mut chains = Vec::new();
     for name in certificates {
         let pem = read("Error reading certificate:", &dir.join(name))?;
-        let der = CertificateDer::from_pem_slice(&pem)
-            .map_err(|e| TlsError::Usage(format!("{}: holds no certificate in PEM form: {e}", name.display())))?;
+        let der = CertificateDer::from_pem_slice(&pem).map_err(|e| {
+            TlsError::Usage(format!(
+                "{}: holds no certificate in PEM form: {e}",
+                name.display()
+            ))
+        })?;
         chains.push(der);
     }
     let text = authority.revoke(&chains, &text, SystemTime::now())?;
-    files::replace(&path, text, files::PUBLIC).map_err(|source| file("Error writing", &path, source))?;
-    let mut lines: Vec<String> = certificates.iter().map(|name| format!("==> Revoked {}", name.display())).collect();
-    lines.push(format!("==> Saved {}: copy it to every machine that has it as ca_file", ca.display()));
+    files::replace(&path, text, files::PUBLIC)
+        .map_err(|source| file("Error writing", &path, source))?;
+    let mut lines: Vec<String> = certificates
+        .iter()
+        .map(|name| format!("==> Revoked {}", name.display()))
+        .collect();
+    lines.push(format!(
+        "==> Saved {}: copy it to every machine that has it as ca_file",
+        ca.display()
+    ));
     Ok(lines)
 }
 
@@ -111,21 +141,36 @@ pub struct DevFiles {
     pub agent: Files,
 }
 
-/// For `causeway dev` and tests: creates an authority, unless there is one, and certificates for a server, a gateway and an agent of each
-/// datacenter, valid for a year. Each call issues new ones with the next number.
-pub fn issue_for_dev(dir: &Path, domain: &str, datacenters: &[&str]) -> Result<Vec<DevFiles>, TlsError> {
+/// For `causeway dev` and tests: creates an authority, unless there is one, and certificates for a
+/// server, a gateway and an agent of each datacenter, valid for a year. Each call issues new ones
+/// with the next number.
+pub fn issue_for_dev(
+    dir: &Path,
+    domain: &str,
+    datacenters: &[&str],
+) -> Result<Vec<DevFiles>, TlsError> {
     std::fs::create_dir_all(dir).map_err(|source| file("Error creating", dir, source))?;
-    let ca = CaOptions { domain: domain.to_owned(), ..CaOptions::default() };
+    let ca = CaOptions {
+        domain: domain.to_owned(),
+        ..CaOptions::default()
+    };
     match create_ca(dir, &ca) {
         Ok(_) | Err(TlsError::Exists(_)) => {}
         Err(e) => return Err(e),
     }
 
     let make = |kind, datacenter: &str| -> Result<Files, TlsError> {
-        let options =
-            CertOptions { datacenter: datacenter.to_owned(), domain: domain.to_owned(), ..CertOptions::new(kind) };
+        let options = CertOptions {
+            datacenter: datacenter.to_owned(),
+            domain: domain.to_owned(),
+            ..CertOptions::new(kind)
+        };
         let (_, cert, key) = issue(dir, &options)?;
-        Ok(Files { ca: vec![dir.join(ca_files(domain).0)], cert: Some(dir.join(cert)), key: Some(dir.join(key)) })
+        Ok(Files {
+            ca: vec![dir.join(ca_files(domain).0)],
+            cert: Some(dir.join(cert)),
+            key: Some(dir.join(key)),
+        })
     };
 
     datacenters
@@ -145,7 +190,8 @@ fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|source| file(what, path, source))
 }
 
-/// Creates a file and never overwrites one. Secrets are readable only by their owner from the start.
+/// Creates a file and never overwrites one. Secrets are readable only by their owner from the
+/// start.
 fn write_new(path: &Path, text: &str, secret: bool) -> Result<(), TlsError> {
     let mut options = std::fs::OpenOptions::new();
     options.write(true).create_new(true);
@@ -155,9 +201,15 @@ fn write_new(path: &Path, text: &str, secret: bool) -> Result<(), TlsError> {
         std::io::ErrorKind::AlreadyExists => TlsError::Exists(path.display().to_string()),
         _ => file("Error writing", path, source),
     })?;
-    out.write_all(text.as_bytes()).and_then(|()| out.sync_all()).map_err(|source| file("Error writing", path, source))
+    out.write_all(text.as_bytes())
+        .and_then(|()| out.sync_all())
+        .map_err(|source| file("Error writing", path, source))
 }
 
 fn file(what: &'static str, path: &Path, source: std::io::Error) -> TlsError {
-    TlsError::File { what, path: path.display().to_string(), source }
+    TlsError::File {
+        what,
+        path: path.display().to_string(),
+        source,
+    }
 }

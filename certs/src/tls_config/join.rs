@@ -1,5 +1,5 @@
-//! TLS for a datacenter that joins the federation: it authenticates the gateway by the authority's fingerprint, and has no certificate
-//! yet.
+//! TLS for a datacenter that joins the federation: it authenticates the gateway by the authority's
+//! fingerprint, and has no certificate yet.
 
 use std::sync::Arc;
 
@@ -30,13 +30,23 @@ pub fn fingerprint(certificate: &[u8]) -> [u8; FINGERPRINT_BYTES] {
     out
 }
 
-/// As [`crate::tls_config::wan_server`], but clients may use [`JOIN_ALPN`] without a certificate. TLS cannot require certificates for one
-/// protocol only, so the caller must close connections that use [`WAN_ALPN`] without one before it reads a stream.
+/// As [`crate::tls_config::wan_server`], but clients may use [`JOIN_ALPN`] without a certificate.
+/// TLS cannot require certificates for one protocol only, so the caller must close connections that
+/// use [`WAN_ALPN`] without one before it reads a stream.
 pub fn wan_server(material: &Arc<Material>, authority: &CurrentAuthority) -> Arc<ServerConfig> {
-    let verifier =
-        Arc::new(ClientVerifier { material: material.clone(), rule: Rule::Gateway(None), mandatory: false.into() });
-    let own = JoinCertificateResolver { material: material.clone(), authority: authority.clone() };
-    let builder = material.builders().listener().with_client_cert_verifier(verifier);
+    let verifier = Arc::new(ClientVerifier {
+        material: material.clone(),
+        rule: Rule::Gateway(None),
+        mandatory: false.into(),
+    });
+    let own = JoinCertificateResolver {
+        material: material.clone(),
+        authority: authority.clone(),
+    };
+    let builder = material
+        .builders()
+        .listener()
+        .with_client_cert_verifier(verifier);
     let mut config = builder.with_cert_resolver(Arc::new(own));
     config.alpn_protocols = vec![WAN_ALPN.to_vec(), JOIN_ALPN.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -44,11 +54,22 @@ pub fn wan_server(material: &Arc<Material>, authority: &CurrentAuthority) -> Arc
     Arc::new(config)
 }
 
-/// Client of a joining datacenter: the peer must be a gateway of this datacenter, certified by the authority with this fingerprint.
-pub fn client(pin: [u8; FINGERPRINT_BYTES], datacenter: &str, domain: &str) -> Result<Arc<ClientConfig>, LoadError> {
-    let verifier = PinnedAuthorityVerifier { pin, datacenter: datacenter.to_owned(), domain: domain.to_owned() };
+/// Client of a joining datacenter: the peer must be a gateway of this datacenter, certified by the
+/// authority with this fingerprint.
+pub fn client(
+    pin: [u8; FINGERPRINT_BYTES],
+    datacenter: &str,
+    domain: &str,
+) -> Result<Arc<ClientConfig>, LoadError> {
+    let verifier = PinnedAuthorityVerifier {
+        pin,
+        datacenter: datacenter.to_owned(),
+        domain: domain.to_owned(),
+    };
     let builder = client_13()?.dangerous();
-    let mut config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    let mut config = builder
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
@@ -64,7 +85,9 @@ struct JoinCertificateResolver {
 impl ResolvesServerCert for JoinCertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let own = self.material.current().key.clone()?;
-        let joins = hello.alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
+        let joins = hello
+            .alpn()
+            .is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
         if !joins {
             return Some(own);
         }
@@ -93,8 +116,15 @@ impl std::fmt::Debug for UnexpectedIssuer {
 
 fn issuer(leaf: &CertificateDer<'_>) -> String {
     let parsed = x509_parser::parse_x509_certificate(leaf);
-    let mut name = parsed.map_or_else(|_| "unreadable".to_owned(), |(_, cert)| cert.issuer().to_string());
-    name.truncate(name.char_indices().nth(120).map_or(name.len(), |(at, _)| at));
+    let mut name = parsed.map_or_else(
+        |_| "unreadable".to_owned(),
+        |(_, cert)| cert.issuer().to_string(),
+    );
+    name.truncate(
+        name.char_indices()
+            .nth(120)
+            .map_or(name.len(), |(at, _)| at),
+    );
     name
 }
 
@@ -115,9 +145,13 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let known = intermediates.iter().find(|cert| bool::from(fingerprint(cert).ct_eq(&self.pin)));
+        let known = intermediates
+            .iter()
+            .find(|cert| bool::from(fingerprint(cert).ct_eq(&self.pin)));
         let Some(authority) = known else {
-            let unexpected = UnexpectedIssuer { issuer: issuer(end_entity) };
+            let unexpected = UnexpectedIssuer {
+                issuer: issuer(end_entity),
+            };
             return Err(CertificateError::Other(OtherError(Arc::new(unexpected))).into());
         };
 
@@ -134,7 +168,12 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
             )
         })?;
 
-        verify::verify_names(&Rule::Gateway(Some(self.datacenter.clone())), end_entity, &self.domain, None)?;
+        verify::verify_names(
+            &Rule::Gateway(Some(self.datacenter.clone())),
+            end_entity,
+            &self.domain,
+            None,
+        )?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -163,7 +202,10 @@ mod tests {
             additional_ips: Vec::new(),
         };
         let pem = authority.issue(&subject, 1, now).unwrap().cert_pem;
-        let leaf = <CertificateDer<'_> as rustls_pki_types::pem::PemObject>::from_pem_slice(pem.as_bytes()).unwrap();
+        let leaf = <CertificateDer<'_> as rustls_pki_types::pem::PemObject>::from_pem_slice(
+            pem.as_bytes(),
+        )
+        .unwrap();
         let pinned = PinnedAuthorityVerifier {
             pin: fingerprint(authority.der()),
             datacenter: "dc1".into(),
@@ -172,8 +214,12 @@ mod tests {
         let chain = [CertificateDer::from(authority.der().to_vec())];
         let name = ServerName::try_from("gateway.dc1.consul").unwrap();
         let at = |time: SystemTime| {
-            let unix = UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap());
-            pinned.verify_server_cert(&leaf, &chain, &name, &[], unix).map(drop).map_err(|e| e.to_string())
+            let unix =
+                UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap());
+            pinned
+                .verify_server_cert(&leaf, &chain, &name, &[], unix)
+                .map(drop)
+                .map_err(|e| e.to_string())
         };
         let day = Duration::from_secs(86_400);
         let minutes = |n: u64| Duration::from_secs(60 * n);
@@ -189,13 +235,25 @@ mod tests {
             let actual = at(time);
             assert_eq!(actual.is_ok(), well, "{actual:?}");
             if let Err(text) = actual {
-                assert!(text.contains("the clock of this machine says") && text.contains("(it "), "{text}");
+                assert!(
+                    text.contains("the clock of this machine says") && text.contains("(it "),
+                    "{text}"
+                );
             }
         }
-        let other =
-            PinnedAuthorityVerifier { pin: [7; FINGERPRINT_BYTES], datacenter: "dc1".into(), domain: "consul".into() };
+        let other = PinnedAuthorityVerifier {
+            pin: [7; FINGERPRINT_BYTES],
+            datacenter: "dc1".into(),
+            domain: "consul".into(),
+        };
         let unix = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap());
-        let text = other.verify_server_cert(&leaf, &chain, &name, &[], unix).unwrap_err().to_string();
-        assert!(text.contains("inspects TLS") && text.contains("Causeway"), "{text}");
+        let text = other
+            .verify_server_cert(&leaf, &chain, &name, &[], unix)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            text.contains("inspects TLS") && text.contains("Causeway"),
+            "{text}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Verifies the peer of a TLS handshake: chain, validity, revocation, name for the role, and issue time after a readmission of its
-//! datacenter.
+//! Verifies the peer of a TLS handshake: chain, validity, revocation, name for the role, and issue
+//! time after a readmission of its datacenter.
 //!
 //! The trusted authorities are read at each handshake, so reloaded ones apply at once.
 
@@ -11,14 +11,17 @@ use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_na
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    SignatureScheme,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::trust::material::Material;
 use crate::trust::material::pinned::{self, Pinned};
-use crate::verify::{InvalidTime, Rule, provider, signature_methods, verify_datacenter, verify_names, with_tolerance};
+use crate::verify::{
+    InvalidTime, Rule, provider, signature_methods, verify_datacenter, verify_names, with_tolerance,
+};
 
 /// Verifies servers.
 #[derive(Debug)]
@@ -68,14 +71,20 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let current = self.material.current();
-        // Only for web servers: members of a federation always need a certificate that an authority issued.
+        // Only for web servers: members of a federation always need a certificate that an authority
+        // issued.
         if matches!(self.rule, Rule::Host(_)) && current.pinned.contains(end_entity) {
             with_tolerance(now, |now| pinned::verify(end_entity, now))?;
             current.revoked.refuse(std::iter::once(end_entity))?;
         } else {
             current.verify_server(end_entity, intermediates, now)?;
         }
-        verify_names(&self.rule, end_entity, self.material.domain(), Some(server_name))?;
+        verify_names(
+            &self.rule,
+            end_entity,
+            self.material.domain(),
+            Some(server_name),
+        )?;
         self.material.verify_issue_time(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -94,7 +103,8 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // No hints: the roots may change during the verifier's lifetime, and our clients have only one certificate.
+        // No hints: the roots may change during the verifier's lifetime, and our clients have only
+        // one certificate.
         &[]
     }
 
@@ -108,20 +118,24 @@ impl ClientCertVerifier for ClientVerifier {
         if !matches!(self.rule, Rule::Gateway(_)) {
             return verdict;
         }
-        self.material.record_caller(end_entity, intermediates, now, verdict.as_ref().err());
+        self.material
+            .record_caller(end_entity, intermediates, now, verdict.as_ref().err());
         verdict.map_err(restore_time_error)
     }
 
     signature_methods!();
 }
 
-/// Restores rustls' own error for certificates outside their validity, so that the TLS alert tells the client that a clock may be wrong.
+/// Restores rustls' own error for certificates outside their validity, so that the TLS alert tells
+/// the client that a clock may be wrong.
 fn restore_time_error(error: Error) -> Error {
     match &error {
-        Error::InvalidCertificate(CertificateError::Other(other)) => match other.0.downcast_ref::<InvalidTime>() {
-            Some(wrong) => wrong.plain.clone().into(),
-            None => error,
-        },
+        Error::InvalidCertificate(CertificateError::Other(other)) => {
+            match other.0.downcast_ref::<InvalidTime>() {
+                Some(wrong) => wrong.plain.clone().into(),
+                None => error,
+            }
+        }
         _ => error,
     }
 }
@@ -133,9 +147,18 @@ impl ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Err(unknown) = self.material.current().verify_client(end_entity, intermediates, now) {
-            // Where any certificate of our authority is accepted, so are those of agents. Their authority is trusted for nothing else.
-            return match self.material.agents().filter(|_| self.rule == Rule::Authority) {
+        if let Err(unknown) = self
+            .material
+            .current()
+            .verify_client(end_entity, intermediates, now)
+        {
+            // Where any certificate of our authority is accepted, so are those of agents. Their
+            // authority is trusted for nothing else.
+            return match self
+                .material
+                .agents()
+                .filter(|_| self.rule == Rule::Authority)
+            {
                 Some(agents) => agents
                     .verify(end_entity, intermediates, now, self.material.domain())
                     .map(|()| ClientCertVerified::assertion()),
@@ -152,7 +175,8 @@ impl ClientVerifier {
     }
 }
 
-/// Verifies web servers, such as those of health checks and of auth methods, against a fixed set of certificates.
+/// Verifies web servers, such as those of health checks and of auth methods, against a fixed set of
+/// certificates.
 #[derive(Debug)]
 pub struct HostVerifier {
     roots: RootCertStore,
@@ -160,11 +184,15 @@ pub struct HostVerifier {
 }
 
 impl HostVerifier {
-    /// Trusts the certificates in these PEM texts, as authorities and as the certificates of servers. Unreadable ones are skipped.
+    /// Trusts the certificates in these PEM texts, as authorities and as the certificates of
+    /// servers. Unreadable ones are skipped.
     pub fn trusting<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut roots = RootCertStore::empty();
         let mut pinned = Pinned::default();
-        for certificate in texts.into_iter().flat_map(|text| CertificateDer::pem_slice_iter(text).flatten()) {
+        for certificate in texts
+            .into_iter()
+            .flat_map(|text| CertificateDer::pem_slice_iter(text).flatten())
+        {
             pinned.add(&certificate);
             roots.add_parsable_certificates([certificate]);
         }
@@ -186,7 +214,13 @@ impl ServerCertVerifier for HostVerifier {
             pinned::verify(end_entity, now)?;
         } else {
             let algorithms = provider().signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.roots,
+                intermediates,
+                now,
+                algorithms,
+            )?;
         }
         verify_server_name(&parsed, server_name)?;
         Ok(ServerCertVerified::assertion())
@@ -197,8 +231,9 @@ impl ServerCertVerifier for HostVerifier {
 
 /// Accepts any server, for clients that are configured not to verify (`tls_skip_verify`).
 ///
-/// Does not verify handshake signatures either: they prove only the possession of an unverified certificate's key, and require parsing
-/// the certificate. Appliances use certificates of version 1 and RSA keys of 1024 bits, which rustls refuses to parse.
+/// Does not verify handshake signatures either: they prove only the possession of an unverified
+/// certificate's key, and require parsing the certificate. Appliances use certificates of version 1
+/// and RSA keys of 1024 bits, which rustls refuses to parse.
 #[derive(Debug)]
 pub struct NoVerification;
 
@@ -233,7 +268,9 @@ impl ServerCertVerifier for NoVerification {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -241,7 +278,9 @@ impl ServerCertVerifier for NoVerification {
 mod tests {
     use std::time::Duration;
 
-    use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd};
+    use rcgen::{
+        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
+    };
 
     use super::*;
 
@@ -249,7 +288,8 @@ mod tests {
     fn self_signed(purposes: Vec<ExtendedKeyUsagePurpose>) -> rcgen::Certificate {
         let mut params = CertificateParams::new(["web.test".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
+        (params.not_before, params.not_after) =
+            (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
         params.extended_key_usages = purposes;
         params.self_signed(&KeyPair::generate().unwrap()).unwrap()
     }
@@ -259,7 +299,8 @@ mod tests {
         let trusted = self_signed(Vec::new());
         let stranger = self_signed(Vec::new());
         let of_client = self_signed(vec![ExtendedKeyUsagePurpose::ClientAuth]);
-        let verifier = HostVerifier::trusting([trusted.pem().as_bytes(), of_client.pem().as_bytes()]);
+        let verifier =
+            HostVerifier::trusting([trusted.pem().as_bytes(), of_client.pem().as_bytes()]);
 
         for (certificate, name, year, accepted) in [
             (&trusted, "web.test", 2025, true),

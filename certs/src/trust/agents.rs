@@ -1,7 +1,8 @@
 //! Certificates that servers issue to the agents of their datacenter (`auto_encrypt`).
 //!
-//! A separate authority of the servers issues them, not that of the federation. Servers trust it for clients, and only as agents
-//! ([`AgentRoots`]). No client trusts it, so such a certificate cannot impersonate a server, whatever names it has.
+//! A separate authority of the servers issues them, not that of the federation. Servers trust it
+//! for clients, and only as agents ([`AgentRoots`]). No client trusts it, so such a certificate
+//! cannot impersonate a server, whatever names it has.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,18 +38,25 @@ impl std::fmt::Debug for AgentRoots {
     }
 }
 
-/// Returns the current authority for agents; called at each handshake with a client whose certificate no other authority issued.
+/// Returns the current authority for agents; called at each handshake with a client whose
+/// certificate no other authority issued.
 pub type Agents = Arc<dyn Fn() -> Option<Arc<AgentRoots>> + Send + Sync>;
 
 impl AgentRoots {
     /// Loads the authority's certificate, PEM.
     pub fn from_pem(pem: &str) -> Result<Self, LoadError> {
-        let unusable = |e: &dyn std::fmt::Display| LoadError(format!("the authority of agents cannot be used: {e}"));
+        let unusable = |e: &dyn std::fmt::Display| {
+            LoadError(format!("the authority of agents cannot be used: {e}"))
+        };
         let mut roots = RootCertStore::empty();
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|e| unusable(&e))?;
         roots.add(der).map_err(|e| unusable(&e))?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider()).build();
-        Ok(Self { verifier: verifier.map_err(|e| unusable(&e))?, refused: AtomicBool::new(false) })
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), verify::provider()).build();
+        Ok(Self {
+            verifier: verifier.map_err(|e| unusable(&e))?,
+            refused: AtomicBool::new(false),
+        })
     }
 
     /// Whether a certificate was rejected: a later authority may have issued it.
@@ -64,21 +72,39 @@ impl AgentRoots {
         now: UnixTime,
         domain: &str,
     ) -> Result<(), Error> {
-        verify::with_tolerance(now, |now| self.verifier.verify_client_cert(leaf, intermediates, now).map(drop))
-            .inspect_err(|_| self.refused.store(true, Ordering::Relaxed))?;
+        verify::with_tolerance(now, |now| {
+            self.verifier
+                .verify_client_cert(leaf, intermediates, now)
+                .map(drop)
+        })
+        .inspect_err(|_| self.refused.store(true, Ordering::Relaxed))?;
         let names = verify::identities_of(leaf, domain);
         if !names.is_empty() && names.iter().all(|name| name.role == Role::Agent) {
             return Ok(());
         }
-        let has = names.iter().map(causeway_proto::peer::Identity::dns_name).collect::<Vec<_>>().join(", ");
-        let mismatch = NameMismatch { has, needed: format!("agent.<datacenter>.{domain}, and no other role,") };
-        Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(mismatch)))))
+        let has = names
+            .iter()
+            .map(causeway_proto::peer::Identity::dns_name)
+            .collect::<Vec<_>>()
+            .join(", ");
+        let mismatch = NameMismatch {
+            has,
+            needed: format!("agent.<datacenter>.{domain}, and no other role,"),
+        };
+        Err(Error::InvalidCertificate(CertificateError::Other(
+            OtherError(Arc::new(mismatch)),
+        )))
     }
 }
 
-/// Subject of an agent's certificate: its datacenter, and additional names and addresses for its own HTTPS. Names in the federation's
-/// domain are refused.
-pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String]) -> Result<Subject, IssueError> {
+/// Subject of an agent's certificate: its datacenter, and additional names and addresses for its
+/// own HTTPS. Names in the federation's domain are refused.
+pub fn subject(
+    datacenter: &str,
+    domain: &str,
+    names: &[String],
+    ips: &[String],
+) -> Result<Subject, IssueError> {
     if names.len() + ips.len() > MAX_NAMES {
         return Err(IssueError(format!(
             "auto_encrypt.dns_san and ip_san together may hold {MAX_NAMES} names and addresses"
@@ -87,7 +113,10 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
 
     for name in names {
         let lower = name.trim_end_matches('.').to_ascii_lowercase();
-        let under = lower == domain || lower.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'));
+        let under = lower == domain
+            || lower
+                .strip_suffix(domain)
+                .is_some_and(|rest| rest.ends_with('.'));
         if lower.is_empty() || lower.contains('*') || under {
             return Err(IssueError(format!(
                 "auto_encrypt.dns_san names {name:?}: neither wildcards nor names of the domain {domain} are given to agents"
@@ -96,8 +125,11 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
     }
 
     let address = |text: &String| {
-        text.parse::<IpAddr>()
-            .map_err(|_| IssueError(format!("auto_encrypt.ip_san names {text:?}, which is no address")))
+        text.parse::<IpAddr>().map_err(|_| {
+            IssueError(format!(
+                "auto_encrypt.ip_san names {text:?}, which is no address"
+            ))
+        })
     };
     Ok(Subject {
         kind: Kind::Client,
@@ -109,7 +141,8 @@ pub fn subject(datacenter: &str, domain: &str, names: &[String], ips: &[String])
     })
 }
 
-/// Time to renew a certificate: after two thirds of its lifetime. `not_before` is [`BACKDATE_DURATION`] before its issue.
+/// Time to renew a certificate: after two thirds of its lifetime. `not_before` is
+/// [`BACKDATE_DURATION`] before its issue.
 pub fn renewal_time(not_before: SystemTime, not_after: SystemTime) -> SystemTime {
     let issued = not_before + BACKDATE_DURATION;
     let lifetime = not_after.duration_since(issued).unwrap_or(Duration::ZERO);
@@ -129,15 +162,32 @@ mod tests {
         let issued = of(&["web.example.net"], &["10.0.0.1", "::1"]).unwrap();
         assert_eq!(
             issued.dns_names(),
-            ["web.example.net", "client.dc1.consul", "agent.dc1.consul", "localhost"],
+            [
+                "web.example.net",
+                "client.dc1.consul",
+                "agent.dc1.consul",
+                "localhost"
+            ],
             "as Consul names its client, and as our own links do"
         );
         assert_eq!(issued.additional_ips.len(), 2);
-        for name in ["server.dc1.consul", "Gateway.dc2.CONSUL.", "x.server.dc1.consul", "consul", "*.example.net", ""] {
+        for name in [
+            "server.dc1.consul",
+            "Gateway.dc2.CONSUL.",
+            "x.server.dc1.consul",
+            "consul",
+            "*.example.net",
+            "",
+        ] {
             assert!(of(&[name], &[]).is_err(), "{name}");
         }
         assert!(of(&["notconsul", "a.notconsul"], &[]).is_ok());
-        assert!(of(&[], &["10.0.0.256"]).unwrap_err().to_string().contains("ip_san"));
+        assert!(
+            of(&[], &["10.0.0.256"])
+                .unwrap_err()
+                .to_string()
+                .contains("ip_san")
+        );
         assert!(of(&["a"; MAX_NAMES + 1], &[]).is_err());
     }
 
@@ -145,7 +195,14 @@ mod tests {
     fn renewed_after_two_thirds() {
         let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let day = Duration::from_secs(86_400);
-        assert_eq!(renewal_time(issued - BACKDATE_DURATION, issued + 3 * day), issued + 2 * day);
-        assert_eq!(renewal_time(issued, issued), issued + BACKDATE_DURATION, "a life of none does not panic");
+        assert_eq!(
+            renewal_time(issued - BACKDATE_DURATION, issued + 3 * day),
+            issued + 2 * day
+        );
+        assert_eq!(
+            renewal_time(issued, issued),
+            issued + BACKDATE_DURATION,
+            "a life of none does not panic"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Warns before the expiry of certificates that were not renewed, and of their authority: 60, 30, 14 and 7 days before, then daily. Pure.
+//! Warns before the expiry of certificates that were not renewed, and of their authority: 60, 30,
+//! 14 and 7 days before, then daily. Pure.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,7 +22,8 @@ impl Validity {
         self.to.min(self.authority)
     }
 
-    /// Renewed certificates end at the latest with their authority, so then the authority must be replaced.
+    /// Renewed certificates end at the latest with their authority, so then the authority must be
+    /// replaced.
     fn ends_with_authority(&self) -> bool {
         self.to + DAY >= self.authority
     }
@@ -39,22 +41,30 @@ impl Validity {
     /// Notice for operators; `None`: nothing to do.
     pub(crate) fn notice(&self, now: SystemTime) -> Option<String> {
         let (what, remedy) = if self.ends_with_authority() {
-            let remedy =
-                "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed";
-            ("the certificate authority, and all certificates with it,", remedy)
+            let remedy = "run `causeway federation rotate authority`, which replaces it and all certificates; its key is needed";
+            (
+                "the certificate authority, and all certificates with it,",
+                remedy,
+            )
         } else {
             let remedy = "issue another with `causeway tls cert create` and put it in its place, no restart is needed; or give a gateway the authority's key (gateway.ca_key_file), which renews all";
             ("a certificate in use, which was not renewed,", remedy)
         };
         match self.end().duration_since(now) {
             Ok(left) if left > self.warning_period() => None,
-            Ok(left) if left > DAY * 3 => {
-                Some(format!("{what} expires in {} days: {remedy}", left.as_secs() / DAY.as_secs()))
-            }
-            Ok(left) => Some(format!("{what} expires in {} hours: {remedy}", left.as_secs() / 3600)),
+            Ok(left) if left > DAY * 3 => Some(format!(
+                "{what} expires in {} days: {remedy}",
+                left.as_secs() / DAY.as_secs()
+            )),
+            Ok(left) => Some(format!(
+                "{what} expires in {} hours: {remedy}",
+                left.as_secs() / 3600
+            )),
             Err(past) => {
                 let hours = past.duration().as_secs() / 3600;
-                Some(format!("{what} expired {hours} hours ago and is refused by others: {remedy}"))
+                Some(format!(
+                    "{what} expired {hours} hours ago and is refused by others: {remedy}"
+                ))
             }
         }
     }
@@ -62,7 +72,8 @@ impl Validity {
 
 /// Days until an expiry, rounded up; negative after it.
 fn days_left(end: SystemTime, now: SystemTime) -> i64 {
-    let days = |time: Duration| i64::try_from(time.as_secs().div_ceil(DAY.as_secs())).unwrap_or(i64::MAX);
+    let days =
+        |time: Duration| i64::try_from(time.as_secs().div_ceil(DAY.as_secs())).unwrap_or(i64::MAX);
     match end.duration_since(now) {
         Ok(left) => days(left),
         Err(past) => -days(past.duration()),
@@ -82,7 +93,11 @@ impl ExpiryLog {
         let notice = validity.notice(now)?;
         let left = days_left(validity.end(), now);
         let last_week = left < 7;
-        let mark = WARNING_DAYS.into_iter().rev().find(|mark| !last_week && left <= *mark).unwrap_or(left);
+        let mark = WARNING_DAYS
+            .into_iter()
+            .rev()
+            .find(|mark| !last_week && left <= *mark)
+            .unwrap_or(left);
         let this = Some((validity.end(), mark));
         (std::mem::replace(&mut self.last_warning, this) != this).then_some(notice)
     }
@@ -95,10 +110,14 @@ mod tests {
 
     const START: SystemTime = SystemTime::UNIX_EPOCH;
 
-    /// Days before the expiry at which warnings are logged, with checks every six hours, and the last text. `renews`: a gateway has the
-    /// authority's key.
+    /// Days before the expiry at which warnings are logged, with checks every six hours, and the
+    /// last text. `renews`: a gateway has the authority's key.
     fn announced(lifetime: u32, authority: u32, renews: bool) -> (Vec<i64>, String) {
-        let mut validity = Validity { from: START, to: START + DAY * lifetime, authority: START + DAY * authority };
+        let mut validity = Validity {
+            from: START,
+            to: START + DAY * lifetime,
+            authority: START + DAY * authority,
+        };
         let mut log = ExpiryLog::default();
         let mut days = Vec::new();
         let mut text = String::new();
@@ -108,7 +127,11 @@ mod tests {
                 break;
             }
             if renews && now >= agents::renewal_time(validity.from, validity.to) {
-                validity = Validity { from: now, to: (now + DAY * lifetime).min(validity.authority), ..validity };
+                validity = Validity {
+                    from: now,
+                    to: (now + DAY * lifetime).min(validity.authority),
+                    ..validity
+                };
             }
             if let Some(notice) = log.due(validity, now) {
                 // The notice itself is shown all the time, by the doctor and by commands.
@@ -126,15 +149,24 @@ mod tests {
         // No gateway has the authority's key: certificates expire.
         let (days, text) = announced(365, 1825, false);
         assert_eq!(days, expected);
-        assert!(text.contains("causeway tls cert create") && text.contains("gateway.ca_key_file"), "{text}");
+        assert!(
+            text.contains("causeway tls cert create") && text.contains("gateway.ca_key_file"),
+            "{text}"
+        );
         // A gateway has the key: no warnings for years, until the authority expires.
         let (days, text) = announced(365, 1825, true);
         assert_eq!(days, expected);
-        assert!(text.contains("causeway federation rotate authority"), "{text}");
+        assert!(
+            text.contains("causeway federation rotate authority"),
+            "{text}"
+        );
         // The authority expires before its certificates.
         let (days, text) = announced(365, 100, false);
         assert_eq!(days, expected);
-        assert!(text.contains("the certificate authority, and all certificates with it"), "{text}");
+        assert!(
+            text.contains("the certificate authority, and all certificates with it"),
+            "{text}"
+        );
         // For short lifetimes, the last third.
         assert_eq!(announced(30, 1825, false).0, [10, 7, 6, 5, 4, 3, 2, 1, 0]);
     }
@@ -142,7 +174,14 @@ mod tests {
     #[test]
     fn words_say_how_much_time_is_left() {
         let end = START + DAY * 400;
-        let at = |now| Validity { from: START, to: end, authority: end + DAY * 900 }.notice(now);
+        let at = |now| {
+            Validity {
+                from: START,
+                to: end,
+                authority: end + DAY * 900,
+            }
+            .notice(now)
+        };
         assert_eq!(at(end - DAY * 61), None);
         assert!(at(end - DAY * 60).unwrap().contains("expires in 60 days"));
         assert!(at(end - DAY * 2).unwrap().contains("expires in 48 hours"));

@@ -26,15 +26,16 @@ use crate::issue::renewal;
 use crate::issue_time;
 use crate::verify::{DatacenterMismatch, datacenters_of, verify_datacenter};
 
-/// Maximum wait for the first certificate of an agent whose servers issue it. Connections made earlier would be closed without a reason.
-/// Servers that do not require certificates may issue none, hence the limit.
+/// Maximum wait for the first certificate of an agent whose servers issue it. Connections made
+/// earlier would be closed without a reason. Servers that do not require certificates may issue
+/// none, hence the limit.
 const FIRST_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Paths of certificate, key and authorities.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
-    /// PEM files, or directories of them, with trusted authorities and their revocation lists. Empty: no peer is trusted, as for
-    /// listeners that request no client certificates.
+    /// PEM files, or directories of them, with trusted authorities and their revocation lists.
+    /// Empty: no peer is trusted, as for listeners that request no client certificates.
     pub ca: Vec<PathBuf>,
     /// PEM file with our certificate and intermediates; `None`: no certificate.
     pub cert: Option<PathBuf>,
@@ -49,8 +50,8 @@ pub struct StagedMaterial {
     current: Current,
 }
 
-/// Our certificate and the authorities that we trust. Cheap to read; [`Material::reload`] replaces the contents atomically, for later
-/// connections.
+/// Our certificate and the authorities that we trust. Cheap to read; [`Material::reload`] replaces
+/// the contents atomically, for later connections.
 pub struct Material {
     files: ArcSwap<Files>,
     domain: String,
@@ -75,13 +76,15 @@ impl Material {
         let _ = self.agents.set(agents);
     }
 
-    /// Sets the datacenter of the listeners: those of RPC and HTTPS refuse certificates of other datacenters.
+    /// Sets the datacenter of the listeners: those of RPC and HTTPS refuse certificates of other
+    /// datacenters.
     pub fn set_datacenter(&self, datacenter: &str) {
         // Set only once, at startup.
         let _ = self.datacenter.set(datacenter.to_owned());
     }
 
-    /// Sets the times (Unix seconds) at which removed datacenters were readmitted: their earlier certificates are refused.
+    /// Sets the times (Unix seconds) at which removed datacenters were readmitted: their earlier
+    /// certificates are refused.
     pub fn set_readmitted(&self, readmitted: BTreeMap<String, u64>) {
         if **self.readmitted.load() != readmitted {
             self.readmitted.store(Arc::new(readmitted));
@@ -114,7 +117,9 @@ impl Material {
         match reason {
             None if self.refused_callers.is_empty() => {}
             None => {
-                datacenters_of(leaf, &self.domain).iter().for_each(|named| self.refused_callers.accepted(named));
+                datacenters_of(leaf, &self.domain)
+                    .iter()
+                    .for_each(|named| self.refused_callers.accepted(named));
             }
             Some(reason) => {
                 if refused_callers::would_be_ours(reason, now).is_some_and(is_ours) {
@@ -127,17 +132,19 @@ impl Material {
         }
     }
 
-    /// Reason why a gateway of this datacenter was recently refused, with a certificate of our authority; `None`: no refusal, or one was
-    /// accepted since.
+    /// Reason why a gateway of this datacenter was recently refused, with a certificate of our
+    /// authority; `None`: no refusal, or one was accepted since.
     pub fn refused_caller(&self, datacenter: &str, now: SystemTime) -> Option<rustls::Error> {
-        self.refused_callers.reason(datacenter, now.duration_since(SystemTime::UNIX_EPOCH).ok()?)
+        self.refused_callers
+            .reason(datacenter, now.duration_since(SystemTime::UNIX_EPOCH).ok()?)
     }
 
     pub(crate) fn datacenter(&self) -> Option<&str> {
         self.datacenter.get().map(String::as_str)
     }
 
-    /// Reason why listeners in this datacenter would refuse our certificate; `None`: they accept it, or there is none.
+    /// Reason why listeners in this datacenter would refuse our certificate; `None`: they accept
+    /// it, or there is none.
     pub fn refused_in(&self, datacenter: &str) -> Option<DatacenterMismatch> {
         let current = self.current.load();
         let leaf = current.key.as_ref()?.cert.first()?;
@@ -168,8 +175,8 @@ impl Material {
         self.changes.subscribe()
     }
 
-    /// Completes when a certificate of this chain is revoked, now or by a later list. For open connections, since handshakes check only
-    /// the lists of that moment.
+    /// Completes when a certificate of this chain is revoked, now or by a later list. For open
+    /// connections, since handshakes check only the lists of that moment.
     pub fn wait_until_revoked(
         self: &Arc<Self>,
         chain: &[CertificateDer<'_>],
@@ -189,12 +196,20 @@ impl Material {
     /// Our certificate, DER; empty: none.
     pub fn certificate_der(&self) -> Vec<u8> {
         let current = self.current.load();
-        current.key.as_ref().and_then(|key| key.cert.first()).map_or_else(Vec::new, |cert| cert.to_vec())
+        current
+            .key
+            .as_ref()
+            .and_then(|key| key.cert.first())
+            .map_or_else(Vec::new, |cert| cert.to_vec())
     }
 
     /// Our certificate and its intermediates; empty: none.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
-        self.current.load().key.as_ref().map_or_else(Vec::new, |key| key.cert.clone())
+        self.current
+            .load()
+            .key
+            .as_ref()
+            .map_or_else(Vec::new, |key| key.cert.clone())
     }
 
     /// Names of our certificate of the form `role.datacenter.domain`.
@@ -217,8 +232,8 @@ impl Material {
         self.current.load().authorities_end
     }
 
-    /// Notice that our certificate expires soon, and the remedy; `None`: nothing to do. From 60 days before, or a third of a shorter
-    /// lifetime.
+    /// Notice that our certificate expires soon, and the remedy; `None`: nothing to do. From 60
+    /// days before, or a third of a shorter lifetime.
     pub fn expiry_notice(&self, now: SystemTime) -> Option<String> {
         self.validity().and_then(|validity| validity.notice(now))
     }
@@ -229,12 +244,20 @@ impl Material {
         let from = current.not_before;
         let to = current.not_after;
         let authority = current.authorities_end;
-        self.own_is_trusted.then_some(Validity { from, to, authority })
+        self.own_is_trusted.then_some(Validity {
+            from,
+            to,
+            authority,
+        })
     }
 
-    /// The command that creates a certificate like ours; `None`: there is none, or it has no role in the federation.
+    /// The command that creates a certificate like ours; `None`: there is none, or it has no role
+    /// in the federation.
     pub fn create_command(&self) -> Option<String> {
-        renewal::command(self.current.load().key.as_ref()?.cert.first()?, &self.domain)
+        renewal::command(
+            self.current.load().key.as_ref()?.cert.first()?,
+            &self.domain,
+        )
     }
 
     /// Whether we have a certificate.
@@ -242,13 +265,16 @@ impl Material {
         self.current.load().key.is_some()
     }
 
-    /// End of the wait for [`Material::first_certificate`]. Counted once from the first connection, so that later ones do not wait again
-    /// if the servers issue no certificates.
+    /// End of the wait for [`Material::first_certificate`]. Counted once from the first connection,
+    /// so that later ones do not wait again if the servers issue no certificates.
     pub fn first_certificate_deadline(&self, now: Instant) -> Instant {
-        *self.awaits_until.get_or_init(|| now + FIRST_CERTIFICATE_TIMEOUT)
+        *self
+            .awaits_until
+            .get_or_init(|| now + FIRST_CERTIFICATE_TIMEOUT)
     }
 
-    /// Completes when the servers have issued our first certificate; at once if they do not issue it.
+    /// Completes when the servers have issued our first certificate; at once if they do not issue
+    /// it.
     pub async fn first_certificate(&self) {
         let mut changes = self.changes();
         while !self.own_is_trusted && !self.has_certificate() {
@@ -263,30 +289,48 @@ impl Material {
         !self.current.load().roots.is_empty()
     }
 
-    /// Whether handshakes accept this client certificate: issued by a trusted authority, valid, not revoked, and not older than a
-    /// readmission of its datacenter.
+    /// Whether handshakes accept this client certificate: issued by a trusted authority, valid, not
+    /// revoked, and not older than a readmission of its datacenter.
     pub fn accepts(&self, certificate: &CertificateDer<'_>, now: SystemTime) -> bool {
-        let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        self.current.load().verify_client(certificate, &[], now).is_ok() && self.verify_issue_time(certificate).is_ok()
+        let now = UnixTime::since_unix_epoch(
+            now.duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default(),
+        );
+        self.current
+            .load()
+            .verify_client(certificate, &[], now)
+            .is_ok()
+            && self.verify_issue_time(certificate).is_ok()
     }
 
     /// Whether this authority is trusted.
     pub fn trusts(&self, authority: &CertificateDer<'_>) -> bool {
-        let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else { return false };
+        let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
+            return false;
+        };
         let same = |root: &TrustAnchor<'_>| {
-            (&root.subject, &root.subject_public_key_info) == (&anchor.subject, &anchor.subject_public_key_info)
+            (&root.subject, &root.subject_public_key_info)
+                == (&anchor.subject, &anchor.subject_public_key_info)
         };
         self.current.load().roots.roots.iter().any(same)
     }
 
     /// Whether our certificate or an intermediate names this authority as its issuer.
     pub fn is_issued_by(&self, authority: &CertificateDer<'_>) -> bool {
-        let Ok((_, authority)) = X509Certificate::from_der(authority) else { return false };
+        let Ok((_, authority)) = X509Certificate::from_der(authority) else {
+            return false;
+        };
         let names = |certificate: &CertificateDer<'_>| {
             let certificate = X509Certificate::from_der(certificate);
-            certificate.is_ok_and(|(_, certificate)| certificate.issuer().as_raw() == authority.subject().as_raw())
+            certificate.is_ok_and(|(_, certificate)| {
+                certificate.issuer().as_raw() == authority.subject().as_raw()
+            })
         };
-        self.current.load().key.as_ref().is_some_and(|key| key.cert.iter().any(names))
+        self.current
+            .load()
+            .key
+            .as_ref()
+            .is_some_and(|key| key.cert.iter().any(names))
     }
 
     /// The files in use.
@@ -299,11 +343,19 @@ impl Material {
         &self.domain
     }
 
-    /// Checks that our certificate has this role in this datacenter, so that a wrong file is reported at startup and not as refused
-    /// handshakes.
+    /// Checks that our certificate has this role in this datacenter, so that a wrong file is
+    /// reported at startup and not as refused handshakes.
     pub fn require(&self, role: Role, datacenter: &str) -> Result<(), LoadError> {
-        let required = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
-        require(&required, &self.current.load().identities, &self.files.load())
+        let required = Identity {
+            role,
+            datacenter: datacenter.to_owned(),
+            domain: self.domain.clone(),
+        };
+        require(
+            &required,
+            &self.current.load().identities,
+            &self.files.load(),
+        )
     }
 
     pub(crate) fn builders(&self) -> &TlsBuilders {
@@ -318,7 +370,11 @@ impl Material {
 impl StagedMaterial {
     /// As [`Material::require`], for staged files.
     pub fn require(&self, role: Role, datacenter: &str) -> Result<(), LoadError> {
-        let required = Identity { role, datacenter: datacenter.to_owned(), domain: self.domain.clone() };
+        let required = Identity {
+            role,
+            datacenter: datacenter.to_owned(),
+            domain: self.domain.clone(),
+        };
         require(&required, &self.current.identities, &self.files)
     }
 }
@@ -335,7 +391,10 @@ fn require(required: &Identity, has: &[Identity], files: &Files) -> Result<(), L
         Role::Agent => "-client",
     };
     let Some(cert) = &files.cert else {
-        return Err(LoadError(format!("no certificate is configured, and one for {} is needed", required.dns_name())));
+        return Err(LoadError(format!(
+            "no certificate is configured, and one for {} is needed",
+            required.dns_name()
+        )));
     };
 
     let has: Vec<_> = has.iter().map(Identity::dns_name).collect();
@@ -360,7 +419,13 @@ impl std::fmt::Display for Material {
 impl std::fmt::Debug for Material {
     /// Shows files and identities, never keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names: Vec<_> = self.current.load().identities.iter().map(Identity::dns_name).collect();
+        let names: Vec<_> = self
+            .current
+            .load()
+            .identities
+            .iter()
+            .map(Identity::dns_name)
+            .collect();
         f.debug_struct("Material")
             .field("files", &self.files.load())
             .field("identities", &names)
@@ -376,11 +441,18 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn a_first_certificate_is_waited_for_once() {
-        let none = Files { ca: Vec::new(), cert: None, key: None };
+        let none = Files {
+            ca: Vec::new(),
+            cert: None,
+            key: None,
+        };
         let material = Material::for_agent(none, "consul").unwrap();
         let now = Instant::now();
         let until = material.first_certificate_deadline(now);
         assert_eq!(until, now + FIRST_CERTIFICATE_TIMEOUT);
-        assert_eq!(material.first_certificate_deadline(now + FIRST_CERTIFICATE_TIMEOUT), until);
+        assert_eq!(
+            material.first_certificate_deadline(now + FIRST_CERTIFICATE_TIMEOUT),
+            until
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Remembers datacenters whose gateways were refused for their certificates. For datacenters that only dial out, this is the only sign of
-//! the problem. Pure.
+//! Remembers datacenters whose gateways were refused for their certificates. For datacenters that
+//! only dial out, this is the only sign of the problem. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,10 +20,12 @@ const MAX_DATACENTERS: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct RefusedCallers(Mutex<BTreeMap<String, (Duration, Error)>>);
 
-/// Time at which a certificate refused for this reason verifies against our authority. `None`: it may be of another authority, so its
-/// names prove nothing.
+/// Time at which a certificate refused for this reason verifies against our authority. `None`: it
+/// may be of another authority, so its names prove nothing.
 pub(crate) fn would_be_ours(reason: &Error, now: UnixTime) -> Option<UnixTime> {
-    let Error::InvalidCertificate(reason) = reason else { return None };
+    let Error::InvalidCertificate(reason) = reason else {
+        return None;
+    };
     match reason {
         CertificateError::Revoked => Some(now),
         CertificateError::Other(other) if other.0.is::<BeforeReadmission>() => Some(now),
@@ -40,7 +42,10 @@ impl RefusedCallers {
     pub(crate) fn refused(&self, datacenter: String, now: Duration, reason: &Error) {
         let mut all = self.0.lock();
         if all.len() >= MAX_DATACENTERS && !all.contains_key(&datacenter) {
-            let oldest = all.iter().min_by_key(|(_, (at, _))| *at).map(|(name, _)| name.clone());
+            let oldest = all
+                .iter()
+                .min_by_key(|(_, (at, _))| *at)
+                .map(|(name, _)| name.clone());
             oldest.and_then(|name| all.remove(&name));
         }
         all.insert(datacenter, (now, reason.clone()));
@@ -69,7 +74,10 @@ mod tests {
         let at = Duration::from_secs;
         let revoked = Error::from(CertificateError::Revoked);
         all.refused("dc3".into(), at(10), &revoked);
-        assert_eq!((all.reason("dc3", at(20)), all.reason("dc2", at(20))), (Some(revoked.clone()), None));
+        assert_eq!(
+            (all.reason("dc3", at(20)), all.reason("dc2", at(20))),
+            (Some(revoked.clone()), None)
+        );
         assert_eq!(all.reason("dc3", at(10) + REFUSAL_RETENTION), None);
         all.accepted("dc3");
         assert!(all.is_empty());

@@ -1,5 +1,5 @@
-//! Statements signed with the key of an authority or certificate, which every member of the federation can verify; and keys derived from
-//! the authority's key.
+//! Statements signed with the key of an authority or certificate, which every member of the
+//! federation can verify; and keys derived from the authority's key.
 
 use std::sync::Arc;
 
@@ -42,12 +42,24 @@ fn statement(purpose: &str, body: &[u8]) -> Vec<u8> {
 
 /// Signs with the authority's key.
 pub fn sign(authority: &Authority, purpose: &str, body: &[u8]) -> Result<Signature, IssueError> {
-    let fail = |e: &dyn std::fmt::Display| IssueError(format!("the authority's key cannot sign: {e}"));
-    let key = PrivateKeyDer::from_pem_slice(authority.key_pem().as_bytes()).map_err(|e| fail(&e))?;
-    let key: Arc<dyn SigningKey> = provider().key_provider.load_private_key(key).map_err(|e| fail(&e))?;
-    let signer = key.choose_scheme(&SCHEMES).ok_or_else(|| fail(&"it is of a kind that is not known"))?;
-    let bytes = signer.sign(&statement(purpose, body)).map_err(|e| fail(&e))?;
-    Ok(Signature { scheme: u16::from(signer.scheme()), bytes })
+    let fail =
+        |e: &dyn std::fmt::Display| IssueError(format!("the authority's key cannot sign: {e}"));
+    let key =
+        PrivateKeyDer::from_pem_slice(authority.key_pem().as_bytes()).map_err(|e| fail(&e))?;
+    let key: Arc<dyn SigningKey> = provider()
+        .key_provider
+        .load_private_key(key)
+        .map_err(|e| fail(&e))?;
+    let signer = key
+        .choose_scheme(&SCHEMES)
+        .ok_or_else(|| fail(&"it is of a kind that is not known"))?;
+    let bytes = signer
+        .sign(&statement(purpose, body))
+        .map_err(|e| fail(&e))?;
+    Ok(Signature {
+        scheme: u16::from(signer.scheme()),
+        bytes,
+    })
 }
 
 /// Signs with the key of our certificate. `None`: no certificate, or an unsupported key.
@@ -55,29 +67,56 @@ pub fn sign_as_self(material: &Material, purpose: &str, body: &[u8]) -> Option<S
     let current = material.current();
     let signer = current.key.as_ref()?.key.choose_scheme(&SCHEMES)?;
     let bytes = signer.sign(&statement(purpose, body)).ok()?;
-    Some(Signature { scheme: u16::from(signer.scheme()), bytes })
+    Some(Signature {
+        scheme: u16::from(signer.scheme()),
+        bytes,
+    })
 }
 
-/// Whether the key of this certificate signed the statement. Does not check the certificate itself: see [`verify_gateway`].
-pub fn signed_by_certificate(leaf: &CertificateDer<'_>, purpose: &str, body: &[u8], signature: &Signature) -> bool {
-    let Some(algorithms) = algorithms(signature) else { return false };
+/// Whether the key of this certificate signed the statement. Does not check the certificate itself:
+/// see [`verify_gateway`].
+pub fn signed_by_certificate(
+    leaf: &CertificateDer<'_>,
+    purpose: &str,
+    body: &[u8],
+    signature: &Signature,
+) -> bool {
+    let Some(algorithms) = algorithms(signature) else {
+        return false;
+    };
     let message = statement(purpose, body);
-    webpki::EndEntityCert::try_from(leaf)
-        .is_ok_and(|cert| algorithms.iter().any(|a| cert.verify_signature(*a, &message, &signature.bytes).is_ok()))
+    webpki::EndEntityCert::try_from(leaf).is_ok_and(|cert| {
+        algorithms.iter().any(|a| {
+            cert.verify_signature(*a, &message, &signature.bytes)
+                .is_ok()
+        })
+    })
 }
 
 /// Verification algorithms for the scheme; `None`: not accepted.
-fn algorithms(signature: &Signature) -> Option<&'static [&'static dyn SignatureVerificationAlgorithm]> {
+fn algorithms(
+    signature: &Signature,
+) -> Option<&'static [&'static dyn SignatureVerificationAlgorithm]> {
     let scheme = SignatureScheme::from(signature.scheme);
     let known = provider().signature_verification_algorithms.mapping;
-    known.iter().find(|(s, _)| SCHEMES.contains(s) && *s == scheme).map(|(_, algorithms)| *algorithms)
+    known
+        .iter()
+        .find(|(s, _)| SCHEMES.contains(s) && *s == scheme)
+        .map(|(_, algorithms)| *algorithms)
 }
 
 /// Whether a currently trusted authority signed the statement.
 pub fn verify(material: &Material, purpose: &str, body: &[u8], signature: &Signature) -> bool {
-    let Some(algorithms) = algorithms(signature) else { return false };
+    let Some(algorithms) = algorithms(signature) else {
+        return false;
+    };
     let message = statement(purpose, body);
-    material.current().roots.roots.iter().any(|root| signed_with(algorithms, root, &message, &signature.bytes))
+    material
+        .current()
+        .roots
+        .roots
+        .iter()
+        .any(|root| signed_with(algorithms, root, &message, &signature.bytes))
 }
 
 /// Derives a key for one purpose from the authority's private key. A secret.
@@ -87,7 +126,8 @@ pub fn derive_key(authority: &Authority, purpose: &str) -> ring::hmac::Key {
     ring::hmac::Key::new(ring::hmac::HMAC_SHA256, tag.as_ref())
 }
 
-/// Repeats the verification of a connected gateway: chain, validity, current authorities, datacenter. The error is for operators.
+/// Repeats the verification of a connected gateway: chain, validity, current authorities,
+/// datacenter. The error is for operators.
 pub fn verify_gateway(
     material: &Material,
     chain: &[CertificateDer<'_>],
@@ -99,7 +139,14 @@ pub fn verify_gateway(
     current
         .verify_server(leaf, rest, now)
         .or_else(|_| current.verify_client(leaf, rest, now))
-        .and_then(|()| verify::verify_names(&Rule::Gateway(Some(datacenter.to_owned())), leaf, material.domain(), None))
+        .and_then(|()| {
+            verify::verify_names(
+                &Rule::Gateway(Some(datacenter.to_owned())),
+                leaf,
+                material.domain(),
+                None,
+            )
+        })
         .and_then(|()| material.verify_issue_time(leaf))
         .map_err(|e| e.to_string())
 }
@@ -119,20 +166,37 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("ca.pem");
         std::fs::write(&path, authority.cert_pem()).unwrap();
-        let material = Material::load(Files { ca: vec![path], cert: None, key: None }, "consul").unwrap();
+        let material = Material::load(
+            Files {
+                ca: vec![path],
+                cert: None,
+                key: None,
+            },
+            "consul",
+        )
+        .unwrap();
         let signature = sign(&authority, "removal", b"dc3").unwrap();
         assert!(verify(&material, "removal", b"dc3", &signature));
         assert!(!verify(&material, "removal", b"dc2", &signature));
         assert!(!verify(&material, "readmission", b"dc3", &signature));
-        assert!(!verify(&material, "removal", b"dc3", &sign(&stranger, "removal", b"dc3").unwrap()));
+        assert!(!verify(
+            &material,
+            "removal",
+            b"dc3",
+            &sign(&stranger, "removal", b"dc3").unwrap()
+        ));
         let mut other = signature.clone();
         other.scheme = 0;
         assert!(!verify(&material, "removal", b"dc3", &other));
         other = signature;
         other.bytes[8] ^= 1;
         assert!(!verify(&material, "removal", b"dc3", &other));
-        let tag = |a: &Authority, p: &str| ring::hmac::sign(&derive_key(a, p), b"x").as_ref().to_vec();
+        let tag =
+            |a: &Authority, p: &str| ring::hmac::sign(&derive_key(a, p), b"x").as_ref().to_vec();
         assert_eq!(tag(&authority, "a"), tag(&authority, "a"));
-        assert!(tag(&authority, "a") != tag(&authority, "b") && tag(&authority, "a") != tag(&stranger, "a"));
+        assert!(
+            tag(&authority, "a") != tag(&authority, "b")
+                && tag(&authority, "a") != tag(&stranger, "a")
+        );
     }
 }

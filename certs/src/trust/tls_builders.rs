@@ -11,8 +11,8 @@ pub(crate) const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
 /// TLS 1.3 and 1.2.
 pub(crate) const TLS13_AND_TLS12: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 
-/// Builders with fixed protocol versions. Creating them is the only step that can fail (for lack of cipher suites), so it is done once,
-/// when certificates are loaded.
+/// Builders with fixed protocol versions. Creating them is the only step that can fail (for lack of
+/// cipher suites), so it is done once, when certificates are loaded.
 pub(crate) struct TlsBuilders {
     pub(crate) server_13: ConfigBuilder<ServerConfig, WantsVerifier>,
     pub(crate) server_12: ConfigBuilder<ServerConfig, WantsVerifier>,
@@ -23,7 +23,9 @@ pub(crate) struct TlsBuilders {
 impl TlsBuilders {
     pub(crate) fn new() -> Result<Self, LoadError> {
         let server = |versions: &[&'static SupportedProtocolVersion]| {
-            ServerConfig::builder_with_provider(verify::provider()).with_protocol_versions(versions).map_err(no_suites)
+            ServerConfig::builder_with_provider(verify::provider())
+                .with_protocol_versions(versions)
+                .map_err(no_suites)
         };
         Ok(Self {
             server_13: server(TLS13_ONLY)?,
@@ -48,7 +50,9 @@ pub(crate) fn client_13() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, 
 pub(crate) fn client_builder(
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, LoadError> {
-    ClientConfig::builder_with_provider(verify::provider()).with_protocol_versions(versions).map_err(no_suites)
+    ClientConfig::builder_with_provider(verify::provider())
+        .with_protocol_versions(versions)
+        .map_err(no_suites)
 }
 
 pub(crate) fn no_suites(error: rustls::Error) -> LoadError {

@@ -12,8 +12,9 @@ use causeway_proto::channel::Channel;
 use causeway_proto::peer::Peer;
 use causeway_proto::status::status_server::{Status, StatusServer};
 use causeway_proto::status::{
-    ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest, RaftConfigurationReply,
-    RaftConfigurationRequest, ReplicationReply, ReplicationRequest, StatsReply, StatsRequest,
+    ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest,
+    RaftConfigurationReply, RaftConfigurationRequest, ReplicationReply, ReplicationRequest,
+    StatsReply, StatsRequest,
 };
 use tempfile::TempDir;
 
@@ -54,12 +55,28 @@ pub fn files(dir: &TempDir, authority: &Authority, subject: &Subject, at: System
     }
 }
 
-pub fn material(dir: &TempDir, authority: &Authority, kind: Kind, datacenter: &str) -> Arc<Material> {
-    Material::load(files(dir, authority, &subject(kind, datacenter), SystemTime::now()), "consul").unwrap()
+pub fn material(
+    dir: &TempDir,
+    authority: &Authority,
+    kind: Kind,
+    datacenter: &str,
+) -> Arc<Material> {
+    Material::load(
+        files(
+            dir,
+            authority,
+            &subject(kind, datacenter),
+            SystemTime::now(),
+        ),
+        "consul",
+    )
+    .unwrap()
 }
 
 pub fn data(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/consul-1.8.7").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/data/consul-1.8.7")
+        .join(name)
 }
 
 /// Deadline for anything that tests wait for; not a measure of speed.
@@ -80,14 +97,25 @@ pub struct TestStatus;
 
 #[tonic::async_trait]
 impl Status for TestStatus {
-    async fn leader(&self, r: tonic::Request<LeaderRequest>) -> Result<tonic::Response<LeaderReply>, tonic::Status> {
-        let peer = r.extensions().get::<Peer>().ok_or_else(|| tonic::Status::internal("no peer"))?;
+    async fn leader(
+        &self,
+        r: tonic::Request<LeaderRequest>,
+    ) -> Result<tonic::Response<LeaderReply>, tonic::Status> {
+        let peer = r
+            .extensions()
+            .get::<Peer>()
+            .ok_or_else(|| tonic::Status::internal("no peer"))?;
         let names: Vec<_> = peer.identities.iter().map(|i| i.dns_name()).collect();
         assert!(peer.addr.is_some());
-        Ok(tonic::Response::new(LeaderReply { address: format!("{}:{}", peer.verified, names.join(",")) }))
+        Ok(tonic::Response::new(LeaderReply {
+            address: format!("{}:{}", peer.verified, names.join(",")),
+        }))
     }
 
-    async fn exports(&self, _: tonic::Request<ExportsRequest>) -> Result<tonic::Response<ExportsReply>, tonic::Status> {
+    async fn exports(
+        &self,
+        _: tonic::Request<ExportsRequest>,
+    ) -> Result<tonic::Response<ExportsReply>, tonic::Status> {
         Err(tonic::Status::unimplemented("not asked in these tests"))
     }
 
@@ -98,7 +126,10 @@ impl Status for TestStatus {
         Err(tonic::Status::unimplemented("not asked in these tests"))
     }
 
-    async fn peers(&self, _: tonic::Request<PeersRequest>) -> Result<tonic::Response<PeersReply>, tonic::Status> {
+    async fn peers(
+        &self,
+        _: tonic::Request<PeersRequest>,
+    ) -> Result<tonic::Response<PeersReply>, tonic::Status> {
         panic!("as the test wants it");
     }
 
@@ -109,7 +140,10 @@ impl Status for TestStatus {
         Err(tonic::Status::failed_precondition("no, with trailers"))
     }
 
-    async fn stats(&self, _: tonic::Request<StatsRequest>) -> Result<tonic::Response<StatsReply>, tonic::Status> {
+    async fn stats(
+        &self,
+        _: tonic::Request<StatsRequest>,
+    ) -> Result<tonic::Response<StatsReply>, tonic::Status> {
         std::future::pending().await
     }
 }

@@ -28,31 +28,94 @@ fn every_refusal_names_the_file_and_what_to_do() {
     let leaf_as_ca = vec![good.cert.clone().unwrap()];
     for (files, needles) in [
         (
-            Files { key: strange.key.clone(), ..good.clone() },
-            ["dc1-server-key.pem", "does not belong to the certificate in"],
+            Files {
+                key: strange.key.clone(),
+                ..good.clone()
+            },
+            [
+                "dc1-server-key.pem",
+                "does not belong to the certificate in",
+            ],
         ),
-        (Files { ca: strange.ca.clone(), ..good.clone() }, ["dc1-server.pem", "is not signed by an authority in"]),
-        (Files { cert: rubbish.clone(), ..good.clone() }, ["rubbish.pem", "holds no certificate"]),
-        (Files { key: rubbish, ..good.clone() }, ["rubbish.pem", "holds no private key"]),
-        (Files { key: None, ..good.clone() }, ["dc1-server.pem", "set key_file"]),
-        (Files { cert: None, ..good.clone() }, ["dc1-server-key.pem", "set cert_file"]),
-        (Files { cert: Some(dir.path().join("nothing.pem")), ..good.clone() }, ["nothing.pem", "look at the path"]),
-        (Files { ca: vec![dir.path().join("nothing.pem")], ..good.clone() }, ["nothing.pem", "look at the path"]),
-        (Files { ca: leaf_as_ca, ..good.clone() }, ["dc1-server.pem", "is not of an authority"]),
+        (
+            Files {
+                ca: strange.ca.clone(),
+                ..good.clone()
+            },
+            ["dc1-server.pem", "is not signed by an authority in"],
+        ),
+        (
+            Files {
+                cert: rubbish.clone(),
+                ..good.clone()
+            },
+            ["rubbish.pem", "holds no certificate"],
+        ),
+        (
+            Files {
+                key: rubbish,
+                ..good.clone()
+            },
+            ["rubbish.pem", "holds no private key"],
+        ),
+        (
+            Files {
+                key: None,
+                ..good.clone()
+            },
+            ["dc1-server.pem", "set key_file"],
+        ),
+        (
+            Files {
+                cert: None,
+                ..good.clone()
+            },
+            ["dc1-server-key.pem", "set cert_file"],
+        ),
+        (
+            Files {
+                cert: Some(dir.path().join("nothing.pem")),
+                ..good.clone()
+            },
+            ["nothing.pem", "look at the path"],
+        ),
+        (
+            Files {
+                ca: vec![dir.path().join("nothing.pem")],
+                ..good.clone()
+            },
+            ["nothing.pem", "look at the path"],
+        ),
+        (
+            Files {
+                ca: leaf_as_ca,
+                ..good.clone()
+            },
+            ["dc1-server.pem", "is not of an authority"],
+        ),
     ] {
         let text = reason(files);
         assert!(needles.iter().all(|n| text.contains(n)), "{text}");
     }
     let old = Authority::create(30, &[], now - Duration::from_secs(86_400 * 9)).unwrap();
-    let text = reason(files(&dir, &old, &subject(Kind::Server, "dc1"), now - Duration::from_secs(86_400 * 3)));
+    let text = reason(files(
+        &dir,
+        &old,
+        &subject(Kind::Server, "dc1"),
+        now - Duration::from_secs(86_400 * 3),
+    ));
     assert!(
-        text.contains("dc1-server.pem") && text.contains("expired on") && text.contains("causeway tls cert create"),
+        text.contains("dc1-server.pem")
+            && text.contains("expired on")
+            && text.contains("causeway tls cert create"),
         "{text}"
     );
     let dead = Authority::create(1, &[], now - Duration::from_secs(86_400 * 9)).unwrap();
     let text = reason(files(&dir, &dead, &subject(Kind::Server, "dc1"), now));
     assert!(
-        text.contains("ca.pem") && text.contains("expired on") && text.contains("causeway tls ca create"),
+        text.contains("ca.pem")
+            && text.contains("expired on")
+            && text.contains("causeway tls ca create"),
         "{text}"
     );
 }
@@ -61,21 +124,35 @@ fn every_refusal_names_the_file_and_what_to_do() {
 fn authorities_may_lie_in_a_directory_and_old_ones_beside_new() {
     let dir = temp_dir();
     let cas = temp_dir();
-    let old = Authority::create(1, &[], SystemTime::now() - Duration::from_secs(86_400 * 9)).unwrap();
+    let old =
+        Authority::create(1, &[], SystemTime::now() - Duration::from_secs(86_400 * 9)).unwrap();
     let new = authority();
     write(&cas, "old.pem", old.cert_pem());
     write(&cas, "new.pem", new.cert_pem());
     write(&cas, ".hidden", "rubbish");
     let files = files(&dir, &new, &subject(Kind::Server, "dc1"), SystemTime::now());
-    let files = Files { ca: vec![cas.path().to_owned()], ..files };
+    let files = Files {
+        ca: vec![cas.path().to_owned()],
+        ..files
+    };
     let material = Material::load(files.clone(), "consul").unwrap();
-    let id = Identity { role: Role::Server, datacenter: "dc1".to_owned(), domain: "consul".to_owned() };
+    let id = Identity {
+        role: Role::Server,
+        datacenter: "dc1".to_owned(),
+        domain: "consul".to_owned(),
+    };
     assert_eq!(material.identities(), [id]);
     assert!(material.require(Role::Server, "dc1").is_ok());
     assert!(material.not_before() < SystemTime::now() && SystemTime::now() < material.not_after());
     assert!(material.not_after() < SystemTime::now() + Duration::from_secs(86_400 + 60));
     let empty = temp_dir();
-    assert!(reason(Files { ca: vec![empty.path().to_owned()], ..files }).contains("there is no certificate"));
+    assert!(
+        reason(Files {
+            ca: vec![empty.path().to_owned()],
+            ..files
+        })
+        .contains("there is no certificate")
+    );
 }
 
 /// Trusts only the system's authorities; without any, the error says what to install.
@@ -92,13 +169,18 @@ fn nothing_secret_is_shown() {
     let dir = temp_dir();
     let ours = authority();
     let material = crate::common::material(&dir, &ours, Kind::Server, "dc1");
-    let issued = ours.issue(&subject(Kind::Server, "dc1"), 1, SystemTime::now()).unwrap();
+    let issued = ours
+        .issue(&subject(Kind::Server, "dc1"), 1, SystemTime::now())
+        .unwrap();
     for (text, key) in [
         (format!("{material:?}"), ours.key_pem()),
         (format!("{ours:?}"), ours.key_pem()),
         (format!("{issued:?}"), &issued.key_pem),
     ] {
-        assert!(!text.contains("PRIVATE") && !text.contains(key.lines().nth(1).unwrap()), "{text}");
+        assert!(
+            !text.contains("PRIVATE") && !text.contains(key.lines().nth(1).unwrap()),
+            "{text}"
+        );
     }
 }
 
@@ -107,9 +189,17 @@ fn nothing_secret_is_shown() {
 fn texts_and_names_are_consuls() {
     let dir = temp_dir();
     let lines = create_ca(dir.path(), &CaOptions::default()).unwrap();
-    assert_eq!(lines, ["==> Saved consul-agent-ca.pem", "==> Saved consul-agent-ca-key.pem"]);
     assert_eq!(
-        create_ca(dir.path(), &CaOptions::default()).unwrap_err().to_string(),
+        lines,
+        [
+            "==> Saved consul-agent-ca.pem",
+            "==> Saved consul-agent-ca-key.pem"
+        ]
+    );
+    assert_eq!(
+        create_ca(dir.path(), &CaOptions::default())
+            .unwrap_err()
+            .to_string(),
         "consul-agent-ca.pem already exists."
     );
     let lines = create_cert(dir.path(), &CertOptions::new(Kind::Server)).unwrap();
@@ -127,27 +217,61 @@ fn texts_and_names_are_consuls() {
     );
     let before = std::fs::read(dir.path().join("dc1-server-consul-0.pem")).unwrap();
     let lines = create_cert(dir.path(), &CertOptions::new(Kind::Server)).unwrap();
-    assert_eq!(lines[5..], ["==> Saved dc1-server-consul-1.pem", "==> Saved dc1-server-consul-1-key.pem"]);
-    assert_eq!(before, std::fs::read(dir.path().join("dc1-server-consul-0.pem")).unwrap());
-    for (kind, name) in [(Kind::Client, "dc1-client-consul-0"), (Kind::Cli, "dc1-cli-consul-0")] {
+    assert_eq!(
+        lines[5..],
+        [
+            "==> Saved dc1-server-consul-1.pem",
+            "==> Saved dc1-server-consul-1-key.pem"
+        ]
+    );
+    assert_eq!(
+        before,
+        std::fs::read(dir.path().join("dc1-server-consul-0.pem")).unwrap()
+    );
+    for (kind, name) in [
+        (Kind::Client, "dc1-client-consul-0"),
+        (Kind::Cli, "dc1-cli-consul-0"),
+    ] {
         let lines = create_cert(dir.path(), &CertOptions::new(kind)).unwrap();
-        let saved = [format!("==> Saved {name}.pem"), format!("==> Saved {name}-key.pem")];
-        assert_eq!(lines[0], "==> Using consul-agent-ca.pem and consul-agent-ca-key.pem");
+        let saved = [
+            format!("==> Saved {name}.pem"),
+            format!("==> Saved {name}-key.pem"),
+        ];
+        assert_eq!(
+            lines[0],
+            "==> Using consul-agent-ca.pem and consul-agent-ca-key.pem"
+        );
         assert_eq!(lines[1..], saved);
     }
     let lines = create_cert(dir.path(), &CertOptions::new(Kind::Gateway)).unwrap();
-    assert_eq!(lines.last().unwrap(), "==> Saved dc1-gateway-consul-0-key.pem");
+    assert_eq!(
+        lines.last().unwrap(),
+        "==> Saved dc1-gateway-consul-0-key.pem"
+    );
     #[cfg(unix)]
     for entry in std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
-        let mode = std::os::unix::fs::PermissionsExt::mode(&entry.metadata().unwrap().permissions()) & 0o077;
+        let mode =
+            std::os::unix::fs::PermissionsExt::mode(&entry.metadata().unwrap().permissions())
+                & 0o077;
         let secret = entry.file_name().to_string_lossy().contains("-key");
         assert!(!secret || mode == 0, "{:?} {mode:o}", entry.path());
     }
     let bare = temp_dir();
-    let text = create_cert(bare.path(), &CertOptions::new(Kind::Server)).unwrap_err().to_string();
-    assert!(text.starts_with("Error reading CA:") && text.contains("consul-agent-ca.pem"), "{text}");
-    let node = CertOptions { node: Some("n".to_owned()), ..CertOptions::new(Kind::Client) };
-    assert_eq!(create_cert(dir.path(), &node).unwrap_err().to_string(), "-node requires -server");
+    let text = create_cert(bare.path(), &CertOptions::new(Kind::Server))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        text.starts_with("Error reading CA:") && text.contains("consul-agent-ca.pem"),
+        "{text}"
+    );
+    let node = CertOptions {
+        node: Some("n".to_owned()),
+        ..CertOptions::new(Kind::Client)
+    };
+    assert_eq!(
+        create_cert(dir.path(), &node).unwrap_err().to_string(),
+        "-node requires -server"
+    );
     assert!(causeway_certs::tls_command::kind(true, true, false, false).is_err());
     assert!(causeway_certs::tls_command::kind(false, false, false, false).is_err());
 }
@@ -157,12 +281,33 @@ fn names_cannot_lead_out_of_the_directory() {
     let dir = temp_dir();
     create_ca(dir.path(), &CaOptions::default()).unwrap();
     for dc in ["../x", "a/b", "", "a b", ".."] {
-        let options = CertOptions { datacenter: dc.to_owned(), ..CertOptions::new(Kind::Client) };
+        let options = CertOptions {
+            datacenter: dc.to_owned(),
+            ..CertOptions::new(Kind::Client)
+        };
         assert!(create_cert(dir.path(), &options).is_err(), "{dc}");
     }
-    assert!(create_ca(dir.path(), &CaOptions { domain: "../x".to_owned(), ..CaOptions::default() }).is_err());
+    assert!(
+        create_ca(
+            dir.path(),
+            &CaOptions {
+                domain: "../x".to_owned(),
+                ..CaOptions::default()
+            }
+        )
+        .is_err()
+    );
     for days in [0, 40_000] {
-        assert!(create_cert(dir.path(), &CertOptions { days, ..CertOptions::new(Kind::Client) }).is_err());
+        assert!(
+            create_cert(
+                dir.path(),
+                &CertOptions {
+                    days,
+                    ..CertOptions::new(Kind::Client)
+                }
+            )
+            .is_err()
+        );
     }
 }
 
@@ -181,11 +326,23 @@ fn a_server_has_the_names_it_was_given() {
     let pem = std::fs::read(dir.path().join("dc2-server-consul-0.pem")).unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
     let cert = pem.parse_x509().unwrap();
-    let names: Vec<_> =
-        cert.subject_alternative_name().unwrap().unwrap().value.general_names.iter().map(ToString::to_string).collect();
+    let names: Vec<_> = cert
+        .subject_alternative_name()
+        .unwrap()
+        .unwrap()
+        .value
+        .general_names
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     assert_eq!(cert.subject().to_string(), "CN=server.dc2.consul");
     let names = names.join(" ");
-    for name in ["ui.example.com", "n1.server.dc2.consul", "server.dc2.consul", "localhost"] {
+    for name in [
+        "ui.example.com",
+        "n1.server.dc2.consul",
+        "server.dc2.consul",
+        "localhost",
+    ] {
         assert!(names.contains(&format!("DNSName({name})")), "{names}");
     }
     assert_eq!(names.matches("IPAddress").count(), 3, "{names}");
@@ -201,7 +358,10 @@ fn a_constrained_authority_keeps_to_its_domain() {
     };
     create_ca(dir.path(), &ca).unwrap();
     for (name, allowed) in [("ui.example.com", true), ("ui.example.org", false)] {
-        let options = CertOptions { additional_dnsnames: vec![name.to_owned()], ..CertOptions::new(Kind::Server) };
+        let options = CertOptions {
+            additional_dnsnames: vec![name.to_owned()],
+            ..CertOptions::new(Kind::Server)
+        };
         let result = create_cert(dir.path(), &options);
         assert_eq!(result.is_ok(), allowed, "{name}: {result:?}");
     }
@@ -228,10 +388,16 @@ fn an_authority_made_by_consul_issues_for_us() {
         cert: Some(dir.path().join("dc1-gateway-consul-0.pem")),
         key: Some(dir.path().join("dc1-gateway-consul-0-key.pem")),
     };
-    Material::load(files, "consul").unwrap().require(Role::Gateway, "dc1").unwrap();
+    Material::load(files, "consul")
+        .unwrap()
+        .require(Role::Gateway, "dc1")
+        .unwrap();
     // A mismatched key is detected before any file is written.
     let other = authority();
-    let options = CertOptions { ca: Some(write(&dir, "other.pem", other.cert_pem())), ..options };
+    let options = CertOptions {
+        ca: Some(write(&dir, "other.pem", other.cert_pem())),
+        ..options
+    };
     let text = create_cert(dir.path(), &options).unwrap_err().to_string();
     assert!(text.contains("does not match"), "{text}");
 }
@@ -241,8 +407,15 @@ fn trials_get_all_they_need_in_one_step() {
     let dir = temp_dir();
     let made = issue_for_dev(&dir.path().join("new"), "consul", &["dc1", "dc2"]).unwrap();
     for dev in &made {
-        for (files, role) in [(&dev.server, Role::Server), (&dev.gateway, Role::Gateway), (&dev.agent, Role::Agent)] {
-            Material::load(files.clone(), "consul").unwrap().require(role, &dev.datacenter).unwrap();
+        for (files, role) in [
+            (&dev.server, Role::Server),
+            (&dev.gateway, Role::Gateway),
+            (&dev.agent, Role::Agent),
+        ] {
+            Material::load(files.clone(), "consul")
+                .unwrap()
+                .require(role, &dev.datacenter)
+                .unwrap();
         }
     }
     assert_eq!(made.len(), 2);

@@ -1,4 +1,5 @@
-//! Tests of certificate files, of handshakes with the TLS configurations, and of gRPC calls over them.
+//! Tests of certificate files, of handshakes with the TLS configurations, and of gRPC calls over
+//! them.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod calls;

@@ -1,4 +1,5 @@
-//! Snapshot archives: a gzipped tar file with `meta.json`, `state.bin` and `SHA256SUMS`, as Consul's tools expect.
+//! Snapshot archives: a gzipped tar file with `meta.json`, `state.bin` and `SHA256SUMS`, as
+//! Consul's tools expect.
 
 use std::io::Read;
 
@@ -8,7 +9,8 @@ use flate2::write::GzEncoder;
 use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of the state in an archive, in bytes. A larger one is refused before it is in memory.
+/// Maximum size of the state in an archive, in bytes. A larger one is refused before it is in
+/// memory.
 pub const MAX_STATE_BYTES: u64 = 1 << 30;
 /// Maximum size of each other file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -101,8 +103,8 @@ struct ArchiveFile {
 }
 
 impl ArchiveFile {
-    /// Reads at most `max_bytes` bytes and one more piece; without `keep`, only their checksum. Memory grows with the data, regardless of the
-    /// size in the header.
+    /// Reads at most `max_bytes` bytes and one more piece; without `keep`, only their checksum.
+    /// Memory grows with the data, regardless of the size in the header.
     fn read(mut from: impl Read, max_bytes: u64, keep: bool) -> std::io::Result<Self> {
         let mut context = Context::new(&SHA256);
         let mut bytes = Vec::new();
@@ -121,16 +123,31 @@ impl ArchiveFile {
                 bytes.extend_from_slice(read);
             }
         }
-        Ok(Self { bytes, length, sum: hex(context.finish().as_ref()) })
+        Ok(Self {
+            bytes,
+            length,
+            sum: hex(context.finish().as_ref()),
+        })
     }
 }
 
 /// Packs a state. Fails only if `meta` cannot be serialized.
 pub fn pack(meta: &Meta, state: &[u8]) -> std::io::Result<Vec<u8>> {
     let meta = serde_json::to_vec(meta)?;
-    let sums = format!("{}  {META}\n{}  {STATE}\n", sha256_hex(&meta), sha256_hex(state));
-    let mut tar = tar::Builder::new(GzEncoder::new(Vec::with_capacity(state.len() / 4), Compression::fast()));
-    for (name, bytes) in [(META, meta.as_slice()), (STATE, state), (SUMS, sums.as_bytes())] {
+    let sums = format!(
+        "{}  {META}\n{}  {STATE}\n",
+        sha256_hex(&meta),
+        sha256_hex(state)
+    );
+    let mut tar = tar::Builder::new(GzEncoder::new(
+        Vec::with_capacity(state.len() / 4),
+        Compression::fast(),
+    ));
+    for (name, bytes) in [
+        (META, meta.as_slice()),
+        (STATE, state),
+        (SUMS, sums.as_bytes()),
+    ] {
         let mut header = tar::Header::new_gnu();
         header.set_mode(0o600);
         header.set_size(bytes.len() as u64);
@@ -153,7 +170,8 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
     let mut state = None;
     let mut sums = None;
 
-    // Raw entries, since the library reads long names and extended headers into memory, however large they are. Snapshots have none.
+    // Raw entries, since the library reads long names and extended headers into memory, however
+    // large they are. Snapshots have none.
     for entry in tar.entries().map_err(unreadable)?.raw(true) {
         let entry = entry.map_err(unreadable)?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
@@ -165,7 +183,8 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
         };
 
         let declared_size = entry.size();
-        let found = ArchiveFile::read(entry, max_bytes, keep || name != STATE).map_err(unreadable)?;
+        let found =
+            ArchiveFile::read(entry, max_bytes, keep || name != STATE).map_err(unreadable)?;
         if found.length > max_bytes {
             return Err(ArchiveError::TooLarge(name));
         }
@@ -178,15 +197,21 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
     }
 
     // Reads to the end, since the checksum of the compression comes last.
-    std::io::copy(&mut tar.into_inner().take(MAX_FILE_BYTES), &mut std::io::sink()).map_err(unreadable)?;
+    std::io::copy(
+        &mut tar.into_inner().take(MAX_FILE_BYTES),
+        &mut std::io::sink(),
+    )
+    .map_err(unreadable)?;
     let meta = meta.ok_or(ArchiveError::Missing(META))?;
     let state = state.ok_or(ArchiveError::Missing(STATE))?;
     let sums = sums.ok_or(ArchiveError::Missing(SUMS))?;
 
     let sums = String::from_utf8_lossy(&sums.bytes);
     for (name, found) in [(META, &meta), (STATE, &state)] {
-        let recorded_sum =
-            sums.lines().find_map(|line| line.split_once("  ").filter(|(_, n)| *n == name)).map(|(sum, _)| sum);
+        let recorded_sum = sums
+            .lines()
+            .find_map(|line| line.split_once("  ").filter(|(_, n)| *n == name))
+            .map(|(sum, _)| sum);
         if recorded_sum != Some(found.sum.as_str()) {
             return Err(ArchiveError::Altered(name));
         }
@@ -197,8 +222,8 @@ fn read(archive: impl Read, keep: bool) -> Result<(Meta, Vec<u8>), ArchiveError>
     Ok((meta, state.bytes))
 }
 
-/// Unpacks a snapshot of Causeway's. Verifies it before keeping any of the state, so that a small archive that unpacks to a gigabyte of
-/// garbage costs no memory.
+/// Unpacks a snapshot of Causeway's. Verifies it before keeping any of the state, so that a small
+/// archive that unpacks to a gigabyte of garbage costs no memory.
 pub fn unpack_ours(archive: &[u8]) -> Result<(Meta, Vec<u8>), ArchiveError> {
     let (meta, _) = read(archive, false)?;
     if !meta.id.starts_with(ID_PREFIX) {
@@ -242,36 +267,62 @@ mod tests {
     #[test]
     fn cut_or_altered_ones_are_refused() {
         let (_, _, packed) = sample();
-        for length in (0..packed.len()).step_by(97).chain(packed.len() - 20..packed.len()) {
+        for length in (0..packed.len())
+            .step_by(97)
+            .chain(packed.len() - 20..packed.len())
+        {
             assert!(unpack(&packed[..length]).is_err(), "{length}");
         }
         for at in (10..packed.len() - 8).step_by(61) {
             let mut altered = packed.clone();
             altered[at] ^= 0x10;
             if let Ok(found) = unpack(altered.as_slice()) {
-                assert_eq!(found, unpack(packed.as_slice()).unwrap(), "byte {at} is of no consequence");
+                assert_eq!(
+                    found,
+                    unpack(packed.as_slice()).unwrap(),
+                    "byte {at} is of no consequence"
+                );
             }
         }
         let (meta, mut state, _) = sample();
         let meta = serde_json::to_vec(&meta).unwrap();
-        let sums = format!("{}  meta.json\n{}  state.bin\n", sha256_hex(&meta), sha256_hex(&state));
+        let sums = format!(
+            "{}  meta.json\n{}  state.bin\n",
+            sha256_hex(&meta),
+            sha256_hex(&state)
+        );
         state[5] ^= 1;
         let altered = tarred(&[(META, &meta), (STATE, &state), (SUMS, sums.as_bytes())]);
-        assert_eq!(unpack(altered.as_slice()), Err(ArchiveError::Altered(STATE)));
+        assert_eq!(
+            unpack(altered.as_slice()),
+            Err(ArchiveError::Altered(STATE))
+        );
     }
 
     #[test]
     fn strange_ones_are_refused() {
         let (_, _, packed) = sample();
-        assert!(matches!(unpack(&b"nonsense"[..]), Err(ArchiveError::Unreadable(_))));
+        assert!(matches!(
+            unpack(&b"nonsense"[..]),
+            Err(ArchiveError::Unreadable(_))
+        ));
         let missing = tarred(&[(META, b"{}")]);
-        assert_eq!(unpack(missing.as_slice()), Err(ArchiveError::Missing(STATE)));
+        assert_eq!(
+            unpack(missing.as_slice()),
+            Err(ArchiveError::Missing(STATE))
+        );
         for name in ["../state.bin", "/etc/passwd", "state.bin/"] {
             let error = unpack(tarred(&[(name, b"x")]).as_slice()).unwrap_err();
-            assert!(matches!(error, ArchiveError::Unexpected(_)), "{name}: {error}");
+            assert!(
+                matches!(error, ArchiveError::Unexpected(_)),
+                "{name}: {error}"
+            );
         }
         let twice = tarred(&[(META, b"{}"), (META, b"{}")]);
-        assert!(matches!(unpack(twice.as_slice()), Err(ArchiveError::Unexpected(_))));
+        assert!(matches!(
+            unpack(twice.as_slice()),
+            Err(ArchiveError::Unexpected(_))
+        ));
         // A header with a wrong size.
         let mut bomb = GzEncoder::new(Vec::new(), Compression::best());
         let mut header = tar::Header::new_gnu();
@@ -281,13 +332,23 @@ mod tests {
         bomb.write_all(header.as_bytes()).unwrap();
         bomb.write_all(&vec![0; 4 << 20]).unwrap();
         let bomb = bomb.finish().unwrap();
-        assert_eq!(unpack(bomb.as_slice()), Err(ArchiveError::TooLarge(META.to_owned())));
+        assert_eq!(
+            unpack(bomb.as_slice()),
+            Err(ArchiveError::TooLarge(META.to_owned()))
+        );
         // A valid snapshot of Consul's is recognised as such.
         let meta = br#"{"Version":1,"ID":"2-19-1606","Index":19,"Term":2,"Peers":"kQ==","Configuration":{"Servers":[]},"ConfigurationIndex":1,"Size":1}"#;
-        let sums = format!("{}  meta.json\n{}  state.bin\n", sha256_hex(meta), sha256_hex(b"x"));
+        let sums = format!(
+            "{}  meta.json\n{}  state.bin\n",
+            sha256_hex(meta),
+            sha256_hex(b"x")
+        );
         let consul = tarred(&[(META, meta), (STATE, b"x"), (SUMS, sums.as_bytes())]);
         assert_eq!(unpack(consul.as_slice()).unwrap().0.index, 19);
-        assert_eq!(unpack_ours(consul.as_slice()), Err(ArchiveError::Foreign("2-19-1606".into())));
+        assert_eq!(
+            unpack_ours(consul.as_slice()),
+            Err(ArchiveError::Foreign("2-19-1606".into()))
+        );
         drop(packed);
     }
 }

@@ -1,4 +1,5 @@
-//! Config entries as JSON with Consul's fields. A `service-resolver` is parsed; entries of the service mesh are stored unchanged.
+//! Config entries as JSON with Consul's fields. A `service-resolver` is parsed; entries of the
+//! service mesh are stored unchanged.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +14,46 @@ const RESOLVER: &str = kinds::SERVICE_RESOLVER;
 /// Refuses fields whose names are not in `names`.
 fn known(f: &Fields<'_>, names: &[&str]) -> Result<(), DecodeError> {
     match f.unknown(names) {
-        Some(key) => Err(DecodeError(format!("1 error occurred:\n\t* invalid config key {key:?}\n\n"))),
+        Some(key) => Err(DecodeError(format!(
+            "1 error occurred:\n\t* invalid config key {key:?}\n\n"
+        ))),
         None => Ok(()),
     }
 }
 
 /// Fields of a resolver that are stored unchanged: notes and settings for proxies.
-const UNCHANGED_FIELDS: &[&str] = &["Meta", "RequestTimeout", "LoadBalancer", "PrioritizeByLocality"];
+const UNCHANGED_FIELDS: &[&str] = &[
+    "Meta",
+    "RequestTimeout",
+    "LoadBalancer",
+    "PrioritizeByLocality",
+];
 
 fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
-    let own = ["Kind", "Name", "Failover", "ConnectTimeout", "Hysteresis", "OnlyPassing", "CreateIndex", "ModifyIndex"];
+    let own = [
+        "Kind",
+        "Name",
+        "Failover",
+        "ConnectTimeout",
+        "Hysteresis",
+        "OnlyPassing",
+        "CreateIndex",
+        "ModifyIndex",
+    ];
     known(f, &[&own, UNCHANGED_FIELDS].concat())?;
 
     let mut failover = None;
     if let Some(value) = f.get("Failover") {
         let Value::Object(subsets) = value else {
-            return Err(DecodeError("Failover must be an object with the key \"*\"".to_owned()));
+            return Err(DecodeError(
+                "Failover must be an object with the key \"*\"".to_owned(),
+            ));
         };
         for (subset, value) in subsets {
             if subset != "*" {
-                return Err(DecodeError(format!("Bad Failover[{subset:?}]: not a valid subset; only \"*\" is known")));
+                return Err(DecodeError(format!(
+                    "Bad Failover[{subset:?}]: not a valid subset; only \"*\" is known"
+                )));
             }
             // HCL may represent a block as a list with one element.
             let value = match value {
@@ -48,7 +69,10 @@ fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
                 let named = [f.text("Datacenter")?, f.text("Peer")?];
                 datacenters.extend(named.into_iter().filter(|name| !name.is_empty()));
             }
-            failover = Some(Failover { datacenters, nearest: f.flag("Nearest")? });
+            failover = Some(Failover {
+                datacenters,
+                nearest: f.flag("Nearest")?,
+            });
         }
     }
 
@@ -60,23 +84,38 @@ fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
     })
 }
 
-/// The parts of a resolver that are returned unchanged: the fields in [`UNCHANGED_FIELDS`], and failover as later releases of Consul write it.
+/// The parts of a resolver that are returned unchanged: the fields in [`UNCHANGED_FIELDS`], and
+/// failover as later releases of Consul write it.
 fn resolver_rest(value: &Value) -> String {
     let of_later = |value: &Value| {
         let subsets = value.as_object().into_iter().flat_map(|all| all.values());
         subsets
             .flat_map(|one| one.as_object().into_iter().flatten())
-            .any(|(key, _)| ["Targets", "Policy"].iter().any(|name| key.eq_ignore_ascii_case(name)))
+            .any(|(key, _)| {
+                ["Targets", "Policy"]
+                    .iter()
+                    .any(|name| key.eq_ignore_ascii_case(name))
+            })
     };
     let name = |key: &str, value: &Value| {
         let plain = key.replace('_', "");
-        let unchanged = UNCHANGED_FIELDS.iter().find(|name| name.eq_ignore_ascii_case(&plain)).copied();
-        unchanged.or_else(|| Some("Failover").filter(|name| name.eq_ignore_ascii_case(&plain) && of_later(value)))
+        let unchanged = UNCHANGED_FIELDS
+            .iter()
+            .find(|name| name.eq_ignore_ascii_case(&plain))
+            .copied();
+        unchanged.or_else(|| {
+            Some("Failover").filter(|name| name.eq_ignore_ascii_case(&plain) && of_later(value))
+        })
     };
     let fields = value.as_object().into_iter().flatten();
-    let rest: serde_json::Map<_, _> =
-        fields.filter_map(|(key, value)| Some((name(key, value)?.to_owned(), value.clone()))).collect();
-    if rest.is_empty() { String::new() } else { Value::Object(rest).to_string() }
+    let rest: serde_json::Map<_, _> = fields
+        .filter_map(|(key, value)| Some((name(key, value)?.to_owned(), value.clone())))
+        .collect();
+    if rest.is_empty() {
+        String::new()
+    } else {
+        Value::Object(rest).to_string()
+    }
 }
 
 /// Fields that are stored separately.
@@ -84,17 +123,31 @@ const SEPARATE_FIELDS: &[&str] = &["Kind", "Name", "CreateIndex", "ModifyIndex"]
 
 /// An entry that is stored unchanged.
 fn other(f: &Fields<'_>, value: &Value, kind: String) -> Result<Entry, DecodeError> {
-    let Value::Object(all) = value else { return Err(DecodeError("a config entry is an object".to_owned())) };
-    let head = |key: &str| SEPARATE_FIELDS.iter().any(|name| key.replace('_', "").eq_ignore_ascii_case(name));
-    let rest: serde_json::Map<_, _> =
-        all.iter().filter(|(key, _)| !head(key)).map(|(k, v)| (k.clone(), v.clone())).collect();
+    let Value::Object(all) = value else {
+        return Err(DecodeError("a config entry is an object".to_owned()));
+    };
+    let head = |key: &str| {
+        SEPARATE_FIELDS
+            .iter()
+            .any(|name| key.replace('_', "").eq_ignore_ascii_case(name))
+    };
+    let rest: serde_json::Map<_, _> = all
+        .iter()
+        .filter(|(key, _)| !head(key))
+        .map(|(k, v)| (k.clone(), v.clone()))
+        .collect();
     let name = match kind.as_str() {
         // These kinds have a single entry.
         "proxy-defaults" => "global".to_owned(),
         "mesh" => "mesh".to_owned(),
         _ => f.text("Name")?,
     };
-    Ok(Entry { kind, name, other: Value::Object(rest).to_string(), ..Entry::default() })
+    Ok(Entry {
+        kind,
+        name,
+        other: Value::Object(rest).to_string(),
+        ..Entry::default()
+    })
 }
 
 /// Parses a config entry from JSON, or from HCL that was converted to JSON. Keys may have any case.
@@ -102,7 +155,9 @@ pub fn config_entry(value: &Value) -> Result<Entry, DecodeError> {
     let f = Fields::of(value, true)?;
     let kind = f.text("Kind")?;
     if kind.is_empty() {
-        return Err(DecodeError("Payload does not contain a kind/Kind key at the top level".to_owned()));
+        return Err(DecodeError(
+            "Payload does not contain a kind/Kind key at the top level".to_owned(),
+        ));
     }
     if !kinds::is_known(&kind) {
         return Err(DecodeError(format!("invalid config entry kind: {kind}")));
@@ -111,7 +166,13 @@ pub fn config_entry(value: &Value) -> Result<Entry, DecodeError> {
         return other(&f, value, kind);
     }
     let other = resolver_rest(value);
-    Ok(Entry { name: f.text("Name")?, resolver: Some(resolver(&f)?), kind, other, ..Entry::default() })
+    Ok(Entry {
+        name: f.text("Name")?,
+        resolver: Some(resolver(&f)?),
+        kind,
+        other,
+        ..Entry::default()
+    })
 }
 
 /// A `service-resolver` that has only fields that Causeway interprets.
@@ -180,8 +241,15 @@ fn render_resolver(entry: &Entry) -> EntryJson<'_> {
         connect_timeout: resolver.map_or("", |r| &r.connect_timeout),
         kind: &entry.kind,
         name: &entry.name,
-        failover: failover
-            .map(|f| BTreeMap::from([("*", FailoverJson { datacenters: &f.datacenters, nearest: f.nearest })])),
+        failover: failover.map(|f| {
+            BTreeMap::from([(
+                "*",
+                FailoverJson {
+                    datacenters: &f.datacenters,
+                    nearest: f.nearest,
+                },
+            )])
+        }),
         hysteresis: resolver.map_or("", |r| &r.hysteresis),
         only_passing: resolver.is_some_and(|r| r.only_passing),
         create_index: entry.create_index,
@@ -199,14 +267,19 @@ mod tests {
     fn there_and_back() {
         let value = json!({"Kind": RESOLVER, "Name": "web", "Failover": {"*": {"Datacenters": ["dc2", "dc3"]}},
             "Hysteresis": "5s", "OnlyPassing": true, "ConnectTimeout": "5s", "CreateIndex": 0, "ModifyIndex": 0});
-        assert_eq!(serde_json::to_value(render(&config_entry(&value).unwrap())).unwrap(), value);
-        let snake =
-            json!({"kind": RESOLVER, "name": "web", "failover": {"*": [{"nearest": true}]}, "only_passing": true});
+        assert_eq!(
+            serde_json::to_value(render(&config_entry(&value).unwrap())).unwrap(),
+            value
+        );
+        let snake = json!({"kind": RESOLVER, "name": "web", "failover": {"*": [{"nearest": true}]}, "only_passing": true});
         let entry = config_entry(&snake).unwrap();
         let resolver = entry.resolver.unwrap();
         assert!(resolver.only_passing && resolver.failover.unwrap().nearest);
         let bare = json!({"Kind": RESOLVER, "Name": "web", "CreateIndex": 0, "ModifyIndex": 0});
-        assert_eq!(serde_json::to_value(render(&config_entry(&bare).unwrap())).unwrap(), bare);
+        assert_eq!(
+            serde_json::to_value(render(&config_entry(&bare).unwrap())).unwrap(),
+            bare
+        );
     }
 
     /// Current clients name datacenters or peers as targets, which are the same here.
@@ -217,24 +290,47 @@ mod tests {
             "Meta": {"owner": "tills"}, "CreateIndex": 0, "ModifyIndex": 0});
         let entry = config_entry(&value).unwrap();
         assert_eq!(serde_json::to_value(render(&entry)).unwrap(), value);
-        assert_eq!(entry.resolver.unwrap().failover.unwrap().datacenters, ["dc2", "dc3"]);
+        assert_eq!(
+            entry.resolver.unwrap().failover.unwrap().datacenters,
+            ["dc2", "dc3"]
+        );
         let service = json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Targets": [{"Service": "x"}]}}});
-        assert!(config_entry(&service).unwrap_err().0.contains("\"Service\""));
+        assert!(
+            config_entry(&service)
+                .unwrap_err()
+                .0
+                .contains("\"Service\"")
+        );
     }
 
     #[test]
     fn refused() {
         for (value, text) in [
             (json!({"Name": "web"}), "kind"),
-            (json!({"Kind": "nope", "Name": "web"}), "invalid config entry kind: nope"),
-            (json!({"Kind": RESOLVER, "Name": "w", "Foo": 1}), "invalid config key \"Foo\""),
-            (json!({"Kind": RESOLVER, "Name": "w", "Subsets": {}}), "invalid config key \"Subsets\""),
+            (
+                json!({"Kind": "nope", "Name": "web"}),
+                "invalid config entry kind: nope",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Foo": 1}),
+                "invalid config key \"Foo\"",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Subsets": {}}),
+                "invalid config key \"Subsets\"",
+            ),
             (
                 json!({"Kind": RESOLVER, "Name": "w", "Failover": {"v1": {}}}),
                 "Bad Failover[\"v1\"]: not a valid subset",
             ),
-            (json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Service": "x"}}}), "\"Service\""),
-            (json!({"Kind": RESOLVER, "Name": "w", "Failover": []}), "Failover must be an object"),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Service": "x"}}}),
+                "\"Service\"",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Failover": []}),
+                "Failover must be an object",
+            ),
             (json!([]), "array"),
         ] {
             let error = config_entry(&value).unwrap_err().to_string();
@@ -250,7 +346,16 @@ mod tests {
         (expected["CreateIndex"], expected["ModifyIndex"]) = (0.into(), 0.into());
         assert_eq!(unchanged, expected);
         let again = config_entry(&unchanged).unwrap();
-        assert_eq!(serde_json::to_value(render(&again)).unwrap(), expected, "what was read is written back the same");
-        assert_eq!(config_entry(&json!({"kind": "proxy-defaults", "config": {}})).unwrap().name, "global");
+        assert_eq!(
+            serde_json::to_value(render(&again)).unwrap(),
+            expected,
+            "what was read is written back the same"
+        );
+        assert_eq!(
+            config_entry(&json!({"kind": "proxy-defaults", "config": {}}))
+                .unwrap()
+                .name,
+            "global"
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! Hash of a service, for blocking queries on it. Equal to that of Consul's agents, so that replacing an agent does not end such queries.
+//! Hash of a service, for blocking queries on it. Equal to that of Consul's agents, so that
+//! replacing an agent does not end such queries.
 //!
-//! The algorithm is github.com/mitchellh/hashstructure over Go's `api.AgentService` of Consul 2: FNV-1 of each value, combined in order for
-//! lists, and by XOR for fields and maps.
+//! The algorithm is github.com/mitchellh/hashstructure over Go's `api.AgentService` of Consul 2:
+//! FNV-1 of each value, combined in order for lists, and by XOR for fields and maps.
 
 use std::collections::BTreeMap;
 
@@ -34,11 +35,15 @@ fn list(items: impl Iterator<Item = u64>) -> u64 {
 }
 
 fn map<V>(entries: &BTreeMap<String, V>, of: impl Fn(&V) -> u64) -> u64 {
-    entries.iter().fold(0, |hash, (key, value)| hash ^ ordered(text(key), of(value)))
+    entries
+        .iter()
+        .fold(0, |hash, (key, value)| hash ^ ordered(text(key), of(value)))
 }
 
 fn object(name: &str, fields: &[(&str, u64)]) -> u64 {
-    fields.iter().fold(text(name), |hash, (field, value)| hash ^ ordered(text(field), *value))
+    fields.iter().fold(text(name), |hash, (field, value)| {
+        hash ^ ordered(text(field), *value)
+    })
 }
 
 /// The hash of a service of this agent.
@@ -49,13 +54,32 @@ pub fn content_hash(service: &Service) -> String {
     let port = |port: i32| number(port.into());
 
     let ports = service.ports.iter().map(|of| {
-        object("ServicePort", &[("Name", text(&of.name)), ("Port", port(of.port)), ("Default", flag(of.default))])
+        object(
+            "ServicePort",
+            &[
+                ("Name", text(&of.name)),
+                ("Port", port(of.port)),
+                ("Default", flag(of.default)),
+            ],
+        )
     });
     let tagged = map(&service.tagged_addresses, |of| {
-        object("ServiceAddress", &[("Address", text(&of.address)), ("Port", port(of.port))])
+        object(
+            "ServiceAddress",
+            &[("Address", text(&of.address)), ("Port", port(of.port))],
+        )
     });
-    let (passing, warning) = service.weights.as_ref().map_or((1, 1), |weights| (weights.passing, weights.warning));
-    let weights = object("AgentWeights", &[("Passing", number(passing.into())), ("Warning", number(warning.into()))]);
+    let (passing, warning) = service
+        .weights
+        .as_ref()
+        .map_or((1, 1), |weights| (weights.passing, weights.warning));
+    let weights = object(
+        "AgentWeights",
+        &[
+            ("Passing", number(passing.into())),
+            ("Warning", number(warning.into())),
+        ],
+    );
 
     let hash = object(
         "AgentService",
@@ -91,10 +115,19 @@ mod tests {
     #[test]
     fn hash_is_consuls() {
         let tags = vec!["bar".into(), "baz".into()];
-        let service = Service { id: "foo".into(), name: "foo".into(), tags, port: 8000, ..Service::default() };
+        let service = Service {
+            id: "foo".into(),
+            name: "foo".into(),
+            tags,
+            port: 8000,
+            ..Service::default()
+        };
         // From the tests of Consul's Go library.
         assert_eq!(content_hash(&service), "1d5d568c14309fa8");
-        let other = Service { port: 8001, ..service.clone() };
+        let other = Service {
+            port: 8001,
+            ..service.clone()
+        };
         assert_ne!(content_hash(&other), content_hash(&service));
     }
 }

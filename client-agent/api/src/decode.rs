@@ -1,5 +1,5 @@
-//! Decodes request bodies: JSON with keys in any case (and, where Consul accepts it, snake_case), durations as `"15s"` or nanoseconds.
-//! Errors have Go's texts, which clients know.
+//! Decodes request bodies: JSON with keys in any case (and, where Consul accepts it, snake_case),
+//! durations as `"15s"` or nanoseconds. Errors have Go's texts, which clients know.
 
 mod registration;
 #[cfg(test)]
@@ -14,8 +14,8 @@ use serde_json::{Map, Value};
 
 use self::registration::IGNORED_FIELDS;
 pub use self::registration::{
-    BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL, CHECK_FIELDS, SERVICE_FIELDS,
-    catalog_check, catalog_node, catalog_service, check, service,
+    BAD_CHECK_STATUS, BAD_OUTPUT_SIZE, BAD_SERVICE_CHECK_STATUS, BAD_SERVICE_CHECK_TTL,
+    CHECK_FIELDS, SERVICE_FIELDS, catalog_check, catalog_node, catalog_service, check, service,
 };
 
 /// Maximum nesting depth that `serde_json` accepts.
@@ -84,12 +84,17 @@ fn kind(value: &Value) -> &'static str {
 }
 
 fn mismatch(value: &Value, field: &str, go_type: &str) -> DecodeError {
-    DecodeError(format!("json: cannot unmarshal {} into Go struct field .{field} of type {go_type}", kind(value)))
+    DecodeError(format!(
+        "json: cannot unmarshal {} into Go struct field .{field} of type {go_type}",
+        kind(value)
+    ))
 }
 
 /// A floating-point number.
 pub fn float(value: &Value, field: &str) -> Result<f64, DecodeError> {
-    value.as_f64().ok_or_else(|| mismatch(value, field, "float64"))
+    value
+        .as_f64()
+        .ok_or_else(|| mismatch(value, field, "float64"))
 }
 
 /// Fields of an object, found by name in any case. As in Go, `null` counts as absent.
@@ -104,7 +109,10 @@ impl<'a> Fields<'a> {
     pub fn of(value: &'a Value, snake: bool) -> Result<Self, DecodeError> {
         match value {
             Value::Object(fields) => Ok(Self { fields, snake }),
-            other => Err(DecodeError(format!("json: cannot unmarshal {} into Go value of type struct", kind(other)))),
+            other => Err(DecodeError(format!(
+                "json: cannot unmarshal {} into Go value of type struct",
+                kind(other)
+            ))),
         }
     }
 
@@ -122,12 +130,19 @@ impl<'a> Fields<'a> {
 
     /// A field by Consul's name. As in Go, the last duplicate wins.
     pub fn get(&self, name: &str) -> Option<&'a Value> {
-        self.fields.iter().rfind(|(key, _)| self.is(key, name)).map(|(_, v)| v).filter(|v| !v.is_null())
+        self.fields
+            .iter()
+            .rfind(|(key, _)| self.is(key, name))
+            .map(|(_, v)| v)
+            .filter(|v| !v.is_null())
     }
 
     /// The first field whose name is not in `known`.
     pub fn unknown(&self, known: &[&str]) -> Option<&'a str> {
-        self.fields.keys().map(String::as_str).find(|key| !known.iter().any(|name| self.is(key, name)))
+        self.fields
+            .keys()
+            .map(String::as_str)
+            .find(|key| !known.iter().any(|name| self.is(key, name)))
     }
 
     /// Refuses fields whose names are not in `known`.
@@ -141,8 +156,12 @@ impl<'a> Fields<'a> {
     /// [`Self::only`], but accepts the fields and values in [`IGNORED_FIELDS`].
     pub fn understood(&self, known: &[&str]) -> Result<(), DecodeError> {
         let fits = |key: &str, value: &Value| {
-            let besides =
-                || IGNORED_FIELDS.iter().find(|(name, _)| self.is(key, name)).map(|(_, may)| may.admits(value));
+            let besides = || {
+                IGNORED_FIELDS
+                    .iter()
+                    .find(|(name, _)| self.is(key, name))
+                    .map(|(_, may)| may.admits(value))
+            };
             known.iter().any(|name| self.is(key, name)) || besides().unwrap_or(false)
         };
         match self.fields.iter().find(|(key, value)| !fits(key, value)) {
@@ -173,9 +192,10 @@ impl<'a> Fields<'a> {
     pub fn int(&self, name: &str) -> Result<i32, DecodeError> {
         match self.get(name) {
             None => Ok(0),
-            Some(value) => {
-                value.as_i64().and_then(|n| i32::try_from(n).ok()).ok_or_else(|| mismatch(value, name, "int"))
-            }
+            Some(value) => value
+                .as_i64()
+                .and_then(|n| i32::try_from(n).ok())
+                .ok_or_else(|| mismatch(value, name, "int")),
         }
     }
 
@@ -183,22 +203,33 @@ impl<'a> Fields<'a> {
     pub fn unsigned(&self, name: &str) -> Result<u64, DecodeError> {
         match self.get(name) {
             None => Ok(0),
-            Some(value) => value.as_u64().ok_or_else(|| mismatch(value, name, "uint64")),
+            Some(value) => value
+                .as_u64()
+                .ok_or_else(|| mismatch(value, name, "uint64")),
         }
     }
 
     /// A duration: `"15s"`, or nanoseconds. A negative one counts as 0.
     pub fn duration(&self, name: &str) -> Result<Duration, DecodeError> {
-        Ok(Duration::from_nanos(u64::try_from(self.nanos(name)?).unwrap_or(0)))
+        Ok(Duration::from_nanos(
+            u64::try_from(self.nanos(name)?).unwrap_or(0),
+        ))
     }
 
     /// A duration in nanoseconds, which may be negative.
     pub fn nanos(&self, name: &str) -> Result<i64, DecodeError> {
         Ok(match self.get(name) {
             None => 0,
-            Some(Value::String(s)) => duration::parse_nanos(s).map_err(|e| DecodeError(e.to_string()))?,
-            #[allow(clippy::cast_possible_truncation, reason = "Go truncates here too; `as` saturates")]
-            Some(Value::Number(n)) => n.as_i64().unwrap_or_else(|| n.as_f64().unwrap_or_default() as i64),
+            Some(Value::String(s)) => {
+                duration::parse_nanos(s).map_err(|e| DecodeError(e.to_string()))?
+            }
+            #[allow(
+                clippy::cast_possible_truncation,
+                reason = "Go truncates here too; `as` saturates"
+            )]
+            Some(Value::Number(n)) => n
+                .as_i64()
+                .unwrap_or_else(|| n.as_f64().unwrap_or_default() as i64),
             Some(other) => return Err(mismatch(other, name, "time.Duration")),
         })
     }
@@ -231,7 +262,10 @@ impl<'a> Fields<'a> {
     ) -> Result<BTreeMap<String, V>, DecodeError> {
         match self.get(name) {
             None => Ok(BTreeMap::new()),
-            Some(Value::Object(fields)) => fields.iter().map(|(k, v)| Ok((k.clone(), read(v)?))).collect(),
+            Some(Value::Object(fields)) => fields
+                .iter()
+                .map(|(k, v)| Ok((k.clone(), read(v)?)))
+                .collect(),
             Some(other) => Err(mismatch(other, name, "map[string]string")),
         }
     }
@@ -247,7 +281,9 @@ impl<'a> Fields<'a> {
 
     /// A nested object.
     pub fn object(&self, name: &str) -> Result<Option<Fields<'a>>, DecodeError> {
-        self.get(name).map(|value| Fields::of(value, self.snake)).transpose()
+        self.get(name)
+            .map(|value| Fields::of(value, self.snake))
+            .transpose()
     }
 
     /// Bytes in base64.
@@ -263,7 +299,10 @@ impl<'a> Fields<'a> {
         let snake = self.snake;
         self.map("TaggedAddresses", |value| {
             let fields = Fields::of(value, snake)?;
-            Ok(ServiceAddress { address: fields.text("Address")?, port: fields.int("Port")? })
+            Ok(ServiceAddress {
+                address: fields.text("Address")?,
+                port: fields.int("Port")?,
+            })
         })
     }
 
@@ -271,28 +310,43 @@ impl<'a> Fields<'a> {
         let port = |value| {
             let fields = Fields::of(value, self.snake)?;
             fields.only(&["Name", "Port", "Default"])?;
-            Ok(ServicePort { name: fields.text("Name")?, port: fields.int("Port")?, default: fields.flag("Default")? })
+            Ok(ServicePort {
+                name: fields.text("Name")?,
+                port: fields.int("Port")?,
+                default: fields.flag("Default")?,
+            })
         };
         self.list("Ports")?.iter().map(port).collect()
     }
 
     /// Region and zone; `None` if both are empty.
     fn locality(&self) -> Result<Option<Locality>, DecodeError> {
-        let Some(fields) = self.object("Locality")? else { return Ok(None) };
+        let Some(fields) = self.object("Locality")? else {
+            return Ok(None);
+        };
         fields.only(&["Region", "Zone"])?;
-        let read = Locality { region: fields.text("Region")?, zone: fields.text("Zone")? };
+        let read = Locality {
+            region: fields.text("Region")?,
+            zone: fields.text("Zone")?,
+        };
         Ok(Some(read).filter(|read| *read != Locality::default()))
     }
 
     fn weights(&self) -> Result<Option<(i32, i32)>, DecodeError> {
-        self.object("Weights")?.map(|w| Ok((w.int("Passing")?, w.int("Warning")?))).transpose()
+        self.object("Weights")?
+            .map(|w| Ok((w.int("Passing")?, w.int("Warning")?)))
+            .transpose()
     }
 
     fn header(&self) -> Result<BTreeMap<String, Vec<String>>, DecodeError> {
         self.map("Header", |value| match value {
             Value::Array(list) => list
                 .iter()
-                .map(|v| v.as_str().map(str::to_owned).ok_or_else(|| mismatch(v, "Header", "string")))
+                .map(|v| {
+                    v.as_str()
+                        .map(str::to_owned)
+                        .ok_or_else(|| mismatch(v, "Header", "string"))
+                })
                 .collect(),
             other => Err(mismatch(other, "Header", "[]string")),
         })

@@ -1,4 +1,5 @@
-//! Definitions of services and checks, from the HTTP API and configuration files. The agent's registry validates them.
+//! Definitions of services and checks, from the HTTP API and configuration files. The agent's
+//! registry validates them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -55,7 +56,8 @@ pub use causeway_proto::access::Secret;
 /// Origin of a definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Source {
-    /// A configuration file. Never written to the data directory; replaces an API registration with the same ID.
+    /// A configuration file. Never written to the data directory; replaces an API registration with
+    /// the same ID.
     Config,
     /// The HTTP API. Saved in the data directory.
     Api,
@@ -72,7 +74,10 @@ pub struct Weights {
 
 impl Default for Weights {
     fn default() -> Self {
-        Self { passing: 1, warning: 1 }
+        Self {
+            passing: 1,
+            warning: 1,
+        }
     }
 }
 
@@ -112,7 +117,8 @@ pub struct ServiceDefinition {
 }
 
 impl ServiceDefinition {
-    /// Fills in missing IDs and names of the service and its checks, and removes empty checks. Idempotent.
+    /// Fills in missing IDs and names of the service and its checks, and removes empty checks.
+    /// Idempotent.
     pub fn complete(&mut self) {
         if self.id.is_empty() {
             self.id.clone_from(&self.name);
@@ -124,7 +130,11 @@ impl ServiceDefinition {
         for (i, check) in self.checks.iter_mut().enumerate() {
             if check.id.is_empty() {
                 let id = &self.id;
-                check.id = if many { format!("service:{id}:{}", i + 1) } else { format!("service:{id}") };
+                check.id = if many {
+                    format!("service:{id}:{}", i + 1)
+                } else {
+                    format!("service:{id}")
+                };
             }
             if check.name.is_empty() {
                 check.name = format!("Service '{}' check", self.name);
@@ -137,11 +147,12 @@ impl ServiceDefinition {
 /// A check inside a service definition. The registry fills in its `service_id`.
 pub type CheckType = CheckDefinition;
 
-/// A check to register. `Default` has Consul's values for absent fields, which is an invalid TTL check without a TTL.
+/// A check to register. `Default` has Consul's values for absent fields, which is an invalid TTL
+/// check without a TTL.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CheckDefinition {
-    /// ID, unique on this agent; empty: the name. A service's own checks get `service:<id>`, or `service:<id>:<n>` (from 1) if
-    /// there are several.
+    /// ID, unique on this agent; empty: the name. A service's own checks get `service:<id>`, or
+    /// `service:<id>:<n>` (from 1) if there are several.
     pub id: String,
     /// Name for people. The default for a service's own checks is `Service '<name>' check`.
     pub name: String,
@@ -161,11 +172,13 @@ pub struct CheckDefinition {
     pub status: Option<Status>,
     /// Consecutive passing runs before the status becomes passing; 0: one.
     pub success_before_passing: u32,
-    /// Consecutive failures before the status becomes warning, at most [`Self::failures_before_critical`]; 0: the same.
+    /// Consecutive failures before the status becomes warning, at most
+    /// [`Self::failures_before_critical`]; 0: the same.
     pub failures_before_warning: u32,
     /// Consecutive failures before the status becomes critical; 0: one.
     pub failures_before_critical: u32,
-    /// Time in critical status after which the service is deregistered; zero: never. The minimum is one minute.
+    /// Time in critical status after which the service is deregistered; zero: never. The minimum is
+    /// one minute.
     pub deregister_critical_service_after: Duration,
     /// Limit of the stored output in bytes; 0: [`DEFAULT_OUTPUT_MAX_SIZE`].
     pub output_max_size: usize,
@@ -202,8 +215,9 @@ impl Default for CheckDefinition {
     }
 }
 
-/// What a check does. If a definition sets several of them, the first of these applies: script (in a container or not), HTTP,
-/// TCP, UDP, gRPC, HTTP/2 ping, system unit, alias. Without any it is a TTL check.
+/// What a check does. If a definition sets several of them, the first of these applies: script (in
+/// a container or not), HTTP, TCP, UDP, gRPC, HTTP/2 ping, system unit, alias. Without any it is a
+/// TTL check.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum CheckKind {
     /// Clients report the status. Without a report for the TTL, the check becomes critical.
@@ -260,7 +274,8 @@ pub enum CheckKind {
         /// Service ID; empty: the node's own checks.
         service: String,
     },
-    /// Maintenance of a node or service: critical until it is removed. Only the registry creates these.
+    /// Maintenance of a node or service: critical until it is removed. Only the registry creates
+    /// these.
     Maintenance,
 }
 
@@ -318,7 +333,8 @@ pub struct HttpCheck {
     pub tls_skip_verify: bool,
     /// Name to verify in the certificate; empty: the URL's host.
     pub tls_server_name: String,
-    /// Whether to treat a redirect as the result, which is critical. By default, up to ten are followed.
+    /// Whether to treat a redirect as the result, which is critical. By default, up to ten are
+    /// followed.
     pub disable_redirects: bool,
 }
 

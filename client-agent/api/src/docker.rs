@@ -30,11 +30,17 @@ fn read(text: &str) -> Result<Value, DockerError> {
 
 /// The ID of a created program.
 pub fn id(text: &str) -> Result<String, DockerError> {
-    let id = read(text)?.get("Id").and_then(Value::as_str).map(str::to_owned);
+    let id = read(text)?
+        .get("Id")
+        .and_then(Value::as_str)
+        .map(str::to_owned);
     id.ok_or(DockerError::MissingId)
 }
 
 /// The exit code of a finished program.
 pub fn exit_code(text: &str) -> Result<i64, DockerError> {
-    read(text)?.get("ExitCode").and_then(Value::as_i64).ok_or(DockerError::MissingExitCode)
+    read(text)?
+        .get("ExitCode")
+        .and_then(Value::as_i64)
+        .ok_or(DockerError::MissingExitCode)
 }

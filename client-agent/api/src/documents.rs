@@ -2,16 +2,17 @@
 //! gateway.
 //!
 //! A document that derives `Serialize` is the type that the API writes, so its fields are in the
-//! order of the response. The others are only read. Most of those are on hot paths (catalog, health,
-//! KV, members), where [`crate::render`] writes the JSON straight from borrowed messages; tests
-//! check that the documents read back what is written.
+//! order of the response. The others are only read. Most of those are on hot paths (catalog,
+//! health, KV, members), where [`crate::render`] writes the JSON straight from borrowed messages;
+//! tests check that the documents read back what is written.
 //!
 //! Readers also talk to Consul from 1.8.7 on, and to earlier and later releases of Causeway. So a
 //! missing field has its default, `null` (which Go writes for a nil slice, map or pointer) counts
 //! as missing, and unknown fields are ignored. A client that prints a response, or writes it back,
 //! must therefore keep the response itself and not only its document.
 //!
-//! Request bodies are read by [`crate::decode`] instead, since they need Go's rules and error texts.
+//! Request bodies are read by [`crate::decode`] instead, since they need Go's rules and error
+//! texts.
 
 pub mod acl;
 pub mod agent;
@@ -28,6 +29,8 @@ mod tests;
 use serde::{Deserialize, Deserializer};
 
 /// Reads a field, or a whole response, and takes `null` for the default value.
-pub fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+pub fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<T, D::Error> {
     Option::deserialize(from).map(Option::unwrap_or_default)
 }

@@ -37,7 +37,8 @@ pub struct Call {
     pub session: String,
 }
 
-/// Joins parts of a key as Go's `path.Join`: empty and `.` parts are left out, `..` removes the previous one.
+/// Joins parts of a key as Go's `path.Join`: empty and `.` parts are left out, `..` removes the
+/// previous one.
 pub fn join(parts: &[&str]) -> String {
     let mut out: Vec<&str> = Vec::new();
     for part in parts.iter().flat_map(|p| p.split('/')) {
@@ -49,7 +50,10 @@ pub fn join(parts: &[&str]) -> String {
             part => out.push(part),
         }
     }
-    let rooted = parts.iter().find(|p| !p.is_empty()).is_some_and(|p| p.starts_with('/'));
+    let rooted = parts
+        .iter()
+        .find(|p| !p.is_empty())
+        .is_some_and(|p| p.starts_with('/'));
     format!("{}{}", if rooted { "/" } else { "" }, out.join("/"))
 }
 
@@ -118,7 +122,10 @@ impl Job {
             _ => return Err(ExecJobError::Empty),
         };
         let wait = Duration::from_nanos(u64::try_from(written.wait.unwrap_or(0)).unwrap_or(0));
-        Ok(Self { run, heartbeat: wait.clamp(MIN_HEARTBEAT_INTERVAL, MAX_HEARTBEAT_INTERVAL) })
+        Ok(Self {
+            run,
+            heartbeat: wait.clamp(MIN_HEARTBEAT_INTERVAL, MAX_HEARTBEAT_INTERVAL),
+        })
     }
 }
 
@@ -128,7 +135,9 @@ mod tests {
 
     #[test]
     fn calls() {
-        let call = Call::read(br#"{"Prefix":"_rexec","Session":"7a5b51e4-5a35-fae9-8af2-3f4f27475140"}"#).unwrap();
+        let call =
+            Call::read(br#"{"Prefix":"_rexec","Session":"7a5b51e4-5a35-fae9-8af2-3f4f27475140"}"#)
+                .unwrap();
         assert_eq!((call.prefix.as_str(), call.session.len()), ("_rexec", 36));
         for bad in ["", "{}", r#"{"Prefix":"a","Session":"../../x"}"#] {
             assert!(Call::read(bad.as_bytes()).is_err(), "{bad}");
@@ -139,10 +148,23 @@ mod tests {
     #[test]
     fn jobs() {
         let read = |text: &str| Job::read(text.as_bytes());
-        let job = read(r#"{"Command":"uptime","Args":null,"Script":null,"Wait":2000000000}"#).unwrap();
-        assert_eq!(job, Job { run: Run::Line("uptime".into()), heartbeat: Duration::from_secs(2) });
+        let job =
+            read(r#"{"Command":"uptime","Args":null,"Script":null,"Wait":2000000000}"#).unwrap();
+        assert_eq!(
+            job,
+            Job {
+                run: Run::Line("uptime".into()),
+                heartbeat: Duration::from_secs(2)
+            }
+        );
         let job = read(r#"{"Command":"","Args":["ls","-l"],"Script":null,"Wait":1}"#).unwrap();
-        assert_eq!(job, Job { run: Run::Program("ls".into(), vec!["-l".into()]), heartbeat: MIN_HEARTBEAT_INTERVAL });
+        assert_eq!(
+            job,
+            Job {
+                run: Run::Program("ls".into(), vec!["-l".into()]),
+                heartbeat: MIN_HEARTBEAT_INTERVAL
+            }
+        );
         let job = read(r#"{"Command":"","Args":null,"Script":"aGk=","Wait":-1}"#).unwrap();
         assert_eq!(job.run, Run::Script(b"hi".to_vec()));
         for bad in ["", "{}", r#"{"Command":""}"#, r#"{"Script":"%"}"#] {

@@ -54,10 +54,19 @@ pub const CHECK: Shape = Fields(&[
 /// A name of `catalog/services`.
 pub const SERVICE_NAME: Shape = Fields(&[("ServiceName", Text)]);
 /// A member.
-pub const MEMBER: Shape =
-    Fields(&[("Name", Text), ("Addr", Text), ("Port", Int), ("Tags", Map(&Text)), ("Status", Int)]);
+pub const MEMBER: Shape = Fields(&[
+    ("Name", Text),
+    ("Addr", Text),
+    ("Port", Int),
+    ("Tags", Map(&Text)),
+    ("Status", Int),
+]);
 /// An entry of `health/service`.
-pub const SERVICE_HEALTH: Shape = Fields(&[("Node", NODE), ("Service", SERVICE), ("Checks", List(&CHECK))]);
+pub const SERVICE_HEALTH: Shape = Fields(&[
+    ("Node", NODE),
+    ("Service", SERVICE),
+    ("Checks", List(&CHECK)),
+]);
 /// An entry of `catalog/service`.
 pub const SERVICE_NODE: Shape = Fields(&[
     ("ID", Text),

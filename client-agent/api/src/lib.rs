@@ -1,4 +1,5 @@
-//! The documents of Consul's HTTP API, and its archives. The API, the commands, the Consul gateway, checks and watches share them.
+//! The documents of Consul's HTTP API, and its archives. The API, the commands, the Consul gateway,
+//! checks and watches share them.
 
 pub mod archive;
 pub mod config_entry;

@@ -1,4 +1,5 @@
-//! Serializes messages as Consul's JSON, without building JSON values. `null` and `[]` are used as in Consul 1.8.7.
+//! Serializes messages as Consul's JSON, without building JSON values. `null` and `[]` are used as
+//! in Consul 1.8.7.
 //!
 //! These renderers borrow their data, since they write the largest and most frequent responses.
 //! Clients read the same JSON with the owned types of [`crate::documents`].
@@ -11,7 +12,8 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use causeway_proto::catalog::{
-    Check, CheckDefinition, Locality, Node, Service, ServiceAddress, ServiceHealth, ServiceNode, ServicePort,
+    Check, CheckDefinition, Locality, Node, Service, ServiceAddress, ServiceHealth, ServiceNode,
+    ServicePort,
 };
 use causeway_proto::kv::Entry;
 use causeway_proto::member::{Member, MemberStatus, tag};
@@ -29,19 +31,32 @@ pub struct Rendering<'a> {
     pub datacenter: &'a str,
     /// Whether `wan` addresses replace the local ones.
     pub translate: bool,
-    /// Virtual address of the requested service on this machine, shown as the tagged address `virtual`.
+    /// Virtual address of the requested service on this machine, shown as the tagged address
+    /// `virtual`.
     pub virtual_address: Option<Ipv4Addr>,
 }
 
 /// Tagged addresses of a service, with its virtual address if it has one.
-fn tagged_addresses<'a>(service: &'a Service, rendering: Rendering<'_>) -> Cow<'a, Map<ServiceAddress>> {
-    let Some(address) = rendering.virtual_address else { return Cow::Borrowed(&service.tagged_addresses) };
+fn tagged_addresses<'a>(
+    service: &'a Service,
+    rendering: Rendering<'_>,
+) -> Cow<'a, Map<ServiceAddress>> {
+    let Some(address) = rendering.virtual_address else {
+        return Cow::Borrowed(&service.tagged_addresses);
+    };
     let mut all = service.tagged_addresses.clone();
-    all.insert("virtual".to_owned(), ServiceAddress { address: address.to_string(), port: service.port });
+    all.insert(
+        "virtual".to_owned(),
+        ServiceAddress {
+            address: address.to_string(),
+            port: service.port,
+        },
+    );
     Cow::Owned(all)
 }
 
-/// A value of the running configuration, for `DebugConfig` in `agent/self`. Secrets must already be replaced by `hidden`.
+/// A value of the running configuration, for `DebugConfig` in `agent/self`. Secrets must already be
+/// replaced by `hidden`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Setting {
     /// `null`.
@@ -118,7 +133,10 @@ pub fn time<S: SerializeStruct>(out: &mut S, name: &'static str, ms: u64) -> Res
     if ms == 0 {
         Ok(())
     } else {
-        out.serialize_field(name, TimeText::from_unix_nanos(ms.saturating_mul(1_000_000)).as_str())
+        out.serialize_field(
+            name,
+            TimeText::from_unix_nanos(ms.saturating_mul(1_000_000)).as_str(),
+        )
     }
 }
 
@@ -158,7 +176,11 @@ struct AddressesJson<'a>(&'a Map<ServiceAddress>);
 
 impl Serialize for AddressesJson<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_map(self.0.iter().map(|(name, address)| (name, AddressJson(address))))
+        s.collect_map(
+            self.0
+                .iter()
+                .map(|(name, address)| (name, AddressJson(address))),
+        )
     }
 }
 
@@ -173,12 +195,20 @@ impl Serialize for PortsJson<'_> {
             port: i32,
             default: bool,
         }
-        s.collect_seq(self.0.iter().map(|port| Port { name: &port.name, port: port.port, default: port.default }))
+        s.collect_seq(self.0.iter().map(|port| Port {
+            name: &port.name,
+            port: port.port,
+            default: port.default,
+        }))
     }
 }
 
 /// Adds region and zone if they are known.
-fn locality<S: SerializeStruct>(out: &mut S, name: &'static str, of: Option<&Locality>) -> Result<(), S::Error> {
+fn locality<S: SerializeStruct>(
+    out: &mut S,
+    name: &'static str,
+    of: Option<&Locality>,
+) -> Result<(), S::Error> {
     #[derive(serde::Serialize)]
     #[serde(rename_all = "PascalCase")]
     struct Json<'a> {
@@ -196,7 +226,10 @@ fn locality<S: SerializeStruct>(out: &mut S, name: &'static str, of: Option<&Loc
 struct WeightsJson(i32, i32);
 
 fn weights(service: &Service) -> WeightsJson {
-    service.weights.as_ref().map_or(WeightsJson(1, 1), |w| WeightsJson(w.passing, w.warning))
+    service
+        .weights
+        .as_ref()
+        .map_or(WeightsJson(1, 1), |w| WeightsJson(w.passing, w.warning))
 }
 
 impl Serialize for WeightsJson {
@@ -223,7 +256,11 @@ struct Tags<'a>(&'a [String], bool);
 
 impl Serialize for Tags<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        if self.1 && self.0.is_empty() { s.serialize_none() } else { self.0.serialize(s) }
+        if self.1 && self.0.is_empty() {
+            s.serialize_none()
+        } else {
+            self.0.serialize(s)
+        }
     }
 }
 
@@ -272,7 +309,11 @@ pub struct ServiceNodeJson<'a>(pub &'a Node, pub &'a Service, pub Rendering<'a>)
 impl<'a> ServiceNodeJson<'a> {
     /// `None`: the message lacks the node or the service.
     pub fn new(entry: &'a ServiceNode, rendering: Rendering<'a>) -> Option<Self> {
-        Some(Self(entry.node.as_ref()?, entry.service.as_ref()?, rendering))
+        Some(Self(
+            entry.node.as_ref()?,
+            entry.service.as_ref()?,
+            rendering,
+        ))
     }
 }
 
@@ -331,7 +372,10 @@ pub struct CheckJson<'a> {
 impl<'a> CheckJson<'a> {
     /// A check as it is shown outside transactions.
     pub fn new(check: &'a Check) -> Self {
-        Self { check, tags_null: false }
+        Self {
+            check,
+            tags_null: false,
+        }
     }
 }
 
@@ -376,7 +420,10 @@ impl Serialize for DefinitionJson<'_> {
         for (name, millis) in [
             ("Interval", d.interval_ms),
             ("Timeout", d.timeout_ms),
-            ("DeregisterCriticalServiceAfter", d.deregister_critical_service_after_ms),
+            (
+                "DeregisterCriticalServiceAfter",
+                d.deregister_critical_service_after_ms,
+            ),
         ] {
             if millis > 0 {
                 out.serialize_entry(name, &duration::format(Duration::from_millis(millis)))?;
@@ -400,14 +447,20 @@ impl Serialize for DefinitionJson<'_> {
             }
         }
 
-        let flags =
-            [("TLSSkipVerify", d.tls_skip_verify), ("TCPUseTLS", d.tcp_use_tls), ("GRPCUseTLS", d.grpc_use_tls)];
+        let flags = [
+            ("TLSSkipVerify", d.tls_skip_verify),
+            ("TCPUseTLS", d.tcp_use_tls),
+            ("GRPCUseTLS", d.grpc_use_tls),
+        ];
         for (name, _) in flags.into_iter().filter(|(_, on)| *on) {
             out.serialize_entry(name, &true)?;
         }
 
         if !d.header.is_empty() {
-            out.serialize_entry("Header", &Object(d.header.iter().map(|(name, list)| (name, &list.values))))?;
+            out.serialize_entry(
+                "Header",
+                &Object(d.header.iter().map(|(name, list)| (name, &list.values))),
+            )?;
         }
         out.end()
     }
@@ -424,7 +477,12 @@ pub struct ServiceHealthJson<'a> {
 impl<'a> ServiceHealthJson<'a> {
     /// `None`: the message lacks the node or the service.
     pub fn new(entry: &'a ServiceHealth, rendering: Rendering<'a>) -> Option<Self> {
-        Some(Self { node: entry.node.as_ref()?, service: entry.service.as_ref()?, checks: &entry.checks, rendering })
+        Some(Self {
+            node: entry.node.as_ref()?,
+            service: entry.service.as_ref()?,
+            checks: &entry.checks,
+            rendering,
+        })
     }
 }
 
@@ -434,7 +492,11 @@ impl Serialize for ServiceHealthJson<'_> {
         out.serialize_field("Node", &NodeJson(self.node, self.rendering))?;
         out.serialize_field(
             "Service",
-            &ServiceJson { service: self.service, rendering: self.rendering, tags_null: false },
+            &ServiceJson {
+                service: self.service,
+                rendering: self.rendering,
+                tags_null: false,
+            },
         )?;
         out.serialize_field("Checks", &Seq(self.checks.iter().map(CheckJson::new)))?;
         out.end()
@@ -481,7 +543,10 @@ impl Serialize for AgentServiceJson<'_> {
         out.serialize_field("EnableTagOverride", &service.enable_tag_override)?;
 
         // Clients expect it for every proxy or gateway.
-        if ["-proxy", "-gateway"].iter().any(|of_mesh| service.kind.ends_with(of_mesh)) {
+        if ["-proxy", "-gateway"]
+            .iter()
+            .any(|of_mesh| service.kind.ends_with(of_mesh))
+        {
             out.serialize_field("Proxy", &NoProxy)?;
         }
         if let Some(hash) = self.hash {
@@ -538,7 +603,10 @@ impl Serialize for EntryJson<'_> {
         out.serialize_field("LockIndex", &entry.lock_index)?;
         out.serialize_field("Key", &entry.key)?;
         out.serialize_field("Flags", &entry.flags)?;
-        out.serialize_field("Value", &(!entry.value.is_empty()).then(|| STANDARD.encode(&entry.value)))?;
+        out.serialize_field(
+            "Value",
+            &(!entry.value.is_empty()).then(|| STANDARD.encode(&entry.value)),
+        )?;
         if !entry.session.is_empty() {
             out.serialize_field("Session", &entry.session)?;
         }
@@ -549,7 +617,8 @@ impl Serialize for EntryJson<'_> {
     }
 }
 
-/// A session. Consul returns the TTL as it was written. Here that holds for whole seconds, which all clients write.
+/// A session. Consul returns the TTL as it was written. Here that holds for whole seconds, which
+/// all clients write.
 pub struct SessionJson<'a>(pub &'a Session);
 
 impl Serialize for SessionJson<'_> {
@@ -564,11 +633,17 @@ impl Serialize for SessionJson<'_> {
         out.serialize_field("ID", &session.id)?;
         out.serialize_field("Name", &session.name)?;
         out.serialize_field("Node", &session.node)?;
-        out.serialize_field("LockDelay", &session.lock_delay_ms.saturating_mul(1_000_000))?;
+        out.serialize_field(
+            "LockDelay",
+            &session.lock_delay_ms.saturating_mul(1_000_000),
+        )?;
         out.serialize_field("Behavior", &session.behavior)?;
         out.serialize_field("TTL", &ttl)?;
         out.serialize_field("NodeChecks", &session.node_checks)?;
-        out.serialize_field("ServiceChecks", &nonempty(&session.service_checks).map(ServiceChecks))?;
+        out.serialize_field(
+            "ServiceChecks",
+            &nonempty(&session.service_checks).map(ServiceChecks),
+        )?;
         out.serialize_field("CreateIndex", &session.create_index)?;
         out.serialize_field("ModifyIndex", &session.modify_index)?;
         out.end()
@@ -584,7 +659,11 @@ fn nonempty(names: &[String]) -> Option<&[String]> {
 
 impl Serialize for ServiceChecks<'_> {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_seq(self.0.iter().map(|id| BTreeMap::from([("ID", id.as_str()), ("Namespace", "")])))
+        s.collect_seq(
+            self.0
+                .iter()
+                .map(|id| BTreeMap::from([("ID", id.as_str()), ("Namespace", "")])),
+        )
     }
 }
 
@@ -624,10 +703,21 @@ impl Serialize for MemberJson<'_> {
     }
 }
 
-/// Tags of a member for Consul's clients: those in gossip, and defaults for others that Consul always sets.
+/// Tags of a member for Consul's clients: those in gossip, and defaults for others that Consul
+/// always sets.
 pub fn member_tags(member: &Member) -> Map<&str> {
-    let mut tags: Map<&str> = member.tags.iter().map(|(k, v)| (k.clone(), v.as_str())).collect();
-    for (name, value) in [("acls", "0"), ("segment", ""), ("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")] {
+    let mut tags: Map<&str> = member
+        .tags
+        .iter()
+        .map(|(k, v)| (k.clone(), v.as_str()))
+        .collect();
+    for (name, value) in [
+        ("acls", "0"),
+        ("segment", ""),
+        ("vsn", "2"),
+        ("vsn_min", "2"),
+        ("vsn_max", "3"),
+    ] {
         tags.entry(name.to_owned()).or_insert(value);
     }
     if member.tag(tag::ROLE) == "consul" {

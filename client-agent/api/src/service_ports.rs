@@ -35,10 +35,15 @@ pub enum PortsError {
 /// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
 pub fn port_for_tag(service: &Service, tag: &str) -> Option<i32> {
     let name = tag.strip_suffix(".port")?;
-    service.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port)
+    service
+        .ports
+        .iter()
+        .find(|port| port.name.eq_ignore_ascii_case(name))
+        .map(|port| port.port)
 }
 
-/// Whether a tag in a DNS name (in lower case) matches a service: as one of its tags, or as the name of a port.
+/// Whether a tag in a DNS name (in lower case) matches a service: as one of its tags, or as the
+/// name of a port.
 pub fn matches_tag(service: &Service, tag: &str) -> bool {
     service.tags.iter().any(|own| own.to_lowercase() == tag) || port_for_tag(service, tag).is_some()
 }
@@ -69,7 +74,9 @@ pub fn default_port(port: i32, ports: &[ServicePort]) -> Result<i32, PortsError>
     match default {
         _ if ports.is_empty() => Ok(port),
         None => Err(PortsError::NoDefault),
-        Some(default) if port != 0 && port != default => Err(PortsError::Conflict { port, default }),
+        Some(default) if port != 0 && port != default => {
+            Err(PortsError::Conflict { port, default })
+        }
         Some(default) => Ok(default),
     }
 }
@@ -79,13 +86,21 @@ mod tests {
     use super::*;
 
     fn port(name: &str, port: i32, default: bool) -> ServicePort {
-        ServicePort { name: name.into(), port, default }
+        ServicePort {
+            name: name.into(),
+            port,
+            default,
+        }
     }
 
     #[test]
     fn names_of_ports_are_tags_of_a_kind() {
         let ports = vec![port("HTTP", 8080, true), port("grpc", 9090, false)];
-        let service = Service { tags: vec!["V1".into(), "old.port".into()], ports, ..Service::default() };
+        let service = Service {
+            tags: vec!["V1".into(), "old.port".into()],
+            ports,
+            ..Service::default()
+        };
         for (tag, expected) in [
             ("http.port", (true, Some(8080))),
             ("grpc.port", (true, Some(9090))),
@@ -95,16 +110,25 @@ mod tests {
             ("port", (false, None)),
             ("udp.port", (false, None)),
         ] {
-            assert_eq!((matches_tag(&service, tag), port_for_tag(&service, tag)), expected, "{tag}");
+            assert_eq!(
+                (matches_tag(&service, tag), port_for_tag(&service, tag)),
+                expected,
+                "{tag}"
+            );
         }
     }
 
     /// Comparing each name with all before it would take many minutes.
     #[test]
     fn many_ports_are_checked_in_one_pass() {
-        let mut ports: Vec<_> = (0..300_000).map(|n| port(&n.to_string(), 80, n == 0)).collect();
+        let mut ports: Vec<_> = (0..300_000)
+            .map(|n| port(&n.to_string(), 80, n == 0))
+            .collect();
         ports.push(port("7", 81, false));
-        assert_eq!(default_port(0, &ports), Err(PortsError::DuplicateName("7".to_owned())));
+        assert_eq!(
+            default_port(0, &ports),
+            Err(PortsError::DuplicateName("7".to_owned()))
+        );
     }
 
     #[test]
@@ -115,12 +139,36 @@ mod tests {
             (7, vec![], Ok(7)),
             (0, vec![http.clone(), grpc.clone()], Ok(80)),
             (80, vec![grpc.clone(), http.clone()], Ok(80)),
-            (81, vec![http.clone(), grpc.clone()], Err("Port is 81, and the default of Ports is 80: leave Port out")),
-            (0, vec![grpc.clone()], Err("one of the Ports must be marked as Default")),
-            (0, vec![http.clone(), port("x", 1, true)], Err("only one port can be marked as default")),
-            (0, vec![http.clone(), port("http", 1, false)], Err("Ports.Name \"http\" has to be unique")),
-            (0, vec![port(" ", 1, true)], Err("Ports.Name cannot be empty")),
-            (0, vec![port("a", 0, true)], Err("Ports.Port must be non-zero")),
+            (
+                81,
+                vec![http.clone(), grpc.clone()],
+                Err("Port is 81, and the default of Ports is 80: leave Port out"),
+            ),
+            (
+                0,
+                vec![grpc.clone()],
+                Err("one of the Ports must be marked as Default"),
+            ),
+            (
+                0,
+                vec![http.clone(), port("x", 1, true)],
+                Err("only one port can be marked as default"),
+            ),
+            (
+                0,
+                vec![http.clone(), port("http", 1, false)],
+                Err("Ports.Name \"http\" has to be unique"),
+            ),
+            (
+                0,
+                vec![port(" ", 1, true)],
+                Err("Ports.Name cannot be empty"),
+            ),
+            (
+                0,
+                vec![port("a", 0, true)],
+                Err("Ports.Port must be non-zero"),
+            ),
         ] {
             assert_eq!(
                 default_port(own, &ports).map_err(|error| error.to_string()),

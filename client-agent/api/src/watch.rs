@@ -1,4 +1,5 @@
-//! Parses watches with Consul's keys and errors, builds their requests, and prepares the input of their handlers.
+//! Parses watches with Consul's keys and errors, builds their requests, and prepares the input of
+//! their handlers.
 
 pub mod progress;
 
@@ -15,7 +16,15 @@ use crate::definition::{HttpCheck, Secret};
 /// Default timeout of an HTTP handler.
 const DEFAULT_HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keys that all watches may have.
-const COMMON_KEYS: &[&str] = &["type", "datacenter", "token", "handler_type", "http_handler_config", "handler", "args"];
+const COMMON_KEYS: &[&str] = &[
+    "type",
+    "datacenter",
+    "token",
+    "handler_type",
+    "http_handler_config",
+    "handler",
+    "args",
+];
 
 /// Type of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,9 +152,10 @@ impl Keys<'_> {
         match self.0.get(key) {
             None | Some(Value::Null) => Ok(Vec::new()),
             Some(Value::String(text)) => Ok(vec![text.clone()]),
-            Some(Value::Array(list)) if list.iter().all(Value::is_string) => {
-                Ok(list.iter().filter_map(|v| v.as_str().map(str::to_owned)).collect())
-            }
+            Some(Value::Array(list)) if list.iter().all(Value::is_string) => Ok(list
+                .iter()
+                .filter_map(|v| v.as_str().map(str::to_owned))
+                .collect()),
             Some(_) => invalid(format!("Expecting {key} to be a string or []string")),
         }
     }
@@ -170,12 +180,19 @@ impl Watch {
         let (kind, own): (Kind, &[&str]) = match type_name.as_str() {
             "" => return invalid("Watch type must be specified"),
             "key" => (Kind::Key(keys.needed("key", "key")?), &["key", "stale"]),
-            "keyprefix" => (Kind::KeyPrefix(keys.needed("prefix", "prefix")?), &["prefix", "stale"]),
+            "keyprefix" => (
+                Kind::KeyPrefix(keys.needed("prefix", "prefix")?),
+                &["prefix", "stale"],
+            ),
             "services" => (Kind::Services, &["filter", "stale"]),
             "nodes" => (Kind::Nodes, &["filter", "stale"]),
             "service" => {
                 let name = keys.needed("service", "service")?;
-                let kind = Kind::Service { name, tags: keys.texts("tag")?, passing_only: keys.on("passingonly")? };
+                let kind = Kind::Service {
+                    name,
+                    tags: keys.texts("tag")?,
+                    passing_only: keys.on("passingonly")?,
+                };
                 (kind, &["service", "tag", "passingonly", "filter", "stale"])
             }
             "checks" => {
@@ -187,14 +204,20 @@ impl Watch {
                 if state.is_empty() {
                     "any".clone_into(&mut state);
                 }
-                (Kind::Checks { service, state }, &["service", "state", "filter", "stale"])
+                (
+                    Kind::Checks { service, state },
+                    &["service", "state", "filter", "stale"],
+                )
             }
             "event" => (Kind::Event(keys.text("name")?), &["name"]),
             other => return invalid(format!("Unsupported watch type: {other}")),
         };
 
-        let left: Vec<&str> =
-            object.keys().map(String::as_str).filter(|k| !COMMON_KEYS.contains(k) && !own.contains(k)).collect();
+        let left: Vec<&str> = object
+            .keys()
+            .map(String::as_str)
+            .filter(|k| !COMMON_KEYS.contains(k) && !own.contains(k))
+            .collect();
         if !left.is_empty() {
             return invalid(format!("Invalid parameters: [{}]", left.join(" ")));
         }
@@ -219,7 +242,11 @@ impl Watch {
             }
             Kind::Services => "/v1/catalog/services".to_owned(),
             Kind::Nodes => "/v1/catalog/nodes".to_owned(),
-            Kind::Service { name, tags, passing_only } => {
+            Kind::Service {
+                name,
+                tags,
+                passing_only,
+            } => {
                 query.extend(tags.iter().map(|tag| format!("tag={}", encode(tag, true))));
                 if *passing_only {
                     query.push("passing".to_owned());
@@ -261,24 +288,46 @@ impl Watch {
             return Ok(Value::Null);
         }
         if !(200..300).contains(&status) {
-            return Err(ResponseError::Status { status, body: String::from_utf8_lossy(body).trim().to_owned() });
+            return Err(ResponseError::Status {
+                status,
+                body: String::from_utf8_lossy(body).trim().to_owned(),
+            });
         }
         let value: Value = serde_json::from_slice(body)?;
         Ok(match (&self.kind, value) {
             (Kind::Key(_), Value::Array(list)) => list.into_iter().next().map_or(Value::Null, pair),
-            (Kind::KeyPrefix(_), Value::Array(list)) => Value::Array(list.into_iter().map(pair).collect()),
+            (Kind::KeyPrefix(_), Value::Array(list)) => {
+                Value::Array(list.into_iter().map(pair).collect())
+            }
             (_, value) => value,
         })
     }
 }
 
-/// A key with its fields in the order of Consul's Go client, as handlers expect. Without a lock, `Session` is empty.
+/// A key with its fields in the order of Consul's Go client, as handlers expect. Without a lock,
+/// `Session` is empty.
 fn pair(found: Value) -> Value {
     let mut out = Map::new();
-    for name in ["Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value"] {
-        out.insert(name.to_owned(), found.get(name).cloned().unwrap_or_default());
+    for name in [
+        "Key",
+        "CreateIndex",
+        "ModifyIndex",
+        "LockIndex",
+        "Flags",
+        "Value",
+    ] {
+        out.insert(
+            name.to_owned(),
+            found.get(name).cloned().unwrap_or_default(),
+        );
     }
-    out.insert("Session".to_owned(), found.get("Session").cloned().unwrap_or_else(|| Value::String(String::new())));
+    out.insert(
+        "Session".to_owned(),
+        found
+            .get("Session")
+            .cloned()
+            .unwrap_or_else(|| Value::String(String::new())),
+    );
     Value::Object(out)
 }
 
@@ -290,7 +339,9 @@ impl Plan {
             None => false,
             Some(Value::String(text)) if text == "script" => false,
             Some(Value::String(text)) if text == "http" => true,
-            Some(Value::String(text)) => return invalid(format!("Handler type '{text}' not recognized")),
+            Some(Value::String(text)) => {
+                return invalid(format!("Handler type '{text}' not recognized"));
+            }
             Some(other) => return invalid(format!("Handler type '{other}' not recognized")),
         };
 
@@ -301,7 +352,12 @@ impl Plan {
         if line.is_some_and(|v| !v.is_string()) {
             return invalid("Watch handler must be a string");
         }
-        if [line.is_some(), args.is_some(), http].iter().filter(|on| **on).count() > 1 {
+        if [line.is_some(), args.is_some(), http]
+            .iter()
+            .filter(|on| **on)
+            .count()
+            > 1
+        {
             return invalid("Only one watch handler allowed");
         }
 
@@ -309,11 +365,15 @@ impl Plan {
             http_handler(object.get("http_handler_config"))?
         } else if let Some(args) = args {
             // A whole command line would be taken for the name of a program.
-            if args.as_str().is_some_and(|text| text.contains(char::is_whitespace)) {
+            if args
+                .as_str()
+                .is_some_and(|text| text.contains(char::is_whitespace))
+            {
                 return invalid("Watch args must be a list of strings");
             }
-            let args =
-                keys.texts("args").map_err(|_| PlanError::Invalid("Watch args must be a list of strings".into()))?;
+            let args = keys
+                .texts("args")
+                .map_err(|_| PlanError::Invalid("Watch args must be a list of strings".into()))?;
             if args.is_empty() {
                 return invalid("Watch args must name a program");
             }
@@ -334,16 +394,21 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         other => other,
     };
     let object = match config {
-        None | Some(Value::Null) => return invalid("Handler type 'http' requires 'http_handler_config' to be set"),
+        None | Some(Value::Null) => {
+            return invalid("Handler type 'http' requires 'http_handler_config' to be set");
+        }
         Some(Value::Object(object)) => object,
         Some(_) => return invalid("Failed to parse 'http_handler_config': it must be an object"),
     };
 
     let keys = Keys(object);
-    if let Some(key) =
-        object.keys().find(|k| !["path", "method", "timeout", "header", "tls_skip_verify"].contains(&k.as_str()))
+    if let Some(key) = object
+        .keys()
+        .find(|k| !["path", "method", "timeout", "header", "tls_skip_verify"].contains(&k.as_str()))
     {
-        return invalid(format!("Failed to parse 'http_handler_config': invalid key {key:?}"));
+        return invalid(format!(
+            "Failed to parse 'http_handler_config': invalid key {key:?}"
+        ));
     }
 
     let url = keys.text("path")?;
@@ -354,7 +419,11 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         text if text.is_empty() => DEFAULT_HTTP_TIMEOUT,
         text => match duration::parse(&text) {
             Ok(timeout) if !timeout.is_zero() => timeout,
-            _ => return invalid(format!("Failed to parse 'http_handler_config': time: invalid duration {text:?}")),
+            _ => {
+                return invalid(format!(
+                    "Failed to parse 'http_handler_config': time: invalid duration {text:?}"
+                ));
+            }
         },
     };
 
@@ -366,7 +435,11 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
                 header.insert(name.clone(), Keys(fields).texts(name)?);
             }
         }
-        Some(_) => return invalid("Failed to parse 'http_handler_config': header must be an object of lists"),
+        Some(_) => {
+            return invalid(
+                "Failed to parse 'http_handler_config': header must be an object of lists",
+            );
+        }
     }
 
     let method = match keys.text("method")? {
@@ -374,7 +447,16 @@ fn http_handler(config: Option<&Value>) -> Result<Handler, PlanError> {
         text => text,
     };
     let tls_skip_verify = keys.on("tls_skip_verify")?;
-    Ok(Handler::Http { request: HttpCheck { url, method, header, tls_skip_verify, ..HttpCheck::default() }, timeout })
+    Ok(Handler::Http {
+        request: HttpCheck {
+            url,
+            method,
+            header,
+            tls_skip_verify,
+            ..HttpCheck::default()
+        },
+        timeout,
+    })
 }
 
 #[cfg(test)]
@@ -384,7 +466,9 @@ mod tests {
     use super::*;
 
     fn plan(value: Value) -> Result<Plan, String> {
-        let Value::Object(object) = value else { return Err("no object".into()) };
+        let Value::Object(object) = value else {
+            return Err("no object".into());
+        };
         Plan::parse(&object).map_err(|e| e.to_string())
     }
 
@@ -396,19 +480,37 @@ mod tests {
     #[test]
     fn paths_of_blocking_queries() {
         for (value, expected) in [
-            (json!({"type":"key","key":"a/b c","stale":true}), "/v1/kv/a/b%20c?stale&"),
-            (json!({"type":"keyprefix","prefix":"a/","datacenter":"dc2"}), "/v1/kv/a/?recurse&dc=dc2&"),
+            (
+                json!({"type":"key","key":"a/b c","stale":true}),
+                "/v1/kv/a/b%20c?stale&",
+            ),
+            (
+                json!({"type":"keyprefix","prefix":"a/","datacenter":"dc2"}),
+                "/v1/kv/a/?recurse&dc=dc2&",
+            ),
             (json!({"type":"services"}), "/v1/catalog/services?"),
             (json!({"type":"nodes"}), "/v1/catalog/nodes?"),
             (
                 json!({"type":"service","service":"web","tag":["a","b"],"passingonly":true}),
                 "/v1/health/service/web?tag=a&tag=b&passing&",
             ),
-            (json!({"type":"service","service":"web","tag":"a"}), "/v1/health/service/web?tag=a&"),
+            (
+                json!({"type":"service","service":"web","tag":"a"}),
+                "/v1/health/service/web?tag=a&",
+            ),
             (json!({"type":"checks"}), "/v1/health/state/any?"),
-            (json!({"type":"checks","state":"critical"}), "/v1/health/state/critical?"),
-            (json!({"type":"checks","service":"web"}), "/v1/health/checks/web?"),
-            (json!({"type":"event","name":"deploy"}), "/v1/event/list?name=deploy&"),
+            (
+                json!({"type":"checks","state":"critical"}),
+                "/v1/health/state/critical?",
+            ),
+            (
+                json!({"type":"checks","service":"web"}),
+                "/v1/health/checks/web?",
+            ),
+            (
+                json!({"type":"event","name":"deploy"}),
+                "/v1/event/list?name=deploy&",
+            ),
         ] {
             assert_eq!(path(value), format!("{expected}index=7&wait=300s"));
         }
@@ -422,25 +524,55 @@ mod tests {
             (json!({}), "Watch type must be specified"),
             (json!({"type":"bogus"}), "Unsupported watch type: bogus"),
             (json!({"type":"key"}), "Must specify a single key to watch"),
-            (json!({"type":"keyprefix"}), "Must specify a single prefix to watch"),
-            (json!({"type":"service"}), "Must specify a single service to watch"),
-            (json!({"type":"checks","service":"a","state":"b"}), "Cannot specify service and state"),
+            (
+                json!({"type":"keyprefix"}),
+                "Must specify a single prefix to watch",
+            ),
+            (
+                json!({"type":"service"}),
+                "Must specify a single service to watch",
+            ),
+            (
+                json!({"type":"checks","service":"a","state":"b"}),
+                "Cannot specify service and state",
+            ),
             (json!({"type":"nodes"}), "Must define a watch handler"),
-            (json!({"type":"nodes","handler":"x","args":["x"]}), "Only one watch handler allowed"),
-            (json!({"type":"nodes","handler":5}), "Watch handler must be a string"),
-            (json!({"type":"nodes","args":"/bin/echo hello"}), "Watch args must be a list of strings"),
-            (json!({"type":"nodes","handler":"x","key":"k"}), "Invalid parameters: [key]"),
-            (json!({"type":"nodes","handler_type":"mail"}), "Handler type 'mail' not recognized"),
+            (
+                json!({"type":"nodes","handler":"x","args":["x"]}),
+                "Only one watch handler allowed",
+            ),
+            (
+                json!({"type":"nodes","handler":5}),
+                "Watch handler must be a string",
+            ),
+            (
+                json!({"type":"nodes","args":"/bin/echo hello"}),
+                "Watch args must be a list of strings",
+            ),
+            (
+                json!({"type":"nodes","handler":"x","key":"k"}),
+                "Invalid parameters: [key]",
+            ),
+            (
+                json!({"type":"nodes","handler_type":"mail"}),
+                "Handler type 'mail' not recognized",
+            ),
             (
                 json!({"type":"nodes","handler_type":"http"}),
                 "Handler type 'http' requires 'http_handler_config' to be set",
             ),
-            (json!({"type":"nodes","handler_type":"http","http_handler_config":{}}), "Requires 'path' to be set"),
+            (
+                json!({"type":"nodes","handler_type":"http","http_handler_config":{}}),
+                "Requires 'path' to be set",
+            ),
             (
                 json!({"type":"nodes","handler_type":"http","args":["x"],"http_handler_config":http}),
                 "Only one watch handler allowed",
             ),
-            (json!({"type":"connect_roots","args":["x"]}), "Watch type connect_roots is not allowed in agent config"),
+            (
+                json!({"type":"connect_roots","args":["x"]}),
+                "Watch type connect_roots is not allowed in agent config",
+            ),
         ] {
             assert_eq!(plan(value.clone()).unwrap_err(), expected, "{value}");
         }
@@ -449,9 +581,16 @@ mod tests {
     #[test]
     fn http_handlers() {
         let config = json!({"path":"http://a/","header":{"X-A":["1","2"]},"tls_skip_verify":true});
-        let read = plan(json!({"type":"nodes","handler_type":"http","http_handler_config":[config]})).unwrap();
-        let Handler::Http { request, timeout } = read.handler else { panic!("{read:?}") };
-        assert_eq!((request.method.as_str(), request.tls_skip_verify, timeout), ("POST", true, DEFAULT_HTTP_TIMEOUT));
+        let read =
+            plan(json!({"type":"nodes","handler_type":"http","http_handler_config":[config]}))
+                .unwrap();
+        let Handler::Http { request, timeout } = read.handler else {
+            panic!("{read:?}")
+        };
+        assert_eq!(
+            (request.method.as_str(), request.tls_skip_verify, timeout),
+            ("POST", true, DEFAULT_HTTP_TIMEOUT)
+        );
         assert_eq!(request.header["X-A"], ["1", "2"]);
     }
 
@@ -466,7 +605,9 @@ mod tests {
         );
         assert_eq!(key.data(404, b"").unwrap(), Value::Null);
         assert_eq!(
-            key.data(500, b"No cluster leader\n").unwrap_err().to_string(),
+            key.data(500, b"No cluster leader\n")
+                .unwrap_err()
+                .to_string(),
             "Unexpected response code: 500 (No cluster leader)"
         );
         let nodes = watch(json!({"type":"nodes","args":["x"]}));

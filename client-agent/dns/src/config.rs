@@ -27,7 +27,11 @@ pub struct TcpLimits {
 
 impl Default for TcpLimits {
     fn default() -> Self {
-        Self { connections: 512, per_client: 128, idle: Duration::from_secs(10) }
+        Self {
+            connections: 512,
+            per_client: 128,
+            idle: Duration::from_secs(10),
+        }
     }
 }
 
@@ -56,7 +60,12 @@ pub struct Soa {
 
 impl Default for Soa {
     fn default() -> Self {
-        Self { refresh: 3600, retry: 600, expire: 86400, min_ttl: 0 }
+        Self {
+            refresh: 3600,
+            retry: 600,
+            expire: 86400,
+            min_ttl: 0,
+        }
     }
 }
 
@@ -75,7 +84,8 @@ pub struct Config {
     pub listen: Vec<SocketAddr>,
     /// TTL of responses about nodes.
     pub node_ttl: Duration,
-    /// TTL of responses about services, by name, `prefix*` or `*`. The exact name takes precedence, then the longest prefix.
+    /// TTL of responses about services, by name, `prefix*` or `*`. The exact name takes precedence,
+    /// then the longest prefix.
     pub service_ttl: BTreeMap<String, Duration>,
     /// Leaves out instances with warnings.
     pub only_passing: bool,
@@ -103,7 +113,8 @@ pub struct Config {
     pub disable_compression: bool,
     /// Adds the nodes' metadata as TXT records to the additional section.
     pub enable_additional_node_meta_txt: bool,
-    /// Whether responses may be older than the leader's state. If not, views without a connection are not used.
+    /// Whether responses may be older than the leader's state. If not, views without a connection
+    /// are not used.
     pub allow_stale: bool,
     /// Maximum age of the data of a view without a connection.
     pub max_stale: Duration,
@@ -157,7 +168,10 @@ impl Config {
         let ttl = exact.or_else(|| {
             self.service_ttl
                 .iter()
-                .filter(|(k, _)| k.strip_suffix('*').is_some_and(|prefix| service.starts_with(prefix)))
+                .filter(|(k, _)| {
+                    k.strip_suffix('*')
+                        .is_some_and(|prefix| service.starts_with(prefix))
+                })
                 .max_by_key(|(k, _)| k.len())
                 .map(|(_, ttl)| ttl)
         });
@@ -171,7 +185,9 @@ impl Config {
 }
 
 fn seconds(ttl: Duration) -> u32 {
-    u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX).min(i32::MAX.unsigned_abs())
+    u32::try_from(ttl.as_secs())
+        .unwrap_or(u32::MAX)
+        .min(i32::MAX.unsigned_abs())
 }
 
 #[cfg(test)]
@@ -181,9 +197,14 @@ mod tests {
     #[test]
     fn service_ttls() {
         let ttl = |n| Duration::from_secs(n);
-        let service_ttl =
-            [("web", 1), ("web*", 2), ("we*", 3), ("*", 4)].map(|(k, n)| (k.to_owned(), ttl(n))).into_iter().collect();
-        let config = Config { service_ttl, ..Config::default() };
+        let service_ttl = [("web", 1), ("web*", 2), ("we*", 3), ("*", 4)]
+            .map(|(k, n)| (k.to_owned(), ttl(n)))
+            .into_iter()
+            .collect();
+        let config = Config {
+            service_ttl,
+            ..Config::default()
+        };
         for (name, want) in [("web", 1), ("web-a", 2), ("wet", 3), ("db", 4)] {
             assert_eq!(config.ttl_of(name), want, "{name}");
         }

@@ -18,7 +18,12 @@ async fn answers_name_the_datacenter_that_failover_selects() {
     let s = stage();
     s.failover.define(&[entry("web", &[], true, "0s")]);
     let zones = crate::zone_tests::zones(&[("corp.example", "web CNAME web.service.consul.")]);
-    let setup = Setup::new(Config { datacenter: "dc1".into(), zones, ..Config::default() }).unwrap();
+    let setup = Setup::new(Config {
+        datacenter: "dc1".into(),
+        zones,
+        ..Config::default()
+    })
+    .unwrap();
     let context = |name: &str, qtype| QueryContext {
         owner: Name::from_ascii(name).unwrap(),
         qtype,
@@ -46,10 +51,16 @@ async fn answers_name_the_datacenter_that_failover_selects() {
         Some(RData::TXT(txt)) => txt.to_string(),
         other => format!("{other:?}"),
     };
-    assert_eq!(txt(&answer("web.service.consul.", RecordType::TXT).await), "datacenter=dc1");
+    assert_eq!(
+        txt(&answer("web.service.consul.", RecordType::TXT).await),
+        "datacenter=dc1"
+    );
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
-    assert_eq!(txt(&answer("web.service.consul.", RecordType::TXT).await), "datacenter=dc3");
+    assert_eq!(
+        txt(&answer("web.service.consul.", RecordType::TXT).await),
+        "datacenter=dc3"
+    );
     let srv = answer("_web._tcp.service.consul.", RecordType::SRV).await;
     let targets: Vec<_> = srv.answers.iter().map(|r| r.data.to_string()).collect();
     assert_eq!(targets, ["1 1 83 n1.node.dc3.consul."]);
@@ -58,16 +69,36 @@ async fn answers_name_the_datacenter_that_failover_selects() {
     let chain: Vec<_> = aliased.answers.iter().map(|r| r.data.to_string()).collect();
     assert_eq!(chain, ["web.service.consul.", "1 1 83 n1.node.dc3.consul."]);
     // A lookup that names a datacenter gets that one.
-    assert!(answer("web.service.dc1.consul.", RecordType::A).await.answers.is_empty());
-    assert_eq!(txt(&answer("web.service.any.consul.", RecordType::TXT).await), "datacenter=dc3");
+    assert!(
+        answer("web.service.dc1.consul.", RecordType::A)
+            .await
+            .answers
+            .is_empty()
+    );
+    assert_eq!(
+        txt(&answer("web.service.any.consul.", RecordType::TXT).await),
+        "datacenter=dc3"
+    );
     // Answered from memory, only while the choice is valid.
     let mut rng = SmallRng::seed_from_u64(1);
     let a = context("web.service.consul.", RecordType::A);
-    let ready = resolve::cached(&setup, &s.views, Some(&s.failover), &a, Instant::now(), Some(0), &mut rng).unwrap();
+    let ready = resolve::cached(
+        &setup,
+        &s.views,
+        Some(&s.failover),
+        &a,
+        Instant::now(),
+        Some(0),
+        &mut rng,
+    )
+    .unwrap();
     let source = ready.source.unwrap();
     assert!(source.is_current());
     s.set("dc1", 81, "passing");
     s.until(plain("web"), "own").await;
-    assert!(!source.is_current(), "although the view that it was made from is the same");
+    assert!(
+        !source.is_current(),
+        "although the view that it was made from is the same"
+    );
     let _ = Arc::strong_count(&source.view_version);
 }

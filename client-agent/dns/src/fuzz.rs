@@ -41,13 +41,19 @@ struct Stage {
 
 fn question(name: &str, qtype: RecordType) -> Message {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
-    message.add_query(Query::query(Name::from_ascii(name).unwrap_or_default(), qtype));
+    message.add_query(Query::query(
+        Name::from_ascii(name).unwrap_or_default(),
+        qtype,
+    ));
     message
 }
 
 impl Stage {
     fn new() -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let fake = Fake::new();
         for i in 0..40 {
             let mut one = instance(&format!("n{i}"), &format!("10.0.0.{i}"), "w", "web", 80);
@@ -57,9 +63,20 @@ impl Stage {
         fake.put("dc1", instance("s1", "10.0.9.1", "consul", "consul", 8300));
         fake.put("dc1", instance("s2", "fd00::1", "consul", "consul", 8300));
         fake.put("dc1", instance("h2", "n7.node.consul", "own", "own", 1));
-        let setup = Arc::new(Setup::new(Config { enable_truncate: true, ..Config::default() }).unwrap());
+        let setup = Arc::new(
+            Setup::new(Config {
+                enable_truncate: true,
+                ..Config::default()
+            })
+            .unwrap(),
+        );
         let guard = runtime.enter();
-        let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), CancellationToken::new());
+        let views = Views::start(
+            fake.channel(),
+            "dc1".into(),
+            Limits::default(),
+            CancellationToken::new(),
+        );
         drop(guard);
         runtime.block_on(async {
             let deadline = Instant::now() + Duration::from_secs(30);
@@ -68,11 +85,22 @@ impl Stage {
             }
             views.node(None, "n7", deadline).await.unwrap();
         });
-        let worker = Worker::new(views.clone(), Arc::clone(&setup), SmallRng::seed_from_u64(7));
-        Self { worker, setup, views, now: Instant::now(), _runtime: runtime }
+        let worker = Worker::new(
+            views.clone(),
+            Arc::clone(&setup),
+            SmallRng::seed_from_u64(7),
+        );
+        Self {
+            worker,
+            setup,
+            views,
+            now: Instant::now(),
+            _runtime: runtime,
+        }
     }
 
-    /// Parses a packet as the worker does. Exactly the well-formed messages with one question are accepted.
+    /// Parses a packet as the worker does. Exactly the well-formed messages with one question are
+    /// accepted.
     fn parse_query(&self, data: &[u8]) -> Option<ParsedQuery> {
         let handler = Handler {
             setup: &self.setup,
@@ -85,7 +113,10 @@ impl Stage {
         };
         let request = request::parse(data, TEST_CLIENT, Protocol::Udp).ok();
         let parsed = request.and_then(|request| handler.read_query(&request));
-        assert_eq!(parsed.is_some(), Message::from_vec(data).is_ok_and(|message| message.queries.len() == 1));
+        assert_eq!(
+            parsed.is_some(),
+            Message::from_vec(data).is_ok_and(|message| message.queries.len() == 1)
+        );
         parsed
     }
 }
@@ -112,39 +143,65 @@ pub fn packet(data: &[u8]) {
 
 /// If the fast path accepts a packet, the full parser must agree with it.
 fn agree(stage: &Stage, data: &[u8]) {
-    let (Packet::FastQuery(fast), Some(full)) = (packet::read(data), stage.parse_query(data)) else { return };
+    let (Packet::FastQuery(fast), Some(full)) = (packet::read(data), stage.parse_query(data))
+    else {
+        return;
+    };
     assert_eq!(fast.id, full.header.id);
     assert_eq!(fast.recursion_desired, full.header.recursion_desired);
     assert_eq!(fast.checking_disabled, full.header.checking_disabled);
     assert_eq!(fast.qtype, u16::from(full.context.qtype));
-    assert_eq!(fast.edns.map(|(_, dnssec)| dnssec), full.header.edns.as_ref().map(|e| e.dnssec_ok));
+    assert_eq!(
+        fast.edns.map(|(_, dnssec)| dnssec),
+        full.header.edns.as_ref().map(|e| e.dnssec_ok)
+    );
     assert_eq!(
         fast.edns.map(|(size, _)| size.clamp(512, MAX_UDP)),
         full.header.edns.as_ref().map(|e| e.payload.max(512))
     );
     assert!(early_error(&stage.setup, &full).is_none());
-    let labels: Vec<u8> = full.context.owner.iter().flat_map(|l| [&[l.len() as u8], l].concat()).chain([0]).collect();
+    let labels: Vec<u8> = full
+        .context
+        .owner
+        .iter()
+        .flat_map(|l| [&[l.len() as u8], l].concat())
+        .chain([0])
+        .collect();
     assert_eq!(fast.name, labels);
 }
 
 fn check_response(stage: &mut Stage, data: &[u8]) {
     let understood = stage.parse_query(data);
-    let max_bytes = understood.as_ref().map_or(512, |waiting| waiting.header.max_udp_bytes());
+    let max_bytes = understood
+        .as_ref()
+        .map_or(512, |waiting| waiting.header.max_udp_bytes());
     let answer = match stage.worker.take(data, TEST_CLIENT, stage.now, UNIX) {
         Outcome::Ignored => {
-            assert!(data.len() < 12 || data[2] & 0x80 != 0, "a question is not left without an answer");
+            assert!(
+                data.len() < 12 || data[2] & 0x80 != 0,
+                "a question is not left without an answer"
+            );
             return;
         }
         Outcome::Wait(waiting) => {
             let reply = answer::missing(&stage.setup, &waiting.context);
-            waiting.encode(&stage.setup, &reply).expect("a waiting question can be answered")
+            waiting
+                .encode(&stage.setup, &reply)
+                .expect("a waiting question can be answered")
         }
         Outcome::Answered => stage.worker.answer().to_vec(),
         Outcome::Limited(reason) => unreachable!("{reason:?}: a trusted source has no bounds"),
     };
-    assert!(answer.len() <= max_bytes, "{} bytes for a client that accepts {max_bytes}", answer.len());
+    assert!(
+        answer.len() <= max_bytes,
+        "{} bytes for a client that accepts {max_bytes}",
+        answer.len()
+    );
     assert_eq!(answer[..2], data[..2], "the id");
-    assert!(answer[2] & 0x80 != 0, "an answer says that it is one, or two servers talk for ever");
+    assert!(
+        answer[2] & 0x80 != 0,
+        "an answer says that it is one, or two servers talk for ever"
+    );
     let read = Message::from_vec(&answer).expect("an answer can be read");
     match understood {
         Some(waiting) => assert_eq!(read.queries, [waiting.query], "the question comes back"),
@@ -155,13 +212,22 @@ fn check_response(stage: &mut Stage, data: &[u8]) {
 /// Handles data from an untrusted source: the response must respect the size limits.
 fn foreign(stage: &mut Stage, data: &[u8]) {
     let from = TEST_CLIENT.ip();
-    let limits = response_limit::Limits { rate: 0, ..response_limit::Limits::default() };
-    let (entry, client_limit) = ResponseLimiter::new([1, 2, 3, 4]).admit(data, from, Duration::ZERO, UNIX, &limits);
-    let answer = match stage.worker.admit(entry, &client_limit, data, TEST_CLIENT, stage.now, UNIX) {
+    let limits = response_limit::Limits {
+        rate: 0,
+        ..response_limit::Limits::default()
+    };
+    let (entry, client_limit) =
+        ResponseLimiter::new([1, 2, 3, 4]).admit(data, from, Duration::ZERO, UNIX, &limits);
+    let answer = match stage
+        .worker
+        .admit(entry, &client_limit, data, TEST_CLIENT, stage.now, UNIX)
+    {
         Outcome::Ignored => return,
         Outcome::Wait(waiting) => {
             let reply = answer::missing(&stage.setup, &waiting.context);
-            let mut answer = waiting.encode(&stage.setup, &reply).expect("a waiting question can be answered");
+            let mut answer = waiting
+                .encode(&stage.setup, &reply)
+                .expect("a waiting question can be answered");
             client_limit.apply(data, &mut answer);
             answer
         }
@@ -171,9 +237,21 @@ fn foreign(stage: &mut Stage, data: &[u8]) {
             stage.worker.answer().to_vec()
         }
     };
-    assert!(answer.len() <= data.len() * 10, "{} bytes for {}", answer.len(), data.len());
-    assert!(answer.len() <= usize::from(limits.max_size), "{} bytes", answer.len());
-    assert!(answer.len() >= 12 && answer[2] & 0x80 != 0, "an answer says that it is one");
+    assert!(
+        answer.len() <= data.len() * 10,
+        "{} bytes for {}",
+        answer.len(),
+        data.len()
+    );
+    assert!(
+        answer.len() <= usize::from(limits.max_size),
+        "{} bytes",
+        answer.len()
+    );
+    assert!(
+        answer.len() >= 12 && answer[2] & 0x80 != 0,
+        "an answer says that it is one"
+    );
 }
 
 #[cfg(test)]

@@ -39,8 +39,10 @@ pub use self::reference::page as reference;
 
 /// Source address of packets that tests hand to a worker.
 #[cfg(any(test, fuzzing))]
-const TEST_CLIENT: std::net::SocketAddr =
-    std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 5300);
+const TEST_CLIENT: std::net::SocketAddr = std::net::SocketAddr::new(
+    std::net::IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)),
+    5300,
+);
 
 /// Timeout of tests that wait for a condition. It is generous, since it does not measure speed.
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Starts DNS: binds its listeners and owns their tasks.
-#![allow(clippy::disallowed_methods, reason = "opens sockets, reads clocks, draws seeds and owns the tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "opens sockets, reads clocks, draws seeds and owns the tasks"
+)]
 
 mod bind;
 mod streams;
@@ -29,7 +32,8 @@ use super::server::shared::{Clock, Shared};
 use super::server::tcp::connections::ConnectionLimit;
 use super::server::udp::work;
 
-/// Maximum number of queries that wait for a view or an upstream resolver. Further ones are answered with SERVFAIL.
+/// Maximum number of queries that wait for a view or an upstream resolver. Further ones are
+/// answered with SERVFAIL.
 const MAX_WAITING: usize = 1024;
 /// Maximum number of UDP sockets for an address.
 const MAX_SOCKETS: usize = 16;
@@ -57,7 +61,9 @@ pub enum StartError {
     )]
     NoCertificate,
     /// An address cannot be listened on.
-    #[error("DNS cannot listen on {addr} ({transport}): {source}; set {key} or addresses.dns to a free one")]
+    #[error(
+        "DNS cannot listen on {addr} ({transport}): {source}; set {key} or addresses.dns to a free one"
+    )]
     Listen {
         /// The address.
         addr: SocketAddr,
@@ -85,7 +91,12 @@ pub struct Sources {
 
 impl From<Views> for Sources {
     fn from(views: Views) -> Self {
-        Self { views, failover: None, tunnel: None, material: None }
+        Self {
+            views,
+            failover: None,
+            tunnel: None,
+            material: None,
+        }
     }
 }
 
@@ -100,13 +111,27 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Binds all addresses over UDP and TCP, and answers queries until `stop`. Must be called inside the runtime.
-    pub fn start(config: Config, sources: impl Into<Sources>, stop: CancellationToken) -> Result<Self, StartError> {
-        let Sources { views, failover, tunnel, material } = sources.into();
+    /// Binds all addresses over UDP and TCP, and answers queries until `stop`. Must be called
+    /// inside the runtime.
+    pub fn start(
+        config: Config,
+        sources: impl Into<Sources>,
+        stop: CancellationToken,
+    ) -> Result<Self, StartError> {
+        let Sources {
+            views,
+            failover,
+            tunnel,
+            material,
+        } = sources.into();
         let listen = config.listen.clone();
         let mut encrypted = config.encrypted.clone();
         let setup = setup(config, tunnel)?;
-        let clock = Clock { now: Instant::now, unix: SystemTime::now, random: rand::random };
+        let clock = Clock {
+            now: Instant::now,
+            unix: SystemTime::now,
+            random: rand::random,
+        };
         let shared = Arc::new(Shared {
             views,
             failover,
@@ -120,7 +145,9 @@ impl Dns {
 
         let tasks = Tasks::new();
         let limit = Arc::new(ConnectionLimit::default());
-        let workers = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_SOCKETS);
+        let workers = std::thread::available_parallelism()
+            .map_or(1, usize::from)
+            .min(MAX_SOCKETS);
         let mut addrs = Vec::new();
         let mut sockets = Vec::new();
         let mut streams = Vec::new();
@@ -137,9 +164,10 @@ impl Dns {
             let material = material.ok_or(StartError::NoCertificate)?;
             let tls = Transport::Tls(acceptor(&material, TLS_ALPN));
             let https = Transport::Https(acceptor(&material, HTTPS_ALPN));
-            for (addrs, transport, key) in
-                [(&mut encrypted.tls, tls, "ports.dns_tls"), (&mut encrypted.https, https, "ports.dns_https")]
-            {
+            for (addrs, transport, key) in [
+                (&mut encrypted.tls, tls, "ports.dns_tls"),
+                (&mut encrypted.https, https, "ports.dns_https"),
+            ] {
                 for addr in addrs {
                     let failed = bind::failed(*addr, "TCP", key);
                     let tcp = bind::tcp(*addr).map_err(&failed)?;
@@ -156,16 +184,40 @@ impl Dns {
         }
 
         for (tcp, transport) in streams {
-            tasks.spawn(accept(tcp, transport, shared.clone(), limit.clone(), tasks.clone(), stop.clone()));
+            tasks.spawn(accept(
+                tcp,
+                transport,
+                shared.clone(),
+                limit.clone(),
+                tasks.clone(),
+                stop.clone(),
+            ));
         }
         for endpoint in endpoints {
-            tasks.spawn(accept_quic(endpoint, shared.clone(), limit.clone(), tasks.clone(), stop.clone()));
+            tasks.spawn(accept_quic(
+                endpoint,
+                shared.clone(),
+                limit.clone(),
+                tasks.clone(),
+                stop.clone(),
+            ));
         }
         for socket in sockets {
-            tasks.spawn(work(Arc::new(socket), shared.clone(), tasks.clone(), stop.clone()));
+            tasks.spawn(work(
+                Arc::new(socket),
+                shared.clone(),
+                tasks.clone(),
+                stop.clone(),
+            ));
         }
         tasks.close();
-        Ok(Self { shared, addrs, encrypted, tasks, stop })
+        Ok(Self {
+            shared,
+            addrs,
+            encrypted,
+            tasks,
+            stop,
+        })
     }
 
     /// Addresses of unencrypted DNS.

@@ -1,4 +1,5 @@
-//! Resolves a question to records: from views or static zones, or by upstream resolvers. Never names a listener or the cache of responses.
+//! Resolves a question to records: from views or static zones, or by upstream resolvers. Never
+//! names a listener or the cache of responses.
 
 pub mod answer;
 mod chain;

@@ -5,7 +5,10 @@ use super::message::reply::ede;
 
 /// Response codes and their meaning.
 const CODES: &[(&str, &str)] = &[
-    ("NOERROR", "There is such a name; without records where it has none of the type asked for, with the SOA."),
+    (
+        "NOERROR",
+        "There is such a name; without records where it has none of the type asked for, with the SOA.",
+    ),
     (
         "NXDOMAIN",
         "There is no such service (or none that is healthy), node or query; with the SOA, whose minimum is the time to remember it.",
@@ -59,7 +62,9 @@ to TCP (TC). A DNS cookie (RFC 7873), which every client gets that asks for one,
     for (code, when) in CODES {
         page.push_str(&format!("| {code} | {when} |\n"));
     }
-    page.push_str("\n## Extended errors (RFC 8914)\n\n| code | name | with | when |\n|---|---|---|---|\n");
+    page.push_str(
+        "\n## Extended errors (RFC 8914)\n\n| code | name | with | when |\n|---|---|---|---|\n",
+    );
     for (code, name, with, when) in ede::ALL {
         page.push_str(&format!("| {code} | {name} | {with} | {when} |\n"));
     }

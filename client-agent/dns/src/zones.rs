@@ -1,16 +1,22 @@
-//! Static zones: the operator's own zone files (`dns_config.zones`), served from hickory-server's [`Catalog`].
+//! Static zones: the operator's own zone files (`dns_config.zones`), served from hickory-server's
+//! [`Catalog`].
 //!
-//! The catalog selects the zone of a name, and the zone's handler supplies record sets, with the addresses of their targets and the glue
-//! of delegations. Which name of the zone answers a query is decided here, from an index of the zone's names, because the handler
+//! The catalog selects the zone of a name, and the zone's handler supplies record sets, with the
+//! addresses of their targets and the glue of delegations. Which name of the zone answers a query
+//! is decided here, from an index of the zone's names, because the handler
 //!
-//! * applies a wildcard even to names that exist with other types, and below them, which RFC 4592 forbids;
-//! * reports NXDOMAIN where a wildcard matches without the requested type, so that a query for AAAA would deny the name;
+//! * applies a wildcard even to names that exist with other types, and below them, which RFC 4592
+//!   forbids;
+//! * reports NXDOMAIN where a wildcard matches without the requested type, so that a query for AAAA
+//!   would deny the name;
 //! * scans the whole zone for each negative response.
 //!
-//! A lookup ends at the first CNAME. The resolver follows it, since its target may be in another zone or in the agent's domain.
+//! A lookup ends at the first CNAME. The resolver follows it, since its target may be in another
+//! zone or in the agent's domain.
 //!
-//! The catalog's own request handling is not used: it logs single requests at INFO and above, and passes each response through hickory's
-//! encoder. The functions that are called here log at DEBUG at most, which is off for libraries.
+//! The catalog's own request handling is not used: it logs single requests at INFO and above, and
+//! passes each response through hickory's encoder. The functions that are called here log at DEBUG
+//! at most, which is off for libraries.
 //!
 //! Zones are immutable. A reload loads all of them again, and replaces them together.
 
@@ -30,7 +36,9 @@ use futures::FutureExt;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{LowerName, Name, RData, Record, RecordType, RrKey};
 use hickory_server::store::in_memory::InMemoryZoneHandler;
-use hickory_server::zone_handler::{AuthLookup, AxfrPolicy, Catalog, LookupOptions, ZoneHandler, ZoneType};
+use hickory_server::zone_handler::{
+    AuthLookup, AxfrPolicy, Catalog, LookupOptions, ZoneHandler, ZoneType,
+};
 
 pub use self::lexer::{LineError, Problem};
 pub use self::load::{MAX_FILE_BYTES, ZoneError};
@@ -48,7 +56,9 @@ pub struct StaticZones {
 
 impl std::fmt::Debug for StaticZones {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set().entries(self.indexes.keys().map(ToString::to_string)).finish()
+        f.debug_set()
+            .entries(self.indexes.keys().map(ToString::to_string))
+            .finish()
     }
 }
 
@@ -66,29 +76,46 @@ pub(crate) enum Match {
 }
 
 impl StaticZones {
-    /// Reads a zone file and adds its zone. `domains` are the agent's `domain` and `alt_domain`, which the zone must not overlap.
+    /// Reads a zone file and adds its zone. `domains` are the agent's `domain` and `alt_domain`,
+    /// which the zone must not overlap.
     pub fn load(&mut self, name: &str, path: &Path, domains: &[&str]) -> Result<(), ZoneError> {
-        let domains: Vec<Name> = domains.iter().filter_map(|domain| load::parse_origin(domain)).collect();
-        let origin = load::parse_origin(name).ok_or_else(|| ZoneError::InvalidName(name.to_owned()))?;
+        let domains: Vec<Name> = domains
+            .iter()
+            .filter_map(|domain| load::parse_origin(domain))
+            .collect();
+        let origin =
+            load::parse_origin(name).ok_or_else(|| ZoneError::InvalidName(name.to_owned()))?;
         if self.catalog.contains(&LowerName::new(&origin)) {
             return Err(ZoneError::Duplicate(name.to_owned()));
         }
-        if let Some(domain) = domains.iter().find(|domain| domain.zone_of(&origin) || origin.zone_of(domain)) {
-            return Err(ZoneError::Overlap { zone: name.to_owned(), domain: domain.to_ascii() });
+        if let Some(domain) = domains
+            .iter()
+            .find(|domain| domain.zone_of(&origin) || origin.zone_of(domain))
+        {
+            return Err(ZoneError::Overlap {
+                zone: name.to_owned(),
+                domain: domain.to_ascii(),
+            });
         }
 
         let text = load::read_file(path)?;
-        let invalid = |error| ZoneError::Invalid { path: path.to_owned(), error };
+        let invalid = |error| ZoneError::Invalid {
+            path: path.to_owned(),
+            error,
+        };
         let sets = parser::parse(&text, &origin, &domains).map_err(invalid)?;
 
         let index = NameIndex::new(&origin, sets.keys());
         let mut handler: InMemoryZoneHandler =
             InMemoryZoneHandler::empty(origin.clone(), ZoneType::Primary, AxfrPolicy::Deny);
-        handler.records_get_mut().extend(sets.into_iter().map(|(key, set)| (key, Arc::new(set))));
+        handler
+            .records_get_mut()
+            .extend(sets.into_iter().map(|(key, set)| (key, Arc::new(set))));
 
         self.max_origin_labels = self.max_origin_labels.max(origin.iter().count());
         self.indexes.insert(LowerName::new(&origin), index);
-        self.catalog.upsert(LowerName::new(&origin), vec![Arc::new(handler)]);
+        self.catalog
+            .upsert(LowerName::new(&origin), vec![Arc::new(handler)]);
         Ok(())
     }
 
@@ -97,7 +124,8 @@ impl StaticZones {
         self.find(name).is_some()
     }
 
-    /// Answers a question; `None`: the name belongs to none of the zones. If the reply is a CNAME, [`Reply::follow`] is its target.
+    /// Answers a question; `None`: the name belongs to none of the zones. If the reply is a CNAME,
+    /// [`Reply::follow`] is its target.
     pub(crate) fn lookup(&self, name: &Name, qtype: RecordType) -> Option<(Match, Reply)> {
         let zone = self.find(name)?;
         let (matched, source) = zone.index.locate(name);
@@ -108,7 +136,13 @@ impl StaticZones {
         };
         // The handler has no writers, so its lookups do not fail.
         let reply = reply.unwrap_or_else(|| Reply::empty(ResponseCode::ServFail));
-        Some((matched, Reply { indivisible: true, ..reply }))
+        Some((
+            matched,
+            Reply {
+                indivisible: true,
+                ..reply
+            },
+        ))
     }
 
     /// The most specific zone that contains a name.
@@ -119,7 +153,10 @@ impl StaticZones {
         // The catalog tries every suffix of the name, and a query may have 127 labels.
         let suffix = LowerName::new(&name.trim_to(self.max_origin_labels));
         let handler = self.catalog.find(&suffix)?.first()?.as_ref();
-        Some(Zone { handler, index: self.indexes.get(handler.origin())? })
+        Some(Zone {
+            handler,
+            index: self.indexes.get(handler.origin())?,
+        })
     }
 }
 
@@ -139,22 +176,31 @@ impl NameIndex {
             }
             types.entry(name).or_default().insert(key.record_type);
         }
-        Self { origin: origin.clone(), types }
+        Self {
+            origin: origin.clone(),
+            types,
+        }
     }
 
     fn has(&self, name: &Name, record_type: RecordType) -> bool {
-        self.types.get(name).is_some_and(|types| types.contains(&record_type))
+        self.types
+            .get(name)
+            .is_some_and(|types| types.contains(&record_type))
     }
 
-    /// Descends from the origin to a name (RFC 1034, section 4.3.2). Returns the match, and the name whose records apply.
+    /// Descends from the origin to a name (RFC 1034, section 4.3.2). Returns the match, and the
+    /// name whose records apply.
     fn locate(&self, name: &Name) -> (Match, Name) {
         let mut encloser = self.origin.clone();
         for depth in self.origin.iter().count() + 1..=name.iter().count() {
             let ancestor = name.trim_to(depth);
             if !self.types.contains_key(&ancestor) {
-                // Only the wildcard directly below the closest existing name applies (RFC 4592, section 3.3.1).
+                // Only the wildcard directly below the closest existing name applies (RFC 4592,
+                // section 3.3.1).
                 return match encloser.prepend_label(&b"*"[..]) {
-                    Ok(wildcard) if self.types.contains_key(&wildcard) => (Match::Wildcard, wildcard),
+                    Ok(wildcard) if self.types.contains_key(&wildcard) => {
+                        (Match::Wildcard, wildcard)
+                    }
                     _ => (Match::Missing, encloser),
                 };
             }
@@ -187,7 +233,11 @@ impl Zone<'_> {
             reply.glue.extend(self.glue(&found));
             for record in found.iter() {
                 // The owner is spelled as in the question.
-                reply.answers.push(Record::from_rdata(owner.clone(), record.ttl, record.data.clone()));
+                reply.answers.push(Record::from_rdata(
+                    owner.clone(),
+                    record.ttl,
+                    record.data.clone(),
+                ));
             }
         }
 
@@ -212,28 +262,50 @@ impl Zone<'_> {
         })
     }
 
-    /// NXDOMAIN or NODATA, with the SOA record, whose TTL says how long it may be cached (RFC 2308, section 3).
+    /// NXDOMAIN or NODATA, with the SOA record, whose TTL says how long it may be cached (RFC 2308,
+    /// section 3).
     fn negative(&self, code: ResponseCode) -> Option<Reply> {
-        let mut soa = self.record_set(&self.index.origin, RecordType::SOA)?.iter().next()?.clone();
+        let mut soa = self
+            .record_set(&self.index.origin, RecordType::SOA)?
+            .iter()
+            .next()?
+            .clone();
         if let RData::SOA(data) = &soa.data {
             soa.ttl = soa.ttl.min(data.minimum);
         }
-        Some(Reply { authorities: vec![soa], ..Reply::empty(code) })
+        Some(Reply {
+            authorities: vec![soa],
+            ..Reply::empty(code)
+        })
     }
 
-    /// The addresses that the handler found for the targets of a record set, except those that it made from wildcards.
+    /// The addresses that the handler found for the targets of a record set, except those that it
+    /// made from wildcards.
     fn glue(&self, found: &AuthLookup) -> Vec<(usize, Record)> {
         let is_address = |record: &&Record| {
-            matches!(record.data, RData::A(_) | RData::AAAA(_)) && self.index.has(&record.name, record.record_type())
+            matches!(record.data, RData::A(_) | RData::AAAA(_))
+                && self.index.has(&record.name, record.record_type())
         };
-        found.additionals().into_iter().flatten().filter(is_address).map(|record| (0, record.clone())).collect()
+        found
+            .additionals()
+            .into_iter()
+            .flatten()
+            .filter(is_address)
+            .map(|record| (0, record.clone()))
+            .collect()
     }
 
     /// Gets a record set that the index lists.
     fn record_set(&self, name: &Name, record_type: RecordType) -> Option<AuthLookup> {
         let name = LowerName::new(name);
-        let lookup = self.handler.lookup(&name, record_type, None, LookupOptions::default());
-        // The lookup only awaits a read lock that is always free. But tokio makes even that yield once a task has used up its budget.
-        tokio::task::unconstrained(lookup).now_or_never()?.map_result()?.ok()
+        let lookup = self
+            .handler
+            .lookup(&name, record_type, None, LookupOptions::default());
+        // The lookup only awaits a read lock that is always free. But tokio makes even that yield
+        // once a task has used up its budget.
+        tokio::task::unconstrained(lookup)
+            .now_or_never()?
+            .map_result()?
+            .ok()
     }
 }

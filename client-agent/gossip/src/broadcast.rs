@@ -1,4 +1,5 @@
-//! Broadcast queue: retransmits each update a bounded number of times. The least transmitted one goes first, then the newest.
+//! Broadcast queue: retransmits each update a bounded number of times. The least transmitted one
+//! goes first, then the newest.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -69,7 +70,9 @@ impl BroadcastQueue {
             }
         }
         for priority in &sent {
-            let Some((subject, bytes)) = self.updates.remove(priority) else { continue };
+            let Some((subject, bytes)) = self.updates.remove(priority) else {
+                continue;
+            };
             let (Reverse(left), number) = *priority;
             if left > 1 {
                 let priority = (Reverse(left - 1), number);
@@ -119,6 +122,9 @@ mod tests {
         assert_eq!(queue.len(), 2);
         let mut packet = Vec::new();
         assert_eq!(queue.fill(&mut packet, 10), 2);
-        assert_eq!((packet, queue.is_empty(), queue.priorities.len()), (vec![3, 2], true, 0));
+        assert_eq!(
+            (packet, queue.is_empty(), queue.priorities.len()),
+            (vec![3, 2], true, 0)
+        );
     }
 }

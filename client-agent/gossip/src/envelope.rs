@@ -1,7 +1,9 @@
-//! Encryption of every datagram and TCP frame: AES-GCM with a ring of keys, or plain if there is no key.
+//! Encryption of every datagram and TCP frame: AES-GCM with a ring of keys, or plain if there is no
+//! key.
 //!
-//! Layout: a version byte, then either the plain bytes ([`PLAIN`]), or a 12-byte nonce and the ciphertext with its 16-byte tag
-//! ([`SEALED`]). The version byte is authenticated as well, which rules out downgrades.
+//! Layout: a version byte, then either the plain bytes ([`PLAIN`]), or a 12-byte nonce and the
+//! ciphertext with its 16-byte tag ([`SEALED`]). The version byte is authenticated as well, which
+//! rules out downgrades.
 
 use std::fmt;
 use std::sync::Arc;
@@ -49,7 +51,9 @@ impl OpenError {
 
     /// The reverse of [`Self::code`].
     pub fn from_code(code: u8) -> Option<Self> {
-        [Self::Key, Self::Plain, Self::NoKey, Self::Malformed].into_iter().find(|e| e.code() == code)
+        [Self::Key, Self::Plain, Self::NoKey, Self::Malformed]
+            .into_iter()
+            .find(|e| e.code() == code)
     }
 }
 
@@ -62,7 +66,10 @@ struct Keys {
 impl Keys {
     fn of(ring: Ring) -> Self {
         let ciphers = ring.keys().iter().filter_map(Key::cipher).collect();
-        Self { ring: Arc::new(ring), ciphers }
+        Self {
+            ring: Arc::new(ring),
+            ciphers,
+        }
     }
 }
 
@@ -77,7 +84,11 @@ impl Envelope {
     /// Uses these keys; without any, everything is plain.
     pub fn new(keys: &[Key], verify_incoming: bool, verify_outgoing: bool) -> Self {
         let keys = ArcSwap::from_pointee(Keys::of(Ring::new(keys.to_vec())));
-        Self { keys, verify_incoming, verify_outgoing }
+        Self {
+            keys,
+            verify_incoming,
+            verify_outgoing,
+        }
     }
 
     /// The current keys.
@@ -98,11 +109,21 @@ impl Envelope {
     /// Seals a message. The nonce must be new and random for each call.
     pub fn seal(&self, nonce: [u8; NONCE_LEN], plain: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD);
-        if let Some(key) = self.keys.load().ciphers.first().filter(|_| self.verify_outgoing) {
+        if let Some(key) = self
+            .keys
+            .load()
+            .ciphers
+            .first()
+            .filter(|_| self.verify_outgoing)
+        {
             let mut body = plain.to_vec();
-            let sealed =
-                key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from([SEALED]), &mut body);
-            // ring refuses only bodies above 64 GiB. Receivers drop the empty packet, and nothing leaks.
+            let sealed = key.seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from([SEALED]),
+                &mut body,
+            );
+            // ring refuses only bodies above 64 GiB. Receivers drop the empty packet, and nothing
+            // leaks.
             if sealed.is_ok() {
                 out.push(SEALED);
                 out.extend_from_slice(&nonce);
@@ -119,11 +140,15 @@ impl Envelope {
     pub fn open(&self, envelope: &[u8]) -> Result<Vec<u8>, OpenError> {
         let keys = self.keys.load();
         match envelope.split_first() {
-            Some((&PLAIN, plain)) if keys.ciphers.is_empty() || !self.verify_incoming => Ok(plain.to_vec()),
+            Some((&PLAIN, plain)) if keys.ciphers.is_empty() || !self.verify_incoming => {
+                Ok(plain.to_vec())
+            }
             Some((&PLAIN, _)) => Err(OpenError::Plain),
             Some((&SEALED, _)) if keys.ciphers.is_empty() => Err(OpenError::NoKey),
             Some((&SEALED, rest)) => {
-                let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Malformed)?;
+                let (nonce, sealed) = rest
+                    .split_first_chunk::<NONCE_LEN>()
+                    .ok_or(OpenError::Malformed)?;
                 for key in &keys.ciphers {
                     // A failed attempt overwrites the buffer, so each key gets its own copy.
                     let mut body = sealed.to_vec();
@@ -187,8 +212,14 @@ mod tests {
         let old = Envelope::new(&[key(1, 16)], true, true);
         let both = Envelope::new(&[key(2, 32), key(1, 16)], true, true);
         let new = Envelope::new(&[key(2, 32)], true, true);
-        assert_eq!(both.open(&old.seal([9; 12], b"hello")).as_deref(), Ok(&b"hello"[..]));
-        assert_eq!(new.open(&both.seal([9; 12], b"hello")).as_deref(), Ok(&b"hello"[..]));
+        assert_eq!(
+            both.open(&old.seal([9; 12], b"hello")).as_deref(),
+            Ok(&b"hello"[..])
+        );
+        assert_eq!(
+            new.open(&both.seal([9; 12], b"hello")).as_deref(),
+            Ok(&b"hello"[..])
+        );
         assert_eq!(old.open(&both.seal([9; 12], b"hello")), Err(OpenError::Key));
     }
 
@@ -197,11 +228,26 @@ mod tests {
         let plain = Envelope::new(&[], true, true);
         let sealed = Envelope::new(&[key(1, 16)], true, true);
         let lax = Envelope::new(&[key(1, 16)], false, false);
-        assert_eq!(plain.open(&sealed.seal([0; 12], b"x")), Err(OpenError::NoKey));
-        assert_eq!(sealed.open(&plain.seal([0; 12], b"x")), Err(OpenError::Plain));
-        assert_eq!(lax.open(&plain.seal([0; 12], b"x")).as_deref(), Ok(&b"x"[..]));
-        assert_eq!(lax.open(&sealed.seal([0; 12], b"x")).as_deref(), Ok(&b"x"[..]));
-        assert_eq!(plain.open(&lax.seal([0; 12], b"x")).as_deref(), Ok(&b"x"[..]));
+        assert_eq!(
+            plain.open(&sealed.seal([0; 12], b"x")),
+            Err(OpenError::NoKey)
+        );
+        assert_eq!(
+            sealed.open(&plain.seal([0; 12], b"x")),
+            Err(OpenError::Plain)
+        );
+        assert_eq!(
+            lax.open(&plain.seal([0; 12], b"x")).as_deref(),
+            Ok(&b"x"[..])
+        );
+        assert_eq!(
+            lax.open(&sealed.seal([0; 12], b"x")).as_deref(),
+            Ok(&b"x"[..])
+        );
+        assert_eq!(
+            plain.open(&lax.seal([0; 12], b"x")).as_deref(),
+            Ok(&b"x"[..])
+        );
         assert!(!lax.encrypts() && !plain.encrypts() && sealed.encrypts());
     }
 
@@ -238,7 +284,12 @@ mod tests {
 
     #[test]
     fn codes_go_both_ways() {
-        for e in [OpenError::Key, OpenError::Plain, OpenError::NoKey, OpenError::Malformed] {
+        for e in [
+            OpenError::Key,
+            OpenError::Plain,
+            OpenError::NoKey,
+            OpenError::Malformed,
+        ] {
             assert_eq!(OpenError::from_code(e.code()), Some(e));
         }
         assert_eq!(OpenError::from_code(0), None);

@@ -1,10 +1,13 @@
 //! User events: size limits, encoding, deduplication.
 //!
-//! Every live agent receives an event once: it retransmits the event when it first receives it, as with all gossip. At most the
-//! latest [`MAX_RETRANSMITTED_EVENTS`] events are retransmitted at a time. A node remembers the IDs of the last [`MAX_REMEMBERED_IDS`] events. An event with
-//! an older Lamport time than all of these never counts as new, so that a node which was frozen cannot revive old events.
+//! Every live agent receives an event once: it retransmits the event when it first receives it, as
+//! with all gossip. At most the latest [`MAX_RETRANSMITTED_EVENTS`] events are retransmitted at a
+//! time. A node remembers the IDs of the last [`MAX_REMEMBERED_IDS`] events. An event with an older
+//! Lamport time than all of these never counts as new, so that a node which was frozen cannot
+//! revive old events.
 //!
-//! With enough packet loss a member misses an event, so state exchanges contain those of the last minutes.
+//! With enough packet loss a member misses an event, so state exchanges contain those of the last
+//! minutes.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -13,7 +16,8 @@ use std::sync::Arc;
 pub const MAX_RETRANSMITTED_EVENTS: u64 = 256;
 /// Number of event IDs remembered.
 pub const MAX_REMEMBERED_IDS: usize = 4096;
-/// Number of the machine's ticks (half a second each) for which an event is part of state exchanges.
+/// Number of the machine's ticks (half a second each) for which an event is part of state
+/// exchanges.
 const EXCHANGE_RETENTION_TICKS: u64 = 600;
 /// Maximum number of received events that wait for the runtime.
 const MAX_WAITING_EVENTS: usize = 1024;
@@ -49,10 +53,16 @@ pub struct Event {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FireError {
     /// Name and payload alone exceed the limit.
-    #[error("{}", broadcasting("user event exceeds configured limit of 512 bytes before encoding"))]
+    #[error(
+        "{}",
+        broadcasting("user event exceeds configured limit of 512 bytes before encoding")
+    )]
     TooLarge,
     /// The encoded event exceeds the limit.
-    #[error("{}", broadcasting("encoded user event exceeds configured limit of 512 bytes after encoding"))]
+    #[error(
+        "{}",
+        broadcasting("encoded user event exceeds configured limit of 512 bytes after encoding")
+    )]
     EncodedTooLarge,
     /// Gossip has stopped.
     #[error("gossip has stopped: the agent is shutting down")]
@@ -84,8 +94,8 @@ fn number(n: u64) -> usize {
 }
 
 impl Event {
-    /// Checks that Consul would accept the event. It measures its own MessagePack encoding, an event inside a message. Derived
-    /// from experiments with 1.8.7.
+    /// Checks that Consul would accept the event. It measures its own MessagePack encoding, an
+    /// event inside a message. Derived from experiments with 1.8.7.
     pub(super) fn check_size(&self) -> Result<(), FireError> {
         let optional = |key: usize, len: usize| if len == 0 { 0 } else { key + text(len, true) };
         let payload = match self.payload.len() {
@@ -96,13 +106,19 @@ impl Event {
         let filters = optional(3, self.node_filter.len())
             + optional(3, self.service_filter.len())
             + optional(3, self.tag_filter.len());
-        let inner = 1 + 3 + text(36, true) + 2 + text(self.name.len(), true) + payload + filters + 2 + 1;
+        let inner =
+            1 + 3 + text(36, true) + 2 + text(self.name.len(), true) + payload + filters + 2 + 1;
         let name = NAME_PREFIX_BYTES + self.name.len();
         if name + inner > MAX_EVENT_BYTES {
             return Err(FireError::TooLarge);
         }
-        let outer = 1 + 1 + 6 + number(self.ltime) + 5 + text(name, false) + 8 + text(inner, false) + 3 + 1;
-        if outer > MAX_EVENT_BYTES { Err(FireError::EncodedTooLarge) } else { Ok(()) }
+        let outer =
+            1 + 1 + 6 + number(self.ltime) + 5 + text(name, false) + 8 + text(inner, false) + 3 + 1;
+        if outer > MAX_EVENT_BYTES {
+            Err(FireError::EncodedTooLarge)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -152,14 +168,21 @@ impl EventHistory {
     /// Called every half a second.
     pub fn tick(&mut self) {
         self.ticks += 1;
-        while self.recent.front().is_some_and(|(at, _)| at + EXCHANGE_RETENTION_TICKS < self.ticks) {
+        while self
+            .recent
+            .front()
+            .is_some_and(|(at, _)| at + EXCHANGE_RETENTION_TICKS < self.ticks)
+        {
             self.recent.pop_front();
         }
     }
 
     /// Events of the last minutes, for members that may have missed one.
     pub fn recent(&self) -> Vec<Arc<Event>> {
-        self.recent.iter().map(|(_, event)| Arc::clone(event)).collect()
+        self.recent
+            .iter()
+            .map(|(_, event)| Arc::clone(event))
+            .collect()
     }
 
     /// Whether an event is new.
@@ -217,10 +240,17 @@ mod tests {
     use super::*;
 
     fn event(id: u128, ltime: u64) -> Event {
-        Event { id, ltime, name: "x".into(), version: 1, ..Event::default() }
+        Event {
+            id,
+            ltime,
+            name: "x".into(),
+            version: 1,
+            ..Event::default()
+        }
     }
 
-    /// The largest events that the real Consul 1.8.7 accepted, found byte by byte. The filter is for nodes.
+    /// The largest events that the real Consul 1.8.7 accepted, found byte by byte. The filter is
+    /// for nodes.
     #[test]
     fn sizes_are_those_of_consul() {
         for (name, payload, filter, ltime) in [
@@ -232,10 +262,15 @@ mod tests {
             (1, 368, 40, 135),
         ] {
             let mut e = event(1, ltime);
-            (e.name, e.payload, e.node_filter) = ("n".repeat(name), vec![b'x'; payload], "n".repeat(filter));
+            (e.name, e.payload, e.node_filter) =
+                ("n".repeat(name), vec![b'x'; payload], "n".repeat(filter));
             assert_eq!(e.check_size(), Ok(()), "{name} {payload} {filter}");
             e.payload.push(b'x');
-            assert_eq!(e.check_size(), Err(FireError::EncodedTooLarge), "{name} {payload} {filter}");
+            assert_eq!(
+                e.check_size(),
+                Err(FireError::EncodedTooLarge),
+                "{name} {payload} {filter}"
+            );
             e.payload = vec![0; 450];
             assert_eq!(e.check_size(), Err(FireError::TooLarge));
         }
@@ -261,10 +296,16 @@ mod tests {
         assert_eq!(history.next(), 1);
         assert!(history.record(event(7, 5)));
         assert!(!history.record(event(7, 5)));
-        assert!(!history.record(event(7, 9)), "the same event, fired by two servers");
+        assert!(
+            !history.record(event(7, 9)),
+            "the same event, fired by two servers"
+        );
         assert!(history.record(event(8, 5)), "two at the same time");
         assert!(history.record(event(9, 2)), "late, and never heard");
-        assert_eq!((history.next(), history.take().len(), history.take().len()), (6, 3, 0));
+        assert_eq!(
+            (history.next(), history.take().len(), history.take().len()),
+            (6, 3, 0)
+        );
         assert!(!history.record(event(10, 0)), "not fired");
         assert!(!history.record(event(11, u64::MAX)), "from the end of time");
         assert_eq!(history.next(), 6);
@@ -278,7 +319,11 @@ mod tests {
             assert!(history.record(event(id, id as u64)));
         }
         assert_eq!(
-            (history.ids.len(), history.order.len(), history.waiting.len()),
+            (
+                history.ids.len(),
+                history.order.len(),
+                history.waiting.len()
+            ),
             (MAX_REMEMBERED_IDS, MAX_REMEMBERED_IDS, MAX_WAITING_EVENTS)
         );
         for id in 1..=all {
@@ -293,7 +338,10 @@ mod tests {
         assert!(!history.record(event(1, 50)));
         assert!(history.record(event(2, 51)));
         history.witness(90);
-        assert!(history.record(event(3, 60)), "missed until states were exchanged");
+        assert!(
+            history.record(event(3, 60)),
+            "missed until states were exchanged"
+        );
         history.witness(u64::MAX);
         assert_eq!(history.next(), 91);
     }
@@ -306,7 +354,10 @@ mod tests {
         }
         assert_eq!(
             (history.recent().len() as u64, history.recent()[0].id),
-            (MAX_RETRANSMITTED_EVENTS, 1001 - u128::from(MAX_RETRANSMITTED_EVENTS))
+            (
+                MAX_RETRANSMITTED_EVENTS,
+                1001 - u128::from(MAX_RETRANSMITTED_EVENTS)
+            )
         );
         for _ in 0..EXCHANGE_RETENTION_TICKS {
             history.tick();
@@ -314,7 +365,10 @@ mod tests {
         history.record(event(2000, 2000));
         assert_eq!(history.recent().len() as u64, MAX_RETRANSMITTED_EVENTS);
         history.tick();
-        assert_eq!(history.recent().iter().map(|e| e.id).collect::<Vec<_>>(), [2000]);
+        assert_eq!(
+            history.recent().iter().map(|e| e.id).collect::<Vec<_>>(),
+            [2000]
+        );
     }
 
     #[test]

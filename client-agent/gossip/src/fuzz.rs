@@ -16,7 +16,11 @@ const KEY: [u8; 16] = *b"a key of gossip.";
 const START: Duration = Duration::from_secs(1_700_000_000);
 
 fn member(name: &str, host: u8) -> Machine {
-    let id = Id { name: name.into(), generation: 7, addr: SocketAddr::from(([10, 0, 0, host], 8301)) };
+    let id = Id {
+        name: name.into(),
+        generation: 7,
+        addr: SocketAddr::from(([10, 0, 0, host], 8301)),
+    };
     let tags = BTreeMap::from([(tag::DC.to_owned(), "dc1".to_owned())]);
     Machine::new(id, tags, Timing::default(), u64::from(host), START)
 }
@@ -94,7 +98,11 @@ pub fn packets(data: &[u8]) {
         machine.members().len()
     );
     let known = Frame::State(machine.snapshot(now));
-    assert_eq!(Frame::decode(&known.encode()), Ok(known), "what we tell can be read");
+    assert_eq!(
+        Frame::decode(&known.encode()),
+        Ok(known),
+        "what we tell can be read"
+    );
 }
 
 /// Input over TCP.
@@ -131,7 +139,11 @@ fn round_trips(bytes: &[u8]) {
 
 /// Checks a packet that the machine sends: it fits into a datagram, and our parser accepts it.
 fn sound(packet: &[u8]) {
-    assert!(packet.len() <= MAX_SENT_PACKET_BYTES, "{} bytes", packet.len());
+    assert!(
+        packet.len() <= MAX_SENT_PACKET_BYTES,
+        "{} bytes",
+        packet.len()
+    );
     assert!(sender(packet).is_some_and(|id| id.name.as_ref() == "a"));
 }
 
@@ -143,7 +155,10 @@ fn drain(machine: &mut Machine, input_bytes: usize) {
             sent += 1;
         }
     }
-    assert!(sent <= 64 + input_bytes, "{sent} packets for {input_bytes} bytes");
+    assert!(
+        sent <= 64 + input_bytes,
+        "{sent} packets for {input_bytes} bytes"
+    );
 }
 
 #[cfg(test)]

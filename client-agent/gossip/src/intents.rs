@@ -1,5 +1,6 @@
-//! Join and leave intents, as Serf calls them: members that were forced out, members that have to renew their identity, and
-//! records that arrived before their member. Bounded, since names can be made up.
+//! Join and leave intents, as Serf calls them: members that were forced out, members that have to
+//! renew their identity, and records that arrived before their member. Bounded, since names can be
+//! made up.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,15 +33,18 @@ fn keep<V: PartialOrd>(map: &mut HashMap<Arc<str>, V>, name: &Arc<str>, value: V
 }
 
 impl Intents {
-    /// An operator forced out the generations of this name up to the given one; `prune` also hides them from the list. Returns
-    /// whether this is new.
+    /// An operator forced out the generations of this name up to the given one; `prune` also hides
+    /// them from the list. Returns whether this is new.
     pub fn force(&mut self, name: &Arc<str>, generation: u64, prune: bool) -> bool {
         keep(&mut self.forced, name, (generation, prune))
     }
 
     /// Whether this generation was forced out; `Some(true)`: and is hidden from the list.
     pub fn forced(&self, name: &str, generation: u64) -> Option<bool> {
-        self.forced.get(name).filter(|(upto, _)| *upto >= generation).map(|(_, prune)| *prune)
+        self.forced
+            .get(name)
+            .filter(|(upto, _)| *upto >= generation)
+            .map(|(_, prune)| *prune)
     }
 
     /// Asks a generation to renew its identity. Returns whether this is new.
@@ -51,9 +55,13 @@ impl Intents {
     /// Keeps a record until its member is known. Returns whether it is new.
     pub fn keep_record(&mut self, record: &Arc<Record>) -> bool {
         let full = self.early.len() >= MAX_MEMBERS as usize;
-        let is_newer = self.early.get(&record.name).map_or(!full, |known| record.beats(known));
+        let is_newer = self
+            .early
+            .get(&record.name)
+            .map_or(!full, |known| record.beats(known));
         if is_newer {
-            self.early.insert(Arc::clone(&record.name), Arc::clone(record));
+            self.early
+                .insert(Arc::clone(&record.name), Arc::clone(record));
         }
         is_newer
     }
@@ -76,7 +84,13 @@ mod tests {
     use super::*;
 
     fn record(name: &str, version: u64) -> Arc<Record> {
-        Arc::new(Record { name: name.into(), generation: 1, version, leaving: false, tags: Arc::default() })
+        Arc::new(Record {
+            name: name.into(),
+            generation: 1,
+            version,
+            leaving: false,
+            tags: Arc::default(),
+        })
     }
 
     #[test]
@@ -88,8 +102,15 @@ mod tests {
         assert!(intents.keep_record(&record("a", 3)));
         assert_eq!(intents.take_record("a"), Some(record("a", 3)));
         assert_eq!(intents.take_record("a"), None);
-        assert!(intents.force(&a, 1, false) && !intents.force(&a, 1, false) && intents.force(&a, 1, true));
-        assert_eq!((intents.forced("a", 1), intents.forced("a", 2)), (Some(true), None));
+        assert!(
+            intents.force(&a, 1, false)
+                && !intents.force(&a, 1, false)
+                && intents.force(&a, 1, true)
+        );
+        assert_eq!(
+            (intents.forced("a", 1), intents.forced("a", 2)),
+            (Some(true), None)
+        );
         assert!(intents.renew(&a, 4) && !intents.renew(&a, 4) && !intents.renew(&a, 3));
     }
 
@@ -103,8 +124,22 @@ mod tests {
             intents.renew(&name, 1);
         }
         let max = MAX_MEMBERS as usize;
-        assert_eq!((intents.early.len(), intents.forced.len(), intents.renews.len()), (max, max, max));
+        assert_eq!(
+            (
+                intents.early.len(),
+                intents.forced.len(),
+                intents.renews.len()
+            ),
+            (max, max, max)
+        );
         intents.retain(|name| name == "n1");
-        assert_eq!((intents.early.len(), intents.forced.len(), intents.renews.len()), (0, 1, 1));
+        assert_eq!(
+            (
+                intents.early.len(),
+                intents.forced.len(),
+                intents.renews.len()
+            ),
+            (0, 1, 1)
+        );
     }
 }

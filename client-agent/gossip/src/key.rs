@@ -27,7 +27,9 @@ pub enum KeyError {
     )]
     Aes192,
     /// Any other length.
-    #[error("the gossip key is {0} bytes long; it must be 16 or 32 bytes in base64; make one with `causeway keygen`")]
+    #[error(
+        "the gossip key is {0} bytes long; it must be 16 or 32 bytes in base64; make one with `causeway keygen`"
+    )]
     Length(usize),
 }
 
@@ -41,7 +43,9 @@ impl Key {
     /// Creates a key from 16 or 32 bytes.
     pub fn new(bytes: &[u8]) -> Result<Self, KeyError> {
         match bytes.len() {
-            16 | 32 => Ok(Self { bytes: bytes.to_vec() }),
+            16 | 32 => Ok(Self {
+                bytes: bytes.to_vec(),
+            }),
             24 => Err(KeyError::Aes192),
             other => Err(KeyError::Length(other)),
         }
@@ -54,7 +58,9 @@ impl Key {
 
     /// Signs these bytes, which proves knowledge of the key.
     pub(super) fn sign(&self, of: &[u8]) -> Vec<u8> {
-        hmac::sign(&self.hmac(), &[PROOF, of].concat()).as_ref().to_vec()
+        hmac::sign(&self.hmac(), &[PROOF, of].concat())
+            .as_ref()
+            .to_vec()
     }
 
     /// Verifies such a signature.
@@ -72,8 +78,14 @@ impl Key {
     }
 
     pub(super) fn cipher(&self) -> Option<LessSafeKey> {
-        let algorithm = if self.bytes.len() == 16 { &AES_128_GCM } else { &AES_256_GCM };
-        Some(LessSafeKey::new(UnboundKey::new(algorithm, &self.bytes).ok()?))
+        let algorithm = if self.bytes.len() == 16 {
+            &AES_128_GCM
+        } else {
+            &AES_256_GCM
+        };
+        Some(LessSafeKey::new(
+            UnboundKey::new(algorithm, &self.bytes).ok()?,
+        ))
     }
 }
 

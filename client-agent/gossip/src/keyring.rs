@@ -1,5 +1,6 @@
-//! The gossip keyring and its changes. A new key is installed on all members, then used by all, then the old one is removed, so
-//! that two members always share a key. [`super::runtime`] sends the operations and writes the file.
+//! The gossip keyring and its changes. A new key is installed on all members, then used by all,
+//! then the old one is removed, so that two members always share a key. [`super::runtime`] sends
+//! the operations and writes the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +58,9 @@ pub enum KeyringError {
     #[error("cannot write the keyring file: see the log of this node; its keyring is unchanged")]
     File,
     /// Keys would be sent unencrypted.
-    #[error("keys are sent encrypted only: set encrypt_verify_incoming and encrypt_verify_outgoing to true")]
+    #[error(
+        "keys are sent encrypted only: set encrypt_verify_incoming and encrypt_verify_outgoing to true"
+    )]
     InClear,
     /// The relay does not know the member.
     #[error("cannot relay: the member is unknown to the relaying node")]
@@ -118,13 +121,16 @@ const CODES: [KeyringError; 15] = [
 impl KeyringOperation {
     /// Whether release 0.1.0 knows the operation.
     pub(super) fn is_old(&self) -> bool {
-        matches!(self, Self::List | Self::Install(_) | Self::Use(_) | Self::Remove(_))
+        matches!(
+            self,
+            Self::List | Self::Install(_) | Self::Use(_) | Self::Remove(_)
+        )
     }
 }
 
 impl KeyringError {
-    /// Whether a retry is pointless before an operator has acted. While certificates are renewed, this applies only to those that
-    /// are made by hand.
+    /// Whether a retry is pointless before an operator has acted. While certificates are renewed,
+    /// this applies only to those that are made by hand.
     fn needs_operator(&self, operation: &KeyringOperation) -> bool {
         match self {
             Self::ByHand(_) => true,
@@ -139,7 +145,11 @@ impl KeyringError {
     pub fn code(&self) -> u8 {
         match self {
             Self::ByHand(_) => BY_HAND,
-            _ => CODES.iter().position(|r| r == self).and_then(|n| u8::try_from(n).ok()).unwrap_or_default(),
+            _ => CODES
+                .iter()
+                .position(|r| r == self)
+                .and_then(|n| u8::try_from(n).ok())
+                .unwrap_or_default(),
         }
     }
 
@@ -187,44 +197,80 @@ impl Ring {
     /// The keys after an operation.
     pub fn after(&self, operation: &KeyringOperation) -> Result<Self, KeyringError> {
         if self.0.is_empty() {
-            return Err(if *operation == KeyringOperation::List { KeyringError::Empty } else { KeyringError::NoRing });
+            return Err(if *operation == KeyringOperation::List {
+                KeyringError::Empty
+            } else {
+                KeyringError::NoRing
+            });
         }
         let mut keys = self.0.clone();
         match operation {
-            KeyringOperation::List | KeyringOperation::Authority(_) | KeyringOperation::Ending(_) => {}
+            KeyringOperation::List
+            | KeyringOperation::Authority(_)
+            | KeyringOperation::Ending(_) => {}
             KeyringOperation::Install(key) if keys.contains(key) => {}
-            KeyringOperation::Install(_) if keys.len() >= MAX_KEYS => return Err(KeyringError::Full),
+            KeyringOperation::Install(_) if keys.len() >= MAX_KEYS => {
+                return Err(KeyringError::Full);
+            }
             KeyringOperation::Install(key) => keys.push(key.clone()),
             KeyringOperation::Use(key) => {
-                let at = keys.iter().position(|k| k == key).ok_or(KeyringError::NotThere)?;
+                let at = keys
+                    .iter()
+                    .position(|k| k == key)
+                    .ok_or(KeyringError::NotThere)?;
                 let key = keys.remove(at);
                 keys.insert(0, key);
             }
-            KeyringOperation::Remove(key) | KeyringOperation::Retire(key) if keys.first() == Some(key) => {
+            KeyringOperation::Remove(key) | KeyringOperation::Retire(key)
+                if keys.first() == Some(key) =>
+            {
                 return Err(KeyringError::Primary);
             }
-            KeyringOperation::Remove(key) | KeyringOperation::Retire(key) => keys.retain(|k| k != key),
+            KeyringOperation::Remove(key) | KeyringOperation::Retire(key) => {
+                keys.retain(|k| k != key)
+            }
         }
         Ok(Self(keys))
     }
 
     /// The text of the keyring file, in Consul's format.
     pub fn render(&self) -> String {
-        let keys: Vec<String> = self.0.iter().map(|key| format!("  \"{}\"", key.base64())).collect();
+        let keys: Vec<String> = self
+            .0
+            .iter()
+            .map(|key| format!("  \"{}\"", key.base64()))
+            .collect();
         format!("[\n{}\n]", keys.join(",\n"))
     }
 
     /// Parses a keyring file, Consul's or ours.
     pub fn parse(text: &str) -> Result<Self, KeyringFormatError> {
         // Strings of base64 contain no escapes, so this needs no JSON parser.
-        let list =
-            text.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).ok_or(KeyringFormatError::NoList)?;
+        let list = text
+            .trim()
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+            .ok_or(KeyringFormatError::NoList)?;
         if list.trim().is_empty() {
             return Err(KeyringFormatError::Empty);
         }
-        let text = |item: &'_ str| item.trim().strip_prefix('"')?.strip_suffix('"').map(str::to_owned);
-        let texts = list.split(',').map(text).collect::<Option<Vec<String>>>().ok_or(KeyringFormatError::NoList)?;
-        Ok(Self(texts.iter().map(|text| Key::parse(text)).collect::<Result<_, _>>()?))
+        let text = |item: &'_ str| {
+            item.trim()
+                .strip_prefix('"')?
+                .strip_suffix('"')
+                .map(str::to_owned)
+        };
+        let texts = list
+            .split(',')
+            .map(text)
+            .collect::<Option<Vec<String>>>()
+            .ok_or(KeyringFormatError::NoList)?;
+        Ok(Self(
+            texts
+                .iter()
+                .map(|text| Key::parse(text))
+                .collect::<Result<_, _>>()?,
+        ))
     }
 }
 
@@ -251,7 +297,10 @@ pub type MemberReply = Result<Result<Ring, KeyringError>, String>;
 impl Report {
     /// Summarises the replies. As in Consul, failures take precedence over missing answers.
     pub fn of(operation: &KeyringOperation, replies: Vec<(String, MemberReply)>) -> Self {
-        let mut report = Self { nodes: u32::try_from(replies.len()).unwrap_or(u32::MAX), ..Self::default() };
+        let mut report = Self {
+            nodes: u32::try_from(replies.len()).unwrap_or(u32::MAX),
+            ..Self::default()
+        };
         let mut failed = 0;
         let mut silent = 0;
         let mut by_hand = 0;
@@ -291,8 +340,16 @@ impl Report {
     /// All members failed for the same reason, without being asked.
     pub fn refused(names: Vec<String>, reason: &str) -> Self {
         let nodes = u32::try_from(names.len()).unwrap_or(u32::MAX);
-        let messages = names.into_iter().map(|name| (name, reason.to_owned())).collect();
-        Self { nodes, messages, error: Some(format!("{nodes}/{nodes} nodes reported failure")), ..Self::default() }
+        let messages = names
+            .into_iter()
+            .map(|name| (name, reason.to_owned()))
+            .collect();
+        Self {
+            nodes,
+            messages,
+            error: Some(format!("{nodes}/{nodes} nodes reported failure")),
+            ..Self::default()
+        }
     }
 }
 
@@ -313,21 +370,48 @@ mod tests {
         let operations: [(&[u8], KeyringOperation, Result<Ring, KeyringError>); 11] = [
             (&[1], KeyringOperation::List, Ok(ring(&[1]))),
             (&[1], KeyringOperation::Install(key(2)), Ok(ring(&[1, 2]))),
-            (&[1, 2], KeyringOperation::Install(key(2)), Ok(ring(&[1, 2]))),
-            (&[1], KeyringOperation::Use(key(2)), Err(KeyringError::NotThere)),
-            (&[1, 3, 2], KeyringOperation::Use(key(2)), Ok(ring(&[2, 1, 3]))),
+            (
+                &[1, 2],
+                KeyringOperation::Install(key(2)),
+                Ok(ring(&[1, 2])),
+            ),
+            (
+                &[1],
+                KeyringOperation::Use(key(2)),
+                Err(KeyringError::NotThere),
+            ),
+            (
+                &[1, 3, 2],
+                KeyringOperation::Use(key(2)),
+                Ok(ring(&[2, 1, 3])),
+            ),
             (&[1, 2], KeyringOperation::Use(key(1)), Ok(ring(&[1, 2]))),
-            (&[1, 2], KeyringOperation::Remove(key(1)), Err(KeyringError::Primary)),
+            (
+                &[1, 2],
+                KeyringOperation::Remove(key(1)),
+                Err(KeyringError::Primary),
+            ),
             (&[1, 2], KeyringOperation::Remove(key(2)), Ok(ring(&[1]))),
             (&[1, 2], KeyringOperation::Remove(key(3)), Ok(ring(&[1, 2]))),
             (&[], KeyringOperation::List, Err(KeyringError::Empty)),
-            (&[], KeyringOperation::Install(key(1)), Err(KeyringError::NoRing)),
+            (
+                &[],
+                KeyringOperation::Install(key(1)),
+                Err(KeyringError::NoRing),
+            ),
         ];
         for (before, operation, after) in operations {
-            assert_eq!(ring(before).after(&operation), after, "{before:?} {operation:?}");
+            assert_eq!(
+                ring(before).after(&operation),
+                after,
+                "{before:?} {operation:?}"
+            );
         }
         let full = ring(&(0..MAX_KEYS as u8).collect::<Vec<_>>());
-        assert_eq!(full.after(&KeyringOperation::Install(key(200))), Err(KeyringError::Full));
+        assert_eq!(
+            full.after(&KeyringOperation::Install(key(200))),
+            Err(KeyringError::Full)
+        );
     }
 
     #[test]
@@ -340,7 +424,10 @@ mod tests {
             ("", "it is not a JSON list of keys"),
             ("{\"a\": 1}", "it is not a JSON list of keys"),
             ("[1]", "it is not a JSON list of keys"),
-            ("[\"AQEBAQEBAQEBAQEBAQEBAQ==\",]", "it is not a JSON list of keys"),
+            (
+                "[\"AQEBAQEBAQEBAQEBAQEBAQ==\",]",
+                "it is not a JSON list of keys",
+            ),
             ("[ ]", "there is no key in it"),
             (
                 "[\"AQEB\"]",
@@ -355,7 +442,10 @@ mod tests {
     #[test]
     fn reports_count_as_consuls() {
         let from_member = |name: &str, reply: MemberReply| (name.to_owned(), reply);
-        let both = vec![from_member("a", Ok(Ok(ring(&[1, 2])))), from_member("b", Ok(Ok(ring(&[2]))))];
+        let both = vec![
+            from_member("a", Ok(Ok(ring(&[1, 2])))),
+            from_member("b", Ok(Ok(ring(&[2])))),
+        ];
         let report = Report::of(&KeyringOperation::List, both);
         assert_eq!((report.nodes, &report.error), (2, &None));
         assert_eq!(report.keys.into_values().collect::<Vec<_>>(), [1, 2]);
@@ -368,38 +458,86 @@ mod tests {
         ];
         let report = Report::of(&KeyringOperation::Remove(key(1)), some);
         assert_eq!(report.error.as_deref(), Some("1/3 nodes reported failure"));
-        assert_eq!(report.messages["a"], "Removing the primary key is not allowed");
+        assert_eq!(
+            report.messages["a"],
+            "Removing the primary key is not allowed"
+        );
         assert_eq!(report.messages["b"], "no answer: late");
         assert!(report.keys.is_empty());
 
-        let late = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Err("late".into()))];
-        assert_eq!(Report::of(&KeyringOperation::List, late).error.as_deref(), Some("1/2 nodes reported success"));
+        let late = vec![
+            from_member("a", Ok(Ok(ring(&[1])))),
+            from_member("b", Err("late".into())),
+        ];
+        assert_eq!(
+            Report::of(&KeyringOperation::List, late).error.as_deref(),
+            Some("1/2 nodes reported success")
+        );
         // A pending member needs only a retry.
-        let by_hand = || from_member("a", Ok(Err(KeyringError::ByHand("make a certificate".into()))));
+        let by_hand = || {
+            from_member(
+                "a",
+                Ok(Err(KeyringError::ByHand("make a certificate".into()))),
+            )
+        };
         let report = Report::of(&KeyringOperation::List, vec![by_hand()]);
-        assert_eq!((report.by_hand, report.messages["a"].as_str()), (true, "make a certificate"));
+        assert_eq!(
+            (report.by_hand, report.messages["a"].as_str()),
+            (true, "make a certificate")
+        );
 
         let ends = KeyringOperation::Ending([[1; 32]].into());
-        let in_the_way =
-            || vec![from_member("a", Ok(Err(KeyringError::Shared))), from_member("b", Ok(Err(KeyringError::Earlier)))];
+        let in_the_way = || {
+            vec![
+                from_member("a", Ok(Err(KeyringError::Shared))),
+                from_member("b", Ok(Err(KeyringError::Earlier))),
+            ]
+        };
         assert!(Report::of(&ends, in_the_way()).by_hand);
         // An earlier release is found at the first step, and reported at once.
-        for (step, by_hand) in [(Step::Trust, true), (Step::Renew, false), (Step::Retire, true)] {
-            let change = AuthorityChange { step: step.into(), ..AuthorityChange::default() };
-            let replies = vec![from_member("a", Ok(Ok(ring(&[1])))), from_member("b", Ok(Err(KeyringError::Earlier)))];
-            assert_eq!(Report::of(&KeyringOperation::Authority(change.into()), replies).by_hand, by_hand, "{step:?}");
+        for (step, by_hand) in [
+            (Step::Trust, true),
+            (Step::Renew, false),
+            (Step::Retire, true),
+        ] {
+            let change = AuthorityChange {
+                step: step.into(),
+                ..AuthorityChange::default()
+            };
+            let replies = vec![
+                from_member("a", Ok(Ok(ring(&[1])))),
+                from_member("b", Ok(Err(KeyringError::Earlier))),
+            ];
+            assert_eq!(
+                Report::of(&KeyringOperation::Authority(change.into()), replies).by_hand,
+                by_hand,
+                "{step:?}"
+            );
         }
 
         for other in [Ok(Err(KeyringError::Pending)), Err("late".into())] {
-            assert!(!Report::of(&KeyringOperation::List, vec![by_hand(), from_member("b", other)]).by_hand);
+            assert!(
+                !Report::of(
+                    &KeyringOperation::List,
+                    vec![by_hand(), from_member("b", other)]
+                )
+                .by_hand
+            );
         }
         let report = Report::refused(vec!["a".into(), "b".into()], "no");
-        assert_eq!((report.error.as_deref(), report.messages.len()), (Some("2/2 nodes reported failure"), 2));
+        assert_eq!(
+            (report.error.as_deref(), report.messages.len()),
+            (Some("2/2 nodes reported failure"), 2)
+        );
     }
 
     #[test]
     fn codes_go_both_ways() {
-        assert!(CODES.iter().all(|reason| KeyringError::from_code(reason.code()).as_ref() == Some(reason)));
+        assert!(
+            CODES
+                .iter()
+                .all(|reason| KeyringError::from_code(reason.code()).as_ref() == Some(reason))
+        );
         assert_eq!(KeyringError::from_code(200), None);
     }
 }

@@ -1,10 +1,12 @@
 //! LAN gossip: membership of the datacenter and failure detection.
 //!
-//! SWIM over UDP; joins, anti-entropy and fallback probes over TCP on the same port; both in an [`envelope`]. The [`machine`] is
-//! pure and makes all decisions; [`runtime`] has the sockets, the clock and the tasks.
+//! SWIM over UDP; joins, anti-entropy and fallback probes over TCP on the same port; both in an
+//! [`envelope`]. The [`machine`] is pure and makes all decisions; [`runtime`] has the sockets, the
+//! clock and the tasks.
 //!
-//! A node is identified by its name. A node that restarts under its name, at the old or another address, replaces the old one at
-//! once. If the old one is still alive at another address, the new one is refused with an explanation.
+//! A node is identified by its name. A node that restarts under its name, at the old or another
+//! address, replaces the old one at once. If the old one is still alive at another address, the new
+//! one is refused with an explanation.
 
 pub mod broadcast;
 pub mod envelope;
@@ -51,7 +53,8 @@ pub struct Config {
     pub tags: BTreeMap<String, String>,
     /// Keys. The first one encrypts, all decrypt. Empty: no encryption.
     pub keys: Vec<Key>,
-    /// Keyring file. It takes precedence over `keys` if it exists. `None`: keys are kept only in memory.
+    /// Keyring file. It takes precedence over `keys` if it exists. `None`: keys are kept only in
+    /// memory.
     pub keyring: Option<PathBuf>,
     /// Networks from which gossip is accepted; empty: all.
     pub allowed: Vec<Network>,
@@ -59,7 +62,8 @@ pub struct Config {
     pub timing: Timing,
     /// File with the known members, for rejoining after a restart.
     pub snapshot: Option<PathBuf>,
-    /// Whether that file keeps the members after this node left, so that a later start rejoins them; default false.
+    /// Whether that file keeps the members after this node left, so that a later start rejoins
+    /// them; default false.
     pub rejoin_after_leave: bool,
     /// With keys: whether to refuse unencrypted gossip; default true.
     pub encrypt_verify_incoming: bool,

@@ -1,21 +1,25 @@
 //! State machine of gossip: SWIM with Lifeguard. No sockets, no clock, no random source of its own.
 //!
-//! Time is a [`Duration`] since a moment that the runtime chooses. The runtime passes in packets, received states and the time, and
-//! executes the [`Effect`]s.
+//! Time is a [`Duration`] since a moment that the runtime chooses. The runtime passes in packets,
+//! received states and the time, and executes the [`Effect`]s.
 //!
-//! Every second a member probes another one. If that does not answer, not through three others and not over TCP either, it is
-//! suspected, and all members are told. A suspect that does not refute this in time is down. Updates spread with probes and in
-//! rounds of gossip. Beyond the papers:
-//! - **Ring and random order alternate**, so each member is probed at least every other second. With random order alone, one in a
-//!   hundred would go unprobed for five seconds.
-//! - **Local health**: if our own timers are late, this process was starved or frozen. The lost time does not count: all timers
-//!   move by it, and for a while we are slower to accuse others.
-//! - **Suspects are notified** over UDP and TCP, instead of leaving it to chance whether they learn of it in time.
-//! - **Paused is not dead**: if a suspect's host refuses the connection, the suspect is dead at once. If the host accepts it and
-//!   nothing answers, the process exists but does not run, and gets more time.
-//! - **Failed is not left**: a record marked as `leaving` makes the difference, and a `down` update carries it.
-//! - **Exchange of the whole state** with a random member now and then, and with failed ones, which heals partitions. There, an
-//!   unproven `down` from the other side does not count; the member in doubt is asked to renew its identity.
+//! Every second a member probes another one. If that does not answer, not through three others and
+//! not over TCP either, it is suspected, and all members are told. A suspect that does not refute
+//! this in time is down. Updates spread with probes and in rounds of gossip. Beyond the papers:
+//! - **Ring and random order alternate**, so each member is probed at least every other second.
+//!   With random order alone, one in a hundred would go unprobed for five seconds.
+//! - **Local health**: if our own timers are late, this process was starved or frozen. The lost
+//!   time does not count: all timers move by it, and for a while we are slower to accuse others.
+//! - **Suspects are notified** over UDP and TCP, instead of leaving it to chance whether they learn
+//!   of it in time.
+//! - **Paused is not dead**: if a suspect's host refuses the connection, the suspect is dead at
+//!   once. If the host accepts it and nothing answers, the process exists but does not run, and
+//!   gets more time.
+//! - **Failed is not left**: a record marked as `leaving` makes the difference, and a `down` update
+//!   carries it.
+//! - **Exchange of the whole state** with a random member now and then, and with failed ones, which
+//!   heals partitions. There, an unproven `down` from the other side does not count; the member in
+//!   doubt is asked to renew its identity.
 //!
 //! The cost of a packet, or of a change of one member, does not depend on the number of members.
 //!
@@ -27,7 +31,8 @@
 //! - Our record belongs to our current generation.
 //! - Every suspicion is about the generation that the table has as suspect.
 //! - Exactly the members that are down have a time at which they went down.
-//! - A node that takes part in gossip has a probe scheduled if, and only if, it knows an active member.
+//! - A node that takes part in gossip has a probe scheduled if, and only if, it knows an active
+//!   member.
 
 mod apply;
 mod exchange;
@@ -51,15 +56,19 @@ use super::envelope::OVERHEAD;
 use super::event::{Event, EventHistory, FireError};
 use super::intents::Intents;
 use super::table::Table;
-use super::wire::{Claim, Header, Id, Item, MAX_MEMBERS, Message, Packet, Record, State, Update, WireError, sender};
+use super::wire::{
+    Claim, Header, Id, Item, MAX_MEMBERS, Message, Packet, Record, State, Update, WireError, sender,
+};
 
 /// Largest datagram accepted, in bytes, envelope included.
 pub const MAX_RECEIVED_PACKET_BYTES: usize = 1400;
-/// Largest datagram sent. With the IPv6 and UDP headers it has 1280 bytes, which every path carries, tunnels included.
+/// Largest datagram sent. With the IPv6 and UDP headers it has 1280 bytes, which every path
+/// carries, tunnels included.
 pub const MAX_SENT_PACKET_BYTES: usize = 1232;
 /// As [`MAX_SENT_PACKET_BYTES`], without the envelope.
 const MAX_PAYLOAD_BYTES: usize = MAX_SENT_PACKET_BYTES - OVERHEAD;
-/// How long a member without a known record stays hidden, so that clients do not see it without tags.
+/// How long a member without a known record stays hidden, so that clients do not see it without
+/// tags.
 const RECORD_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Time without a record after which the member is asked for its state.
 const RECORD_REQUEST_DELAY: Duration = Duration::from_secs(2);
@@ -73,7 +82,8 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(30);
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without late timers after which the health score improves by one.
 const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval of clean-ups of the intents. Records that are dropped before their member appeared are requested again.
+/// Interval of clean-ups of the intents. Records that are dropped before their member appeared are
+/// requested again.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Size of the table above which members that are down are evicted.
 const EVICTION_THRESHOLD: usize = (MAX_MEMBERS - MAX_MEMBERS / 8) as usize;
@@ -101,7 +111,8 @@ pub struct Timing {
     pub reconnect_timeout: Duration,
     /// Whether to measure round trip times for network coordinates.
     pub coordinates: bool,
-    /// Whether to use Lifeguard: local health, and notification of suspects. Off only in simulations that measure its benefit.
+    /// Whether to use Lifeguard: local health, and notification of suspects. Off only in
+    /// simulations that measure its benefit.
     pub lifeguard: bool,
 }
 
@@ -143,7 +154,8 @@ pub enum Effect {
     Exchange {
         /// Address of the node.
         with: SocketAddr,
-        /// Required name of the node. The address of a failed member may belong to another node by now, even of another cluster.
+        /// Required name of the node. The address of a failed member may belong to another node by
+        /// now, even of another cluster.
         expect: Option<String>,
     },
     /// The result of [`Machine::member`] changed for this name.
@@ -199,7 +211,8 @@ pub struct Machine {
     /// Highest generation of our name that others reported and that is not ours.
     rival: Option<u64>,
     table: Table,
-    /// Only of members that are down or lack a record. Ordered, so that simulations are reproducible.
+    /// Only of members that are down or lack a record. Ordered, so that simulations are
+    /// reproducible.
     since: BTreeMap<Arc<str>, MemberTimes>,
     intents: Intents,
     event_history: EventHistory,
@@ -207,7 +220,8 @@ pub struct Machine {
     liveness_updates: BroadcastQueue,
     /// All other items.
     items: BroadcastQueue,
-    /// Whether the next packet reserves more room for items, which would otherwise wait for minutes behind many updates.
+    /// Whether the next packet reserves more room for items, which would otherwise wait for minutes
+    /// behind many updates.
     items_first: bool,
     /// The last probe.
     probe: Option<Probe>,
@@ -225,7 +239,8 @@ pub struct Machine {
     list_at: Duration,
     /// Time of the next clean-up.
     clean_at: Duration,
-    /// Earliest time of the next exchange that makes up for updates missed while others listed us as failed.
+    /// Earliest time of the next exchange that makes up for updates missed while others listed us
+    /// as failed.
     caught_up: Duration,
     health: u32,
     /// When the health score may improve by one.
@@ -241,9 +256,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A node that knows only itself. `generation` must exceed that of any earlier run under this name on this machine, such as
-    /// milliseconds since 1970.
-    pub fn new(id: Id, tags: BTreeMap<String, String>, timing: Timing, seed: u64, now: Duration) -> Self {
+    /// A node that knows only itself. `generation` must exceed that of any earlier run under this
+    /// name on this machine, such as milliseconds since 1970.
+    pub fn new(
+        id: Id,
+        tags: BTreeMap<String, String>,
+        timing: Timing,
+        seed: u64,
+        now: Duration,
+    ) -> Self {
         let generation = id.generation;
         let record = Record {
             name: Arc::clone(&id.name),
@@ -301,7 +322,10 @@ impl Machine {
 
     /// Our claim to our name.
     pub fn claim(&self) -> Claim {
-        Claim { id: self.id().clone(), started: self.started }
+        Claim {
+            id: self.id().clone(),
+            started: self.started,
+        }
     }
 
     /// Number of other members that are not down.
@@ -336,7 +360,10 @@ impl Machine {
 
     /// Latest time for the next call of [`Self::handle_timeout`].
     pub fn next_wakeup(&self) -> Duration {
-        self.next_protocol_timer().min(self.tick_at).min(self.exchange_at).min(self.reconnect_at)
+        self.next_protocol_timer()
+            .min(self.tick_at)
+            .min(self.exchange_at)
+            .min(self.reconnect_at)
     }
 
     /// Handles a packet, without envelope. Invalid packets are refused.
@@ -344,21 +371,39 @@ impl Machine {
         if self.is_silent() {
             return Ok(());
         }
-        let Packet { header, updates, items } = Packet::decode(packet)?;
-        let Header { message, from, incarnation, to } = header;
+        let Packet {
+            header,
+            updates,
+            items,
+        } = Packet::decode(packet)?;
+        let Header {
+            message,
+            from,
+            incarnation,
+            to,
+        } = header;
         if from.name == self.id.name {
             return Err(WireError::Bad("sender: it has our name"));
         }
 
         if to != *self.id {
-            if message == Message::Dead && to.name == self.id.name && to.generation > self.id.generation {
-                // They have a later generation of ours as dead: our clock was set back, and no member told us when we joined.
+            if message == Message::Dead
+                && to.name == self.id.name
+                && to.generation > self.id.generation
+            {
+                // They have a later generation of ours as dead: our clock was set back, and no
+                // member told us when we joined.
                 self.renew_above(now, to.generation);
                 return Ok(());
             }
-            // Addressed to the previous node at this address, or to an earlier generation of ours. In the second case the member
-            // missed an update and would take our silence for a failure.
-            let member = || self.table.get(&from.name).is_some_and(|entry| entry.id.addr == from.addr);
+            // Addressed to the previous node at this address, or to an earlier generation of ours.
+            // In the second case the member missed an update and would take our silence for a
+            // failure.
+            let member = || {
+                self.table
+                    .get(&from.name)
+                    .is_some_and(|entry| entry.id.addr == from.addr)
+            };
             if to.name == self.id.name && self.id.beats(&to) && member() {
                 self.send(&from, Message::Gossip);
             }
@@ -366,17 +411,28 @@ impl Machine {
         }
 
         let from = Arc::new(from);
-        let sender_alive = Update { id: Arc::clone(&from), incarnation, state: State::Alive, left: false };
+        let sender_alive = Update {
+            id: Arc::clone(&from),
+            incarnation,
+            state: State::Alive,
+            left: false,
+        };
         if !self.apply(now, &sender_alive, Duration::ZERO, true) {
-            // We have the sender as dead, so its other updates may be outdated. Each side may have the other as dead.
+            // We have the sender as dead, so its other updates may be outdated. Each side may have
+            // the other as dead.
             if message == Message::Dead {
                 self.refute_death(now);
                 self.catch_up(now, &from);
             }
-            // With a lower generation than the one we know, it would work its way up one by one, notifying all members each time.
-            // A sender missing from the table found no room in it.
-            if let Some(known_generation) = self.table.get(&from.name).map(|entry| entry.id.generation) {
-                let to = Id { generation: from.generation.max(known_generation), ..(*from).clone() };
+            // With a lower generation than the one we know, it would work its way up one by one,
+            // notifying all members each time. A sender missing from the table found no room in it.
+            if let Some(known_generation) =
+                self.table.get(&from.name).map(|entry| entry.id.generation)
+            {
+                let to = Id {
+                    generation: from.generation.max(known_generation),
+                    ..(*from).clone()
+                };
                 self.send(&to, Message::Dead);
             }
             return Ok(());
@@ -396,9 +452,13 @@ impl Machine {
         match message {
             Message::Ping(number) => self.send(&from, Message::Ack(number)),
             Message::Ack(number) => self.answered(now, &from, number, place),
-            Message::PingFor(target, number) => self.send(&target, Message::PingOf((*from).clone(), number)),
+            Message::PingFor(target, number) => {
+                self.send(&target, Message::PingOf((*from).clone(), number))
+            }
             Message::PingOf(origin, number) => self.send(&from, Message::AckTo(origin, number)),
-            Message::AckTo(origin, number) => self.send(&origin, Message::AckOf((*from).clone(), number)),
+            Message::AckTo(origin, number) => {
+                self.send(&origin, Message::AckOf((*from).clone(), number))
+            }
             Message::AckOf(target, number) => self.acknowledged_indirectly(&target, number),
             Message::Gossip => {}
             Message::Dead => {
@@ -409,8 +469,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Handles a packet that came over TCP. Responses to its sender are returned instead of sent over UDP.
-    pub fn handle_packet_by_tcp(&mut self, now: Duration, packet: &[u8]) -> Result<Vec<Vec<u8>>, WireError> {
+    /// Handles a packet that came over TCP. Responses to its sender are returned instead of sent
+    /// over UDP.
+    pub fn handle_packet_by_tcp(
+        &mut self,
+        now: Duration,
+        packet: &[u8],
+    ) -> Result<Vec<Vec<u8>>, WireError> {
         let from = sender(packet).ok_or(WireError::Short)?;
         let before = self.effects.len();
         self.handle_packet(now, packet)?;
@@ -459,7 +524,10 @@ impl Machine {
             let scale = (self.active() as f64 / 32.0).max(1.0).log2() + 1.0;
             self.exchange_at = now + self.jittered(EXCHANGE_INTERVAL.mul_f64(scale));
             if let Some(with) = self.table.sample(&mut self.rng, 1, None).pop() {
-                self.effects.push_back(Effect::Exchange { with: with.addr, expect: None });
+                self.effects.push_back(Effect::Exchange {
+                    with: with.addr,
+                    expect: None,
+                });
             }
         }
 
@@ -480,7 +548,10 @@ impl Machine {
     /// Changes our address. This takes a new generation, which supersedes the old address.
     pub fn move_to(&mut self, now: Duration, addr: SocketAddr) {
         if self.id.addr != addr && !self.is_silent() {
-            self.id = Arc::new(Id { addr, ..self.id().clone() });
+            self.id = Arc::new(Id {
+                addr,
+                ..self.id().clone()
+            });
             self.renew_above(now, self.id.generation);
         }
     }
@@ -494,7 +565,11 @@ impl Machine {
     /// Declares ourselves down. [`Self::gossip`] tells further members, until [`Self::silence`].
     pub fn leave(&mut self) {
         self.departed = true;
-        let gone = Update { state: State::Down, left: true, ..self.alive_update() };
+        let gone = Update {
+            state: State::Down,
+            left: true,
+            ..self.alive_update()
+        };
         self.broadcast_update(&gone);
         self.gossip();
     }
@@ -507,12 +582,16 @@ impl Machine {
 
     /// Runs a round of gossip, scheduled or not.
     pub fn gossip(&mut self) {
-        for to in self.table.sample(&mut self.rng, self.timing.gossip_nodes.max(1), None) {
+        for to in self
+            .table
+            .sample(&mut self.rng, self.timing.gossip_nodes.max(1), None)
+        {
             self.send(&to, Message::Gossip);
         }
     }
 
-    /// Sends an event to all live members, including this node. Events are deduplicated by their ID.
+    /// Sends an event to all live members, including this node. Events are deduplicated by their
+    /// ID.
     pub fn fire(&mut self, now: Duration, mut event: Event) -> Result<(), FireError> {
         if self.is_silent() {
             return Err(FireError::Stopped);
@@ -524,35 +603,65 @@ impl Machine {
         Ok(())
     }
 
-    /// Marks a failed member as left; with `prune` it is removed from the list at once. Has no effect on a live member.
-    pub fn force_leave(&mut self, now: Duration, name: &str, prune: bool) -> Result<(), ForceLeaveError> {
+    /// Marks a failed member as left; with `prune` it is removed from the list at once. Has no
+    /// effect on a live member.
+    pub fn force_leave(
+        &mut self,
+        now: Duration,
+        name: &str,
+        prune: bool,
+    ) -> Result<(), ForceLeaveError> {
         if *name == *self.id.name {
             return Err(ForceLeaveError::Itself(name.to_owned()));
         }
-        let known = self.table.get(name).ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
+        let known = self
+            .table
+            .get(name)
+            .ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
         if !known.is_active() {
             let name = Arc::clone(&known.id.name);
             let generation = known.id.generation;
-            self.apply_item(now, Item::Forced { name, generation, prune });
+            self.apply_item(
+                now,
+                Item::Forced {
+                    name,
+                    generation,
+                    prune,
+                },
+            );
             self.gossip();
         }
         Ok(())
     }
 
-    /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it. Its cost grows
-    /// with the number of members.
+    /// Panics if an invariant of this module does not hold. For simulations and tests; the product
+    /// never calls it. Its cost grows with the number of members.
     pub fn check_invariants(&self) {
         self.table.check_invariants();
-        assert!(self.table.get(&self.id.name).is_none(), "this node is in its own table");
-        assert_eq!(self.record.generation, self.id.generation, "our record is of another generation");
-        assert!(self.health <= MAX_HEALTH, "the health score {} is out of range", self.health);
+        assert!(
+            self.table.get(&self.id.name).is_none(),
+            "this node is in its own table"
+        );
+        assert_eq!(
+            self.record.generation, self.id.generation,
+            "our record is of another generation"
+        );
+        assert!(
+            self.health <= MAX_HEALTH,
+            "the health score {} is out of range",
+            self.health
+        );
 
         self.check_suspects();
         self.check_down_times();
 
         if !self.is_silent() {
             let active = self.active();
-            assert_eq!(self.probe_at != Duration::MAX, active > 0, "the probe timer is wrong for {active} members");
+            assert_eq!(
+                self.probe_at != Duration::MAX,
+                active > 0,
+                "the probe timer is wrong for {active} members"
+            );
         }
     }
 
@@ -565,7 +674,11 @@ impl Machine {
         if self.timing.lifeguard {
             self.notify_suspects();
         }
-        if let Some(rival) = self.rival.take().filter(|rival| *rival >= self.id.generation) {
+        if let Some(rival) = self
+            .rival
+            .take()
+            .filter(|rival| *rival >= self.id.generation)
+        {
             self.renew_above(now, rival);
         }
         if self.list_at <= now {
@@ -580,7 +693,8 @@ impl Machine {
     /// Removes members that failed long ago, and what is stored about unknown names.
     fn clean(&mut self, now: Duration) {
         let limit = self.timing.reconnect_timeout.max(CLEANUP_INTERVAL);
-        let gone = |since: &MemberTimes| since.down.is_some_and(|at| now.saturating_sub(at) > limit);
+        let gone =
+            |since: &MemberTimes| since.down.is_some_and(|at| now.saturating_sub(at) > limit);
         let table = &mut self.table;
         self.since.retain(|name, since| {
             let stays = !gone(since);
@@ -593,7 +707,10 @@ impl Machine {
         // Makes room for new members: those that have been down for longest are evicted first.
         let excess = self.table.iter().len().saturating_sub(EVICTION_THRESHOLD);
         if excess > 0 {
-            let down = self.since.iter().filter_map(|(name, since)| Some((since.down?, Arc::clone(name))));
+            let down = self
+                .since
+                .iter()
+                .filter_map(|(name, since)| Some((since.down?, Arc::clone(name))));
             let mut down: Vec<_> = down.collect();
             down.sort_unstable();
             for (_, name) in down.iter().take(excess) {
@@ -612,18 +729,27 @@ impl Machine {
 
     /// Queues a packet for a member.
     fn send(&mut self, to: &Id, message: Message) {
-        let place = matches!(message, Message::Ack(_)).then(|| self.vivaldi.as_ref().map(|v| v.coordinate().clone()));
+        let place = matches!(message, Message::Ack(_))
+            .then(|| self.vivaldi.as_ref().map(|v| v.coordinate().clone()));
         let mut packet = self.packet(to, message, None);
         if let Some(place) = place.flatten() {
             measure::add_place(&mut packet, &place);
         }
-        self.effects.push_back(Effect::Send { to: to.addr, packet });
+        self.effects.push_back(Effect::Send {
+            to: to.addr,
+            packet,
+        });
     }
 
     /// A packet filled with updates. `first`: an update that it contains in any case.
     fn packet(&mut self, to: &Id, message: Message, first: Option<&Update>) -> Vec<u8> {
         let dead = message == Message::Dead;
-        let header = Header { message, from: self.id().clone(), incarnation: self.incarnation, to: to.clone() };
+        let header = Header {
+            message,
+            from: self.id().clone(),
+            incarnation: self.incarnation,
+            to: to.clone(),
+        };
         let mut packet = header.encode();
         if dead {
             return packet;
@@ -632,7 +758,11 @@ impl Machine {
         packet.extend_from_slice(&[0, 0]);
         packet.extend(first.into_iter().flat_map(Update::encode));
         self.items_first = !self.items_first && !self.items.is_empty();
-        let room = if self.items_first { MAX_PAYLOAD_BYTES / 4 } else { MAX_PAYLOAD_BYTES };
+        let room = if self.items_first {
+            MAX_PAYLOAD_BYTES / 4
+        } else {
+            MAX_PAYLOAD_BYTES
+        };
         let count = u16::from(first.is_some()) + self.liveness_updates.fill(&mut packet, room);
         if let Some(at) = packet.get_mut(tally..tally + 2) {
             at.copy_from_slice(&count.to_be_bytes());
@@ -643,8 +773,8 @@ impl Machine {
 
     /// Number of times that each member transmits an update.
     fn transmissions(&self) -> u8 {
-        // If each of n members transmits an update t times, a share of e^-t misses it. The plain logarithm would leave out one in
-        // a thousand now and then.
+        // If each of n members transmits an update t times, a share of e^-t misses it. The plain
+        // logarithm would leave out one in a thousand now and then.
         let log = ((self.active() + 2) as f64).log10().ceil() + 1.0;
         (f64::from(self.timing.retransmit_mult) * log).clamp(1.0, 255.0) as u8
     }

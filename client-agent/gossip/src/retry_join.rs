@@ -1,7 +1,9 @@
-//! Schedule of joins by `retry_join`: the addresses that a node contacts, and the delays between its attempts.
+//! Schedule of joins by `retry_join`: the addresses that a node contacts, and the delays between
+//! its attempts.
 //!
-//! Until another node has answered, a node contacts all addresses. Afterwards it goes on with those that belong to no live member. Otherwise
-//! nodes that reach only each other at first would stay a pool of their own, since members contact only nodes that they have heard of.
+//! Until another node has answered, a node contacts all addresses. Afterwards it goes on with those
+//! that belong to no live member. Otherwise nodes that reach only each other at first would stay a
+//! pool of their own, since members contact only nodes that they have heard of.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,8 +16,9 @@ use causeway_util::backoff;
 pub const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Longest delay between attempts in a small pool, unless `retry_interval` is longer.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Up to twice this number of live members, a pool is small. Each doubling adds as much to the longest delay, so that ten thousand members
-/// do not flood an address that is no longer in use. Pools that are apart find each other by the delays of the smaller one.
+/// Up to twice this number of live members, a pool is small. Each doubling adds as much to the
+/// longest delay, so that ten thousand members do not flood an address that is no longer in use.
+/// Pools that are apart find each other by the delays of the smaller one.
 const SMALL_POOL_MEMBERS: usize = 32;
 
 /// See the module.
@@ -26,24 +29,39 @@ pub struct JoinSchedule {
     has_joined: bool,
     /// Number of attempts since the start or the first join.
     attempts: u32,
-    /// Advertised addresses of the nodes that answered, by the address contacted. They differ behind NAT or a load balancer.
+    /// Advertised addresses of the nodes that answered, by the address contacted. They differ
+    /// behind NAT or a load balancer.
     advertised: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl JoinSchedule {
-    /// `interval`: longest delay until the first join; `max`: number of attempts until then, 0: unlimited.
+    /// `interval`: longest delay until the first join; `max`: number of attempts until then, 0:
+    /// unlimited.
     pub fn new(interval: Duration, max: u32) -> Self {
-        Self { interval, max, has_joined: false, attempts: 0, advertised: BTreeMap::new() }
+        Self {
+            interval,
+            max,
+            has_joined: false,
+            attempts: 0,
+            advertised: BTreeMap::new(),
+        }
     }
 
-    /// The addresses to contact, of all that `retry_join` resolves to now: those that belong to no live member. `members` includes this node.
+    /// The addresses to contact, of all that `retry_join` resolves to now: those that belong to no
+    /// live member. `members` includes this node.
     pub fn targets(&mut self, all: &[SocketAddr], members: &[Member]) -> Vec<SocketAddr> {
         self.advertised.retain(|addr, _| all.contains(addr));
         let is_member = |addr: &SocketAddr| {
             let addr = self.advertised.get(addr).unwrap_or(addr);
-            members.iter().any(|member| member.is_alive() && member.addr == *addr)
+            members
+                .iter()
+                .any(|member| member.is_alive() && member.addr == *addr)
         };
-        let mut targets: Vec<SocketAddr> = all.iter().copied().filter(|addr| !is_member(addr)).collect();
+        let mut targets: Vec<SocketAddr> = all
+            .iter()
+            .copied()
+            .filter(|addr| !is_member(addr))
+            .collect();
         targets.sort_unstable();
         targets.dedup();
         targets
@@ -58,9 +76,14 @@ impl JoinSchedule {
         }
     }
 
-    /// Records an attempt, and returns the delay before the next one. `None`: no node was joined in the permitted number of attempts.
-    /// `jitter`: from 0 to 1.
-    pub fn next_delay(&mut self, has_joined: bool, members: &[Member], jitter: f64) -> Option<Duration> {
+    /// Records an attempt, and returns the delay before the next one. `None`: no node was joined in
+    /// the permitted number of attempts. `jitter`: from 0 to 1.
+    pub fn next_delay(
+        &mut self,
+        has_joined: bool,
+        members: &[Member],
+        jitter: f64,
+    ) -> Option<Duration> {
         if has_joined && !self.has_joined {
             self.has_joined = true;
             self.attempts = 0;
@@ -74,8 +97,12 @@ impl JoinSchedule {
         if self.has_joined {
             // Many nodes may have started at once.
             let alive = members.iter().filter(|member| member.is_alive()).count();
-            let pools = u32::try_from(alive / SMALL_POOL_MEMBERS).unwrap_or(u32::MAX).max(1);
-            longest = longest.max(MAX_RETRY_DELAY).saturating_mul(1 + pools.ilog2());
+            let pools = u32::try_from(alive / SMALL_POOL_MEMBERS)
+                .unwrap_or(u32::MAX)
+                .max(1);
+            longest = longest
+                .max(MAX_RETRY_DELAY)
+                .saturating_mul(1 + pools.ilog2());
             first = first.saturating_mul(pools).min(longest);
         }
         Some(backoff::delay(first, longest, self.attempts, jitter))
@@ -93,7 +120,12 @@ mod tests {
     }
 
     fn member(last: u8, status: MemberStatus) -> Member {
-        Member { name: format!("n{last}"), addr: addr(last), tags: BTreeMap::new(), status }
+        Member {
+            name: format!("n{last}"),
+            addr: addr(last),
+            tags: BTreeMap::new(),
+            status,
+        }
     }
 
     fn schedule(max: u32) -> JoinSchedule {
@@ -122,11 +154,21 @@ mod tests {
         let all = [8, 9].map(addr);
         schedule.answered(addr(8), addr(2));
         schedule.answered(addr(9), addr(1));
-        assert!(schedule.targets(&all, &[own.clone(), far.clone()]).is_empty());
-        assert_eq!(schedule.targets(&all, std::slice::from_ref(&own)), [addr(8)]);
+        assert!(
+            schedule
+                .targets(&all, &[own.clone(), far.clone()])
+                .is_empty()
+        );
+        assert_eq!(
+            schedule.targets(&all, std::slice::from_ref(&own)),
+            [addr(8)]
+        );
         // Now a node of its own is there.
         schedule.answered(addr(8), addr(8));
-        assert_eq!(schedule.targets(&all, &[own.clone(), far.clone()]), [addr(8)]);
+        assert_eq!(
+            schedule.targets(&all, &[own.clone(), far.clone()]),
+            [addr(8)]
+        );
         // What a name no longer resolves to is forgotten.
         schedule.targets(&[], &[]);
         assert_eq!(schedule.targets(&all, &[own, far]), all);
@@ -138,9 +180,15 @@ mod tests {
         let mut delay = |has_joined| schedule.next_delay(has_joined, &[], 1.0);
         let ms = |ms| Some(Duration::from_millis(ms));
         assert_eq!([delay(false), delay(false)], [ms(250), ms(500)]);
-        assert_eq!([delay(true), delay(false), delay(false), delay(false)], [ms(250), ms(500), ms(1000), ms(2000)]);
+        assert_eq!(
+            [delay(true), delay(false), delay(false), delay(false)],
+            [ms(250), ms(500), ms(1000), ms(2000)]
+        );
         let mut lonely = self::schedule(3);
-        assert_eq!([false; 3].map(|joined| lonely.next_delay(joined, &[], 1.0)), [ms(250), ms(500), None]);
+        assert_eq!(
+            [false; 3].map(|joined| lonely.next_delay(joined, &[], 1.0)),
+            [ms(250), ms(500), None]
+        );
     }
 
     #[test]
@@ -148,9 +196,27 @@ mod tests {
         let longest = |interval: u64, alive: usize, has_joined: bool| {
             let mut schedule = JoinSchedule::new(Duration::from_secs(interval), 0);
             let members = vec![member(1, MemberStatus::Alive); alive];
-            (0..100).map(|_| schedule.next_delay(has_joined, &members, 1.0).unwrap()).max().unwrap().as_secs()
+            (0..100)
+                .map(|_| schedule.next_delay(has_joined, &members, 1.0).unwrap())
+                .max()
+                .unwrap()
+                .as_secs()
         };
-        assert_eq!([longest(10, 1, false), longest(10, 1, true), longest(10, 63, true)], [10, 30, 30]);
-        assert_eq!([longest(10, 64, true), longest(10, 10_000, true), longest(60, 1, true)], [60, 270, 60]);
+        assert_eq!(
+            [
+                longest(10, 1, false),
+                longest(10, 1, true),
+                longest(10, 63, true)
+            ],
+            [10, 30, 30]
+        );
+        assert_eq!(
+            [
+                longest(10, 64, true),
+                longest(10, 10_000, true),
+                longest(60, 1, true)
+            ],
+            [60, 270, 60]
+        );
     }
 }

@@ -1,5 +1,9 @@
-//! Sockets, clock and tasks of gossip. One task owns the [`Machine`]; the others send it commands through a bounded channel.
-#![allow(clippy::disallowed_methods, reason = "owns sockets and tasks, reads the clock and draws random numbers")]
+//! Sockets, clock and tasks of gossip. One task owns the [`Machine`]; the others send it commands
+//! through a bounded channel.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "owns sockets and tasks, reads the clock and draws random numbers"
+)]
 
 mod file;
 pub mod join;
@@ -125,7 +129,8 @@ struct Link {
 }
 
 impl Link {
-    /// Seals a message with a random nonce. `None`: the operating system returned no random numbers.
+    /// Seals a message with a random nonce. `None`: the operating system returned no random
+    /// numbers.
     fn seal(&self, plain: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = [0; 12];
         if self.envelope.encrypts() {
@@ -136,7 +141,10 @@ impl Link {
 
     /// If the owner has stopped, the command is dropped, which closes its reply channel.
     async fn send(&self, command: Command) {
-        let _ = self.stop.run_until_cancelled(self.commands.send(command)).await;
+        let _ = self
+            .stop
+            .run_until_cancelled(self.commands.send(command))
+            .await;
     }
 
     /// Whether gossip from this address is accepted.
@@ -160,7 +168,8 @@ struct Inner {
     tracker: Tasks,
 }
 
-/// Handle to running gossip. Clones share it. Gossip stops with the token given to [`Gossip::start`].
+/// Handle to running gossip. Clones share it. Gossip stops with the token given to
+/// [`Gossip::start`].
 #[derive(Clone)]
 pub struct Gossip(Arc<Inner>);
 
@@ -171,10 +180,14 @@ impl std::fmt::Debug for Gossip {
 }
 
 impl Gossip {
-    /// Binds UDP and TCP on one port and starts. Members from the saved file are rejoined in the background.
+    /// Binds UDP and TCP on one port and starts. Members from the saved file are rejoined in the
+    /// background.
     ///
     /// Boxed, so that the future is compiled with this crate instead of each program that uses it.
-    pub fn start(config: Config, stop: CancellationToken) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(
+        config: Config,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::open(config, stop))
     }
 
@@ -196,22 +209,41 @@ impl Gossip {
         }
 
         let known = load(config.snapshot.clone()).await;
-        let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let generation = u64::try_from(unix_ms).unwrap_or(0).max(known.generation.saturating_add(1));
+        let unix_ms = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let generation = u64::try_from(unix_ms)
+            .unwrap_or(0)
+            .max(known.generation.saturating_add(1));
         let random = SystemRandom::new();
         let mut seed = [0; 8];
         random.fill(&mut seed).map_err(|_| StartError::Chance)?;
 
         let start = Instant::now();
-        let id = Id { name: config.name.as_str().into(), generation, addr: advertise };
-        let machine = Machine::new(id, config.tags.clone(), config.timing, u64::from_be_bytes(seed), Duration::ZERO);
+        let id = Id {
+            name: config.name.as_str().into(),
+            generation,
+            addr: advertise,
+        };
+        let machine = Machine::new(
+            id,
+            config.tags.clone(),
+            config.timing,
+            u64::from_be_bytes(seed),
+            Duration::ZERO,
+        );
         let (commands, inbox) = mpsc::channel(256);
         let (members_tx, members) = watch::channel(Arc::new(machine.members()));
         let datacenter = config.tags.get(tag::DC).cloned().unwrap_or_default();
         let (coordinate_tx, coordinate) = watch::channel(machine.coordinate().cloned());
         let (tags, tags_rx) = watch::channel(config.tags);
         let link = Arc::new(Link {
-            envelope: Envelope::new(ring.keys(), config.encrypt_verify_incoming, config.encrypt_verify_outgoing),
+            envelope: Envelope::new(
+                ring.keys(),
+                config.encrypt_verify_incoming,
+                config.encrypt_verify_outgoing,
+            ),
             random,
             commands,
             counters: Counters::default(),
@@ -247,10 +279,22 @@ impl Gossip {
         tracker.spawn(owner.run(inbox, tags_rx));
         tracker.spawn(accept(Arc::clone(&link), listener, tracker.clone()));
         let name = config.name;
-        let gossip = Self(Arc::new(Inner { link, name, datacenter, coordinate, members, tags, events, tracker }));
+        let gossip = Self(Arc::new(Inner {
+            link,
+            name,
+            datacenter,
+            coordinate,
+            members,
+            tags,
+            events,
+            tracker,
+        }));
         if !known.peers.is_empty() {
             let link = Arc::clone(&gossip.0.link);
-            gossip.0.tracker.spawn(async move { join::rejoin(&link, known.peers).await });
+            gossip
+                .0
+                .tracker
+                .spawn(async move { join::rejoin(&link, known.peers).await });
         }
         Ok(gossip)
     }
@@ -276,21 +320,25 @@ impl Gossip {
         self.0.link.port
     }
 
-    /// Joins the nodes at these addresses (`host`, `host:port`, `ip`, `[v6]:port`; default port: our own). Names are resolved at
-    /// each call, and all their addresses tried. Returns how many nodes answered; the error has the reason for each address. On
-    /// return, both sides have merged their states.
+    /// Joins the nodes at these addresses (`host`, `host:port`, `ip`, `[v6]:port`; default port:
+    /// our own). Names are resolved at each call, and all their addresses tried. Returns how many
+    /// nodes answered; the error has the reason for each address. On return, both sides have merged
+    /// their states.
     pub async fn join(&self, addrs: &[String], deadline: Duration) -> Result<usize, JoinError> {
         let joined = join::join(&self.0.link, addrs, deadline).await;
         for (addr, reason) in &joined.failures {
             tracing::warn!(%addr, why = %reason, "failed to join");
         }
         match joined.others + joined.ourselves {
-            0 => Err(JoinError { failures: joined.failures }),
+            0 => Err(JoinError {
+                failures: joined.failures,
+            }),
             n => Ok(n),
         }
     }
 
-    /// Leaves gossip, so that the other members list this node as `left`. Takes at most 3 s; afterwards this node is silent.
+    /// Leaves gossip, so that the other members list this node as `left`. Takes at most 3 s;
+    /// afterwards this node is silent.
     pub async fn leave(&self) {
         let goodbye = async {
             self.leave_step(LeaveStep::Begin).await;
@@ -318,14 +366,19 @@ impl Gossip {
         rx.await.unwrap_or(true)
     }
 
-    /// Marks a failed member as left; with `prune` removes it from the list. A member that is alive refutes it.
+    /// Marks a failed member as left; with `prune` removes it from the list. A member that is alive
+    /// refutes it.
     pub async fn force_leave(&self, name: &str, prune: bool) -> Result<(), ForceLeaveError> {
         let (tx, rx) = oneshot::channel();
-        self.0.link.send(Command::ForceLeave(name.to_owned(), prune, tx)).await;
+        self.0
+            .link
+            .send(Command::ForceLeave(name.to_owned(), prune, tx))
+            .await;
         rx.await.unwrap_or(Err(ForceLeaveError::Stopped))
     }
 
-    /// Sends an event to all live members, including this node. Events are deduplicated by their ID.
+    /// Sends an event to all live members, including this node. Events are deduplicated by their
+    /// ID.
     pub async fn fire(&self, event: Event) -> Result<(), FireError> {
         let (tx, rx) = oneshot::channel();
         self.0.link.send(Command::Fire(event, tx)).await;
@@ -341,7 +394,11 @@ impl Gossip {
     pub fn set_tags(&self, tags: BTreeMap<String, String>) {
         let len = tags_len(&tags);
         if len > MAX_TAGS_BYTES {
-            tracing::warn!(bytes = len, allowed = MAX_TAGS_BYTES, "node tags exceed the limit; some are not gossiped");
+            tracing::warn!(
+                bytes = len,
+                allowed = MAX_TAGS_BYTES,
+                "node tags exceed the limit; some are not gossiped"
+            );
         }
         self.0.tags.send_replace(tags);
     }
@@ -394,7 +451,10 @@ impl Gossip {
         ]
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value.to_string()))
-        .chain([("encrypted".to_owned(), self.0.link.envelope.encrypts().to_string())])
+        .chain([(
+            "encrypted".to_owned(),
+            self.0.link.envelope.encrypts().to_string(),
+        )])
         .collect()
     }
 
@@ -410,7 +470,9 @@ impl Gossip {
 }
 
 async fn load(path: Option<PathBuf>) -> file::SavedPeers {
-    let Some(path) = path else { return file::SavedPeers::default() };
+    let Some(path) = path else {
+        return file::SavedPeers::default();
+    };
     let shown = path.display().to_string();
     match tokio::task::spawn_blocking(move || file::load(&path)).await {
         Ok(Ok(known)) => known,
@@ -428,11 +490,14 @@ async fn bind(addr: SocketAddr) -> Result<(UdpSocket, TcpListener, u16), StartEr
         io::ErrorKind::AddrNotAvailable => StartError::NotOurs(addr),
         _ => StartError::Bind { addr, source },
     };
-    // With port 0 the system picks a free TCP port. The UDP port of that number may be taken, hence several attempts.
+    // With port 0 the system picks a free TCP port. The UDP port of that number may be taken, hence
+    // several attempts.
     let mut attempts = if addr.port() == 0 { 10 } else { 1 };
     loop {
         attempts -= 1;
-        let listener = TcpListener::bind(addr).await.map_err(|e| explain(addr, e))?;
+        let listener = TcpListener::bind(addr)
+            .await
+            .map_err(|e| explain(addr, e))?;
         let bound = listener.local_addr().map_err(|e| explain(addr, e))?;
         match UdpSocket::bind(bound).await {
             Ok(udp) => return Ok((udp, listener, bound.port())),
@@ -444,7 +509,11 @@ async fn bind(addr: SocketAddr) -> Result<(UdpSocket, TcpListener, u16), StartEr
 
 async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
     let quotas: Arc<Quotas<IpAddr>> = Arc::default();
-    while let Some(accepted) = link.stop.run_until_cancelled(causeway_rpc::serve::accept(&listener)).await {
+    while let Some(accepted) = link
+        .stop
+        .run_until_cancelled(causeway_rpc::serve::accept(&listener))
+        .await
+    {
         match accepted {
             Ok((_, from)) if !link.admits(from.ip()) => {
                 link.counters.refused_connections.fetch_add(1, Relaxed);
@@ -452,24 +521,37 @@ async fn accept(link: Arc<Link>, listener: TcpListener, tracker: Tasks) {
             }
             Ok((stream, from)) => {
                 let from = from.ip().to_canonical();
-                // The peer has not proved to have a key yet. On loopback, many nodes share one address.
+                // The peer has not proved to have a key yet. On loopback, many nodes share one
+                // address.
                 let own = from == Ipv4Addr::LOCALHOST || from == Ipv6Addr::LOCALHOST;
-                let each = if own { MAX_CONNECTIONS } else { MAX_CONNECTIONS_PER_ADDRESS };
+                let each = if own {
+                    MAX_CONNECTIONS
+                } else {
+                    MAX_CONNECTIONS_PER_ADDRESS
+                };
                 let Some(quota) = quotas.try_reserve(from, 1, each, MAX_CONNECTIONS) else {
                     link.counters.refused_connections.fetch_add(1, Relaxed);
-                    causeway_rpc::serve::dropped_at_limit("gossip", "concurrent connections", Some(from));
+                    causeway_rpc::serve::dropped_at_limit(
+                        "gossip",
+                        "concurrent connections",
+                        Some(from),
+                    );
                     continue;
                 };
                 let link = Arc::clone(&link);
                 tracker.spawn(async move {
-                    link.stop.run_until_cancelled(listener::serve(&link, stream)).await;
+                    link.stop
+                        .run_until_cancelled(listener::serve(&link, stream))
+                        .await;
                     drop(quota);
                 });
             }
             Err(error) => {
                 // Usually too many open files, which passes. The delay avoids a busy loop.
                 tracing::warn!(%error, "cannot accept gossip connections");
-                link.stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(100))).await;
+                link.stop
+                    .run_until_cancelled(tokio::time::sleep(Duration::from_millis(100)))
+                    .await;
             }
         }
     }

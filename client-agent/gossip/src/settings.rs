@@ -11,16 +11,19 @@ use super::keyring::KeyringError;
 
 /// Access to the settings of this node.
 pub trait SettingsBackend: Send + Sync {
-    /// Replaces secrets in the node's settings files and applies them. Each pair is the old and the new secret. The error is for
-    /// people.
+    /// Replaces secrets in the node's settings files and applies them. Each pair is the old and the
+    /// new secret. The error is for people.
     fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Writes this gossip key into `encrypt`, in place of `old` and of any other value. It is not applied, since the keyring has
-    /// it already.
+    /// Writes this gossip key into `encrypt`, in place of `old` and of any other value. It is not
+    /// applied, since the keyring has it already.
     fn replace_gossip_key(&self, old: Secret, new: Secret) -> BoxFuture<'_, Result<(), String>>;
 
     /// Executes a step of the change to another CA. Idempotent.
-    fn change_authority(&self, change: Arc<AuthorityChange>) -> BoxFuture<'_, Result<(), KeyringError>>;
+    fn change_authority(
+        &self,
+        change: Arc<AuthorityChange>,
+    ) -> BoxFuture<'_, Result<(), KeyringError>>;
 
     /// The tokens in use on this node, and the tokens and private keys in its settings files.
     fn secrets(&self) -> BoxFuture<'_, Vec<Secret>>;

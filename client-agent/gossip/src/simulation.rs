@@ -1,4 +1,5 @@
-//! Simulation of many machines in virtual time: packet loss, partitions, pauses, restarts. A failure prints its seed.
+//! Simulation of many machines in virtual time: packet loss, partitions, pauses, restarts. A
+//! failure prints its seed.
 
 mod crowd;
 mod events;
@@ -89,10 +90,19 @@ impl World {
     }
 
     fn start_at(&mut self, name: &str, at: SocketAddr, generation: u64) {
-        let tags = [("role".to_owned(), "node".to_owned()), ("at".to_owned(), at.to_string())].into();
-        let id = Id { name: name.into(), generation, addr: at };
+        let tags = [
+            ("role".to_owned(), "node".to_owned()),
+            ("at".to_owned(), at.to_string()),
+        ]
+        .into();
+        let id = Id {
+            name: name.into(),
+            generation,
+            addr: at,
+        };
         let seed = self.rng.random();
-        self.nodes.insert(at, Machine::new(id, tags, timing(), seed, self.now));
+        self.nodes
+            .insert(at, Machine::new(id, tags, timing(), seed, self.now));
     }
 
     fn cluster(seed: u64, loss: f64, n: u16) -> Self {
@@ -173,7 +183,8 @@ impl World {
         self.events.insert((self.now + after, self.counter), event);
     }
 
-    /// Completes a step of the machine at this address: checks its invariants and executes its effects.
+    /// Completes a step of the machine at this address: checks its invariants and executes its
+    /// effects.
     fn effects(&mut self, at: SocketAddr) {
         if let Some(machine) = self.nodes.get(&at) {
             machine.check_invariants();
@@ -183,18 +194,32 @@ impl World {
             let delay = Duration::from_micros(self.rng.random_range(100..2000));
             match effect {
                 Effect::Send { to, packet } => {
-                    assert!(packet.len() + super::envelope::OVERHEAD <= MAX_SENT_PACKET_BYTES, "seed {}", self.seed);
+                    assert!(
+                        packet.len() + super::envelope::OVERHEAD <= MAX_SENT_PACKET_BYTES,
+                        "seed {}",
+                        self.seed
+                    );
                     let blocked = self.udp_blocked.contains(&to) || self.udp_blocked.contains(&at);
                     let apart = self.halls.get(&at) != self.halls.get(&to);
                     let blocked = blocked || (apart && self.tcp_between_halls);
-                    let delay = if apart { delay + self.between_halls } else { delay };
+                    let delay = if apart {
+                        delay + self.between_halls
+                    } else {
+                        delay
+                    };
                     if self.talks(at, to) && !blocked && !self.rng.random_bool(self.loss) {
                         self.push(delay, Event::Packet(to, packet));
                     }
                 }
                 Effect::ByTcp { to, packet } => self.push(3 * delay, Event::ByTcp(at, to, packet)),
-                Effect::Exchange { with, expect } => self.push(3 * delay, Event::Exchange(at, with, expect)),
-                Effect::Event(event) => self.received.entry(at).or_default().push(event.name.clone()),
+                Effect::Exchange { with, expect } => {
+                    self.push(3 * delay, Event::Exchange(at, with, expect))
+                }
+                Effect::Event(event) => self
+                    .received
+                    .entry(at)
+                    .or_default()
+                    .push(event.name.clone()),
                 Effect::Changed(name) => {
                     if let Some(member) = self.nodes[&at].member(&name) {
                         let was = self.was.insert((at, member.name.clone()), member.status);
@@ -219,7 +244,11 @@ impl World {
                 .min();
 
             let resume = self.paused.iter().map(|(at, until)| (*until, *at)).min();
-            let next = [event, wake.map(|w| w.0), resume.map(|r| r.0)].into_iter().flatten().min().unwrap_or(end);
+            let next = [event, wake.map(|w| w.0), resume.map(|r| r.0)]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(end);
             if next > end {
                 self.now = end;
                 return;
@@ -253,13 +282,23 @@ impl World {
             }
             Event::ByTcp(from, to, packet) => {
                 if self.talks(from, to) {
-                    let answers = self.nodes.get_mut(&to).unwrap().handle_packet_by_tcp(now, &packet);
+                    let answers = self
+                        .nodes
+                        .get_mut(&to)
+                        .unwrap()
+                        .handle_packet_by_tcp(now, &packet);
                     self.effects(to);
                     for answer in answers.unwrap_or_default() {
-                        let _ = self.nodes.get_mut(&from).unwrap().handle_packet(now, &answer);
+                        let _ = self
+                            .nodes
+                            .get_mut(&from)
+                            .unwrap()
+                            .handle_packet(now, &answer);
                     }
                     self.effects(from);
-                } else if self.up(from) && self.sides.get(&from) == self.sides.get(&to) && self.nodes.contains_key(&to)
+                } else if self.up(from)
+                    && self.sides.get(&from) == self.sides.get(&to)
+                    && self.nodes.contains_key(&to)
                 {
                     // The kernel accepts connections for a paused process.
                     self.nodes.get_mut(&from).unwrap().listening(now, to);
@@ -282,27 +321,54 @@ impl World {
         self.nodes[&at].member(name).map(|m| m.status)
     }
 
-    /// Runs until all nodes that are not paused list `name` with this status. Returns how long that took.
+    /// Runs until all nodes that are not paused list `name` with this status. Returns how long that
+    /// took.
     fn until(&mut self, name: &str, status: Option<MemberStatus>, limit: Duration) -> Duration {
         let start = self.now;
         while self.now - start <= limit {
-            let all = self.nodes.keys().filter(|at| self.up(**at)).all(|at| self.status(*at, name) == status);
+            let all = self
+                .nodes
+                .keys()
+                .filter(|at| self.up(**at))
+                .all(|at| self.status(*at, name) == status);
             if all {
                 return self.now - start;
             }
             self.run(Duration::from_millis(50));
         }
-        let views: Vec<_> = self.nodes.keys().map(|at| (*at, self.status(*at, name))).collect();
-        panic!("seed {}: {name} is not {status:?} everywhere within {limit:?}: {views:?}", self.seed);
+        let views: Vec<_> = self
+            .nodes
+            .keys()
+            .map(|at| (*at, self.status(*at, name)))
+            .collect();
+        panic!(
+            "seed {}: {name} is not {status:?} everywhere within {limit:?}: {views:?}",
+            self.seed
+        );
     }
 
     fn assert_all_alive(&self) {
         for (at, node) in self.nodes.iter().filter(|(at, _)| self.up(**at)) {
-            let odd: Vec<_> = node.members().into_iter().filter(|m| m.status != Alive).collect();
+            let odd: Vec<_> = node
+                .members()
+                .into_iter()
+                .filter(|m| m.status != Alive)
+                .collect();
             assert!(odd.is_empty(), "seed {}: at {at} {odd:?}", self.seed);
-            assert_eq!(node.members().len(), self.nodes.len(), "seed {}: at {at}", self.seed);
+            assert_eq!(
+                node.members().len(),
+                self.nodes.len(),
+                "seed {}: at {at}",
+                self.seed
+            );
             for member in node.members() {
-                assert_eq!(member.tag("at"), member.addr.to_string(), "seed {}: tags of {}", self.seed, member.name);
+                assert_eq!(
+                    member.tag("at"),
+                    member.addr.to_string(),
+                    "seed {}: tags of {}",
+                    self.seed,
+                    member.name
+                );
             }
         }
     }

@@ -18,19 +18,29 @@ const PRIVATE_KEY: &str = "PRIVATE KEY-----";
 
 /// The tokens and private keys in a text.
 pub fn find(text: &str) -> Vec<Secret> {
-    let words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-').filter(|word| uuid::is_valid(word));
+    let words = text
+        .split(|c: char| !c.is_ascii_hexdigit() && c != '-')
+        .filter(|word| uuid::is_valid(word));
     let keys = text.match_indices("-----BEGIN ").filter_map(|(begin, _)| {
         let rest = text.get(begin..)?;
         let end = rest.find("-----END ")?;
         let end = end + rest.get(end..)?.find(PRIVATE_KEY)? + PRIVATE_KEY.len();
         // A match that begins at a certificate would end at the next key.
-        rest.get(..end).filter(|key| key.lines().next().is_some_and(|first| first.ends_with(PRIVATE_KEY)))
+        rest.get(..end).filter(|key| {
+            key.lines()
+                .next()
+                .is_some_and(|first| first.ends_with(PRIVATE_KEY))
+        })
     });
     words.chain(keys).map(Secret::from).collect()
 }
 
 fn envelope(old: &Secret) -> Option<Envelope> {
-    Some(Envelope::new(&[Key::new(&derive(KEY, old)).ok()?], true, true))
+    Some(Envelope::new(
+        &[Key::new(&derive(KEY, old)).ok()?],
+        true,
+        true,
+    ))
 }
 
 /// Seals a new secret for holders of the old one. The nonce must be new and random for each call.
@@ -55,11 +65,23 @@ mod tests {
     fn secrets_are_found_in_files() {
         let token = "9f2b7c1e-0000-4000-8000-000000000001";
         let key = |kind: &str| format!("-----BEGIN {kind}-----\nMC4C\n-----END {kind}-----");
-        let found = |text: String| find(&text).into_iter().map(|secret| secret.0).collect::<Vec<_>>();
-        assert_eq!(found(format!(r#"{{"agent":"{token}","id":"{}"}}"#, &token[1..])), [token]);
+        let found = |text: String| {
+            find(&text)
+                .into_iter()
+                .map(|secret| secret.0)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            found(format!(r#"{{"agent":"{token}","id":"{}"}}"#, &token[1..])),
+            [token]
+        );
         let private = key("PRIVATE KEY");
         let ec = key("EC PRIVATE KEY");
-        let text = format!("{}\n{private}\n{}\n{ec}\n", key("CERTIFICATE"), key("EC PARAMETERS"));
+        let text = format!(
+            "{}\n{private}\n{}\n{ec}\n",
+            key("CERTIFICATE"),
+            key("EC PARAMETERS")
+        );
         assert_eq!(found(text), [private, ec]);
         assert!(found("-----BEGIN PRIVATE KEY-----\n".to_owned()).is_empty());
     }
@@ -70,8 +92,13 @@ mod tests {
         let sealed = seal(&old, &new, [7; NONCE_LEN]).unwrap();
         // A file may end with a line break.
         let known = [other.clone(), Secret("old\n".to_owned())];
-        assert_eq!(open(&sealed, &known).map(|(_, new)| new.0), Some(new.0.clone()));
-        assert!(open(&sealed, std::slice::from_ref(&other)).is_none() && open(&sealed, &[]).is_none());
+        assert_eq!(
+            open(&sealed, &known).map(|(_, new)| new.0),
+            Some(new.0.clone())
+        );
+        assert!(
+            open(&sealed, std::slice::from_ref(&other)).is_none() && open(&sealed, &[]).is_none()
+        );
         assert!(open(&sealed[..40], &known).is_none() && open(b"", &known).is_none());
         let mut altered = sealed;
         altered[50] ^= 1;

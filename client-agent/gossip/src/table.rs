@@ -1,6 +1,6 @@
-//! The member table. In a datacenter of ten thousand, each member has ten thousand entries, so equal identities and records are
-//! shared. Entries are sorted by a hash of the name, so that a lookup does not read other members' names, which are scattered in
-//! memory.
+//! The member table. In a datacenter of ten thousand, each member has ten thousand entries, so
+//! equal identities and records are shared. Entries are sorted by a hash of the name, so that a
+//! lookup does not read other members' names, which are scattered in memory.
 
 use std::sync::Arc;
 
@@ -39,11 +39,13 @@ impl Entry {
 
     /// Whether this generation announced that it leaves.
     pub fn leaving(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.leaving && record.generation >= self.id.generation)
+        self.record
+            .as_ref()
+            .is_some_and(|record| record.leaving && record.generation >= self.id.generation)
     }
 
-    /// Applies an update if it is newer, and returns whether it is. Within a generation, a higher incarnation wins, then
-    /// suspicion; down is final.
+    /// Applies an update if it is newer, and returns whether it is. Within a generation, a higher
+    /// incarnation wins, then suspicion; down is final.
     fn learn(&mut self, update: &Update) -> bool {
         let is_newer = if self.id != update.id {
             update.id.beats(&self.id)
@@ -79,7 +81,9 @@ pub enum UpdateOutcome {
 
 /// FNV-1a. Names that are chosen to collide are compared, as many as a binary search visits.
 fn hash(name: &str) -> u32 {
-    name.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+    name.bytes().fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
 }
 
 /// All other members, sorted by the hash of their name, then by name.
@@ -114,7 +118,12 @@ impl Table {
 
     fn search(&self, name: &str) -> Result<usize, usize> {
         let hash = hash(name);
-        self.all.binary_search_by(|entry| entry.hash.cmp(&hash).then_with(|| (*entry.id.name).cmp(name)))
+        self.all.binary_search_by(|entry| {
+            entry
+                .hash
+                .cmp(&hash)
+                .then_with(|| (*entry.id.name).cmp(name))
+        })
     }
 
     /// The member of this name.
@@ -133,10 +142,16 @@ impl Table {
     }
 
     /// Applies an update about a member. `record` is called if the member is new.
-    pub fn learn(&mut self, update: &Update, record: impl FnOnce() -> Option<Arc<Record>>) -> UpdateOutcome {
+    pub fn learn(
+        &mut self,
+        update: &Update,
+        record: impl FnOnce() -> Option<Arc<Record>>,
+    ) -> UpdateOutcome {
         match self.search(&update.id.name) {
             Ok(index) => {
-                let Some(entry) = self.all.get_mut(index) else { return UpdateOutcome::Ignored };
+                let Some(entry) = self.all.get_mut(index) else {
+                    return UpdateOutcome::Ignored;
+                };
                 let answered = entry.is_active();
                 let is_newer = entry.learn(update);
                 self.active_count += usize::from(entry.is_active());
@@ -172,8 +187,8 @@ impl Table {
         }
     }
 
-    /// The next member to probe. Each has one turn in a round, in random order. Insertions and removals shift positions, so that
-    /// a member may get two turns, or none until the next round.
+    /// The next member to probe. Each has one turn in a round, in random order. Insertions and
+    /// removals shift positions, so that a member may get two turns, or none until the next round.
     pub fn next(&mut self, rng: &mut SmallRng) -> Option<&Entry> {
         if self.active_count == 0 {
             return None;
@@ -185,13 +200,18 @@ impl Table {
                 self.round.shuffle(rng);
                 continue;
             };
-            if self.all.get(usize::from(index)).is_some_and(Entry::is_active) {
+            if self
+                .all
+                .get(usize::from(index))
+                .is_some_and(Entry::is_active)
+            {
                 return self.all.get(usize::from(index));
             }
         }
     }
 
-    /// The next live member behind this name. The order by hash forms a ring, in which each member has one successor.
+    /// The next live member behind this name. The order by hash forms a ring, in which each member
+    /// has one successor.
     pub fn successor(&self, name: &str) -> Option<&Entry> {
         let index = self.search(name).unwrap_or_else(|index| index);
         let (before, behind) = self.all.split_at_checked(index)?;
@@ -208,15 +228,20 @@ impl Table {
         let mut chosen: Vec<Arc<Id>> = Vec::new();
         while chosen.len() < count.min(self.active_count) {
             let fits = |index: &usize| {
-                self.all.get(*index).is_some_and(|e| e.is_active() && except != Some(&*e.id) && !chosen.contains(&e.id))
+                self.all.get(*index).is_some_and(|e| {
+                    e.is_active() && except != Some(&*e.id) && !chosen.contains(&e.id)
+                })
             };
             let len = self.all.len();
-            let mut drawn = std::iter::repeat_with(|| rng.random_range(0..len)).take(MAX_RANDOM_DRAWS);
+            let mut drawn =
+                std::iter::repeat_with(|| rng.random_range(0..len)).take(MAX_RANDOM_DRAWS);
             let found = drawn.find(fits).or_else(|| {
                 let start = rng.random_range(0..len);
                 (start..len).chain(0..start).find(fits)
             });
-            let Some(entry) = found.and_then(|index| self.all.get(index)) else { break };
+            let Some(entry) = found.and_then(|index| self.all.get(index)) else {
+                break;
+            };
             chosen.push(Arc::clone(&entry.id));
         }
         chosen
@@ -224,12 +249,20 @@ impl Table {
 
     /// Panics unless the entries are sorted, bounded and counted correctly.
     pub(crate) fn check_invariants(&self) {
-        let is_sorted = self.all.is_sorted_by(|a, b| a.hash < b.hash || a.hash == b.hash && a.id.name < b.id.name);
+        let is_sorted = self
+            .all
+            .is_sorted_by(|a, b| a.hash < b.hash || a.hash == b.hash && a.id.name < b.id.name);
         assert!(is_sorted, "the table is not sorted, or has a name twice");
-        assert!(self.all.len() <= MAX_MEMBERS as usize, "the table has too many members");
+        assert!(
+            self.all.len() <= MAX_MEMBERS as usize,
+            "the table has too many members"
+        );
 
         let active = self.all.iter().filter(|entry| entry.is_active()).count();
-        assert_eq!(self.active_count, active, "the table miscounts its active members");
+        assert_eq!(
+            self.active_count, active,
+            "the table miscounts its active members"
+        );
     }
 }
 
@@ -240,13 +273,26 @@ mod tests {
     use super::*;
 
     fn update(name: &str, generation: u64, incarnation: u16, state: State) -> Update {
-        let id = Id { name: name.into(), generation, addr: ([10, 0, 0, 1], 8301).into() };
-        Update { id: Arc::new(id), incarnation, state, left: false }
+        let id = Id {
+            name: name.into(),
+            generation,
+            addr: ([10, 0, 0, 1], 8301).into(),
+        };
+        Update {
+            id: Arc::new(id),
+            incarnation,
+            state,
+            left: false,
+        }
     }
 
     #[test]
     fn an_entry_is_small() {
-        assert_eq!(size_of::<Entry>(), 24, "ten thousand members keep ten thousand of them each");
+        assert_eq!(
+            size_of::<Entry>(),
+            24,
+            "ten thousand members keep ten thousand of them each"
+        );
     }
 
     #[test]
@@ -269,14 +315,20 @@ mod tests {
             (Alive, 6, 0, Down, true),
         ] {
             let mut table = Table::default();
-            assert_eq!(table.learn(&update("a", 5, 1, is), || None), UpdateOutcome::Changed(0));
+            assert_eq!(
+                table.learn(&update("a", 5, 1, is), || None),
+                UpdateOutcome::Changed(0)
+            );
             let learned = table.learn(&update("a", generation, incarnation, state), || None);
             let expected = match (is_newer, generation) {
                 (true, _) => UpdateOutcome::Changed(0),
                 (false, 5) => UpdateOutcome::Known(0),
                 (false, _) => UpdateOutcome::Ignored,
             };
-            assert_eq!(learned, expected, "{is:?} {generation} {incarnation} {state:?}");
+            assert_eq!(
+                learned, expected,
+                "{is:?} {generation} {incarnation} {state:?}"
+            );
             let answers = if is_newer { state != Down } else { is != Down };
             assert_eq!(table.active_count(), usize::from(answers));
         }
@@ -288,12 +340,18 @@ mod tests {
         let mut rng = SmallRng::seed_from_u64(1);
         assert!(table.next(&mut rng).is_none() && table.sample(&mut rng, 3, None).is_empty());
         for i in 0..100 {
-            let state = if i % 4 == 0 { State::Down } else { State::Alive };
+            let state = if i % 4 == 0 {
+                State::Down
+            } else {
+                State::Alive
+            };
             table.learn(&update(&format!("n{i}"), 1, 0, state), || None);
         }
 
         for _ in 0..3 {
-            let mut round: Vec<_> = (0..75).map(|_| table.next(&mut rng).unwrap().id.name.clone()).collect();
+            let mut round: Vec<_> = (0..75)
+                .map(|_| table.next(&mut rng).unwrap().id.name.clone())
+                .collect();
             round.sort();
             round.dedup();
             assert_eq!(round.len(), 75);
@@ -306,7 +364,10 @@ mod tests {
         table.probe_next("n7");
         assert_eq!(&*table.next(&mut rng).unwrap().id.name, "n7");
         table.remove("n1");
-        assert_eq!((table.active_count(), table.get("n1").is_none()), (74, true));
+        assert_eq!(
+            (table.active_count(), table.get("n1").is_none()),
+            (74, true)
+        );
     }
 
     #[test]
@@ -315,7 +376,11 @@ mod tests {
         let behind = names.iter().map(|own| {
             let mut table = Table::default();
             for name in names.iter().filter(|name| *name != own) {
-                let state = if name == "n7" { State::Down } else { State::Alive };
+                let state = if name == "n7" {
+                    State::Down
+                } else {
+                    State::Alive
+                };
                 table.learn(&update(name, 1, 0, state), || None);
             }
             table.successor(own).unwrap().id.name.to_string()
@@ -340,7 +405,10 @@ mod tests {
             ));
         }
         let generation = |name| table.get(name).map(|entry| entry.id.generation);
-        assert_eq!([one, other, "a", "b"].map(generation), [Some(1), Some(4), Some(3), None]);
+        assert_eq!(
+            [one, other, "a", "b"].map(generation),
+            [Some(1), Some(4), Some(3), None]
+        );
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! Encoding of gossip: identities, updates, records, packets and TCP messages.
 //!
-//! Parses and renders without any decisions. All numbers are big endian; a string is its length followed by UTF-8. Every length
-//! is checked against the available bytes before anything is allocated.
+//! Parses and renders without any decisions. All numbers are big endian; a string is its length
+//! followed by UTF-8. Every length is checked against the available bytes before anything is
+//! allocated.
 //!
-//! Later releases may add kinds of items, and fields at the end of an item or message. This release skips both.
+//! Later releases may add kinds of items, and fields at the end of an item or message. This release
+//! skips both.
 
 mod frame;
 mod packet;
@@ -49,13 +51,14 @@ pub enum WireError {
     Full,
 }
 
-/// Identity of a member: name, generation and address. Of two with the same name, the higher generation is newer.
+/// Identity of a member: name, generation and address. Of two with the same name, the higher
+/// generation is newer.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Id {
     /// Node name.
     pub name: Arc<str>,
-    /// Milliseconds since 1970 at the member's start. It is raised if others remember a higher one, so clocks need not agree, and
-    /// by one to refute a reported failure.
+    /// Milliseconds since 1970 at the member's start. It is raised if others remember a higher one,
+    /// so clocks need not agree, and by one to refute a reported failure.
     pub generation: u64,
     /// Address for gossip.
     pub addr: SocketAddr,
@@ -92,7 +95,8 @@ pub struct Update {
     pub left: bool,
 }
 
-/// A member's own record: tags, and whether it is leaving. Of two with the same name, the higher version wins.
+/// A member's own record: tags, and whether it is leaving. Of two with the same name, the higher
+/// version wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Name of the member.
@@ -128,7 +132,8 @@ pub enum Item {
         /// Whether to remove it from the list at once.
         prune: bool,
     },
-    /// Some members list this generation as failed. If it is alive, it has to take a new generation.
+    /// Some members list this generation as failed. If it is alive, it has to take a new
+    /// generation.
     Renew {
         /// The name.
         name: Arc<str>,
@@ -211,14 +216,25 @@ impl<'a> Reader<'a> {
         let ltime = self.u64()?;
         let text = |r: &mut Self| {
             let bytes = r.block()?;
-            std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| WireError::Bad("text"))
+            std::str::from_utf8(bytes)
+                .map(str::to_owned)
+                .map_err(|_| WireError::Bad("text"))
         };
         let name = text(self)?;
         let node_filter = text(self)?;
         let service_filter = text(self)?;
         let tag_filter = text(self)?;
         let payload = self.block()?.to_vec();
-        Ok(Event { id, name, payload, node_filter, service_filter, tag_filter, version, ltime })
+        Ok(Event {
+            id,
+            name,
+            payload,
+            node_filter,
+            service_filter,
+            tag_filter,
+            version,
+            ltime,
+        })
     }
 
     fn addr(&mut self) -> Result<SocketAddr, WireError> {
@@ -231,7 +247,11 @@ impl<'a> Reader<'a> {
     }
 
     fn id(&mut self) -> Result<Id, WireError> {
-        Ok(Id { name: self.name()?, generation: self.u64()?, addr: self.addr()? })
+        Ok(Id {
+            name: self.name()?,
+            generation: self.u64()?,
+            addr: self.addr()?,
+        })
     }
 
     fn record(&mut self) -> Result<Record, WireError> {
@@ -251,18 +271,32 @@ impl<'a> Reader<'a> {
             let value_len = usize::from(tags.u16()?);
             map.insert(key.to_owned(), tags.text(value_len)?.to_owned());
         }
-        Ok(Record { name, generation, version, leaving, tags: Arc::new(map) })
+        Ok(Record {
+            name,
+            generation,
+            version,
+            leaving,
+            tags: Arc::new(map),
+        })
     }
 
     fn place(&mut self) -> Result<Coordinate, WireError> {
         let mut number = || Ok::<_, WireError>(f64::from_be_bytes(self.array()?));
-        let vec = (0..DIMENSIONS).map(|_| number()).collect::<Result<_, _>>()?;
-        Ok(Coordinate { vec, error: number()?, adjustment: number()?, height: number()? })
+        let vec = (0..DIMENSIONS)
+            .map(|_| number())
+            .collect::<Result<_, _>>()?;
+        Ok(Coordinate {
+            vec,
+            error: number()?,
+            adjustment: number()?,
+            height: number()?,
+        })
     }
 }
 
 fn put_name(out: &mut Vec<u8>, name: &str) {
-    // Names are checked at their origin. A longer one is truncated instead of corrupting the packet.
+    // Names are checked at their origin. A longer one is truncated instead of corrupting the
+    // packet.
     let bytes = name.as_bytes();
     let bytes = bytes.get(..MAX_NAME_BYTES).unwrap_or(bytes);
     out.put_u8(bytes.len() as u8);
@@ -292,7 +326,10 @@ fn put_addr(out: &mut Vec<u8>, addr: SocketAddr) {
 fn put_tags(tags: &BTreeMap<String, String>) -> Vec<u8> {
     let mut out = Vec::new();
     for (key, value) in tags {
-        let (Ok(key_len), Ok(value_len)) = (u8::try_from(key.len()), u16::try_from(value.len())) else { continue };
+        let (Ok(key_len), Ok(value_len)) = (u8::try_from(key.len()), u16::try_from(value.len()))
+        else {
+            continue;
+        };
         if out.len() + 3 + key.len() + value.len() > MAX_TAGS_BYTES {
             continue;
         }
@@ -318,7 +355,13 @@ fn put_event(out: &mut Vec<u8>, event: &Event) {
     out.put_u8(event.version);
     out.put_u128(event.id);
     out.put_u64(event.ltime);
-    let texts = [&event.name, &event.node_filter, &event.service_filter, &event.tag_filter].map(|t| t.as_bytes());
+    let texts = [
+        &event.name,
+        &event.node_filter,
+        &event.service_filter,
+        &event.tag_filter,
+    ]
+    .map(|t| t.as_bytes());
     for block in texts.into_iter().chain([event.payload.as_slice()]) {
         // The total size is checked before an event is fired.
         out.put_u16(block.len() as u16);
@@ -340,7 +383,11 @@ impl Item {
                 out.put_u8(1);
                 put_record(&mut out, record);
             }
-            Self::Forced { name, generation, prune } => {
+            Self::Forced {
+                name,
+                generation,
+                prune,
+            } => {
                 out.put_u8(2);
                 put_name(&mut out, name);
                 out.put_u64(*generation);
@@ -371,8 +418,15 @@ impl Item {
         let mut r = Reader(bytes);
         Ok(match r.u8()? {
             1 => Self::Record(Arc::new(r.record()?)),
-            2 => Self::Forced { name: r.name()?, generation: r.u64()?, prune: r.flag()? },
-            3 => Self::Renew { name: r.name()?, generation: r.u64()? },
+            2 => Self::Forced {
+                name: r.name()?,
+                generation: r.u64()?,
+                prune: r.flag()?,
+            },
+            3 => Self::Renew {
+                name: r.name()?,
+                generation: r.u64()?,
+            },
             4 => Self::Event(r.event()?),
             5 => Self::Place(r.place()?),
             _ => return Err(WireError::Later),
@@ -406,7 +460,11 @@ impl Update {
         let mut out = Vec::with_capacity(48);
         put_id(&mut out, &self.id);
         out.put_u16(self.incarnation);
-        out.put_u8(if self.left && self.state == State::Down { LEFT } else { state_code(self.state) });
+        out.put_u8(if self.left && self.state == State::Down {
+            LEFT
+        } else {
+            state_code(self.state)
+        });
         out
     }
 
@@ -416,7 +474,12 @@ impl Update {
         let code = r.u8()?;
         let left = code == LEFT;
         let state = if left { State::Down } else { state_of(code)? };
-        Ok(Self { id, incarnation, state, left })
+        Ok(Self {
+            id,
+            incarnation,
+            state,
+            left,
+        })
     }
 }
 
@@ -431,12 +494,26 @@ mod tests {
     use crate::keyring::{KeyringError, KeyringOperation, Ring};
 
     fn id(name: &str, addr: &str) -> Id {
-        Id { name: name.into(), generation: 7, addr: addr.parse().unwrap() }
+        Id {
+            name: name.into(),
+            generation: 7,
+            addr: addr.parse().unwrap(),
+        }
     }
 
     fn record() -> Record {
-        let tags = [("role".to_owned(), "consul".to_owned()), ("dc".to_owned(), "dc1".to_owned())].into();
-        Record { name: "a".into(), generation: 7, version: 9, leaving: true, tags: Arc::new(tags) }
+        let tags = [
+            ("role".to_owned(), "consul".to_owned()),
+            ("dc".to_owned(), "dc1".to_owned()),
+        ]
+        .into();
+        Record {
+            name: "a".into(),
+            generation: 7,
+            version: 9,
+            leaving: true,
+            tags: Arc::new(tags),
+        }
     }
 
     fn event() -> Event {
@@ -470,13 +547,23 @@ mod tests {
             }),
             Frame::Packets(vec![vec![1, 2, 3], vec![]]),
             Frame::WhoIs,
-            Frame::IAm(Claim { id: id("a", "1.2.3.4:5"), started: 4 }),
-            Frame::Taken(Claim { id: id("a", "1.2.3.4:5"), started: 5 }),
+            Frame::IAm(Claim {
+                id: id("a", "1.2.3.4:5"),
+                started: 4,
+            }),
+            Frame::Taken(Claim {
+                id: id("a", "1.2.3.4:5"),
+                started: 5,
+            }),
             Frame::Refused("no".to_owned()),
             Frame::Keyring(KeyringOperation::List),
             Frame::Keyring(KeyringOperation::Install(key(1, 32))),
             Frame::Keyring(KeyringOperation::Use(key(2, 16))),
-            Frame::ForwardKeyring(KeyringOperation::Remove(key(3, 16)), "b".into(), "[::1]:8301".parse().unwrap()),
+            Frame::ForwardKeyring(
+                KeyringOperation::Remove(key(3, 16)),
+                "b".into(),
+                "[::1]:8301".parse().unwrap(),
+            ),
             Frame::Keyring(KeyringOperation::Retire(key(3, 16))),
             Frame::ForwardKeyring(
                 KeyringOperation::Authority(Arc::new(AuthorityChange {
@@ -499,7 +586,12 @@ mod tests {
     }
 
     fn place() -> Coordinate {
-        Coordinate { vec: (0..8).map(f64::from).collect(), error: 0.5, adjustment: -0.001, height: 1e-5 }
+        Coordinate {
+            vec: (0..8).map(f64::from).collect(),
+            error: 0.5,
+            adjustment: -0.001,
+            height: 1e-5,
+        }
     }
 
     #[test]
@@ -509,8 +601,15 @@ mod tests {
         }
         for item in [
             Item::Record(Arc::new(record())),
-            Item::Forced { name: "a".into(), generation: 1, prune: true },
-            Item::Renew { name: "a".into(), generation: u64::MAX },
+            Item::Forced {
+                name: "a".into(),
+                generation: 1,
+                prune: true,
+            },
+            Item::Renew {
+                name: "a".into(),
+                generation: u64::MAX,
+            },
             Item::Event(event()),
             Item::Place(place()),
         ] {
@@ -523,7 +622,8 @@ mod tests {
         for frame in frames() {
             let bytes = frame.encode();
             for end in 0..bytes.len() {
-                // A list of packets and a refusal may end at an item boundary; the other frames may not.
+                // A list of packets and a refusal may end at an item boundary; the other frames may
+                // not.
                 if !matches!(frame, Frame::Packets(_) | Frame::Refused(_)) {
                     assert!(Frame::decode(&bytes[..end]).is_err(), "{frame:?} {end}");
                 }
@@ -542,7 +642,10 @@ mod tests {
         put_id(&mut bytes, &id("a", "1.2.3.4:5"));
         let start = bytes.len();
         bytes.extend_from_slice(&u32::MAX.to_be_bytes());
-        assert_eq!(Frame::decode(&bytes), Err(WireError::Bad("number of members")));
+        assert_eq!(
+            Frame::decode(&bytes),
+            Err(WireError::Bad("number of members"))
+        );
         bytes.truncate(start);
         bytes.extend_from_slice(&MAX_MEMBERS.to_be_bytes());
         assert_eq!(Frame::decode(&bytes), Err(WireError::Short));
@@ -553,7 +656,11 @@ mod tests {
         for name in ["a/b", " a", "a\n", "a\u{7}b"] {
             let mut bytes = vec![4];
             put_id(&mut bytes, &id(name, "1.2.3.4:5"));
-            assert_eq!(Frame::decode(&bytes), Err(WireError::Bad("name")), "{name:?}");
+            assert_eq!(
+                Frame::decode(&bytes),
+                Err(WireError::Bad("name")),
+                "{name:?}"
+            );
         }
     }
 

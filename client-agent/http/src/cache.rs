@@ -1,5 +1,6 @@
-//! Response cache for `?cached` on endpoints without a view. Services of a datacenter are refreshed with every change ([`refresh`]);
-//! datacenters, which cannot be waited for, are at most a few seconds old. Responses carry their age.
+//! Response cache for `?cached` on endpoints without a view. Services of a datacenter are refreshed
+//! with every change ([`refresh`]); datacenters, which cannot be waited for, are at most a few
+//! seconds old. Responses carry their age.
 
 mod refresh;
 
@@ -67,9 +68,11 @@ impl<T> Entries<T> {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        if let Some((value, age)) =
-            self.get(&key, now, max_age(headers).map_or(RESPONSE_TTL, |limit| RESPONSE_TTL.min(limit)))
-        {
+        if let Some((value, age)) = self.get(
+            &key,
+            now,
+            max_age(headers).map_or(RESPONSE_TTL, |limit| RESPONSE_TTL.min(limit)),
+        ) {
             return Ok((value, Some(age)));
         }
         Ok((self.put(key, now, fetch.await?), None))
@@ -78,8 +81,13 @@ impl<T> Entries<T> {
 
 /// `Cache-Control: max-age=N` of the request.
 fn max_age(headers: &HeaderMap) -> Option<Duration> {
-    let control = headers.get(header::CACHE_CONTROL).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    let named = control.split(',').find_map(|part| part.trim().strip_prefix("max-age=")?.parse().ok());
+    let control = headers
+        .get(header::CACHE_CONTROL)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default();
+    let named = control
+        .split(',')
+        .find_map(|part| part.trim().strip_prefix("max-age=")?.parse().ok());
     named.map(Duration::from_secs)
 }
 
@@ -114,14 +122,19 @@ impl ResponseCache {
     where
         F: Future<Output = Result<Vec<String>, Failure>>,
     {
-        self.0.datacenters.get_or_fetch(String::new(), now, headers, fetch).await
+        self.0
+            .datacenters
+            .get_or_fetch(String::new(), now, headers, fetch)
+            .await
     }
 }
 
 /// Adds Consul's headers of a cached response.
 pub(super) fn headed(reply: Reply, age: Option<Duration>) -> Reply {
     match age {
-        Some(age) => reply.header(CACHE, "HIT").header(header::AGE, &age.as_secs().to_string()),
+        Some(age) => reply
+            .header(CACHE, "HIT")
+            .header(header::AGE, &age.as_secs().to_string()),
         None => reply.header(CACHE, "MISS"),
     }
 }
@@ -137,7 +150,12 @@ mod tests {
         let now = Instant::now();
         entries.put("a".into(), now, 1);
         let later = now + Duration::from_secs(2);
-        assert_eq!(entries.get("a", later, RESPONSE_TTL).map(|(v, age)| (*v, age)), Some((1, Duration::from_secs(2))));
+        assert_eq!(
+            entries
+                .get("a", later, RESPONSE_TTL)
+                .map(|(v, age)| (*v, age)),
+            Some((1, Duration::from_secs(2)))
+        );
         assert_eq!(entries.get("a", later, Duration::from_secs(1)), None);
         assert_eq!(entries.get("a", now + RESPONSE_TTL, RESPONSE_TTL), None);
         for n in 0..2 * MAX_RESPONSES {
@@ -146,7 +164,13 @@ mod tests {
         assert_eq!(entries.lock().len(), MAX_RESPONSES);
         entries.put("b".into(), now + RESPONSE_TTL, 2);
         assert_eq!(entries.lock().len(), 1);
-        let headers = HeaderMap::from_iter([(header::CACHE_CONTROL, http::HeaderValue::from_static("x, max-age=1"))]);
-        assert_eq!((max_age(&headers), max_age(&HeaderMap::new())), (Some(Duration::from_secs(1)), None));
+        let headers = HeaderMap::from_iter([(
+            header::CACHE_CONTROL,
+            http::HeaderValue::from_static("x, max-age=1"),
+        )]);
+        assert_eq!(
+            (max_age(&headers), max_age(&HeaderMap::new())),
+            (Some(Duration::from_secs(1)), None)
+        );
     }
 }

@@ -48,7 +48,9 @@ impl Handler {
             Self::Later(answer) => answer(call).await,
         }?;
         // As in Consul: with this header, filters would tell a client without a token what exists.
-        if reply.headers.contains_key(FILTERED) && !call.meta().is_ok_and(|meta| meta.token.is_some()) {
+        if reply.headers.contains_key(FILTERED)
+            && !call.meta().is_ok_and(|meta| meta.token.is_some())
+        {
             reply.headers.remove(FILTERED);
         }
         Ok(reply)
@@ -98,7 +100,12 @@ impl Call<'_> {
     /// Metadata of a call that is not a read: datacenter, token and trace.
     pub(crate) fn meta(&self) -> Result<Meta, Failure> {
         let meta = params::meta(&self.params, self.headers, &self.ctx.info.datacenter)?;
-        Ok(Meta { trace: Some(self.trace), token: self.or_default(meta.token), timeout: self.timeout(), ..meta })
+        Ok(Meta {
+            trace: Some(self.trace),
+            token: self.or_default(meta.token),
+            timeout: self.timeout(),
+            ..meta
+        })
     }
 
     /// The configured timeout of calls that do not block; `None`: the default one.
@@ -108,12 +115,20 @@ impl Call<'_> {
 
     /// The client's token, else the agent's default token.
     fn or_default(&self, token: Option<String>) -> Option<String> {
-        let default = || self.ctx.tokens.as_ref()?.tokens.get(TokenKind::Default).map(|token| token.to_string());
+        let default = || {
+            self.ctx
+                .tokens
+                .as_ref()?
+                .tokens
+                .get(TokenKind::Default)
+                .map(|token| token.to_string())
+        };
         token.or_else(default)
     }
 
-    /// Refuses a write to this datacenter that needs this feature level while a server runs an earlier release. If that server leads, it
-    /// drops the fields that it does not know, without an error.
+    /// Refuses a write to this datacenter that needs this feature level while a server runs an
+    /// earlier release. If that server leads, it drops the fields that it does not know, without an
+    /// error.
     pub(crate) fn require_level(&self, meta: &Meta, level: u32) -> Result<(), Failure> {
         let members = self.ctx.members.members();
         match member::server_below_level(&members, level).filter(|_| meta.datacenter.is_none()) {
@@ -125,8 +140,9 @@ impl Call<'_> {
         }
     }
 
-    /// Registers in the catalog. Fields that a server of an earlier release does not know are left out, so that programs can still register
-    /// during an upgrade. Also returns a notice for the client if that happened.
+    /// Registers in the catalog. Fields that a server of an earlier release does not know are left
+    /// out, so that programs can still register during an upgrade. Also returns a notice for the
+    /// client if that happened.
     pub(crate) async fn register<T, A, W>(
         &self,
         meta: &Meta,
@@ -137,14 +153,17 @@ impl Call<'_> {
     where
         W: Future<Output = Result<A, Failure>>,
     {
-        let Some(reduced) = reduce(&request) else { return Ok((write(request).await?, None)) };
+        let Some(reduced) = reduce(&request) else {
+            return Ok((write(request).await?, None));
+        };
         let members = self.ctx.members.members();
         let reason = match member::server_below_level(&members, registration::FEATURE_LEVEL)
             .filter(|_| meta.datacenter.is_none())
         {
             // As leader it would drop the fields without an error.
             Some(server) => format!("{} runs an earlier release: upgrade it", server.name),
-            // A server that is down may return with its earlier release, and this agent does not know the servers of other datacenters.
+            // A server that is down may return with its earlier release, and this agent does not
+            // know the servers of other datacenters.
             None => match write(request).await {
                 Err(refused) if refused.reason == Some(Reason::Refused.as_str()) => refused.text,
                 answer => return Ok((answer?, None)),
@@ -152,17 +171,24 @@ impl Call<'_> {
         };
         let answer = write(reduced).await?;
         let text = "localities, named ports and TLS settings of checks were left out";
-        Ok((answer, Some(format!("{text}: {reason}, then register again"))))
+        Ok((
+            answer,
+            Some(format!("{text}: {reason}, then register again")),
+        ))
     }
 
     /// Whether the client's token allows this, for data of this agent.
     pub(crate) fn may(&self, rule: impl FnOnce(&Authorizer) -> bool) -> bool {
-        self.identity.as_ref().is_none_or(|identity| rule(&identity.authorizer))
+        self.identity
+            .as_ref()
+            .is_none_or(|identity| rule(&identity.authorizer))
     }
 
     /// Refuses a client whose token lacks this permission.
     pub(crate) fn must(&self, needed: Permission<'_>) -> Result<(), Failure> {
-        self.identity.as_ref().map_or(Ok(()), |identity| allowed(&identity.authorizer, needed))
+        self.identity
+            .as_ref()
+            .map_or(Ok(()), |identity| allowed(&identity.authorizer, needed))
     }
 
     /// [`Self::must`] for reading a service.
@@ -177,17 +203,23 @@ impl Call<'_> {
 
     /// [`Self::must`] for changing this node.
     pub(crate) fn must_write_node(&self) -> Result<(), Failure> {
-        self.must(Permission::Of(access::Kind::Node, &self.ctx.info.node_name, Access::Write))
+        self.must(Permission::Of(
+            access::Kind::Node,
+            &self.ctx.info.node_name,
+            Access::Write,
+        ))
     }
 
-    /// Waits while the client's token is valid and allows `still`. Returns the outcome and the client's current identity, whose rights may
-    /// have changed.
+    /// Waits while the client's token is valid and allows `still`. Returns the outcome and the
+    /// client's current identity, whose rights may have changed.
     pub(crate) async fn while_allowed<T>(
         &self,
         wait: impl Future<Output = T>,
         still: impl Fn(&Authorizer) -> Result<(), Failure>,
     ) -> Result<(T, Option<Arc<TokenIdentity>>), Failure> {
-        let (Some(acls), Some(identity)) = (&self.ctx.acls, &self.identity) else { return Ok((wait.await, None)) };
+        let (Some(acls), Some(identity)) = (&self.ctx.acls, &self.identity) else {
+            return Ok((wait.await, None));
+        };
         let secret = self.meta()?.token;
         let mut identity = identity.clone();
         let mut wait = std::pin::pin!(wait);
@@ -208,15 +240,22 @@ impl Call<'_> {
 
     /// Completes when the client's token is revoked or changed; `None`: access control is off.
     pub(crate) fn revoked(&self) -> Result<Option<EndSignal>, Failure> {
-        let (Some(acls), Some(identity)) = (self.ctx.acls.clone(), self.identity.clone()) else { return Ok(None) };
+        let (Some(acls), Some(identity)) = (self.ctx.acls.clone(), self.identity.clone()) else {
+            return Ok(None);
+        };
         let secret = self.meta()?.token;
         tracing::trace!("blocking query started");
-        Ok(Some(EndSignal(Box::pin(async move { acls.revoked(secret.as_deref(), &identity).await }))))
+        Ok(Some(EndSignal(Box::pin(async move {
+            acls.revoked(secret.as_deref(), &identity).await
+        }))))
     }
 
     /// Address of the client: the one that a proxy forwarded, else that of the connection.
     pub(crate) fn client(&self) -> Option<IpAddr> {
-        let forwarded = self.headers.get("x-forwarded-for").and_then(|v| v.to_str().ok());
+        let forwarded = self
+            .headers
+            .get("x-forwarded-for")
+            .and_then(|v| v.to_str().ok());
         match forwarded.and_then(|list| list.split(',').next()) {
             Some(first) => first.trim().parse().ok(),
             None => self.from,
@@ -243,12 +282,32 @@ impl Call<'_> {
         let rest = self.rest.clone();
         let body = self.body.clone();
         let identity = self.identity.clone();
-        let Call { now, trace, from, discovery, left, .. } = *self;
+        let Call {
+            now,
+            trace,
+            from,
+            discovery,
+            left,
+            ..
+        } = *self;
         async move {
             let ctx = &*ctx;
             let method = &method;
             let headers = &headers;
-            let call = Call { ctx, method, headers, params, rest, body, now, trace, from, identity, discovery, left };
+            let call = Call {
+                ctx,
+                method,
+                headers,
+                params,
+                rest,
+                body,
+                now,
+                trace,
+                from,
+                identity,
+                discovery,
+                left,
+            };
             handler.run(&call).await
         }
     }
@@ -256,8 +315,13 @@ impl Call<'_> {
     /// Options of a read.
     pub(crate) fn options(&self) -> Result<Options, Failure> {
         let ctx = self.ctx;
-        let mut options =
-            params::options(&self.params, self.headers, &ctx.info.datacenter, &ctx.reads, self.discovery)?;
+        let mut options = params::options(
+            &self.params,
+            self.headers,
+            &ctx.info.datacenter,
+            &ctx.reads,
+            self.discovery,
+        )?;
         options.meta.trace = Some(self.trace);
         options.meta.timeout = self.timeout().filter(|_| options.meta.min_index == 0);
         options.meta.token = self.or_default(options.meta.token.take());
@@ -273,27 +337,42 @@ impl Call<'_> {
 
     /// The name in the path, or Consul's refusal if it is missing.
     pub(crate) fn named(&self, missing: &str) -> Result<&str, Failure> {
-        if self.rest.is_empty() { Err(Failure::bad(missing)) } else { Ok(&self.rest) }
+        if self.rest.is_empty() {
+            Err(Failure::bad(missing))
+        } else {
+            Ok(&self.rest)
+        }
     }
 
     /// How to show nodes and services of the requested datacenter.
     pub(crate) fn rendering<'b>(&'b self, meta: &'b Meta) -> Rendering<'b> {
         Rendering {
-            datacenter: meta.datacenter.as_deref().unwrap_or(&self.ctx.info.datacenter),
+            datacenter: meta
+                .datacenter
+                .as_deref()
+                .unwrap_or(&self.ctx.info.datacenter),
             translate: meta.datacenter.is_some() && self.ctx.translate_wan_addrs,
             virtual_address: None,
         }
     }
 
-    /// Connections to services of other datacenters; `None`: there are none, or the client runs on another machine, where virtual addresses
-    /// lead nowhere.
+    /// Connections to services of other datacenters; `None`: there are none, or the client runs on
+    /// another machine, where virtual addresses lead nowhere.
     pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
-        let is_here = self.from.is_none_or(|from| from.to_canonical().is_loopback());
+        let is_here = self
+            .from
+            .is_none_or(|from| from.to_canonical().is_loopback());
         self.ctx.tunnel.as_ref().filter(|_| is_here)
     }
 
-    /// [`Self::rendering`] for the instances of one service, with its virtual address if it has one. `any`: whether it has instances.
-    pub(crate) async fn rendering_of_service<'b>(&'b self, meta: &'b Meta, service: &str, any: bool) -> Rendering<'b> {
+    /// [`Self::rendering`] for the instances of one service, with its virtual address if it has
+    /// one. `any`: whether it has instances.
+    pub(crate) async fn rendering_of_service<'b>(
+        &'b self,
+        meta: &'b Meta,
+        service: &str,
+        any: bool,
+    ) -> Rendering<'b> {
         let virtual_address = match (self.tunnel().filter(|_| any), meta.datacenter.as_deref()) {
             (Some(tunnel), Some(datacenter)) if datacenter != self.ctx.info.datacenter => {
                 let host = Host::new(datacenter, Kind::Service, service);
@@ -305,11 +384,19 @@ impl Call<'_> {
             }
             _ => None,
         };
-        Rendering { virtual_address, ..self.rendering(meta) }
+        Rendering {
+            virtual_address,
+            ..self.rendering(meta)
+        }
     }
 
     /// Renders the entries that pass the filter. Without a filter, no JSON value is built.
-    pub(crate) fn list<I>(&self, entries: I, filter: Option<&Filter>, shape: &Shape) -> Result<Reply, Failure>
+    pub(crate) fn list<I>(
+        &self,
+        entries: I,
+        filter: Option<&Filter>,
+        shape: &Shape,
+    ) -> Result<Reply, Failure>
     where
         I: Iterator + Clone,
         I::Item: Serialize,
@@ -352,7 +439,11 @@ where
 {
     let mut all = Vec::new();
     for (name, entry) in entries {
-        all.extend(filtered(std::iter::once(entry), filter)?.pop().map(|value| (name, value)));
+        all.extend(
+            filtered(std::iter::once(entry), filter)?
+                .pop()
+                .map(|value| (name, value)),
+        );
     }
     Ok(all)
 }
@@ -377,18 +468,27 @@ where
 }
 
 pub(crate) fn timed_out(deadline: Duration) -> Failure {
-    let text = format!("rpc error: deadline exceeded: no answer within {} s", deadline.as_secs_f64());
+    let text = format!(
+        "rpc error: deadline exceeded: no answer within {} s",
+        deadline.as_secs_f64()
+    );
     Failure::of(Reason::Deadline, text)
 }
 
 /// Makes a read. If a stale response is older than `max_stale`, repeats the read at the leader.
-pub(crate) async fn current<T, F, Fut>(options: &mut Options, call: F) -> Result<(T, ResponseMeta), Failure>
+pub(crate) async fn current<T, F, Fut>(
+    options: &mut Options,
+    call: F,
+) -> Result<(T, ResponseMeta), Failure>
 where
     F: Fn(Meta) -> Fut,
     Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 {
     let (reply, answer) = once(&options.meta, call(options.meta.clone())).await?;
-    if options.meta.consistency == Consistency::Stale && options.max_stale.is_some_and(|max| answer.last_contact > max)
+    if options.meta.consistency == Consistency::Stale
+        && options
+            .max_stale
+            .is_some_and(|max| answer.last_contact > max)
     {
         options.meta.consistency = Consistency::Default;
         return once(&options.meta, call(options.meta.clone())).await;
@@ -401,7 +501,10 @@ pub(crate) fn allowed(authorizer: &Authorizer, needed: Permission<'_>) -> Result
     if authorizer.allows(needed) {
         Ok(())
     } else {
-        Err(Failure::new(StatusCode::FORBIDDEN, authorizer.refusal(needed)))
+        Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            authorizer.refusal(needed),
+        ))
     }
 }
 
@@ -425,8 +528,8 @@ macro_rules! read {
     ($call:expr, $options:expr, $client:ty, $method:ident, $request:expr) => {{
         let request = $request;
         $crate::call::current($options, |meta| {
-            let mut client =
-                <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
+            let mut client = <$client>::new($call.channel())
+                .max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
             let request = meta.request(request.clone());
             // Boxed, since each layer of timeouts above it would hold a copy of its size.
             Box::pin(async move { client.$method(request).await })
@@ -437,7 +540,8 @@ macro_rules! read {
 /// Calls a method of a generated client once, with [`once`].
 macro_rules! call_once {
     ($call:expr, $meta:expr, $client:ty, $method:ident, $request:expr) => {{
-        let mut client = <$client>::new($call.channel()).max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
+        let mut client = <$client>::new($call.channel())
+            .max_decoding_message_size($crate::call::MAX_RESPONSE_BYTES);
         let request = $meta.request($request);
         $crate::call::once(&$meta, client.$method(request)).await
     }};

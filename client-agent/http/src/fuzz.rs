@@ -20,15 +20,22 @@ use super::message::{params, params as url};
 use super::v1::operator::autopilot;
 use super::v1::{catalog, coordinate, query, session, txn};
 
-/// A refusal has a client error's code or Consul's 500, and a text that grows no faster than the input.
+/// A refusal has a client error's code or Consul's 500, and a text that grows no faster than the
+/// input.
 fn refused(failure: &Failure, input_size: usize) {
-    assert!(failure.code.is_client_error() || failure.code == http::StatusCode::INTERNAL_SERVER_ERROR);
+    assert!(
+        failure.code.is_client_error() || failure.code == http::StatusCode::INTERNAL_SERVER_ERROR
+    );
     short(&failure.text, input_size);
 }
 
 fn short(text: &str, input_size: usize) {
     // A byte may be shown as `\u{10ffff}`, and twice.
-    assert!(text.len() <= 500 + 24 * input_size, "{} bytes of error for {input_size} bytes", text.len());
+    assert!(
+        text.len() <= 500 + 24 * input_size,
+        "{} bytes of error for {input_size} bytes",
+        text.len()
+    );
 }
 
 fn text_of(shown: &impl Serialize) -> Vec<u8> {
@@ -37,7 +44,9 @@ fn text_of(shown: &impl Serialize) -> Vec<u8> {
 
 /// A request's body or query. The first byte selects the endpoint.
 pub fn body(data: &[u8]) {
-    let Some((kind, rest)) = data.split_first() else { return };
+    let Some((kind, rest)) = data.split_first() else {
+        return;
+    };
     let input_size = rest.len();
     if kind % 12 == 0 {
         return url_query(&String::from_utf8_lossy(rest));
@@ -47,20 +56,26 @@ pub fn body(data: &[u8]) {
         Err(error) => return short(&error.0, input_size),
     };
     let failed = match kind % 12 {
-        1 => txn::decode_body(rest, 512 << 10).map(|(request, _)| assert!(request.ops.len() <= 128)).err(),
+        1 => txn::decode_body(rest, 512 << 10)
+            .map(|(request, _)| assert!(request.ops.len() <= 128))
+            .err(),
         2 => session::decode_body(rest, "node").err(),
         3 => match query::decode_body(rest) {
             Ok(query) => {
-                let again =
-                    query::decode_body(&text_of(&query::shown(&query))).expect("a query that is shown can be sent");
-                assert_eq!(text_of(&query::shown(&again)), text_of(&query::shown(&query)));
+                let again = query::decode_body(&text_of(&query::shown(&query)))
+                    .expect("a query that is shown can be sent");
+                assert_eq!(
+                    text_of(&query::shown(&again)),
+                    text_of(&query::shown(&query))
+                );
                 None
             }
             Err(error) => Some(Failure::bad(error.0)),
         },
         4 => match config_entry::config_entry(&value) {
             Ok(entry) => {
-                let shown = serde_json::to_value(config_entry::render(&entry)).expect("an entry can be shown");
+                let shown = serde_json::to_value(config_entry::render(&entry))
+                    .expect("an entry can be shown");
                 assert_eq!(
                     config_entry::config_entry(&shown),
                     Ok(entry),
@@ -70,7 +85,9 @@ pub fn body(data: &[u8]) {
             }
             Err(error) => Some(Failure::bad(error.0)),
         },
-        5 => autopilot::decode_body(rest).map_err(|e| Failure::bad(e.0)).err(),
+        5 => autopilot::decode_body(rest)
+            .map_err(|e| Failure::bad(e.0))
+            .err(),
         kind => objects(kind, &value).err().map(|e| Failure::bad(e.0)),
     };
     if let Some(failure) = failed {
@@ -153,7 +170,11 @@ pub fn filter(data: &[u8]) {
             Err(error) => panic!("{variant:?}: {error}"),
         };
         for entry in entries() {
-            assert_eq!(other.matches(&entry), filter.matches(&entry) != (i == 0), "{variant:?} of {entry}");
+            assert_eq!(
+                other.matches(&entry),
+                filter.matches(&entry) != (i == 0),
+                "{variant:?} of {entry}"
+            );
         }
     }
 }
@@ -167,21 +188,33 @@ fn entries() -> [Value; 4] {
     ]
 }
 
-/// An archive. The first byte says whether the rest is one (0), a tar file to be compressed (1), or a state to be packed and then damaged
-/// (2).
+/// An archive. The first byte says whether the rest is one (0), a tar file to be compressed (1), or
+/// a state to be packed and then damaged (2).
 pub fn archive(data: &[u8]) {
-    let Some((kind, rest)) = data.split_first() else { return };
+    let Some((kind, rest)) = data.split_first() else {
+        return;
+    };
     match kind % 3 {
         0 => unpacked(rest, rest),
         1 => unpacked(&gzipped(rest), rest),
         _ => {
             let meta = Meta::new(7, 2, rest.len() as u64);
             let mut packed = archive::pack(&meta, rest).expect("anything can be packed");
-            assert_eq!(archive::unpack_ours(packed.as_slice()), Ok((meta.clone(), rest.to_vec())));
-            let at = rest.iter().fold(0_usize, |sum, b| sum.wrapping_mul(31) + usize::from(*b)) % packed.len();
+            assert_eq!(
+                archive::unpack_ours(packed.as_slice()),
+                Ok((meta.clone(), rest.to_vec()))
+            );
+            let at = rest
+                .iter()
+                .fold(0_usize, |sum, b| sum.wrapping_mul(31) + usize::from(*b))
+                % packed.len();
             packed[at] ^= 1 << (at % 8);
             if let Ok(found) = archive::unpack_ours(packed.as_slice()) {
-                assert_eq!(found, (meta, rest.to_vec()), "byte {at} changed what it says");
+                assert_eq!(
+                    found,
+                    (meta, rest.to_vec()),
+                    "byte {at} changed what it says"
+                );
             }
         }
     }
@@ -189,7 +222,9 @@ pub fn archive(data: &[u8]) {
 
 fn gzipped(bytes: &[u8]) -> Vec<u8> {
     let mut out = GzEncoder::new(Vec::new(), Compression::fast());
-    out.write_all(bytes).and_then(|()| out.finish()).unwrap_or_default()
+    out.write_all(bytes)
+        .and_then(|()| out.finish())
+        .unwrap_or_default()
 }
 
 fn unpacked(archive: &[u8], input: &[u8]) {
@@ -208,7 +243,10 @@ fn unpacked(archive: &[u8], input: &[u8]) {
             self.0.read(&mut out[..len])
         }
     }
-    assert_eq!(archive::unpack(Slow(archive)).is_ok(), archive::unpack(archive).is_ok());
+    assert_eq!(
+        archive::unpack(Slow(archive)).is_ok(),
+        archive::unpack(archive).is_ok()
+    );
 }
 
 #[cfg(test)]

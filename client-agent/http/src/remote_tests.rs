@@ -32,10 +32,18 @@ impl Answer {
 }
 
 async fn send_request(api: &Api, method: &str, path: &str) -> Answer {
-    let request = Request::builder().method(method).uri(path).body(Full::new(Bytes::from_static(b"x"))).unwrap();
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .body(Full::new(Bytes::from_static(b"x")))
+        .unwrap();
     let (parts, body) = api.answer(request).await.into_parts();
     let body = body.collect().await.unwrap().to_bytes().to_vec();
-    Answer { code: parts.status.as_u16(), headers: parts.headers, text: String::from_utf8(body).unwrap() }
+    Answer {
+        code: parts.status.as_u16(),
+        headers: parts.headers,
+        text: String::from_utf8(body).unwrap(),
+    }
 }
 
 /// Adds the datacenter `dc2` with the same data, unreachable while `cut` is set.
@@ -50,7 +58,9 @@ fn with_dc2(servers: &Servers, cut: Arc<AtomicBool>) -> Channel {
                 if cut.load(Ordering::SeqCst) {
                     return Ok(Reason::Unreachable.status(UNREACHABLE).into_http());
                 }
-                request.headers_mut().remove(causeway_proto::meta::DATACENTER);
+                request
+                    .headers_mut()
+                    .remove(causeway_proto::meta::DATACENTER);
             }
             channel.call(request).await
         }
@@ -71,19 +81,50 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
 
     cut.store(true, Ordering::SeqCst);
     let current = send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw").await;
-    assert_eq!((current.code, current.header("x-causeway-reason")), (500, "unreachable"), "it must be current");
-    assert_eq!(send_request(&api, "GET", "/v1/kv/never-read?dc=dc2&stale").await.code, 500);
-    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&max_stale=1ns&raw").await.code, 500, "that is too old");
+    assert_eq!(
+        (current.code, current.header("x-causeway-reason")),
+        (500, "unreachable"),
+        "it must be current"
+    );
+    assert_eq!(
+        send_request(&api, "GET", "/v1/kv/never-read?dc=dc2&stale")
+            .await
+            .code,
+        500
+    );
+    assert_eq!(
+        send_request(&api, "GET", "/v1/kv/k?dc=dc2&max_stale=1ns&raw")
+            .await
+            .code,
+        500,
+        "that is too old"
+    );
     let old = send_request(&api, "GET", "/v1/kv/k?dc=dc2&stale&raw").await;
-    assert_eq!((old.code, old.text.as_str(), old.header("x-consul-index")), (200, "x", index.as_str()));
-    assert_eq!((old.header("x-causeway-reason"), old.header("x-consul-knownleader")), ("unreachable", "false"));
+    assert_eq!(
+        (old.code, old.text.as_str(), old.header("x-consul-index")),
+        (200, "x", index.as_str())
+    );
+    assert_eq!(
+        (
+            old.header("x-causeway-reason"),
+            old.header("x-consul-knownleader")
+        ),
+        ("unreachable", "false")
+    );
 
     // A blocking query waits as if nothing had changed.
     let waits = |wait| format!("/v1/kv/k?dc=dc2&stale&raw&index={index}&wait={wait}");
     let began = Instant::now();
     let same = send_request(&api, "GET", &waits("1500ms")).await;
-    assert_eq!((same.code, same.header("x-consul-index")), (200, index.as_str()));
-    assert!(began.elapsed() >= Duration::from_millis(400), "it did not wait: {:?}", began.elapsed());
+    assert_eq!(
+        (same.code, same.header("x-consul-index")),
+        (200, index.as_str())
+    );
+    assert!(
+        began.elapsed() >= Duration::from_millis(400),
+        "it did not wait: {:?}",
+        began.elapsed()
+    );
 
     // It returns with the change once the datacenter is reachable again.
     let reader = api.clone();
@@ -91,8 +132,14 @@ async fn stale_reads_of_a_datacenter_go_on_while_it_is_cut_off() {
     let reader = tokio::spawn(async move { send_request(&reader, "GET", &path).await });
     send_request(&api, "PUT", "/v1/kv/k").await;
     cut.store(false, Ordering::SeqCst);
-    let changed = tokio::time::timeout(CHANGE_TIMEOUT, reader).await.expect("the change in time").unwrap();
-    assert_eq!((changed.code, changed.header("x-causeway-reason")), (200, ""));
+    let changed = tokio::time::timeout(CHANGE_TIMEOUT, reader)
+        .await
+        .expect("the change in time")
+        .unwrap();
+    assert_eq!(
+        (changed.code, changed.header("x-causeway-reason")),
+        (200, "")
+    );
     assert_ne!(changed.header("x-consul-index"), index);
 }
 
@@ -105,17 +152,39 @@ async fn what_was_read_without_stale_is_known_to_stale_reads_of_a_datacenter_tha
     context.channel = with_dc2(&servers, cut.clone());
     let api = Api::new(context);
     send_request(&api, "PUT", "/v1/kv/k").await;
-    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&consistent").await.text, "x");
+    assert_eq!(
+        send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&consistent")
+            .await
+            .text,
+        "x"
+    );
     let nodes = send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2").await;
-    assert_eq!((nodes.code, nodes.header("x-consul-effective-consistency")), (200, "leader"));
+    assert_eq!(
+        (nodes.code, nodes.header("x-consul-effective-consistency")),
+        (200, "leader")
+    );
 
     cut.store(true, Ordering::SeqCst);
-    assert_eq!(send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2").await.code, 500, "it must be current");
-    assert_eq!(send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&stale").await.text, "x");
+    assert_eq!(
+        send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2")
+            .await
+            .code,
+        500,
+        "it must be current"
+    );
+    assert_eq!(
+        send_request(&api, "GET", "/v1/kv/k?dc=dc2&raw&stale")
+            .await
+            .text,
+        "x"
+    );
     let old = send_request(&api, "GET", "/v1/catalog/nodes?dc=dc2&stale").await;
     assert_eq!((old.code, &old.text), (200, &nodes.text));
     assert_eq!(
-        (old.header("x-causeway-reason"), old.header("x-consul-effective-consistency")),
+        (
+            old.header("x-causeway-reason"),
+            old.header("x-consul-effective-consistency")
+        ),
         ("unreachable", "stale")
     );
 }
@@ -161,14 +230,16 @@ async fn equal_large_reads_at_once_are_made_once() {
     assert_eq!(servers.seen.lock().unwrap().len(), 2);
 }
 
-/// The API of a client agent, whose first read gets its response only after `go`, though the servers have answered it.
+/// The API of a client agent, whose first read gets its response only after `go`, though the
+/// servers have answered it.
 fn with_first_read_held(servers: &Servers, go: Arc<Notify>) -> Api {
     let (mut context, _) = context(servers);
     Arc::get_mut(&mut context.info).unwrap().server = false;
     let channel = servers.channel();
     let first = Arc::new(AtomicBool::new(true));
     context.channel = Channel::from_fn(move |request| {
-        let is_delayed = request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
+        let is_delayed =
+            request.uri().path().ends_with("/Get") && first.swap(false, Ordering::SeqCst);
         let channel = channel.clone();
         let go = go.clone();
         async move {
@@ -190,12 +261,20 @@ async fn equal_small_reads_share_a_call_that_is_made_after_they_arrived() {
     let mut first = Box::pin(send_request(&api, "GET", "/v1/kv/k?raw"));
     assert!(futures::poll!(&mut first).is_pending());
     send_request(&api, "PUT", "/v1/kv/k").await;
-    let mut later = futures::future::join_all((0..20).map(|_| send_request(&api, "GET", "/v1/kv/k?raw")));
+    let mut later =
+        futures::future::join_all((0..20).map(|_| send_request(&api, "GET", "/v1/kv/k?raw")));
     assert!(futures::poll!(&mut later).is_pending());
     go.notify_one();
     assert_eq!(first.await.code, 404);
-    assert!(later.await.iter().all(|answer| answer.text == "x"), "they began after the write");
-    assert_eq!(servers.seen.lock().unwrap().len(), 3, "the first read, the write, and one read for the rest");
+    assert!(
+        later.await.iter().all(|answer| answer.text == "x"),
+        "they began after the write"
+    );
+    assert_eq!(
+        servers.seen.lock().unwrap().len(),
+        3,
+        "the first read, the write, and one read for the rest"
+    );
 }
 
 #[tokio::test]

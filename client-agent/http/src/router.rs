@@ -1,4 +1,5 @@
-//! Answers one request: finds its endpoint, checks the token, reads the body and calls the handler. Never opens a socket.
+//! Answers one request: finds its endpoint, checks the token, reads the body and calls the handler.
+//! Never opens a socket.
 
 pub(super) mod api;
 pub(super) mod coalesce;

@@ -1,4 +1,5 @@
-//! Serves connections: listeners, TLS, connection limits and timeouts. Never names an endpoint or JSON.
+//! Serves connections: listeners, TLS, connection limits and timeouts. Never names an endpoint or
+//! JSON.
 
 pub mod connections;
 pub(crate) mod first_request;

@@ -1,4 +1,5 @@
-//! Fakes for tests: servers with a small catalog and a key/value store that supports blocking queries, and the agent's other parts.
+//! Fakes for tests: servers with a small catalog and a key/value store that supports blocking
+//! queries, and the agent's other parts.
 #![allow(clippy::disallowed_methods, reason = "tests start tasks")]
 
 use std::collections::BTreeMap;
@@ -13,7 +14,9 @@ use causeway_api::definition;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition};
 use causeway_api::render::Setting;
 use causeway_proto::catalog::catalog_server::{Catalog, CatalogServer};
-use causeway_proto::catalog::{self, Check, Node, Service, ServiceHealth, ServiceNode, StringList, Weights};
+use causeway_proto::catalog::{
+    self, Check, Node, Service, ServiceHealth, ServiceNode, StringList, Weights,
+};
 use causeway_proto::channel::Channel;
 use causeway_proto::event::events_server::{Events, EventsServer};
 use causeway_proto::event::{FireReply, FireRequest};
@@ -38,12 +41,16 @@ use tonic::{Request, Response, Status};
 
 use super::cache::ResponseCache;
 use super::call::backend::{
-    BackendError, BodyLimits, CachedReads, CachedService, Context, Info, LocalMembers, LocalRegistry,
+    BackendError, BodyLimits, CachedReads, CachedService, Context, Info, LocalMembers,
+    LocalRegistry,
 };
 use super::message::access::Access;
 
 pub(crate) fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+        .collect()
 }
 
 pub(crate) fn ext_node() -> Node {
@@ -65,7 +72,10 @@ pub(crate) fn ext_service() -> Service {
         address: "192.0.2.9".into(),
         port: 5,
         meta: map(&[("m", "1")]),
-        weights: Some(Weights { passing: 1, warning: 1 }),
+        weights: Some(Weights {
+            passing: 1,
+            warning: 1,
+        }),
         create_index: 60,
         modify_index: 60,
         ..Service::default()
@@ -156,9 +166,8 @@ impl Servers {
 
     fn must_be_known(&self, says_more: bool) -> Result<(), Status> {
         match says_more && self.earlier.load(Ordering::SeqCst) {
-            true => {
-                Err(Reason::Refused.status("this needs feature level 3 of all servers, and s9 knows 1: upgrade it"))
-            }
+            true => Err(Reason::Refused
+                .status("this needs feature level 3 of all servers, and s9 knows 1: upgrade it")),
             false => Ok(()),
         }
     }
@@ -168,12 +177,19 @@ impl Servers {
         if meta.min_index > 0 {
             self.blocked.fetch_add(1, Ordering::SeqCst);
             let _blocked = Blocked(Arc::clone(&self.blocked));
-            let _ = tokio::time::timeout(meta.wait_time(0.0), index.wait_for(|i| *i > meta.min_index)).await;
+            let _ =
+                tokio::time::timeout(meta.wait_time(0.0), index.wait_for(|i| *i > meta.min_index))
+                    .await;
         }
     }
 
     fn answer<T>(&self, message: T) -> Response<T> {
-        ResponseMeta { index: *self.index.borrow(), known_leader: true, ..ResponseMeta::default() }.response(message)
+        ResponseMeta {
+            index: *self.index.borrow(),
+            known_leader: true,
+            ..ResponseMeta::default()
+        }
+        .response(message)
     }
 }
 
@@ -193,7 +209,10 @@ impl Catalog for Servers {
         Err(tonic::Status::unimplemented("only gateways ask this"))
     }
 
-    async fn register(&self, r: Request<catalog::RegisterRequest>) -> Result<Response<catalog::WriteReply>, Status> {
+    async fn register(
+        &self,
+        r: Request<catalog::RegisterRequest>,
+    ) -> Result<Response<catalog::WriteReply>, Status> {
         self.note(&r)?;
         self.must_be_known(registration::needs_feature_level_3(r.get_ref()))?;
         self.registered.lock().unwrap().push(r.into_inner());
@@ -206,17 +225,27 @@ impl Catalog for Servers {
         self.note(&r)?;
         Ok(self.answer(catalog::WriteReply { index: 61 }))
     }
-    async fn list_nodes(&self, r: Request<catalog::ListNodesRequest>) -> Result<Response<catalog::NodesReply>, Status> {
+    async fn list_nodes(
+        &self,
+        r: Request<catalog::ListNodesRequest>,
+    ) -> Result<Response<catalog::NodesReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(catalog::NodesReply { nodes: vec![ext_node()] }))
+        Ok(self.answer(catalog::NodesReply {
+            nodes: vec![ext_node()],
+        }))
     }
     async fn list_services(
         &self,
         r: Request<catalog::ListServicesRequest>,
     ) -> Result<Response<catalog::ServicesReply>, Status> {
         self.note(&r)?;
-        let list = |values: &[&str]| StringList { values: values.iter().map(|v| (*v).to_owned()).collect() };
-        let services = BTreeMap::from([("consul".to_owned(), list(&[])), ("exts".to_owned(), list(&["t"]))]);
+        let list = |values: &[&str]| StringList {
+            values: values.iter().map(|v| (*v).to_owned()).collect(),
+        };
+        let services = BTreeMap::from([
+            ("consul".to_owned(), list(&[])),
+            ("exts".to_owned(), list(&["t"])),
+        ]);
         Ok(self.answer(catalog::ServicesReply { services }))
     }
     async fn service_nodes(
@@ -225,8 +254,13 @@ impl Catalog for Servers {
     ) -> Result<Response<catalog::ServiceNodesReply>, Status> {
         self.note(&r)?;
         let found = r.get_ref().service == "exts" && r.get_ref().tags.iter().all(|t| t == "t");
-        let entry = ServiceNode { node: Some(ext_node()), service: Some(ext_service()) };
-        Ok(self.answer(catalog::ServiceNodesReply { instances: found.then_some(entry).into_iter().collect() }))
+        let entry = ServiceNode {
+            node: Some(ext_node()),
+            service: Some(ext_service()),
+        };
+        Ok(self.answer(catalog::ServiceNodesReply {
+            instances: found.then_some(entry).into_iter().collect(),
+        }))
     }
     async fn node_services(
         &self,
@@ -234,7 +268,10 @@ impl Catalog for Servers {
     ) -> Result<Response<catalog::NodeServicesReply>, Status> {
         self.note(&r)?;
         let reply = if r.get_ref().node == "ext" {
-            catalog::NodeServicesReply { node: Some(ext_node()), services: vec![ext_service()] }
+            catalog::NodeServicesReply {
+                node: Some(ext_node()),
+                services: vec![ext_service()],
+            }
         } else {
             catalog::NodeServicesReply::default()
         };
@@ -246,16 +283,24 @@ impl Catalog for Servers {
     ) -> Result<Response<catalog::InventoryReply>, Status> {
         self.note(&r)?;
         let found = ["", "ext"].contains(&r.get_ref().node.as_str());
-        let node =
-            || catalog::NodeInventory { node: Some(ext_node()), services: vec![ext_service()], checks: Vec::new() };
-        Ok(self.answer(catalog::InventoryReply { nodes: found.then(node).into_iter().collect(), counts: None }))
+        let node = || catalog::NodeInventory {
+            node: Some(ext_node()),
+            services: vec![ext_service()],
+            checks: Vec::new(),
+        };
+        Ok(self.answer(catalog::InventoryReply {
+            nodes: found.then(node).into_iter().collect(),
+            counts: None,
+        }))
     }
     async fn datacenters(
         &self,
         r: Request<catalog::DatacentersRequest>,
     ) -> Result<Response<catalog::DatacentersReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(catalog::DatacentersReply { datacenters: vec!["dc1".into(), "dc3".into(), "dc2".into()] }))
+        Ok(self.answer(catalog::DatacentersReply {
+            datacenters: vec!["dc1".into(), "dc3".into(), "dc2".into()],
+        }))
     }
 }
 
@@ -267,24 +312,38 @@ impl Health for Servers {
     ) -> Result<Response<health::ServiceHealthReply>, Status> {
         let meta = self.note(&r)?;
         self.settled(&meta).await;
-        let entry = ServiceHealth { node: Some(ext_node()), service: Some(ext_service()), checks: vec![ext_check()] };
+        let entry = ServiceHealth {
+            node: Some(ext_node()),
+            service: Some(ext_service()),
+            checks: vec![ext_check()],
+        };
         let found = r.get_ref().service == "exts";
-        let many = if r.get_ref().service == "many" { 200 } else { usize::from(found) };
-        Ok(self.answer(health::ServiceHealthReply { instances: vec![entry; many] }))
+        let many = if r.get_ref().service == "many" {
+            200
+        } else {
+            usize::from(found)
+        };
+        Ok(self.answer(health::ServiceHealthReply {
+            instances: vec![entry; many],
+        }))
     }
     async fn node_checks(
         &self,
         r: Request<health::NodeChecksRequest>,
     ) -> Result<Response<health::ChecksReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(health::ChecksReply { checks: vec![ext_check()] }))
+        Ok(self.answer(health::ChecksReply {
+            checks: vec![ext_check()],
+        }))
     }
     async fn service_checks(
         &self,
         r: Request<health::ServiceChecksRequest>,
     ) -> Result<Response<health::ChecksReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(health::ChecksReply { checks: vec![ext_check()] }))
+        Ok(self.answer(health::ChecksReply {
+            checks: vec![ext_check()],
+        }))
     }
     async fn checks_in_state(
         &self,
@@ -292,13 +351,18 @@ impl Health for Servers {
     ) -> Result<Response<health::ChecksReply>, Status> {
         self.note(&r)?;
         let any = r.get_ref().state == "any";
-        Ok(self.answer(health::ChecksReply { checks: any.then(ext_check).into_iter().collect() }))
+        Ok(self.answer(health::ChecksReply {
+            checks: any.then(ext_check).into_iter().collect(),
+        }))
     }
 }
 
 #[tonic::async_trait]
 impl Kv for Servers {
-    async fn apply(&self, r: Request<kv::ApplyRequest>) -> Result<Response<kv::ApplyReply>, Status> {
+    async fn apply(
+        &self,
+        r: Request<kv::ApplyRequest>,
+    ) -> Result<Response<kv::ApplyReply>, Status> {
         self.note(&r)?;
         let request = r.into_inner();
         let mut entries = self.entries.lock().unwrap();
@@ -307,7 +371,9 @@ impl Kv for Servers {
         let done = match request.verb() {
             Verb::Cas | Verb::DeleteCas => known == request.index,
             Verb::Lock | Verb::Unlock => {
-                return Err(Reason::Refused.status(format!("invalid session {:?}", request.session)));
+                return Err(
+                    Reason::Refused.status(format!("invalid session {:?}", request.session))
+                );
             }
             _ => true,
         };
@@ -342,13 +408,21 @@ impl Kv for Servers {
     async fn list(&self, r: Request<kv::ListRequest>) -> Result<Response<kv::ListReply>, Status> {
         self.note(&r)?;
         let entries = self.entries.lock().unwrap();
-        let entries = entries.values().filter(|e| e.key.starts_with(&r.get_ref().prefix)).cloned().collect();
+        let entries = entries
+            .values()
+            .filter(|e| e.key.starts_with(&r.get_ref().prefix))
+            .cloned()
+            .collect();
         Ok(self.answer(kv::ListReply { entries }))
     }
     async fn keys(&self, r: Request<kv::KeysRequest>) -> Result<Response<kv::KeysReply>, Status> {
         self.note(&r)?;
         let entries = self.entries.lock().unwrap();
-        let keys = entries.keys().filter(|key| key.starts_with(&r.get_ref().prefix)).cloned().collect();
+        let keys = entries
+            .keys()
+            .filter(|key| key.starts_with(&r.get_ref().prefix))
+            .cloned()
+            .collect();
         Ok(self.answer(kv::KeysReply { keys }))
     }
 }
@@ -374,23 +448,46 @@ fn one_session() -> SessionsReply {
 
 #[tonic::async_trait]
 impl Sessions for Servers {
-    async fn create(&self, r: Request<session::CreateRequest>) -> Result<Response<session::CreateReply>, Status> {
+    async fn create(
+        &self,
+        r: Request<session::CreateRequest>,
+    ) -> Result<Response<session::CreateReply>, Status> {
         self.note(&r)?;
         Ok(self.answer(session::CreateReply { id: SESSION.into() }))
     }
-    async fn destroy(&self, r: Request<session::DestroyRequest>) -> Result<Response<session::DestroyReply>, Status> {
+    async fn destroy(
+        &self,
+        r: Request<session::DestroyRequest>,
+    ) -> Result<Response<session::DestroyReply>, Status> {
         self.note(&r)?;
         Ok(self.answer(session::DestroyReply {}))
     }
-    async fn renew(&self, r: Request<session::RenewRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn renew(
+        &self,
+        r: Request<session::RenewRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(if r.get_ref().id == SESSION { one_session() } else { SessionsReply::default() }))
+        Ok(self.answer(if r.get_ref().id == SESSION {
+            one_session()
+        } else {
+            SessionsReply::default()
+        }))
     }
-    async fn get(&self, r: Request<session::GetRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn get(
+        &self,
+        r: Request<session::GetRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(if r.get_ref().id == SESSION { one_session() } else { SessionsReply::default() }))
+        Ok(self.answer(if r.get_ref().id == SESSION {
+            one_session()
+        } else {
+            SessionsReply::default()
+        }))
     }
-    async fn list(&self, r: Request<session::ListRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn list(
+        &self,
+        r: Request<session::ListRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
         self.note(&r)?;
         Ok(self.answer(one_session()))
     }
@@ -401,27 +498,58 @@ impl Txn for Servers {
     async fn apply(&self, r: Request<txn::TxnRequest>) -> Result<Response<txn::TxnReply>, Status> {
         self.note(&r)?;
         self.must_be_known(registration::txn_needs_feature_level_3(r.get_ref()))?;
-        let entry = Entry { key: "t1".into(), create_index: 77, modify_index: 77, ..Entry::default() };
+        let entry = Entry {
+            key: "t1".into(),
+            create_index: 77,
+            modify_index: 77,
+            ..Entry::default()
+        };
         let results = vec![
-            txn::Result { result: Some(txn::result::Result::Kv(entry.clone())) },
-            txn::Result { result: Some(txn::result::Result::Kv(Entry { value: b"v".to_vec(), ..entry })) },
+            txn::Result {
+                result: Some(txn::result::Result::Kv(entry.clone())),
+            },
+            txn::Result {
+                result: Some(txn::result::Result::Kv(Entry {
+                    value: b"v".to_vec(),
+                    ..entry
+                })),
+            },
         ];
-        Ok(self.answer(txn::TxnReply { results, errors: Vec::new(), index: 77 }))
+        Ok(self.answer(txn::TxnReply {
+            results,
+            errors: Vec::new(),
+            index: 77,
+        }))
     }
     async fn read(&self, r: Request<txn::TxnRequest>) -> Result<Response<txn::TxnReply>, Status> {
         self.note(&r)?;
-        let errors = vec![txn::OpError { op_index: 0, what: "unknown KV verb \"bogus\"".into() }];
-        Ok(self.answer(txn::TxnReply { results: Vec::new(), errors, index: 0 }))
+        let errors = vec![txn::OpError {
+            op_index: 0,
+            what: "unknown KV verb \"bogus\"".into(),
+        }];
+        Ok(self.answer(txn::TxnReply {
+            results: Vec::new(),
+            errors,
+            index: 0,
+        }))
     }
 }
 
 #[tonic::async_trait]
 impl causeway_proto::status::status_server::Status for Servers {
-    async fn leader(&self, r: Request<status::LeaderRequest>) -> Result<Response<status::LeaderReply>, Status> {
+    async fn leader(
+        &self,
+        r: Request<status::LeaderRequest>,
+    ) -> Result<Response<status::LeaderReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(status::LeaderReply { address: "127.0.0.1:18300".into() }))
+        Ok(self.answer(status::LeaderReply {
+            address: "127.0.0.1:18300".into(),
+        }))
     }
-    async fn exports(&self, r: Request<status::ExportsRequest>) -> Result<Response<status::ExportsReply>, Status> {
+    async fn exports(
+        &self,
+        r: Request<status::ExportsRequest>,
+    ) -> Result<Response<status::ExportsReply>, Status> {
         self.note(&r)?;
         let rule = status::ExportRule {
             datacenter: "dc2".into(),
@@ -430,9 +558,21 @@ impl causeway_proto::status::status_server::Status for Servers {
             operations: vec!["read".into()],
             ..status::ExportRule::default()
         };
-        let reader = |datacenter: &str| status::Reader { datacenter: datacenter.into(), follows: true, ago_ms: 7 };
-        let readers = (r.get_ref().readers_of == "web").then(|| reader("dc2")).into_iter().collect();
-        Ok(self.answer(status::ExportsReply { datacenter: "dc1".into(), open: false, rules: vec![rule], readers }))
+        let reader = |datacenter: &str| status::Reader {
+            datacenter: datacenter.into(),
+            follows: true,
+            ago_ms: 7,
+        };
+        let readers = (r.get_ref().readers_of == "web")
+            .then(|| reader("dc2"))
+            .into_iter()
+            .collect();
+        Ok(self.answer(status::ExportsReply {
+            datacenter: "dc1".into(),
+            open: false,
+            rules: vec![rule],
+            readers,
+        }))
     }
     async fn replication(
         &self,
@@ -449,11 +589,19 @@ impl causeway_proto::status::status_server::Status for Servers {
             ..status::Replication::default()
         };
         let copies = vec![copy("in-sync", 7), copy("", 0)];
-        Ok(self.answer(status::ReplicationReply { datacenter: "dc1".into(), copies }))
+        Ok(self.answer(status::ReplicationReply {
+            datacenter: "dc1".into(),
+            copies,
+        }))
     }
-    async fn peers(&self, r: Request<status::PeersRequest>) -> Result<Response<status::PeersReply>, Status> {
+    async fn peers(
+        &self,
+        r: Request<status::PeersRequest>,
+    ) -> Result<Response<status::PeersReply>, Status> {
         self.note(&r)?;
-        Ok(self.answer(status::PeersReply { addresses: vec!["127.0.0.1:18300".into()] }))
+        Ok(self.answer(status::PeersReply {
+            addresses: vec!["127.0.0.1:18300".into()],
+        }))
     }
     async fn raft_configuration(
         &self,
@@ -468,9 +616,15 @@ impl causeway_proto::status::status_server::Status for Servers {
             voter: true,
             last_index: 7,
         };
-        Ok(self.answer(status::RaftConfigurationReply { servers: vec![server], ..Default::default() }))
+        Ok(self.answer(status::RaftConfigurationReply {
+            servers: vec![server],
+            ..Default::default()
+        }))
     }
-    async fn stats(&self, _: Request<status::StatsRequest>) -> Result<Response<status::StatsReply>, Status> {
+    async fn stats(
+        &self,
+        _: Request<status::StatsRequest>,
+    ) -> Result<Response<status::StatsReply>, Status> {
         Ok(self.answer(status::StatsReply {
             raft: map(&[("state", "Leader")]),
             store: BTreeMap::new(),
@@ -494,14 +648,21 @@ pub(crate) struct FakeRegistry {
 
 impl FakeRegistry {
     fn new() -> Self {
-        Self { local: watch::channel(Arc::default()).0 }
+        Self {
+            local: watch::channel(Arc::default()).0,
+        }
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut Local)) {
         self.local.send_modify(|local| change(Arc::make_mut(local)));
     }
 
-    fn put_check(local: &mut Local, id: &str, service: Option<&ServiceDefinition>, d: &CheckDefinition) {
+    fn put_check(
+        local: &mut Local,
+        id: &str,
+        service: Option<&ServiceDefinition>,
+        d: &CheckDefinition,
+    ) {
         let check = Check {
             node: "s1".into(),
             id: id.to_owned(),
@@ -515,7 +676,9 @@ impl FakeRegistry {
             r#type: d.kind.type_name().into(),
             ..Check::default()
         };
-        local.checks.insert(id.to_owned(), Arc::new(LocalCheck::of(check)));
+        local
+            .checks
+            .insert(id.to_owned(), Arc::new(LocalCheck::of(check)));
     }
 }
 
@@ -529,7 +692,11 @@ impl LocalRegistry for FakeRegistry {
             let _ = local.changed().await;
         })
     }
-    fn add_service(&self, mut d: ServiceDefinition, _: bool) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn add_service(
+        &self,
+        mut d: ServiceDefinition,
+        _: bool,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         if d.id.is_empty() {
             d.id.clone_from(&d.name);
         }
@@ -546,7 +713,11 @@ impl LocalRegistry for FakeRegistry {
             ..Service::default()
         };
         self.change(|local| {
-            let service = LocalService { service, token: Secret::default(), source: definition::Source::Api };
+            let service = LocalService {
+                service,
+                token: Secret::default(),
+                source: definition::Source::Api,
+            };
             local.services.insert(d.id.clone(), Arc::new(service));
             for check in &d.checks {
                 Self::put_check(local, &format!("service:{}", d.id), Some(&d), check);
@@ -557,20 +728,30 @@ impl LocalRegistry for FakeRegistry {
     fn remove_service(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
         self.change(|local| {
             local.services.remove(&id);
-            local.checks =
-                std::mem::take(&mut local.checks).into_iter().filter(|(_, c)| c.check.service_id != id).collect();
+            local.checks = std::mem::take(&mut local.checks)
+                .into_iter()
+                .filter(|(_, c)| c.check.service_id != id)
+                .collect();
         });
         Box::pin(async { Ok(()) })
     }
     fn add_check(&self, d: CheckDefinition) -> BoxFuture<'_, Result<(), BackendError>> {
-        let missing = !d.service_id.is_empty() && !self.snapshot().services.contains_key(&d.service_id);
+        let missing =
+            !d.service_id.is_empty() && !self.snapshot().services.contains_key(&d.service_id);
         if !missing {
-            let id = if d.id.is_empty() { d.name.clone() } else { d.id.clone() };
+            let id = if d.id.is_empty() {
+                d.name.clone()
+            } else {
+                d.id.clone()
+            };
             self.change(|local| Self::put_check(local, &id, None, &d));
         }
         Box::pin(async move {
             if missing {
-                Err(BackendError::Failed(format!("ServiceID {:?} does not exist", d.service_id)))
+                Err(BackendError::Failed(format!(
+                    "ServiceID {:?} does not exist",
+                    d.service_id
+                )))
             } else {
                 Ok(())
             }
@@ -601,25 +782,48 @@ impl LocalRegistry for FakeRegistry {
             if found {
                 Ok(())
             } else {
-                Err(BackendError::Failed(format!("CheckID {id:?} does not have associated TTL")))
+                Err(BackendError::Failed(format!(
+                    "CheckID {id:?} does not have associated TTL"
+                )))
             }
         })
     }
-    fn run_check(&self, id: String) -> BoxFuture<'_, Result<(definition::Status, String), BackendError>> {
+    fn run_check(
+        &self,
+        id: String,
+    ) -> BoxFuture<'_, Result<(definition::Status, String), BackendError>> {
         let found = self.snapshot().checks.contains_key(&id);
         let refusal = BackendError::NotFound(format!("No check registered with ID {id:?}"));
-        Box::pin(async move { found.then(|| (definition::Status::Warning, "hm".to_owned())).ok_or(refusal) })
+        Box::pin(async move {
+            found
+                .then(|| (definition::Status::Warning, "hm".to_owned()))
+                .ok_or(refusal)
+        })
     }
-    fn node_maintenance(&self, reason: Option<String>, _: Secret) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn node_maintenance(
+        &self,
+        reason: Option<String>,
+        _: Secret,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         self.change(|local| match reason {
-            Some(_) => Self::put_check(local, "_node_maintenance", None, &CheckDefinition::default()),
+            Some(_) => Self::put_check(
+                local,
+                "_node_maintenance",
+                None,
+                &CheckDefinition::default(),
+            ),
             None => {
                 local.checks.remove("_node_maintenance");
             }
         });
         Box::pin(async { Ok(()) })
     }
-    fn service_maintenance(&self, _: String, _: Option<String>, _: Secret) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn service_maintenance(
+        &self,
+        _: String,
+        _: Option<String>,
+        _: Secret,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async { Ok(()) })
     }
 }
@@ -629,10 +833,19 @@ pub(crate) struct FakeMembers(watch::Sender<Members>);
 
 impl FakeMembers {
     pub(crate) fn new(upgraded: bool) -> Self {
-        let mut tags = map(&[("role", "consul"), ("dc", "dc1"), ("port", "18300"), ("build", "1.8.7:")]);
+        let mut tags = map(&[
+            ("role", "consul"),
+            ("dc", "dc1"),
+            ("port", "18300"),
+            ("build", "1.8.7:"),
+        ]);
         tags.extend(upgraded.then(|| (tag::FEATURE_LEVEL.to_owned(), "3".to_owned())));
-        let server =
-            Member { name: "s1".into(), addr: ([127, 0, 0, 1], 18301).into(), tags, status: MemberStatus::Alive };
+        let server = Member {
+            name: "s1".into(),
+            addr: ([127, 0, 0, 1], 18301).into(),
+            tags,
+            status: MemberStatus::Alive,
+        };
         Self(watch::Sender::new(Arc::new(vec![server])))
     }
 
@@ -640,7 +853,9 @@ impl FakeMembers {
     pub(crate) fn becomes_a_gateway(&self) {
         self.0.send_modify(|members| {
             for member in Arc::make_mut(members) {
-                member.tags.insert(tag::GATEWAY.to_owned(), "18443".to_owned());
+                member
+                    .tags
+                    .insert(tag::GATEWAY.to_owned(), "18443".to_owned());
             }
         });
     }
@@ -652,12 +867,24 @@ impl LocalMembers for FakeMembers {
     }
     fn changed<'a>(&'a self, since: &'a Members) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.0.subscribe().wait_for(|now| !Arc::ptr_eq(now, since)).await.unwrap();
+            self.0
+                .subscribe()
+                .wait_for(|now| !Arc::ptr_eq(now, since))
+                .await
+                .unwrap();
         })
     }
-    fn join(&self, addresses: Vec<String>, _: Duration) -> BoxFuture<'_, Result<usize, BackendError>> {
+    fn join(
+        &self,
+        addresses: Vec<String>,
+        _: Duration,
+    ) -> BoxFuture<'_, Result<usize, BackendError>> {
         let address = addresses.concat();
-        Box::pin(async move { Err(BackendError::Failed(format!("Failed to join {address}: connection refused"))) })
+        Box::pin(async move {
+            Err(BackendError::Failed(format!(
+                "Failed to join {address}: connection refused"
+            )))
+        })
     }
     fn force_leave(&self, _: String, _: bool) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async { Ok(()) })
@@ -680,11 +907,21 @@ impl CachedReads for FakeViews {
         _: Option<&'a str>,
         _: Duration,
     ) -> BoxFuture<'a, Result<CachedService, Status>> {
-        let entry = ServiceHealth { node: Some(ext_node()), service: Some(ext_service()), checks: vec![ext_check()] };
+        let entry = ServiceHealth {
+            node: Some(ext_node()),
+            service: Some(ext_service()),
+            checks: vec![ext_check()],
+        };
         let age = (name == "old").then_some(Duration::from_secs(7));
         Box::pin(async move {
             let down = age.map(|_| Reason::Unreachable);
-            Ok(CachedService { instances: vec![Arc::new(entry)], index: 60, age, down, hit: true })
+            Ok(CachedService {
+                instances: vec![Arc::new(entry)],
+                index: 60,
+                age,
+                down,
+                hit: true,
+            })
         })
     }
 
@@ -702,7 +939,10 @@ pub(crate) fn context(servers: &Servers) -> (Context, Arc<FakeRegistry>) {
         datacenter: "dc1".into(),
         server: true,
         version: "1.8.7".into(),
-        debug_config: vec![("DNSPort".into(), Setting::Int(8600)), ("ACLToken".into(), Setting::Text("hidden".into()))],
+        debug_config: vec![
+            ("DNSPort".into(), Setting::Int(8600)),
+            ("ACLToken".into(), Setting::Text("hidden".into())),
+        ],
         ..Info::default()
     };
     let context = Context {

@@ -1,5 +1,8 @@
 //! Tests of the API from outside: recorded responses of Consul 1.8.7, and refusals.
-#![allow(clippy::disallowed_methods, reason = "tests use sockets, tasks and clocks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests use sockets, tasks and clocks"
+)]
 
 mod access_control;
 mod documents;
@@ -56,7 +59,11 @@ impl Agent {
     fn new() -> Self {
         let servers = Servers::new();
         let (context, registry) = context(&servers);
-        Self { router: Api::new(context), servers, registry }
+        Self {
+            router: Api::new(context),
+            servers,
+            registry,
+        }
     }
 
     /// An agent whose servers run this release.
@@ -64,7 +71,11 @@ impl Agent {
         let servers = Servers::new();
         let (mut context, registry) = context(&servers);
         context.members = Arc::new(FakeMembers::new(true));
-        Self { router: Api::new(context), servers, registry }
+        Self {
+            router: Api::new(context),
+            servers,
+            registry,
+        }
     }
 
     /// An agent with access control.
@@ -81,7 +92,11 @@ impl Agent {
             tokens,
         };
         context.acls = Some(causeway_agent::acl::Acls::new(servers.channel(), settings));
-        Self { router: Api::new(context), servers, registry }
+        Self {
+            router: Api::new(context),
+            servers,
+            registry,
+        }
     }
 
     /// An agent with access control and without servers.
@@ -89,7 +104,9 @@ impl Agent {
         let servers = Servers::new();
         let (mut context, registry) = context(&servers);
         context.channel = Channel::from_fn(|_: causeway_proto::channel::Request| async {
-            Ok(Reason::NoLeader.status("No known Consul servers").into_http())
+            Ok(Reason::NoLeader
+                .status("No known Consul servers")
+                .into_http())
         });
         let settings = causeway_agent::acl::Settings {
             datacenter: "dc1".into(),
@@ -98,28 +115,52 @@ impl Agent {
             ttl: Duration::from_secs(30),
             tokens: causeway_proto::access::Tokens::default(),
         };
-        context.acls = Some(causeway_agent::acl::Acls::new(context.channel.clone(), settings));
-        context.info =
-            Arc::new(super::Info { acl_default_policy: default_policy.into(), ..super::Info::clone(&context.info) });
-        Self { router: Api::new(context), servers, registry }
+        context.acls = Some(causeway_agent::acl::Acls::new(
+            context.channel.clone(),
+            settings,
+        ));
+        context.info = Arc::new(super::Info {
+            acl_default_policy: default_policy.into(),
+            ..super::Info::clone(&context.info)
+        });
+        Self {
+            router: Api::new(context),
+            servers,
+            registry,
+        }
     }
 
     async fn request(&self, method: &str, path: &str, body: &str) -> Answer {
-        self.send(Request::builder().method(method).uri(path).body(Body::from(body.to_owned())).unwrap()).await
+        self.send(
+            Request::builder()
+                .method(method)
+                .uri(path)
+                .body(Body::from(body.to_owned()))
+                .unwrap(),
+        )
+        .await
     }
 
     /// Checks requests (method, path, body) against their status codes and texts.
     async fn answers(&self, table: &[(&str, &str, &str, u16, &str)]) {
         for (method, path, body, code, text) in table {
             let answer = self.request(method, path, body).await;
-            assert_eq!((answer.code.as_u16(), answer.text()), (*code, *text), "{method} {path} {body}");
+            assert_eq!(
+                (answer.code.as_u16(), answer.text()),
+                (*code, *text),
+                "{method} {path} {body}"
+            );
         }
     }
 
     async fn send(&self, request: Request<Body>) -> Answer {
         let (parts, body) = self.router.answer(request).await.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
-        Answer { code: parts.status, headers: parts.headers, body }
+        Answer {
+            code: parts.status,
+            headers: parts.headers,
+            body,
+        }
     }
 }
 
@@ -130,7 +171,9 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(TEST_TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 const EXT_NODE: &str = r#"{"ID":"","Node":"ext","Address":"192.0.2.1","Datacenter":"dc1","TaggedAddresses":null,"Meta":{"a":"b"},"CreateIndex":60,"ModifyIndex":60}"#;
@@ -144,33 +187,78 @@ async fn calls_have_the_configured_timeout() {
     let (mut context, registry) = context(&servers);
     let (sender, timeouts) = std::sync::mpsc::channel();
     context.channel = Channel::from_fn(move |request: causeway_proto::channel::Request| {
-        sender.send(causeway_proto::meta::grpc_timeout(request.headers())).unwrap();
+        sender
+            .send(causeway_proto::meta::grpc_timeout(request.headers()))
+            .unwrap();
         std::future::pending()
     });
     context.reads.call_timeout = Duration::from_millis(50);
-    let agent = Agent { router: Api::new(context), servers, registry };
+    let agent = Agent {
+        router: Api::new(context),
+        servers,
+        registry,
+    };
     let late = "rpc error: deadline exceeded: no answer within 0.05 s";
-    agent.answers(&[("GET", "/v1/kv/a", "", 500, late), ("PUT", "/v1/kv/a", "x", 500, late)]).await;
-    assert_eq!(timeouts.try_iter().collect::<Vec<_>>(), [Some(Duration::from_millis(50)); 2]);
+    agent
+        .answers(&[
+            ("GET", "/v1/kv/a", "", 500, late),
+            ("PUT", "/v1/kv/a", "x", 500, late),
+        ])
+        .await;
+    assert_eq!(
+        timeouts.try_iter().collect::<Vec<_>>(),
+        [Some(Duration::from_millis(50)); 2]
+    );
 }
 
 /// Byte for byte the responses of Consul 1.8.7.
 #[tokio::test]
 async fn recorded_replies() {
     let agent = Agent::new();
-    let health = format!("[{{\"Node\":{EXT_NODE},\"Service\":{EXT_SERVICE},\"Checks\":[{EXT_CHECK}]}}]");
+    let health =
+        format!("[{{\"Node\":{EXT_NODE},\"Service\":{EXT_SERVICE},\"Checks\":[{EXT_CHECK}]}}]");
     for (method, path, body, expected) in [
         ("GET", "/v1/status/leader", "", r#""127.0.0.1:18300""#),
         ("GET", "/v1/status/peers", "", r#"["127.0.0.1:18300"]"#),
-        ("GET", "/v1/catalog/datacenters", "", r#"["dc1","dc3","dc2"]"#),
+        (
+            "GET",
+            "/v1/catalog/datacenters",
+            "",
+            r#"["dc1","dc3","dc2"]"#,
+        ),
         ("GET", "/v1/catalog/nodes", "", &format!("[{EXT_NODE}]")),
-        ("GET", "/v1/catalog/nodes?filter=Meta.a==b", "", &format!("[{EXT_NODE}]")),
+        (
+            "GET",
+            "/v1/catalog/nodes?filter=Meta.a==b",
+            "",
+            &format!("[{EXT_NODE}]"),
+        ),
         ("GET", "/v1/catalog/nodes?filter=Meta.a==c", "", "[]"),
-        ("GET", "/v1/catalog/services", "", r#"{"consul":[],"exts":["t"]}"#),
-        ("GET", "/v1/catalog/services?filter=ServiceName==exts", "", r#"{"exts":["t"]}"#),
-        ("GET", "/v1/catalog/services?filter=NodeMeta.a==b", "", r#"{"exts":["t"]}"#),
+        (
+            "GET",
+            "/v1/catalog/services",
+            "",
+            r#"{"consul":[],"exts":["t"]}"#,
+        ),
+        (
+            "GET",
+            "/v1/catalog/services?filter=ServiceName==exts",
+            "",
+            r#"{"exts":["t"]}"#,
+        ),
+        (
+            "GET",
+            "/v1/catalog/services?filter=NodeMeta.a==b",
+            "",
+            r#"{"exts":["t"]}"#,
+        ),
         ("GET", "/v1/catalog/services?filter=Node==none", "", "{}"),
-        ("GET", "/v1/catalog/services?filter=Service.Port==1", "", r#"{"consul":[],"exts":["t"]}"#),
+        (
+            "GET",
+            "/v1/catalog/services?filter=Service.Port==1",
+            "",
+            r#"{"consul":[],"exts":["t"]}"#,
+        ),
         (
             "GET",
             "/v1/catalog/services?filter=Nme==exts",
@@ -184,25 +272,70 @@ async fn recorded_replies() {
             r#"[{"ID":"","Node":"ext","Address":"192.0.2.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":{"a":"b"},"ServiceKind":"","ServiceID":"e1","ServiceName":"exts","ServiceTags":["t"],"ServiceAddress":"192.0.2.9","ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{"m":"1"},"ServicePort":5,"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":60,"ModifyIndex":60}]"#,
         ),
         ("GET", "/v1/catalog/service/exts?tag=t&tag=zz", "", "[]"),
-        ("GET", "/v1/catalog/node/ext", "", &format!("{{\"Node\":{EXT_NODE},\"Services\":{{\"e1\":{EXT_SERVICE}}}}}")),
+        (
+            "GET",
+            "/v1/catalog/node/ext",
+            "",
+            &format!("{{\"Node\":{EXT_NODE},\"Services\":{{\"e1\":{EXT_SERVICE}}}}}"),
+        ),
         ("GET", "/v1/catalog/node/nosuch", "", "null"),
-        ("GET", "/v1/catalog/node-services/ext", "", &format!("{{\"Node\":{EXT_NODE},\"Services\":[{EXT_SERVICE}]}}")),
-        ("GET", "/v1/catalog/node-services/nosuch", "", r#"{"Node":null,"Services":null}"#),
+        (
+            "GET",
+            "/v1/catalog/node-services/ext",
+            "",
+            &format!("{{\"Node\":{EXT_NODE},\"Services\":[{EXT_SERVICE}]}}"),
+        ),
+        (
+            "GET",
+            "/v1/catalog/node-services/nosuch",
+            "",
+            r#"{"Node":null,"Services":null}"#,
+        ),
         ("GET", "/v1/health/node/ext", "", &format!("[{EXT_CHECK}]")),
-        ("GET", "/v1/health/checks/exts", "", &format!("[{EXT_CHECK}]")),
+        (
+            "GET",
+            "/v1/health/checks/exts",
+            "",
+            &format!("[{EXT_CHECK}]"),
+        ),
         ("GET", "/v1/health/service/exts", "", &health),
         ("GET", "/v1/health/service/exts?passing=false", "", &health),
         ("GET", "/v1/health/service/exts?passing", "", &health),
-        ("GET", "/v1/health/service/exts?filter=Service.Meta.m==%221%22", "", &health),
+        (
+            "GET",
+            "/v1/health/service/exts?filter=Service.Meta.m==%221%22",
+            "",
+            &health,
+        ),
         ("GET", "/v1/health/service/nosuch", "", "[]"),
         ("GET", "/v1/health/state/critical", "", "[]"),
-        ("GET", &format!("/v1/session/info/{SESSION}"), "", SESSION_JSON),
-        ("GET", "/v1/session/info/b108edd5-0ebc-9ae5-40ef-28bbb287887c", "", "[]"),
+        (
+            "GET",
+            &format!("/v1/session/info/{SESSION}"),
+            "",
+            SESSION_JSON,
+        ),
+        (
+            "GET",
+            "/v1/session/info/b108edd5-0ebc-9ae5-40ef-28bbb287887c",
+            "",
+            "[]",
+        ),
         ("GET", "/v1/session/list", "", SESSION_JSON),
         ("GET", "/v1/session/node/s1", "", SESSION_JSON),
-        ("PUT", &format!("/v1/session/renew/{SESSION}"), "", SESSION_JSON),
+        (
+            "PUT",
+            &format!("/v1/session/renew/{SESSION}"),
+            "",
+            SESSION_JSON,
+        ),
         ("PUT", &format!("/v1/session/destroy/{SESSION}"), "", "true"),
-        ("PUT", "/v1/session/create", "", r#"{"ID":"a108edd5-0ebc-9ae5-40ef-28bbb287887c"}"#),
+        (
+            "PUT",
+            "/v1/session/create",
+            "",
+            r#"{"ID":"a108edd5-0ebc-9ae5-40ef-28bbb287887c"}"#,
+        ),
         (
             "PUT",
             "/v1/txn",
@@ -278,7 +411,9 @@ async fn key_value_entries() {
         .await;
     let absent = agent.request("GET", "/v1/kv/nosuch", "").await;
     assert_eq!(absent.header("x-consul-index"), "64");
-    let big = agent.request("PUT", "/v1/kv/big", &"x".repeat(524_289)).await;
+    let big = agent
+        .request("PUT", "/v1/kv/big", &"x".repeat(524_289))
+        .await;
     assert_eq!(big.code, StatusCode::PAYLOAD_TOO_LARGE);
 }
 
@@ -293,17 +428,38 @@ async fn headers_of_reads() {
     assert_eq!(answer.header("content-type"), "application/json");
     assert_eq!(answer.header("x-consul-translate-addresses"), "");
     let answer = agent.request("GET", "/v1/session/list", "").await;
-    assert_eq!((answer.header("x-consul-index"), answer.header("x-consul-effective-consistency")), ("60", ""));
+    assert_eq!(
+        (
+            answer.header("x-consul-index"),
+            answer.header("x-consul-effective-consistency")
+        ),
+        ("60", "")
+    );
     let answer = agent.request("GET", "/v1/catalog/datacenters", "").await;
     assert_eq!(answer.header("x-consul-index"), "");
-    let answer = agent.request("GET", "/v1/catalog/services?pretty", "").await;
-    assert_eq!(answer.text(), "{\n    \"consul\": [],\n    \"exts\": [\n        \"t\"\n    ]\n}\n");
+    let answer = agent
+        .request("GET", "/v1/catalog/services?pretty", "")
+        .await;
+    assert_eq!(
+        answer.text(),
+        "{\n    \"consul\": [],\n    \"exts\": [\n        \"t\"\n    ]\n}\n"
+    );
     let answer = agent.request("OPTIONS", "/v1/kv/a", "").await;
-    assert_eq!((answer.code.as_u16(), answer.header("allow")), (200, "OPTIONS,GET,PUT,DELETE"));
-    let answer = agent.request("GET", "/v1/health/service/old?cached", "").await;
-    assert_eq!((answer.header("x-cache"), answer.header("age")), ("HIT", "7"));
+    assert_eq!(
+        (answer.code.as_u16(), answer.header("allow")),
+        (200, "OPTIONS,GET,PUT,DELETE")
+    );
+    let answer = agent
+        .request("GET", "/v1/health/service/old?cached", "")
+        .await;
+    assert_eq!(
+        (answer.header("x-cache"), answer.header("age")),
+        ("HIT", "7")
+    );
     assert_eq!(answer.json()[0]["Node"]["Node"], "ext");
-    let answer = agent.request("GET", "/v1/health/service/exts?cached&tag=zz", "").await;
+    let answer = agent
+        .request("GET", "/v1/health/service/exts?cached&tag=zz", "")
+        .await;
     assert_eq!(answer.text(), "[]");
 }
 
@@ -318,8 +474,17 @@ async fn what_a_request_says_travels_with_the_call() {
         .unwrap();
     assert_eq!(agent.send(request).await.code, StatusCode::OK);
     let seen = agent.servers.seen.lock().unwrap().pop().unwrap();
-    assert_eq!((seen.token.as_deref(), seen.trace.map(|t| t.to_string()).as_deref()), (Some("secret"), Some(trace)));
-    assert_eq!((seen.consistency, seen.datacenter), (Consistency::Consistent, None));
+    assert_eq!(
+        (
+            seen.token.as_deref(),
+            seen.trace.map(|t| t.to_string()).as_deref()
+        ),
+        (Some("secret"), Some(trace))
+    );
+    assert_eq!(
+        (seen.consistency, seen.datacenter),
+        (Consistency::Consistent, None)
+    );
 }
 
 #[tokio::test]
@@ -327,8 +492,20 @@ async fn refusals() {
     let agent = Agent::new();
     agent
         .answers(&[
-            ("GET", "/v1/catalog/nodes?dc=nosuch", "", 500, "No path to datacenter"),
-            ("GET", "/v1/catalog/nodes?dc=mute", "", 500, "rpc error making call: No cluster leader"),
+            (
+                "GET",
+                "/v1/catalog/nodes?dc=nosuch",
+                "",
+                500,
+                "No path to datacenter",
+            ),
+            (
+                "GET",
+                "/v1/catalog/nodes?dc=mute",
+                "",
+                500,
+                "rpc error making call: No cluster leader",
+            ),
             ("GET", "/v1/catalog/nodes?index=x", "", 400, "Invalid index"),
             (
                 "GET",
@@ -337,8 +514,20 @@ async fn refusals() {
                 500,
                 "Failed to create boolean expression evaluator: Selector \"Foo\" is not valid",
             ),
-            ("GET", "/v1/health/service/exts?passing=xx", "", 400, "Invalid value for ?passing"),
-            ("GET", "/v1/health/service/", "", 400, "Missing service name"),
+            (
+                "GET",
+                "/v1/health/service/exts?passing=xx",
+                "",
+                400,
+                "Invalid value for ?passing",
+            ),
+            (
+                "GET",
+                "/v1/health/service/",
+                "",
+                400,
+                "Missing service name",
+            ),
             ("GET", "/v1/health/state/", "", 400, "Missing check state"),
             ("GET", "/v1/catalog/node/", "", 400, "Missing node name"),
             (
@@ -348,9 +537,27 @@ async fn refusals() {
                 500,
                 "Must provide address if SkipNodeUpdate is not set",
             ),
-            ("PUT", "/v1/catalog/register", r#"{"Address":"1.2.3.4"}"#, 500, "Must provide node"),
-            ("PUT", "/v1/catalog/register", "{", 400, "Request decode failed: unexpected EOF"),
-            ("PUT", "/v1/catalog/deregister", r#"{"Node":""}"#, 500, "Must provide node"),
+            (
+                "PUT",
+                "/v1/catalog/register",
+                r#"{"Address":"1.2.3.4"}"#,
+                500,
+                "Must provide node",
+            ),
+            (
+                "PUT",
+                "/v1/catalog/register",
+                "{",
+                400,
+                "Request decode failed: unexpected EOF",
+            ),
+            (
+                "PUT",
+                "/v1/catalog/deregister",
+                r#"{"Node":""}"#,
+                500,
+                "Must provide node",
+            ),
             (
                 "PUT",
                 "/v1/session/renew/b108edd5-0ebc-9ae5-40ef-28bbb287887c",
@@ -359,13 +566,49 @@ async fn refusals() {
                 "Session id 'b108edd5-0ebc-9ae5-40ef-28bbb287887c' not found",
             ),
             ("PUT", "/v1/session/destroy/", "", 400, "Missing session"),
-            ("GET", "/v1/agent/service/nosuch", "", 404, "unknown service ID: nosuch"),
+            (
+                "GET",
+                "/v1/agent/service/nosuch",
+                "",
+                404,
+                "unknown service ID: nosuch",
+            ),
             ("GET", "/v1/agent/health/service/name/nosuch", "", 404, "[]"),
-            ("PUT", "/v1/agent/check/pass/nosuch", "", 500, "CheckID \"nosuch\" does not have associated TTL"),
-            ("PUT", "/v1/agent/maintenance", "", 400, "Missing value for enable"),
-            ("PUT", "/v1/agent/maintenance?enable=xx", "", 400, "Invalid value for enable: \"xx\""),
-            ("PUT", "/v1/agent/service/maintenance/zz?enable=true", "", 404, "No service registered with ID \"zz\""),
-            ("PUT", "/v1/agent/service/register", r#"{"Name":""}"#, 400, "Missing service name"),
+            (
+                "PUT",
+                "/v1/agent/check/pass/nosuch",
+                "",
+                500,
+                "CheckID \"nosuch\" does not have associated TTL",
+            ),
+            (
+                "PUT",
+                "/v1/agent/maintenance",
+                "",
+                400,
+                "Missing value for enable",
+            ),
+            (
+                "PUT",
+                "/v1/agent/maintenance?enable=xx",
+                "",
+                400,
+                "Invalid value for enable: \"xx\"",
+            ),
+            (
+                "PUT",
+                "/v1/agent/service/maintenance/zz?enable=true",
+                "",
+                404,
+                "No service registered with ID \"zz\"",
+            ),
+            (
+                "PUT",
+                "/v1/agent/service/register",
+                r#"{"Name":""}"#,
+                400,
+                "Missing service name",
+            ),
             (
                 "PUT",
                 "/v1/agent/service/register",
@@ -380,8 +623,20 @@ async fn refusals() {
                 400,
                 "Status for checks must 'passing', 'warning', 'critical'",
             ),
-            ("PUT", "/v1/agent/check/register", "{}", 400, "Missing check name"),
-            ("PUT", "/v1/agent/check/register", r#"{"Name":"c","TTL":"9s","Status":"zz"}"#, 400, "Bad check status"),
+            (
+                "PUT",
+                "/v1/agent/check/register",
+                "{}",
+                400,
+                "Missing check name",
+            ),
+            (
+                "PUT",
+                "/v1/agent/check/register",
+                r#"{"Name":"c","TTL":"9s","Status":"zz"}"#,
+                400,
+                "Bad check status",
+            ),
             (
                 "PUT",
                 "/v1/agent/check/register",
@@ -389,17 +644,55 @@ async fn refusals() {
                 500,
                 "ServiceID \"nosuch\" does not exist",
             ),
-            ("PUT", "/v1/agent/check/update/c", r#"{"Status":"zz"}"#, 400, "Invalid check status: 'zz'"),
-            ("PUT", "/v1/agent/check/update/c", "", 400, "Request decode failed: EOF"),
-            ("PUT", "/v1/agent/service/deregister/", "", 500, "ServiceID missing"),
-            ("PUT", "/v1/agent/force-leave/nosuch", "", 500, "agent: No node found with name 'nosuch'"),
-            ("PUT", "/v1/agent/join/127.0.0.9", "", 500, "Failed to join 127.0.0.9: connection refused"),
+            (
+                "PUT",
+                "/v1/agent/check/update/c",
+                r#"{"Status":"zz"}"#,
+                400,
+                "Invalid check status: 'zz'",
+            ),
+            (
+                "PUT",
+                "/v1/agent/check/update/c",
+                "",
+                400,
+                "Request decode failed: EOF",
+            ),
+            (
+                "PUT",
+                "/v1/agent/service/deregister/",
+                "",
+                500,
+                "ServiceID missing",
+            ),
+            (
+                "PUT",
+                "/v1/agent/force-leave/nosuch",
+                "",
+                500,
+                "agent: No node found with name 'nosuch'",
+            ),
+            (
+                "PUT",
+                "/v1/agent/join/127.0.0.9",
+                "",
+                500,
+                "Failed to join 127.0.0.9: connection refused",
+            ),
             ("GET", "/v1/acl/tokens", "", 401, "ACL support disabled"),
-            ("GET", "/v1/foo", "", 404, "/v1/foo is not an endpoint of this agent\n"),
+            (
+                "GET",
+                "/v1/foo",
+                "",
+                404,
+                "/v1/foo is not an endpoint of this agent\n",
+            ),
             ("PUT", "/v1/agent/self", "", 405, "method PUT not allowed"),
         ])
         .await;
-    let answer = agent.request("GET", "/v1/catalog/nodes?dc=nosuch", "").await;
+    let answer = agent
+        .request("GET", "/v1/catalog/nodes?dc=nosuch", "")
+        .await;
     assert_eq!(answer.header("x-causeway-reason"), "no-path");
 }
 
@@ -407,14 +700,35 @@ async fn refusals() {
 async fn registrations_with_the_catalog() {
     let agent = Agent::new();
     let body = r#"{"Datacenter":"dc1","Node":"ext","Address":"192.0.2.1","NodeMeta":{"a":"b"},"Service":{"ID":"e1","Service":"exts","Tags":["t"]},"Check":{"CheckID":"service:e1","Name":"chk","ServiceID":"e1","Definition":{"TCP":"a:1","Interval":"5s"}},"SkipNodeUpdate":false}"#;
-    assert_eq!(agent.request("PUT", "/v1/catalog/register", body).await.text(), "true");
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/catalog/register", body)
+            .await
+            .text(),
+        "true"
+    );
     let request = agent.servers.registered.lock().unwrap().pop().unwrap();
     let check = &request.checks[0];
-    assert_eq!((check.node.as_str(), check.status.as_str(), check.r#type.as_str()), ("ext", "critical", "tcp"));
-    assert_eq!((check.service_name.as_str(), check.service_tags.len()), ("exts", 1));
+    assert_eq!(
+        (
+            check.node.as_str(),
+            check.status.as_str(),
+            check.r#type.as_str()
+        ),
+        ("ext", "critical", "tcp")
+    );
+    assert_eq!(
+        (check.service_name.as_str(), check.service_tags.len()),
+        ("exts", 1)
+    );
     assert_eq!(request.node.unwrap().meta["a"], "b");
-    let elsewhere =
-        agent.request("PUT", "/v1/catalog/register", r#"{"Datacenter":"dc9","Node":"x","Address":"1.1.1.1"}"#).await;
+    let elsewhere = agent
+        .request(
+            "PUT",
+            "/v1/catalog/register",
+            r#"{"Datacenter":"dc9","Node":"x","Address":"1.1.1.1"}"#,
+        )
+        .await;
     assert_eq!(elsewhere.text(), "No path to datacenter");
 }
 
@@ -422,45 +736,140 @@ async fn registrations_with_the_catalog() {
 async fn services_and_checks_of_the_agent() {
     let agent = Agent::new();
     let body = r#"{"ID":"w","Name":"web","Port":90,"Address":"10.1.0.1","Check":{"TTL":"30s"}}"#;
-    assert_eq!(agent.request("PUT", "/v1/agent/service/register", body).await.code, StatusCode::OK);
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/agent/service/register", body)
+            .await
+            .code,
+        StatusCode::OK
+    );
     let w = r#"{"ID":"w","Service":"web","Tags":[],"Meta":{},"Port":90,"Address":"10.1.0.1","TaggedAddresses":{"lan_ipv4":{"Address":"10.1.0.1","Port":90},"wan_ipv4":{"Address":"10.1.0.1","Port":90}},"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false}"#;
-    let listed = format!("{{\"w\":{},\"Datacenter\":\"dc1\"}}}}", w.strip_suffix('}').unwrap());
-    assert_eq!(agent.request("GET", "/v1/agent/services", "").await.text(), listed);
-    assert_eq!(agent.request("GET", "/v1/agent/services?filter=Service==web", "").await.text(), listed);
-    assert_eq!(agent.request("GET", "/v1/agent/services?filter=Service==x", "").await.text(), "{}");
+    let listed = format!(
+        "{{\"w\":{},\"Datacenter\":\"dc1\"}}}}",
+        w.strip_suffix('}').unwrap()
+    );
+    assert_eq!(
+        agent.request("GET", "/v1/agent/services", "").await.text(),
+        listed
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/agent/services?filter=Service==web", "")
+            .await
+            .text(),
+        listed
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/agent/services?filter=Service==x", "")
+            .await
+            .text(),
+        "{}"
+    );
     assert_eq!(
         agent.request("GET", "/v1/agent/checks", "").await.text(),
         r#"{"service:w":{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"critical","Notes":"","Output":"","ServiceID":"w","ServiceName":"web","ServiceTags":[],"Type":"ttl","Definition":{},"CreateIndex":0,"ModifyIndex":0}}"#
     );
-    let answer = agent.request("GET", "/v1/agent/health/service/id/w", "").await;
-    assert_eq!((answer.code.as_u16(), answer.header("x-consul-reason")), (503, "critical"));
-    assert_eq!(agent.request("PUT", "/v1/agent/check/pass/service:w?note=ok", "").await.code, StatusCode::OK);
-    let run = agent.request("PUT", "/v1/agent/check/run/service:w", "").await;
+    let answer = agent
+        .request("GET", "/v1/agent/health/service/id/w", "")
+        .await;
+    assert_eq!(
+        (answer.code.as_u16(), answer.header("x-consul-reason")),
+        (503, "critical")
+    );
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/agent/check/pass/service:w?note=ok", "")
+            .await
+            .code,
+        StatusCode::OK
+    );
+    let run = agent
+        .request("PUT", "/v1/agent/check/run/service:w", "")
+        .await;
     assert_eq!(run.text(), r#"{"Status":"warning","Output":"hm"}"#);
-    let answer = agent.request("GET", "/v1/agent/health/service/id/w", "").await;
+    let answer = agent
+        .request("GET", "/v1/agent/health/service/id/w", "")
+        .await;
     let check = r#"{"Node":"s1","CheckID":"service:w","Name":"Service 'web' check","Status":"passing","Notes":"","Output":"ok","ServiceID":"w","ServiceName":"web","ServiceTags":null,"Type":"","Definition":{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSSkipVerify":false,"TCP":""},"CreateIndex":0,"ModifyIndex":0}"#;
-    assert_eq!(answer.text(), format!("{{\"AggregatedStatus\":\"passing\",\"Service\":{w},\"Checks\":[{check}]}}"));
-    assert_eq!(agent.request("GET", "/v1/agent/health/service/name/web?format=text", "").await.text(), "passing");
-    agent.request("PUT", "/v1/agent/maintenance?enable=true&reason=x", "").await;
-    assert_eq!(agent.request("GET", "/v1/agent/health/service/id/w?format=text", "").await.text(), "maintenance");
-    agent.request("PUT", "/v1/agent/maintenance?enable=false", "").await;
-    let answer = agent.request("PUT", "/v1/agent/check/update/service:w", r#"{"Status":"warning","Output":"o"}"#).await;
+    assert_eq!(
+        answer.text(),
+        format!("{{\"AggregatedStatus\":\"passing\",\"Service\":{w},\"Checks\":[{check}]}}")
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/agent/health/service/name/web?format=text", "")
+            .await
+            .text(),
+        "passing"
+    );
+    agent
+        .request("PUT", "/v1/agent/maintenance?enable=true&reason=x", "")
+        .await;
+    assert_eq!(
+        agent
+            .request("GET", "/v1/agent/health/service/id/w?format=text", "")
+            .await
+            .text(),
+        "maintenance"
+    );
+    agent
+        .request("PUT", "/v1/agent/maintenance?enable=false", "")
+        .await;
+    let answer = agent
+        .request(
+            "PUT",
+            "/v1/agent/check/update/service:w",
+            r#"{"Status":"warning","Output":"o"}"#,
+        )
+        .await;
     assert_eq!(answer.code, StatusCode::OK);
-    assert_eq!(agent.request("GET", "/v1/agent/health/service/id/w", "").await.code.as_u16(), 429);
-    assert_eq!(agent.request("PUT", "/v1/agent/service/deregister/w", "").await.code, StatusCode::OK);
-    assert_eq!(agent.request("GET", "/v1/agent/services", "").await.text(), "{}");
+    assert_eq!(
+        agent
+            .request("GET", "/v1/agent/health/service/id/w", "")
+            .await
+            .code
+            .as_u16(),
+        429
+    );
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/agent/service/deregister/w", "")
+            .await
+            .code,
+        StatusCode::OK
+    );
+    assert_eq!(
+        agent.request("GET", "/v1/agent/services", "").await.text(),
+        "{}"
+    );
     // Go's clients read this field of a proxy without checking that it exists.
-    agent.request("PUT", "/v1/agent/service/register", r#"{"Name":"p","Kind":"connect-proxy"}"#).await;
+    agent
+        .request(
+            "PUT",
+            "/v1/agent/service/register",
+            r#"{"Name":"p","Kind":"connect-proxy"}"#,
+        )
+        .await;
     assert!(agent.request("GET", "/v1/agent/services", "").await.json()["p"]["Proxy"].is_object());
 }
 
 #[tokio::test]
 async fn a_service_is_watched_by_its_hash() {
     let agent = Agent::new();
-    agent.request("PUT", "/v1/agent/service/register", r#"{"Name":"web","Port":1}"#).await;
+    agent
+        .request(
+            "PUT",
+            "/v1/agent/service/register",
+            r#"{"Name":"web","Port":1}"#,
+        )
+        .await;
     let first = agent.request("GET", "/v1/agent/service/web", "").await;
     let hash = first.header("x-consul-contenthash").to_owned();
-    assert!(!hash.is_empty() && first.json()["ContentHash"].as_str() == Some(hash.as_str()), "{hash}");
+    assert!(
+        !hash.is_empty() && first.json()["ContentHash"].as_str() == Some(hash.as_str()),
+        "{hash}"
+    );
     let path = format!("/v1/agent/service/web?hash={hash}&wait=600s");
     let watch = agent.request("GET", &path, "");
     let change = async {
@@ -469,10 +878,19 @@ async fn a_service_is_watched_by_its_hash() {
             service.service.port = 2;
         });
     };
-    let (second, ()) = tokio::time::timeout(TEST_TIMEOUT, futures::future::join(watch, change)).await.unwrap();
+    let (second, ()) = tokio::time::timeout(TEST_TIMEOUT, futures::future::join(watch, change))
+        .await
+        .unwrap();
     assert_eq!(second.json()["Port"], 2);
     let unchanged = agent
-        .request("GET", &format!("/v1/agent/service/web?hash={}&wait=10ms", second.header("x-consul-contenthash")), "")
+        .request(
+            "GET",
+            &format!(
+                "/v1/agent/service/web?hash={}&wait=10ms",
+                second.header("x-consul-contenthash")
+            ),
+            "",
+        )
         .await;
     assert_eq!(unchanged.json()["Port"], 2);
 }
@@ -485,19 +903,36 @@ async fn what_the_agent_says_of_itself() {
         this["Config"].to_string(),
         r#"{"BuildDate":"","Datacenter":"dc1","NodeName":"s1","NodeID":"88133ad3-f8d9-e86f-d3f8-ea3a36ae09aa","Revision":"","Server":true,"Version":"1.8.7"}"#
     );
-    assert_eq!(this["DebugConfig"].to_string(), r#"{"DNSPort":8600,"ACLToken":"hidden"}"#);
     assert_eq!(
-        (this["Member"]["Addr"].as_str(), this["Stats"]["consul"]["leader"].as_str()),
+        this["DebugConfig"].to_string(),
+        r#"{"DNSPort":8600,"ACLToken":"hidden"}"#
+    );
+    assert_eq!(
+        (
+            this["Member"]["Addr"].as_str(),
+            this["Stats"]["consul"]["leader"].as_str()
+        ),
         (Some("127.0.0.1"), Some("true"))
     );
     let members = agent.request("GET", "/v1/agent/members", "").await.json();
     assert_eq!(members[0]["Tags"]["role"], "consul");
-    assert_eq!((&members[0]["Status"], &members[0]["DelegateCur"]), (&Value::from(1), &Value::from(4)));
-    let wan = agent.request("GET", "/v1/agent/members?wan=1", "").await.json();
-    assert_eq!((wan[0]["Name"].as_str(), wan[0]["Status"].as_u64()), (Some("s1.dc1"), Some(1)));
+    assert_eq!(
+        (&members[0]["Status"], &members[0]["DelegateCur"]),
+        (&Value::from(1), &Value::from(4))
+    );
+    let wan = agent
+        .request("GET", "/v1/agent/members?wan=1", "")
+        .await
+        .json();
+    assert_eq!(
+        (wan[0]["Name"].as_str(), wan[0]["Status"].as_u64()),
+        (Some("s1.dc1"), Some(1))
+    );
     let metrics = agent.request("GET", "/v1/agent/metrics", "").await.json();
     assert_eq!(metrics["Gauges"][0]["Name"], "a");
-    let metrics = agent.request("GET", "/v1/agent/metrics?format=prometheus", "").await;
+    let metrics = agent
+        .request("GET", "/v1/agent/metrics?format=prometheus", "")
+        .await;
     assert_eq!(metrics.text(), "# HELP a a\n# TYPE a gauge\na 1\n");
     for path in ["/v1/agent/reload", "/v1/agent/leave"] {
         assert_eq!(agent.request("PUT", path, "").await.code, StatusCode::OK);
@@ -508,14 +943,29 @@ async fn what_the_agent_says_of_itself() {
 async fn large_answers_are_compressed() {
     let agent = Agent::new();
     let plain = agent.request("GET", "/v1/health/service/many", "").await;
-    let request = |path: &str| Request::get(path).header("accept-encoding", "gzip").body(Body::default()).unwrap();
+    let request = |path: &str| {
+        Request::get(path)
+            .header("accept-encoding", "gzip")
+            .body(Body::default())
+            .unwrap()
+    };
     let packed = agent.send(request("/v1/health/service/many")).await;
     assert_eq!(packed.header("content-encoding"), "gzip");
     assert!(packed.body.len() * 10 < plain.body.len());
     let mut unpacked = Vec::new();
-    std::io::Read::read_to_end(&mut flate2::read::GzDecoder::new(packed.body.as_slice()), &mut unpacked).unwrap();
+    std::io::Read::read_to_end(
+        &mut flate2::read::GzDecoder::new(packed.body.as_slice()),
+        &mut unpacked,
+    )
+    .unwrap();
     assert_eq!(unpacked, plain.body);
-    assert_eq!(agent.send(request("/v1/status/leader")).await.header("content-encoding"), "");
+    assert_eq!(
+        agent
+            .send(request("/v1/status/leader"))
+            .await
+            .header("content-encoding"),
+        ""
+    );
 }
 
 /// Texts and fields are those of Consul 1.8.7.
@@ -523,9 +973,22 @@ async fn large_answers_are_compressed() {
 async fn user_events() {
     let agent = Agent::new();
     let none = agent.request("GET", "/v1/event/list", "").await;
-    assert_eq!((none.code, none.text(), none.header("x-consul-index")), (StatusCode::OK, "[]", "1"));
-    assert_eq!(none.header("x-consul-knownleader"), "", "no server was asked");
-    let fired = agent.request("PUT", "/v1/event/fire/deploy?service=web&tag=v1&node=s", "payload").await;
+    assert_eq!(
+        (none.code, none.text(), none.header("x-consul-index")),
+        (StatusCode::OK, "[]", "1")
+    );
+    assert_eq!(
+        none.header("x-consul-knownleader"),
+        "",
+        "no server was asked"
+    );
+    let fired = agent
+        .request(
+            "PUT",
+            "/v1/event/fire/deploy?service=web&tag=v1&node=s",
+            "payload",
+        )
+        .await;
     let id = fired.json()["ID"].as_str().unwrap().to_owned();
     let shape = |ltime| {
         format!(
@@ -533,19 +996,47 @@ async fn user_events() {
         )
     };
     assert_eq!(fired.text(), shape(0));
-    let first = agent.request("GET", "/v1/event/list?index=1&wait=10s", "").await;
+    let first = agent
+        .request("GET", "/v1/event/list?index=1&wait=10s", "")
+        .await;
     assert_eq!(first.text(), format!("[{}]", shape(1)));
-    let empty = agent.request("POST", "/v1/event/fire/a/b%20c", "").await.json();
-    assert_eq!((&empty["Name"], &empty["Payload"]), (&Value::from("a/b c"), &Value::Null));
-    let second =
-        agent.request("GET", &format!("/v1/event/list?index={}&wait=10s", first.header("x-consul-index")), "").await;
+    let empty = agent
+        .request("POST", "/v1/event/fire/a/b%20c", "")
+        .await
+        .json();
+    assert_eq!(
+        (&empty["Name"], &empty["Payload"]),
+        (&Value::from("a/b c"), &Value::Null)
+    );
+    let second = agent
+        .request(
+            "GET",
+            &format!(
+                "/v1/event/list?index={}&wait=10s",
+                first.header("x-consul-index")
+            ),
+            "",
+        )
+        .await;
     assert_eq!(second.json().as_array().unwrap().len(), 2);
-    let named = agent.request("GET", "/v1/event/list?name=deploy&node=zzz&dc=dc9&stale&consistent&filter=(", "").await;
+    let named = agent
+        .request(
+            "GET",
+            "/v1/event/list?name=deploy&node=zzz&dc=dc9&stale&consistent&filter=(",
+            "",
+        )
+        .await;
     assert_eq!(named.text(), first.text(), "Consul knows no other filter");
     agent
         .answers(&[
             ("PUT", "/v1/event/fire/", "", 400, "Missing name"),
-            ("PUT", "/v1/event/fire/x?tag=b", "", 500, "Cannot provide tag filter without service filter"),
+            (
+                "PUT",
+                "/v1/event/fire/x?tag=b",
+                "",
+                500,
+                "Cannot provide tag filter without service filter",
+            ),
             (
                 "PUT",
                 "/v1/event/fire/x?node=(",
@@ -553,7 +1044,13 @@ async fn user_events() {
                 500,
                 "Invalid node filter: error parsing regexp: missing closing ): `(`",
             ),
-            ("PUT", "/v1/event/fire/x?dc=dc9", "", 500, "No path to datacenter"),
+            (
+                "PUT",
+                "/v1/event/fire/x?dc=dc9",
+                "",
+                500,
+                "No path to datacenter",
+            ),
             ("PUT", "/v1/event/list", "", 405, "method PUT not allowed"),
             ("GET", "/v1/event/fire/x", "", 405, "method GET not allowed"),
             ("GET", "/v1/event/list?index=x", "", 400, "Invalid index"),
@@ -567,12 +1064,17 @@ async fn user_events() {
 async fn the_table_is_true_of_modes_and_namespaces() {
     let agent = Agent::new();
     let guarded = Agent::with_acls();
-    for row in super::router::endpoints::TABLE.iter().filter(|row| row.modes) {
+    for row in super::router::endpoints::TABLE
+        .iter()
+        .filter(|row| row.modes)
+    {
         let (agent, name) = match row.path {
             "/v1/acl/" => (&guarded, "tokens"),
             pattern => (&agent, if pattern.ends_with('/') { "x" } else { "" }),
         };
-        let answer = agent.request("GET", &format!("{}{name}?stale&consistent", row.path), "").await;
+        let answer = agent
+            .request("GET", &format!("{}{name}?stale&consistent", row.path), "")
+            .await;
         let reads = row.methods.contains(&"GET");
         let text = "Cannot specify ?stale with ?consistent, conflicting semantics.";
         assert!(
@@ -585,19 +1087,33 @@ async fn the_table_is_true_of_modes_and_namespaces() {
     for row in super::router::endpoints::TABLE {
         let name = if row.path.ends_with('/') { "x" } else { "" };
         let method = row.methods[0];
-        if matches!(row.path, "/v1/agent/leave" | "/v1/agent/metrics/stream" | "/v1/agent/monitor") {
+        if matches!(
+            row.path,
+            "/v1/agent/leave" | "/v1/agent/metrics/stream" | "/v1/agent/monitor"
+        ) {
             continue;
         }
-        let answer = agent.request(method, &format!("{}{name}?ns=a", row.path), "").await;
-        let refused = answer.text().contains("Namespaces are a Consul Enterprise feature");
+        let answer = agent
+            .request(method, &format!("{}{name}?ns=a", row.path), "")
+            .await;
+        let refused = answer
+            .text()
+            .contains("Namespaces are a Consul Enterprise feature");
         assert_eq!(refused, row.spaced, "{}: {}", row.path, answer.text());
     }
     let answer = guarded.request("GET", "/v1/acl/tokens?ns=a", "").await;
-    assert!(answer.text().contains("Namespaces are a Consul Enterprise feature"), "{}", answer.text());
+    assert!(
+        answer
+            .text()
+            .contains("Namespaces are a Consul Enterprise feature"),
+        "{}",
+        answer.text()
+    );
 }
 
-/// A datacenter without a gateway has no history of links, so a blocking query waits for a gateway. Its retries are bounded by the real
-/// clock, which the paused clock of this test does not advance: so `wait` is short.
+/// A datacenter without a gateway has no history of links, so a blocking query waits for a gateway.
+/// Its retries are bounded by the real clock, which the paused clock of this test does not advance:
+/// so `wait` is short.
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_for_links_waits_for_a_gateway() {
     let servers = Servers::new();
@@ -610,15 +1126,35 @@ async fn a_blocking_query_for_links_waits_for_a_gateway() {
         count.fetch_add(1, Ordering::SeqCst);
         async { Ok(Reason::NoPath.status("No path to datacenter").into_http()) }
     });
-    let agent = Agent { router: Api::new(context), servers, registry };
+    let agent = Agent {
+        router: Api::new(context),
+        servers,
+        registry,
+    };
     let comes = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(requests.load(Ordering::SeqCst), 1, "the question is held, and not asked again and again");
+        assert_eq!(
+            requests.load(Ordering::SeqCst),
+            1,
+            "the question is held, and not asked again and again"
+        );
         members.becomes_a_gateway();
     };
-    let (answer, ()) = tokio::join!(agent.request("GET", "/v1/changes?kind=link&index=1&wait=2s", ""), comes);
-    assert_eq!((answer.code, answer.json()["Changes"].as_array().map(Vec::len)), (StatusCode::OK, Some(0)));
-    assert!(requests.load(Ordering::SeqCst) > 1, "the gateway is asked once it is there");
+    let (answer, ()) = tokio::join!(
+        agent.request("GET", "/v1/changes?kind=link&index=1&wait=2s", ""),
+        comes
+    );
+    assert_eq!(
+        (
+            answer.code,
+            answer.json()["Changes"].as_array().map(Vec::len)
+        ),
+        (StatusCode::OK, Some(0))
+    );
+    assert!(
+        requests.load(Ordering::SeqCst) > 1,
+        "the gateway is asked once it is there"
+    );
 }
 
 /// Consul's text, by which its clients go on without a mesh.
@@ -627,7 +1163,11 @@ async fn a_mesh_that_is_switched_off_is_told_to_whoever_asks() {
     let servers = Servers::new();
     let (mut context, registry) = context(&servers);
     Arc::get_mut(&mut context.info).unwrap().mesh_is_off = true;
-    let agent = Agent { router: Api::new(context), servers, registry };
+    let agent = Agent {
+        router: Api::new(context),
+        servers,
+        registry,
+    };
     let text = "Connect must be enabled in order to use this endpoint";
     agent
         .answers(&[
@@ -643,26 +1183,75 @@ async fn a_mesh_that_is_switched_off_is_told_to_whoever_asks() {
 #[tokio::test]
 async fn an_empty_mesh_is_read_and_not_changed() {
     let agent = Agent::new();
-    let roots = agent.request("GET", "/v1/agent/connect/ca/roots", "").await.json();
-    assert_eq!((roots["Roots"].as_array().unwrap().len(), &roots["Roots"][0]["ID"]), (1, &roots["ActiveRootID"]));
-    for path in ["catalog/connect/web", "health/connect/web", "connect/intentions"] {
+    let roots = agent
+        .request("GET", "/v1/agent/connect/ca/roots", "")
+        .await
+        .json();
+    assert_eq!(
+        (
+            roots["Roots"].as_array().unwrap().len(),
+            &roots["Roots"][0]["ID"]
+        ),
+        (1, &roots["ActiveRootID"])
+    );
+    for path in [
+        "catalog/connect/web",
+        "health/connect/web",
+        "connect/intentions",
+    ] {
         let answer = agent.request("GET", &format!("/v1/{path}"), "").await;
-        assert_eq!((answer.code.as_u16(), answer.text(), answer.header("x-consul-index")), (200, "[]", "1"), "{path}");
+        assert_eq!(
+            (
+                answer.code.as_u16(),
+                answer.text(),
+                answer.header("x-consul-index")
+            ),
+            (200, "[]", "1"),
+            "{path}"
+        );
     }
-    let chain = agent.request("GET", "/v1/discovery-chain/web", "").await.json();
+    let chain = agent
+        .request("GET", "/v1/discovery-chain/web", "")
+        .await
+        .json();
     assert_eq!(chain["Chain"]["StartNode"], "resolver:web.default.dc1");
     for (path, code, text) in [
         ("match?by=source&name=web", 200, r#"{"web":null}"#),
-        ("match?by=source", 500, "required query parameter 'name' not set"),
-        ("check?source=web&destination=db", 200, r#"{"Allowed":true}"#),
-        ("hello", 400, "Bad request: failed intention lookup: index error: UUID must be 36 characters"),
-        ("11111111-2222-3333-4444-555555555555", 404, "Intention not found"),
+        (
+            "match?by=source",
+            500,
+            "required query parameter 'name' not set",
+        ),
+        (
+            "check?source=web&destination=db",
+            200,
+            r#"{"Allowed":true}"#,
+        ),
+        (
+            "hello",
+            400,
+            "Bad request: failed intention lookup: index error: UUID must be 36 characters",
+        ),
+        (
+            "11111111-2222-3333-4444-555555555555",
+            404,
+            "Intention not found",
+        ),
     ] {
-        let answer = agent.request("GET", &format!("/v1/connect/intentions/{path}"), "").await;
-        assert_eq!((answer.code.as_u16(), answer.text()), (code, text), "{path}");
+        let answer = agent
+            .request("GET", &format!("/v1/connect/intentions/{path}"), "")
+            .await;
+        assert_eq!(
+            (answer.code.as_u16(), answer.text()),
+            (code, text),
+            "{path}"
+        );
     }
     let refused = agent.request("POST", "/v1/connect/intentions", "{}").await;
-    assert_eq!((refused.code.as_u16(), refused.text()), (500, "Causeway has no service mesh: nothing was changed"));
+    assert_eq!(
+        (refused.code.as_u16(), refused.text()),
+        (500, "Causeway has no service mesh: nothing was changed")
+    );
 }
 
 /// Localities are stored as registered, and shown where they were registered.
@@ -671,17 +1260,34 @@ async fn places_of_nodes_and_services() {
     let agent = Agent::upgraded();
     let body = r#"{"Node":"n","Address":"192.0.2.1","Locality":{"Region":"eu","Zone":""},
         "Service":{"Service":"web","Locality":{"Region":"us","Zone":"us-1"}}}"#;
-    assert_eq!(agent.request("PUT", "/v1/catalog/register", body).await.code, StatusCode::OK);
+    assert_eq!(
+        agent
+            .request("PUT", "/v1/catalog/register", body)
+            .await
+            .code,
+        StatusCode::OK
+    );
     let request = agent.servers.registered.lock().unwrap().pop().unwrap();
     let node = request.node.unwrap();
     let service = request.service.unwrap();
-    let rendering = Rendering { datacenter: "dc1", translate: false, virtual_address: None };
+    let rendering = Rendering {
+        datacenter: "dc1",
+        translate: false,
+        virtual_address: None,
+    };
     let there = json!({ "Region": "us", "Zone": "us-1" });
     let shown = serde_json::to_value(NodeJson(&node, rendering)).unwrap();
     assert_eq!(shown["Locality"], json!({ "Region": "eu" }));
     let shown = serde_json::to_value(ServiceNodeJson(&node, &service, rendering)).unwrap();
     assert_eq!(shown["ServiceLocality"], there);
-    let show = |service| serde_json::to_value(ServiceJson { service, rendering, tags_null: false }).unwrap();
+    let show = |service| {
+        serde_json::to_value(ServiceJson {
+            service,
+            rendering,
+            tags_null: false,
+        })
+        .unwrap()
+    };
     assert_eq!(show(&service)["Locality"], there);
     assert!(show(&ext_service()).get("Locality").is_none());
 }
@@ -690,14 +1296,44 @@ async fn places_of_nodes_and_services() {
 #[tokio::test]
 async fn a_peer_is_a_datacenter() {
     let agent = Agent::new();
-    agent.request("GET", "/v1/health/service/web?peer=dc2", "").await;
-    let datacenter = agent.servers.seen.lock().unwrap().last().and_then(|meta| meta.datacenter.clone());
+    agent
+        .request("GET", "/v1/health/service/web?peer=dc2", "")
+        .await;
+    let datacenter = agent
+        .servers
+        .seen
+        .lock()
+        .unwrap()
+        .last()
+        .and_then(|meta| meta.datacenter.clone());
     assert_eq!(datacenter.as_deref(), Some("dc2"));
     // An unknown peer exports nothing; an unknown datacenter is an error.
-    for (path, text) in [("health/service/web", "[]"), ("catalog/nodes", "[]"), ("catalog/services", "{}")] {
-        let empty = agent.request("GET", &format!("/v1/{path}?peer=dc2"), "").await;
-        assert_eq!((empty.code.as_u16(), empty.text(), empty.header("x-consul-index")), (200, text, "1"), "{path}");
-        assert_eq!(agent.request("GET", &format!("/v1/{path}?dc=dc2"), "").await.code.as_u16(), 500, "{path}");
+    for (path, text) in [
+        ("health/service/web", "[]"),
+        ("catalog/nodes", "[]"),
+        ("catalog/services", "{}"),
+    ] {
+        let empty = agent
+            .request("GET", &format!("/v1/{path}?peer=dc2"), "")
+            .await;
+        assert_eq!(
+            (
+                empty.code.as_u16(),
+                empty.text(),
+                empty.header("x-consul-index")
+            ),
+            (200, text, "1"),
+            "{path}"
+        );
+        assert_eq!(
+            agent
+                .request("GET", &format!("/v1/{path}?dc=dc2"), "")
+                .await
+                .code
+                .as_u16(),
+            500,
+            "{path}"
+        );
     }
     // A blocking query retries until the peer is linked.
     let requests = || agent.servers.seen.lock().unwrap().len();
@@ -713,16 +1349,35 @@ async fn a_peer_is_a_datacenter() {
     }
     // A datacenter without gateways has no peers.
     assert_eq!(agent.request("GET", "/v1/peerings", "").await.text(), "[]");
-    assert_eq!(agent.request("GET", "/v1/peering/dc2", "").await.code.as_u16(), 404);
+    assert_eq!(
+        agent
+            .request("GET", "/v1/peering/dc2", "")
+            .await
+            .code
+            .as_u16(),
+        404
+    );
 }
 
-/// The peer's gateway may be restarting. Clients that took an empty list for a change would drop all its instances.
+/// The peer's gateway may be restarting. Clients that took an empty list for a change would drop
+/// all its instances.
 #[tokio::test]
 async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
     let agent = Agent::new();
-    let read_peer =
-        async |query: &str| agent.request("GET", &format!("/v1/health/service/web?peer=dc2{query}"), "").await;
-    assert_eq!(read_peer("&index=57").await.code.as_u16(), 500, "whoever asks has seen it");
+    let read_peer = async |query: &str| {
+        agent
+            .request(
+                "GET",
+                &format!("/v1/health/service/web?peer=dc2{query}"),
+                "",
+            )
+            .await
+    };
+    assert_eq!(
+        read_peer("&index=57").await.code.as_u16(),
+        500,
+        "whoever asks has seen it"
+    );
     assert_eq!(read_peer("").await.text(), "[]");
     agent.servers.linked.store(true, Ordering::SeqCst);
     assert_eq!(read_peer("").await.code, StatusCode::OK);
@@ -735,10 +1390,32 @@ async fn a_peer_that_answered_once_is_not_taken_for_unknown() {
 async fn services_that_are_read_across_datacenters_are_told() {
     let agent = Agent::new();
     let readers = agent.request("GET", "/v1/internal/readers/web", "").await;
-    assert_eq!(readers.text(), r#"[{"Datacenter":"dc2","Follows":true,"AgoMs":7}]"#);
-    assert_eq!(agent.request("GET", "/v1/internal/readers/db", "").await.text(), "[]");
-    assert_eq!(agent.request("GET", "/v1/internal/readers/", "").await.code.as_u16(), 400);
-    assert_eq!(agent.request("GET", "/v1/internal/elsewhere", "").await.text(), "[]");
+    assert_eq!(
+        readers.text(),
+        r#"[{"Datacenter":"dc2","Follows":true,"AgoMs":7}]"#
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/internal/readers/db", "")
+            .await
+            .text(),
+        "[]"
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/internal/readers/", "")
+            .await
+            .code
+            .as_u16(),
+        400
+    );
+    assert_eq!(
+        agent
+            .request("GET", "/v1/internal/elsewhere", "")
+            .await
+            .text(),
+        "[]"
+    );
 }
 
 /// A registration succeeds during an upgrade. The response names the fields that were left out.
@@ -746,27 +1423,49 @@ async fn services_that_are_read_across_datacenters_are_told() {
 async fn registrations_are_reduced_beside_servers_of_an_earlier_release() {
     let at = r#""Node":"n","Address":"192.0.2.1""#;
     let service = r#"{"Service":"web","Port":80,"Locality":{"Region":"eu"}}"#;
-    let tls = r#"{"Name":"c","Node":"n","Definition":{"TCP":"a:1","TCPUseTLS":true,"Interval":"5s"}}"#;
+    let tls =
+        r#"{"Name":"c","Node":"n","Definition":{"TCP":"a:1","TCPUseTLS":true,"Interval":"5s"}}"#;
     for (agent, expected) in [(Agent::new(), true), (Agent::upgraded(), false)] {
         for (path, body, more) in [
-            ("/v1/catalog/register", format!("{{{at},\"Service\":{service}}}"), true),
-            ("/v1/catalog/register", format!("{{{at},\"Check\":{tls}}}"), true),
-            ("/v1/catalog/register", format!("{{{at},\"Service\":{{\"Service\":\"web\",\"Port\":80}}}}"), false),
-            ("/v1/txn", format!(r#"[{{"Service":{{"Verb":"set","Node":"n","Service":{service}}}}}]"#), true),
+            (
+                "/v1/catalog/register",
+                format!("{{{at},\"Service\":{service}}}"),
+                true,
+            ),
+            (
+                "/v1/catalog/register",
+                format!("{{{at},\"Check\":{tls}}}"),
+                true,
+            ),
+            (
+                "/v1/catalog/register",
+                format!("{{{at},\"Service\":{{\"Service\":\"web\",\"Port\":80}}}}"),
+                false,
+            ),
+            (
+                "/v1/txn",
+                format!(r#"[{{"Service":{{"Verb":"set","Node":"n","Service":{service}}}}}]"#),
+                true,
+            ),
         ] {
             let answer = agent.request("PUT", path, &body).await;
             assert_eq!(answer.code, StatusCode::OK, "{body}: {}", answer.text());
-            let has_notice = answer.header("x-causeway-notice").contains("s1 runs an earlier release");
+            let has_notice = answer
+                .header("x-causeway-notice")
+                .contains("s1 runs an earlier release");
             assert_eq!(has_notice, expected && more, "{body}");
         }
         let sent = agent.servers.registered.lock().unwrap();
-        let more: Vec<bool> = sent.iter().map(causeway_proto::registration::needs_feature_level_3).collect();
+        let more: Vec<bool> = sent
+            .iter()
+            .map(causeway_proto::registration::needs_feature_level_3)
+            .collect();
         assert_eq!(more, [!expected, !expected, false]);
     }
 }
 
-/// A server that is stopped for its upgrade is not alive, but the leader knows that it may return with its earlier release. This agent does
-/// not know the servers of other datacenters either.
+/// A server that is stopped for its upgrade is not alive, but the leader knows that it may return
+/// with its earlier release. This agent does not know the servers of other datacenters either.
 #[tokio::test]
 async fn registrations_are_reduced_where_the_leader_refuses_them() {
     let agent = Agent::upgraded();
@@ -783,10 +1482,18 @@ async fn registrations_are_reduced_where_the_leader_refuses_them() {
     ] {
         let answer = agent.request("PUT", path, body).await;
         assert_eq!(answer.code, StatusCode::OK, "{path}: {}", answer.text());
-        assert!(answer.header("x-causeway-notice").contains("s9 knows 1: upgrade it, then register again"), "{path}");
+        assert!(
+            answer
+                .header("x-causeway-notice")
+                .contains("s9 knows 1: upgrade it, then register again"),
+            "{path}"
+        );
     }
     let sent = agent.servers.registered.lock().unwrap();
-    let more: Vec<bool> = sent.iter().map(causeway_proto::registration::needs_feature_level_3).collect();
+    let more: Vec<bool> = sent
+        .iter()
+        .map(causeway_proto::registration::needs_feature_level_3)
+        .collect();
     assert_eq!(more, [false, false]);
 }
 
@@ -804,35 +1511,77 @@ async fn identical_blocking_queries_are_coalesced() {
         .collect();
     let end = tokio::time::Instant::now() + TEST_TIMEOUT;
     while agent.router.waiting() < 300 || agent.servers.blocked.load(Ordering::SeqCst) == 0 {
-        assert!(tokio::time::Instant::now() < end, "{} wait", agent.router.waiting());
+        assert!(
+            tokio::time::Instant::now() < end,
+            "{} wait",
+            agent.router.waiting()
+        );
         tokio::task::yield_now().await;
     }
     let requests = || agent.servers.seen.lock().unwrap().len();
-    assert_eq!((agent.servers.blocked.load(Ordering::SeqCst), requests()), (1, 1));
+    assert_eq!(
+        (agent.servers.blocked.load(Ordering::SeqCst), requests()),
+        (1, 1)
+    );
     assert_eq!(agent.request("PUT", "/v1/kv/x", "new").await.text(), "true");
     for reader in readers {
-        let answer = tokio::time::timeout(TEST_TIMEOUT, reader).await.unwrap().unwrap();
-        assert_eq!((answer.header("x-consul-index"), answer.json()[0]["Value"].as_str()), ("61", Some("bmV3")));
+        let answer = tokio::time::timeout(TEST_TIMEOUT, reader)
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            (
+                answer.header("x-consul-index"),
+                answer.json()[0]["Value"].as_str()
+            ),
+            ("61", Some("bmV3"))
+        );
     }
-    assert_eq!(requests(), 3, "the first, the write, and one for all the others");
+    assert_eq!(
+        requests(),
+        3,
+        "the first, the write, and one for all the others"
+    );
     assert_eq!(agent.router.waiting(), 0);
 }
 
-/// Without known servers, clients are not told that their token is wrong. `doctor` answers if the default policy allows it.
+/// Without known servers, clients are not told that their token is wrong. `doctor` answers if the
+/// default policy allows it.
 #[tokio::test]
 async fn an_agent_without_servers_says_so() {
     for (policy, code) in [("deny", 500), ("allow", 200)] {
         let agent = Agent::alone(policy);
-        agent.answers(&[("GET", "/v1/agent/members", "", 500, "No known Consul servers")]).await;
+        agent
+            .answers(&[(
+                "GET",
+                "/v1/agent/members",
+                "",
+                500,
+                "No known Consul servers",
+            )])
+            .await;
         let found = agent.request("GET", "/v1/federation/doctor/", "").await;
         assert_eq!(found.code.as_u16(), code, "{policy}: {}", found.text());
-        assert!(found.text().contains("No known Consul servers"), "{}", found.text());
+        assert!(
+            found.text().contains("No known Consul servers"),
+            "{}",
+            found.text()
+        );
         if code == 200 {
             let found = found.json();
-            assert_eq!((&found[0]["Check"], &found[0]["Verdict"]), (&json!("servers"), &json!("FAIL")), "{found}");
+            assert_eq!(
+                (&found[0]["Check"], &found[0]["Verdict"]),
+                (&json!("servers"), &json!("FAIL")),
+                "{found}"
+            );
         }
-        let request = Request::builder().uri("/v1/federation/doctor/").header("X-Consul-Token", "made-up");
+        let request = Request::builder()
+            .uri("/v1/federation/doctor/")
+            .header("X-Consul-Token", "made-up");
         let with_token = agent.send(request.body(Body::default()).unwrap()).await;
-        assert_eq!((with_token.code.as_u16(), with_token.text()), (500, "No known Consul servers"));
+        assert_eq!(
+            (with_token.code.as_u16(), with_token.text()),
+            (500, "No known Consul servers")
+        );
     }
 }

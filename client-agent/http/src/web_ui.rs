@@ -1,7 +1,8 @@
 //! The web interface: files embedded in the executable, or those of a directory (`ui_config.dir`).
 //!
-//! The page is served at any URL below `content_path`, which its script interprets. The files are in a directory named by a digest of all of
-//! them, so that browsers cache them forever and never mix two versions.
+//! The page is served at any URL below `content_path`, which its script interprets. The files are
+//! in a directory named by a digest of all of them, so that browsers cache them forever and never
+//! mix two versions.
 
 pub(super) mod directory;
 mod files;
@@ -21,7 +22,8 @@ use crate::message::failure::Failure;
 use crate::message::params;
 use crate::message::reply::{Reply, gzip};
 
-/// Content security policy: the page may use only its own files and the API. `require-trusted-types-for` blocks HTML made from strings.
+/// Content security policy: the page may use only its own files and the API.
+/// `require-trusted-types-for` blocks HTML made from strings.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; worker-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker";
 const IMMUTABLE: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
@@ -33,9 +35,11 @@ const METHODS: &str = "OPTIONS,GET,HEAD";
 pub struct Settings {
     /// URL path of the interface (`ui_config.content_path`).
     pub content_path: String,
-    /// Serves the files of this directory instead (`ui_config.dir`), such as those of Consul's web interface.
+    /// Serves the files of this directory instead (`ui_config.dir`), such as those of Consul's web
+    /// interface.
     pub dir: Option<PathBuf>,
-    /// URL template of a service's dashboard, with `{{Service.Name}}` and `{{Datacenter}}`; empty: none.
+    /// URL template of a service's dashboard, with `{{Service.Name}}` and `{{Datacenter}}`; empty:
+    /// none.
     pub dashboard: String,
     /// URLs of other pages by name (`ui_config.links`).
     pub links: BTreeMap<String, String>,
@@ -89,28 +93,45 @@ struct File {
 impl File {
     fn new(name: &str, body: impl Into<Bytes>) -> Self {
         let body = body.into();
-        let tag = HeaderValue::from_str(&format!("\"{}\"", digest(&[&body]))).unwrap_or(HeaderValue::from_static(""));
-        Self { body, kind: kind(name), tag, compressed: Arc::default() }
+        let tag = HeaderValue::from_str(&format!("\"{}\"", digest(&[&body])))
+            .unwrap_or(HeaderValue::from_static(""));
+        Self {
+            body,
+            kind: kind(name),
+            tag,
+            compressed: Arc::default(),
+        }
     }
 
     /// Compresses the body with the best ratio, once for the life of the agent.
     async fn compress(&self) {
-        if let Err(error) = self.compressed.get_or_try_init(async || gzip(&self.body, Compression::best())).await {
+        if let Err(error) = self
+            .compressed
+            .get_or_try_init(async || gzip(&self.body, Compression::best()))
+            .await
+        {
             tracing::warn!(%error, "cannot compress a file of the web interface: sent as it is");
         }
     }
 
     fn reply(&self, request_headers: &HeaderMap, keep: HeaderValue) -> Reply {
-        let known = request_headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
+        let known = request_headers
+            .get_all(header::IF_NONE_MATCH)
+            .iter()
+            .filter_map(|tags| tags.to_str().ok());
         // Proxies that compress responses mark the tag as weak.
-        let known = known.flat_map(|tags| tags.split(',')).any(|tag| tag.trim().trim_start_matches("W/") == self.tag);
+        let known = known
+            .flat_map(|tags| tags.split(','))
+            .any(|tag| tag.trim().trim_start_matches("W/") == self.tag);
         let mut reply = Reply::empty();
         if known {
             reply.status = StatusCode::NOT_MODIFIED;
         } else {
             reply.body = self.body.clone();
             reply.compressed = Some(self.compressed.clone());
-            reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.kind));
+            reply
+                .headers
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(self.kind));
         }
         reply.headers.insert(header::ETAG, self.tag.clone());
         reply.headers.insert(header::CACHE_CONTROL, keep);
@@ -125,7 +146,13 @@ fn digest(parts: &[&[u8]]) -> String {
         digest.update(&part.len().to_be_bytes());
         digest.update(part);
     }
-    digest.finish().as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+    digest
+        .finish()
+        .as_ref()
+        .iter()
+        .take(8)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// Content type by file extension.
@@ -175,7 +202,12 @@ impl WebUi {
             Some(dir) => Source::Directory(dir.clone()),
             None => built_in(&root, &config),
         };
-        Self { root, config, acls: settings.acls, source }
+        Self {
+            root,
+            config,
+            acls: settings.acls,
+            source,
+        }
     }
 
     /// Answers a request; `None`: it is not for the web interface.
@@ -187,21 +219,34 @@ impl WebUi {
     ) -> Option<Result<Reply, Failure>> {
         let rest = match self.find(path, headers)? {
             _ if !matches!(*method, Method::GET | Method::HEAD) => {
-                let failure = Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed"));
-                return Some(Err(Failure { allow: Some(METHODS.to_owned()), ..failure }));
+                let failure = Failure::new(
+                    StatusCode::METHOD_NOT_ALLOWED,
+                    format!("method {method} not allowed"),
+                );
+                return Some(Err(Failure {
+                    allow: Some(METHODS.to_owned()),
+                    ..failure
+                }));
             }
             PageRequest::Moved(to) => {
-                let reply = Reply::empty().status(StatusCode::FOUND).header(header::LOCATION, to);
+                let reply = Reply::empty()
+                    .status(StatusCode::FOUND)
+                    .header(header::LOCATION, to);
                 return Some(Ok(reply.header(header::CACHE_CONTROL, "no-store")));
             }
             PageRequest::Below(rest) => rest,
         };
 
         Some(match &self.source {
-            Source::BuiltIn { page, directory_name, files } => {
+            Source::BuiltIn {
+                page,
+                directory_name,
+                files,
+            } => {
                 let reply = if is_file(rest) {
                     let name = rest.strip_prefix(directory_name.as_str());
-                    let found = name.and_then(|name| files.iter().find(|(known, _)| *known == name));
+                    let found =
+                        name.and_then(|name| files.iter().find(|(known, _)| *known == name));
                     if let Some((_, file)) = found {
                         file.compress().await;
                     }
@@ -210,37 +255,55 @@ impl WebUi {
                     Some(page.reply(headers, REVALIDATE))
                 };
                 let gone = "no such file of this version: load the page again\n";
-                reply.map(with_security_headers).ok_or_else(|| Failure::not_found(gone))
+                reply
+                    .map(with_security_headers)
+                    .ok_or_else(|| Failure::not_found(gone))
             }
-            Source::Directory(dir) => {
-                directory::read(dir, rest, |page| self.fill_in(page)).await.map(|file| file.reply(headers, REVALIDATE))
-            }
+            Source::Directory(dir) => directory::read(dir, rest, |page| self.fill_in(page))
+                .await
+                .map(|file| file.reply(headers, REVALIDATE)),
         })
     }
 
-    /// Fills in the page of a directory, which is a template. Consul's page takes its path and features, Causeway's own (during
-    /// development) the settings.
+    /// Fills in the page of a directory, which is a template. Consul's page takes its path and
+    /// features, Causeway's own (during development) the settings.
     fn fill_in(&self, page: &str) -> String {
         let mut page = page.replace("{{.ContentPath}}", &self.root);
-        for (name, on) in [("ACLsEnabled", self.acls), ("NamespacesEnabled", false), ("SSOEnabled", false)] {
-            let placeholder = format!("{{{{ if .{name} }}}}{{{{.{name}}}}}{{{{ else }}}}false{{{{ end }}}}");
+        for (name, on) in [
+            ("ACLsEnabled", self.acls),
+            ("NamespacesEnabled", false),
+            ("SSOEnabled", false),
+        ] {
+            let placeholder =
+                format!("{{{{ if .{name} }}}}{{{{.{name}}}}}{{{{ else }}}}false{{{{ end }}}}");
             page = page.replace(&placeholder, if on { "true" } else { "false" });
         }
-        page.replace("{{files}}", &self.root).replace("{{config}}", &self.config)
+        page.replace("{{files}}", &self.root)
+            .replace("{{config}}", &self.config)
     }
 
-    /// At `/`, browsers, which accept HTML, are redirected to the page. Other clients get the API's response.
+    /// At `/`, browsers, which accept HTML, are redirected to the page. Other clients get the API's
+    /// response.
     fn find<'a>(&'a self, path: &'a str, headers: &HeaderMap) -> Option<PageRequest<'a>> {
         if path.starts_with("/v1/") {
             return None;
         }
         if path == "/" {
-            let takes = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
-            let request = if self.root == "/" { PageRequest::Below("") } else { PageRequest::Moved(&self.root) };
+            let takes = headers
+                .get(header::ACCEPT)
+                .and_then(|types| types.to_str().ok())
+                .unwrap_or_default();
+            let request = if self.root == "/" {
+                PageRequest::Below("")
+            } else {
+                PageRequest::Moved(&self.root)
+            };
             return takes.contains("text/html").then_some(request);
         }
         match path.strip_prefix(self.root.as_str()) {
-            None if self.root.strip_suffix('/') == Some(path) => Some(PageRequest::Moved(&self.root)),
+            None if self.root.strip_suffix('/') == Some(path) => {
+                Some(PageRequest::Moved(&self.root))
+            }
             rest => rest.map(PageRequest::Below),
         }
     }
@@ -248,8 +311,13 @@ impl WebUi {
 
 /// Whether the path is in a directory of files: `~` and 16 digits. Other paths with `~` are pages.
 fn is_file(rest: &str) -> bool {
-    let directory_name = rest.split('/').next().and_then(|directory_name| directory_name.strip_prefix('~'));
-    directory_name.is_some_and(|digits| digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    let directory_name = rest
+        .split('/')
+        .next()
+        .and_then(|directory_name| directory_name.strip_prefix('~'));
+    directory_name.is_some_and(|digits| {
+        digits.len() == 16 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 /// Adds security headers.
@@ -258,7 +326,10 @@ fn with_security_headers(mut reply: Reply) -> Reply {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+        (
+            HeaderName::from_static("cross-origin-opener-policy"),
+            "same-origin",
+        ),
     ] {
         reply.headers.insert(name, HeaderValue::from_static(value));
     }
@@ -266,27 +337,40 @@ fn with_security_headers(mut reply: Reply) -> Reply {
 }
 
 fn built_in(root: &str, config: &str) -> Source {
-    let bodies: Vec<&[u8]> = files::FILES.iter().flat_map(|(name, body)| [name.as_bytes(), body]).collect();
+    let bodies: Vec<&[u8]> = files::FILES
+        .iter()
+        .flat_map(|(name, body)| [name.as_bytes(), body])
+        .collect();
     let directory_name = format!("~{}/", digest(&bodies));
-    let page = files::PAGE.replace("{{files}}", &format!("{root}{directory_name}")).replace("{{config}}", config);
+    let page = files::PAGE
+        .replace("{{files}}", &format!("{root}{directory_name}"))
+        .replace("{{config}}", config);
     Source::BuiltIn {
         page: File::new("index.html", page),
         directory_name,
-        files: files::FILES.iter().map(|(name, body)| (*name, File::new(name, Bytes::from_static(body)))).collect(),
+        files: files::FILES
+            .iter()
+            .map(|(name, body)| (*name, File::new(name, Bytes::from_static(body))))
+            .collect(),
     }
 }
 
 /// Escapes a text for the value of an attribute.
 fn attribute(text: &str) -> String {
-    text.replace('&', "&amp;").replace('"', "&quot;").replace('<', "&lt;")
+    text.replace('&', "&amp;")
+        .replace('"', "&quot;")
+        .replace('<', "&lt;")
 }
 
 /// The path of a file in a directory; `None`: the name is empty or leads out of the directory.
 fn below(dir: &Path, url_path: &str) -> Option<PathBuf> {
     let name = params::unescape(url_path, false)?;
     let path = Path::new(&name);
-    let inside =
-        !name.is_empty() && !name.contains('\0') && path.components().all(|part| matches!(part, Component::Normal(_)));
+    let inside = !name.is_empty()
+        && !name.contains('\0')
+        && path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)));
     inside.then(|| dir.join(path))
 }
 
@@ -297,11 +381,23 @@ mod tests {
     fn ui(content_path: &str) -> WebUi {
         let dashboard = "https://g.example/?a=\"<&s={{Service.Name}}".to_owned();
         let links = BTreeMap::from([("Lab".to_owned(), "https://lab.example/ui/".to_owned())]);
-        WebUi::new(&Settings { content_path: content_path.to_owned(), dashboard, links, ..Settings::default() })
+        WebUi::new(&Settings {
+            content_path: content_path.to_owned(),
+            dashboard,
+            links,
+            ..Settings::default()
+        })
     }
 
-    async fn get(ui: &WebUi, path: &str, headers: &[(HeaderName, &str)]) -> Option<Result<Reply, Failure>> {
-        let headers = headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect();
+    async fn get(
+        ui: &WebUi,
+        path: &str,
+        headers: &[(HeaderName, &str)],
+    ) -> Option<Result<Reply, Failure>> {
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.clone(), value.parse().unwrap()))
+            .collect();
         ui.answer(&Method::GET, path, &headers).await
     }
 
@@ -313,20 +409,33 @@ mod tests {
         assert_eq!(page.headers[header::CONTENT_SECURITY_POLICY], POLICY);
         let text = std::str::from_utf8(&page.body).unwrap();
         assert!(
-            !text.contains("{{files}}") && text.contains("&quot;https://g.example/?a=\\&quot;&lt;&amp;s="),
+            !text.contains("{{files}}")
+                && text.contains("&quot;https://g.example/?a=\\&quot;&lt;&amp;s="),
             "{text}"
         );
-        assert!(text.contains("{&quot;Lab&quot;:&quot;https://lab.example/ui/&quot;}"), "{text}");
+        assert!(
+            text.contains("{&quot;Lab&quot;:&quot;https://lab.example/ui/&quot;}"),
+            "{text}"
+        );
         let mut seen = 0;
         for address in text.split(['"']).filter(|part| part.starts_with("/ui/~")) {
-            let file = get(&ui, address, &[]).await.unwrap().unwrap_or_else(|_| panic!("no {address}"));
+            let file = get(&ui, address, &[])
+                .await
+                .unwrap()
+                .unwrap_or_else(|_| panic!("no {address}"));
             assert_eq!(file.headers[header::CACHE_CONTROL], IMMUTABLE);
             seen += 1;
         }
         assert_eq!(seen, 4, "icon, style sheet, theme and the first module");
-        let gone = get(&ui, "/ui/~0123456789abcdef/main.js", &[]).await.unwrap().unwrap_err();
+        let gone = get(&ui, "/ui/~0123456789abcdef/main.js", &[])
+            .await
+            .unwrap()
+            .unwrap_err();
         assert_eq!(gone.code, StatusCode::NOT_FOUND);
-        let pages = get(&ui, "/ui/~datacenters/dc1", &[]).await.unwrap().unwrap();
+        let pages = get(&ui, "/ui/~datacenters/dc1", &[])
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(pages.body, page.body);
     }
 
@@ -336,10 +445,20 @@ mod tests {
         let page = get(&ui, "/ui/", &[]).await.unwrap().unwrap();
         let tag = page.headers[header::ETAG].to_str().unwrap();
         for known in [tag.to_owned(), format!("\"x\", W/{tag}")] {
-            let same = get(&ui, "/ui/", &[(header::IF_NONE_MATCH, &known)]).await.unwrap().unwrap();
-            assert_eq!((same.status, same.body.len()), (StatusCode::NOT_MODIFIED, 0), "{known}");
+            let same = get(&ui, "/ui/", &[(header::IF_NONE_MATCH, &known)])
+                .await
+                .unwrap()
+                .unwrap();
+            assert_eq!(
+                (same.status, same.body.len()),
+                (StatusCode::NOT_MODIFIED, 0),
+                "{known}"
+            );
         }
-        let other = get(&ui, "/ui/", &[(header::IF_NONE_MATCH, "\"x\"")]).await.unwrap().unwrap();
+        let other = get(&ui, "/ui/", &[(header::IF_NONE_MATCH, "\"x\"")])
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(other.status, StatusCode::OK);
     }
 
@@ -360,11 +479,26 @@ mod tests {
             ("/", "/v1/kv/a", &html, None),
         ] {
             let reply = get(&ui(path), at, headers).await.map(Result::unwrap);
-            let found = reply.map(|r| r.headers.get(header::LOCATION).map(|to| to.to_str().unwrap().to_owned()));
-            assert_eq!(found, expected.map(|to| to.map(str::to_owned)), "{at} below {path}");
+            let found = reply.map(|r| {
+                r.headers
+                    .get(header::LOCATION)
+                    .map(|to| to.to_str().unwrap().to_owned())
+            });
+            assert_eq!(
+                found,
+                expected.map(|to| to.map(str::to_owned)),
+                "{at} below {path}"
+            );
         }
-        let refused = ui("/ui/").answer(&Method::PUT, "/ui/", &HeaderMap::new()).await.unwrap().unwrap_err();
-        assert_eq!((refused.code.as_u16(), refused.allow.as_deref()), (405, Some(METHODS)));
+        let refused = ui("/ui/")
+            .answer(&Method::PUT, "/ui/", &HeaderMap::new())
+            .await
+            .unwrap()
+            .unwrap_err();
+        assert_eq!(
+            (refused.code.as_u16(), refused.allow.as_deref()),
+            (405, Some(METHODS))
+        );
     }
 
     #[test]
@@ -386,7 +520,14 @@ mod tests {
     fn the_page_of_consul_is_filled_in() {
         let acls = "{{ if .ACLsEnabled }}{{.ACLsEnabled}}{{ else }}false{{ end }}";
         let sso = "{{ if .SSOEnabled }}{{.SSOEnabled}}{{ else }}false{{ end }}";
-        let ui = WebUi::new(&Settings { content_path: "x".into(), acls: true, ..Settings::default() });
-        assert_eq!(ui.fill_in(&format!("src='{{{{.ContentPath}}}}a.js' {acls} {sso}")), "src='/x/a.js' true false");
+        let ui = WebUi::new(&Settings {
+            content_path: "x".into(),
+            acls: true,
+            ..Settings::default()
+        });
+        assert_eq!(
+            ui.fill_in(&format!("src='{{{{.ContentPath}}}}a.js' {acls} {sso}")),
+            "src='/x/a.js' true false"
+        );
     }
 }

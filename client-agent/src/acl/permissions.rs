@@ -1,5 +1,5 @@
-//! The read permissions of a token in other datacenters, as far as this one knows them. While those datacenters are unreachable, these
-//! permissions decide who gets copies of their data.
+//! The read permissions of a token in other datacenters, as far as this one knows them. While those
+//! datacenters are unreachable, these permissions decide who gets copies of their data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ pub struct Permissions {
 impl Permissions {
     /// Whether both allow the same in every datacenter.
     pub fn are_same(&self, other: &Self) -> bool {
-        self.here.has_same_permissions(&other.here) && self.elsewhere.has_same_permissions(&other.elsewhere)
+        self.here.has_same_permissions(&other.here)
+            && self.elsewhere.has_same_permissions(&other.elsewhere)
     }
 }
 
@@ -44,7 +45,12 @@ impl Authorizers {
             let authorizer = elsewhere.authorizer(&datacenter)?;
             named.insert(datacenter, authorizer);
         }
-        Ok(Self { version: elsewhere.version(), here: here.authorizer(own)?, named, others: elsewhere.authorizer("")? })
+        Ok(Self {
+            version: elsewhere.version(),
+            here: here.authorizer(own)?,
+            named,
+            others: elsewhere.authorizer("")?,
+        })
     }
 
     fn may_read(&self, datacenter: &str, content: &Change) -> bool {
@@ -52,7 +58,8 @@ impl Authorizers {
         let node = |name: &str| authorizer.node(name, Access::Read);
         let service = |name: &str| authorizer.service(name, Access::Read);
         let instance = |instance: &ServiceHealth| {
-            instance.node.iter().all(|of| node(&of.name)) && instance.service.iter().all(|of| service(&of.name))
+            instance.node.iter().all(|of| node(&of.name))
+                && instance.service.iter().all(|of| service(&of.name))
         };
         match content {
             Change::ServiceHealth(change) => change.upsert.iter().all(instance),
@@ -68,7 +75,8 @@ impl Authorizers {
 pub enum TokenState {
     /// Their first answer is awaited.
     Pending,
-    /// Access control is off, or no server has answered since the start and `acl.down_policy` extends what was valid.
+    /// Access control is off, or no server has answered since the start and `acl.down_policy`
+    /// extends what was valid.
     Unchecked,
     /// The token exists.
     Valid(Arc<Authorizers>),
@@ -92,21 +100,35 @@ impl TokenState {
         matches!(self, Self::Unchecked | Self::Valid(_))
     }
 
-    /// Whether the token may still read the copy of a view that was read at this version of its permissions. An unchanged token may,
-    /// whatever the rules say here: the other datacenter may have another default policy, or no access control.
-    pub fn may_read_copy(&self, datacenter: &str, version: u64, content: impl FnOnce() -> Option<Change>) -> bool {
+    /// Whether the token may still read the copy of a view that was read at this version of its
+    /// permissions. An unchanged token may, whatever the rules say here: the other datacenter may
+    /// have another default policy, or no access control.
+    pub fn may_read_copy(
+        &self,
+        datacenter: &str,
+        version: u64,
+        content: impl FnOnce() -> Option<Change>,
+    ) -> bool {
         match self {
-            Self::Valid(now) => now.version == version || content().is_some_and(|all| now.may_read(datacenter, &all)),
+            Self::Valid(now) => {
+                now.version == version
+                    || content().is_some_and(|all| now.may_read(datacenter, &all))
+            }
             other => other.may_read_copies(),
         }
     }
 
-    /// Whether the token is known to read every instance of a service, or with `None` of all services, in every datacenter.
+    /// Whether the token is known to read every instance of a service, or with `None` of all
+    /// services, in every datacenter.
     pub fn reads_everywhere(&self, service: Option<&str>) -> bool {
         let Self::Valid(all) = self else { return false };
-        [&all.here, &all.others].into_iter().chain(all.named.values()).all(|authorizer| {
-            let reads = |name| authorizer.service(name, Access::Read);
-            authorizer.can_read_all(Kind::Node) && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
-        })
+        [&all.here, &all.others]
+            .into_iter()
+            .chain(all.named.values())
+            .all(|authorizer| {
+                let reads = |name| authorizer.service(name, Access::Read);
+                authorizer.can_read_all(Kind::Node)
+                    && service.map_or_else(|| authorizer.can_read_all(Kind::Service), reads)
+            })
     }
 }

@@ -72,7 +72,12 @@ impl Acls {
     /// Creates a resolver. `channel` leads to the servers of the local datacenter.
     pub fn new(channel: Channel, settings: Settings) -> Self {
         let recovery = recovery(&settings.node);
-        Self(Arc::new(Inner { channel, settings, recovery, cache: Mutex::default() }))
+        Self(Arc::new(Inner {
+            channel,
+            settings,
+            recovery,
+            cache: Mutex::default(),
+        }))
     }
 
     /// The agent's tokens.
@@ -95,15 +100,25 @@ impl Acls {
         {
             return Ok(inner.recovery.clone());
         }
-        self.lookup(secret, inner.settings.ttl).await.map(|known| known.identity)
+        self.lookup(secret, inner.settings.ttl)
+            .await
+            .map(|known| known.identity)
     }
 
-    /// The permissions with which a token reads this and other datacenters. The servers are asked if the cache is older than `max_age`, or
-    /// than its TTL.
-    pub async fn permissions(&self, secret: Option<&str>, max_age: Duration) -> Result<Permissions, AclError> {
+    /// The permissions with which a token reads this and other datacenters. The servers are asked
+    /// if the cache is older than `max_age`, or than its TTL.
+    pub async fn permissions(
+        &self,
+        secret: Option<&str>,
+        max_age: Duration,
+    ) -> Result<Permissions, AclError> {
         let max_age = max_age.min(self.0.settings.ttl);
         let here = self.lookup(secret, max_age).await?.token;
-        let elsewhere = if here.is_local() { self.lookup(None, max_age).await?.token } else { Arc::clone(&here) };
+        let elsewhere = if here.is_local() {
+            self.lookup(None, max_age).await?.token
+        } else {
+            Arc::clone(&here)
+        };
         Ok(Permissions { here, elsewhere })
     }
 
@@ -115,39 +130,73 @@ impl Acls {
             if entry.until.is_some_and(|until| until <= Instant::now()) {
                 return Err(AclError::NotFound);
             }
-            if entry.at.elapsed() < if entry.identity.is_ok() { max_age } else { UNKNOWN_TTL } {
+            if entry.at.elapsed()
+                < if entry.identity.is_ok() {
+                    max_age
+                } else {
+                    UNKNOWN_TTL
+                }
+            {
                 return entry.identity.clone();
             }
             before = entry.identity.clone().ok();
         }
 
         let late = || Err(Reason::Deadline.status("no server says in time what this token may do"));
-        match tokio::time::timeout(SERVER_TIMEOUT, self.resolve_at_servers(secret)).await.unwrap_or_else(|_| late()) {
+        match tokio::time::timeout(SERVER_TIMEOUT, self.resolve_at_servers(secret))
+            .await
+            .unwrap_or_else(|_| late())
+        {
             Ok(reply) => {
                 let now = Instant::now();
-                let until =
-                    (reply.expires_in_ms > 0).then(|| now.checked_add(Duration::from_millis(reply.expires_in_ms)));
+                let until = (reply.expires_in_ms > 0)
+                    .then(|| now.checked_add(Duration::from_millis(reply.expires_in_ms)));
                 let identity = self.identify(reply, before);
-                self.remember(key, CacheEntry { identity: identity.clone(), at: now, until: until.flatten() });
+                self.remember(
+                    key,
+                    CacheEntry {
+                        identity: identity.clone(),
+                        at: now,
+                        until: until.flatten(),
+                    },
+                );
                 identity
             }
             Err(status) if Reason::from_status(&status) == Reason::Denied => {
-                let reason =
-                    if is_acl_not_bootstrapped(&status) { AclError::NotBootstrapped } else { AclError::NotFound };
-                self.remember(key, CacheEntry { identity: Err(reason.clone()), at: Instant::now(), until: None });
+                let reason = if is_acl_not_bootstrapped(&status) {
+                    AclError::NotBootstrapped
+                } else {
+                    AclError::NotFound
+                };
+                self.remember(
+                    key,
+                    CacheEntry {
+                        identity: Err(reason.clone()),
+                        at: Instant::now(),
+                        until: None,
+                    },
+                );
                 Err(reason)
             }
             // No server answered.
             Err(status) => {
-                let holds =
-                    |entry: &&CacheEntry| settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl;
-                let cached = self.cache().get(&key).filter(holds).and_then(|entry| entry.identity.clone().ok());
-                cached.ok_or_else(|| AclError::Unanswered(Reason::from_status(&status), status.message().to_owned()))
+                let holds = |entry: &&CacheEntry| {
+                    settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl
+                };
+                let cached = self
+                    .cache()
+                    .get(&key)
+                    .filter(holds)
+                    .and_then(|entry| entry.identity.clone().ok());
+                cached.ok_or_else(|| {
+                    AclError::Unanswered(Reason::from_status(&status), status.message().to_owned())
+                })
             }
         }
     }
 
-    /// Completes when a token is revoked or changed, as soon as the agent notices: when its cache entry expires, at the latest.
+    /// Completes when a token is revoked or changed, as soon as the agent notices: when its cache
+    /// entry expires, at the latest.
     pub async fn revoked(&self, secret: Option<&str>, was: &TokenIdentity) {
         loop {
             let until = self.cache().get(&key(secret)).and_then(|entry| entry.until);
@@ -163,25 +212,46 @@ impl Acls {
 
     /// The primary datacenter, which may have been moved; `None`: no server says.
     pub async fn primary(&self) -> Option<String> {
-        let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
+        let meta = Meta {
+            consistency: Consistency::Stale,
+            ..Meta::default()
+        };
         let mut client = AclClient::new(self.0.channel.clone());
         let call = client.replication(meta.request(ReplicationRequest {}));
-        let reply = tokio::time::timeout(SERVER_TIMEOUT, call).await.ok()?.ok()?.into_inner();
+        let reply = tokio::time::timeout(SERVER_TIMEOUT, call)
+            .await
+            .ok()?
+            .ok()?
+            .into_inner();
         Some(reply.primary).filter(|name| !name.is_empty())
     }
 
     async fn resolve_at_servers(&self, secret: Option<&str>) -> Result<ResolveReply, Status> {
-        let meta = Meta { token: secret.map(str::to_owned), consistency: Consistency::Stale, ..Meta::default() };
+        let meta = Meta {
+            token: secret.map(str::to_owned),
+            consistency: Consistency::Stale,
+            ..Meta::default()
+        };
         let mut client = AclClient::new(self.0.channel.clone());
-        match client.resolve(meta.request(ResolveRequest::default())).await {
+        match client
+            .resolve(meta.request(ResolveRequest::default()))
+            .await
+        {
             // A follower may not have a new token yet.
             Err(status) if Reason::from_status(&status) == Reason::Denied => {
-                // If it was deleted instead, the cache must not stand in for a leader that does not answer.
+                // If it was deleted instead, the cache must not stand in for a leader that does not
+                // answer.
                 if !is_acl_not_bootstrapped(&status) {
                     self.cache().remove(&key(secret));
                 }
-                let meta = Meta { consistency: Consistency::Default, ..meta };
-                client.resolve(meta.request(ResolveRequest::default())).await.map(tonic::Response::into_inner)
+                let meta = Meta {
+                    consistency: Consistency::Default,
+                    ..meta
+                };
+                client
+                    .resolve(meta.request(ResolveRequest::default()))
+                    .await
+                    .map(tonic::Response::into_inner)
             }
             answered => answered.map(tonic::Response::into_inner),
         }
@@ -201,8 +271,15 @@ impl Acls {
             tracing::error!(accessor = token.accessor(), %error, "cannot parse the rules of a token; refusing the token");
             AclError::NotFound
         })?;
-        let identity = TokenIdentity { accessor: token.accessor().to_owned(), local: token.is_local(), authorizer };
-        Ok(Known { identity: Arc::new(identity), token: Arc::new(token) })
+        let identity = TokenIdentity {
+            accessor: token.accessor().to_owned(),
+            local: token.is_local(),
+            authorizer,
+        };
+        Ok(Known {
+            identity: Arc::new(identity),
+            token: Arc::new(token),
+        })
     }
 
     fn remember(&self, key: [u8; 32], new: CacheEntry) {
@@ -215,7 +292,10 @@ impl Acls {
             if new.identity.is_err() {
                 return;
             }
-            let oldest = cache.iter().min_by_key(|(_, entry)| entry.at).map(|(key, _)| *key);
+            let oldest = cache
+                .iter()
+                .min_by_key(|(_, entry)| entry.at)
+                .map(|(key, _)| *key);
             oldest.and_then(|key| cache.remove(&key));
         }
         cache.insert(key, new);
@@ -229,8 +309,9 @@ mod tests {
     use causeway_proto::access::Access;
     use causeway_proto::acl::acl_server::{Acl, AclServer};
     use causeway_proto::acl::{
-        BootstrapRequest, DeleteReply, DeleteRequest, GetRequest, ItemReply, ItemsReply, ListRequest, LoginRequest,
-        LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest, Policy, ReplicationReply, SetRequest,
+        BootstrapRequest, DeleteReply, DeleteRequest, GetRequest, ItemReply, ItemsReply,
+        ListRequest, LoginRequest, LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest,
+        Policy, ReplicationReply, SetRequest,
     };
     use causeway_proto::rejection::acl_not_bootstrapped;
     use tonic::{Request, Response};
@@ -251,7 +332,10 @@ mod tests {
 
     #[tonic::async_trait]
     impl Acl for Fake {
-        async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveReply>, Status> {
+        async fn resolve(
+            &self,
+            request: Request<ResolveRequest>,
+        ) -> Result<Response<ResolveReply>, Status> {
             self.0.requests.fetch_add(1, Ordering::SeqCst);
             if self.0.down.load(Ordering::SeqCst) == 1 {
                 return Err(Reason::Unreachable.status("down"));
@@ -259,7 +343,11 @@ mod tests {
 
             let meta = Meta::read(request.metadata().as_ref());
             if self.0.down.load(Ordering::SeqCst) == DELETED_WITHOUT_LEADER {
-                let reason = if meta.consistency == Consistency::Stale { Reason::Denied } else { Reason::NoLeader };
+                let reason = if meta.consistency == Consistency::Stale {
+                    Reason::Denied
+                } else {
+                    Reason::NoLeader
+                };
                 return Err(reason.status(""));
             }
 
@@ -271,12 +359,18 @@ mod tests {
             };
             Ok(Response::new(ResolveReply {
                 enabled: true,
-                policies: vec![Policy { rules: rules.into(), ..Policy::default() }],
+                policies: vec![Policy {
+                    rules: rules.into(),
+                    ..Policy::default()
+                }],
                 ..ResolveReply::default()
             }))
         }
 
-        async fn bootstrap(&self, _: Request<BootstrapRequest>) -> Result<Response<ItemReply>, Status> {
+        async fn bootstrap(
+            &self,
+            _: Request<BootstrapRequest>,
+        ) -> Result<Response<ItemReply>, Status> {
             Err(Status::unimplemented(""))
         }
         async fn set(&self, _: Request<SetRequest>) -> Result<Response<ItemReply>, Status> {
@@ -300,10 +394,16 @@ mod tests {
         async fn logout(&self, _: Request<LogoutRequest>) -> Result<Response<LogoutReply>, Status> {
             Err(Status::unimplemented(""))
         }
-        async fn move_primary(&self, _: Request<MoveRequest>) -> Result<Response<MoveReply>, Status> {
+        async fn move_primary(
+            &self,
+            _: Request<MoveRequest>,
+        ) -> Result<Response<MoveReply>, Status> {
             Err(Status::unimplemented(""))
         }
-        async fn replication(&self, _: Request<ReplicationRequest>) -> Result<Response<ReplicationReply>, Status> {
+        async fn replication(
+            &self,
+            _: Request<ReplicationRequest>,
+        ) -> Result<Response<ReplicationReply>, Status> {
             Err(Status::unimplemented(""))
         }
     }
@@ -312,18 +412,40 @@ mod tests {
         let servers = Arc::new(Servers::default());
         let tokens = Tokens::default();
         tokens.set(TokenKind::Recovery, "mend");
-        let settings = Settings { datacenter: "dc1".into(), node: "n1".into(), down, ttl, tokens };
-        (Acls::new(Channel::new(AclServer::new(Fake(servers.clone()))), settings), servers)
+        let settings = Settings {
+            datacenter: "dc1".into(),
+            node: "n1".into(),
+            down,
+            ttl,
+            tokens,
+        };
+        (
+            Acls::new(
+                Channel::new(AclServer::new(Fake(servers.clone()))),
+                settings,
+            ),
+            servers,
+        )
     }
 
     #[tokio::test]
     async fn only_cached_tokens_work_while_the_servers_are_down() {
         let (acls, servers) = agent(DownPolicy::Extend, Duration::ZERO);
-        assert!(acls.resolve(Some("good")).await.unwrap().authorizer.agent("n1", Access::Write));
+        assert!(
+            acls.resolve(Some("good"))
+                .await
+                .unwrap()
+                .authorizer
+                .agent("n1", Access::Write)
+        );
         servers.down.store(1, Ordering::SeqCst);
         assert!(acls.resolve(Some("good")).await.is_ok());
         let unanswered = Err(AclError::Unanswered(Reason::Unreachable, "down".into()));
-        assert_eq!(acls.resolve(Some("made up")).await, unanswered, "at the first request, too");
+        assert_eq!(
+            acls.resolve(Some("made up")).await,
+            unanswered,
+            "at the first request, too"
+        );
         let (acls, servers) = agent(DownPolicy::Deny, Duration::ZERO);
         assert!(acls.resolve(Some("good")).await.is_ok());
         servers.down.store(1, Ordering::SeqCst);
@@ -342,7 +464,10 @@ mod tests {
     async fn a_token_that_came_before_the_first_one_is_told_so() {
         let (acls, _) = agent(DownPolicy::Extend, Duration::from_secs(30));
         for _ in 0..2 {
-            assert_eq!(acls.resolve(Some("early")).await, Err(AclError::NotBootstrapped));
+            assert_eq!(
+                acls.resolve(Some("early")).await,
+                Err(AclError::NotBootstrapped)
+            );
         }
         assert_eq!(acls.resolve(Some("made up")).await, Err(AclError::NotFound));
     }
@@ -364,7 +489,14 @@ mod tests {
         for n in 0..=MAX_TOKENS {
             let mut key = [0; 32];
             key[..8].copy_from_slice(&n.to_be_bytes());
-            acls.remember(key, CacheEntry { identity: Ok(identity.clone()), at: Instant::now(), until: None });
+            acls.remember(
+                key,
+                CacheEntry {
+                    identity: Ok(identity.clone()),
+                    at: Instant::now(),
+                    until: None,
+                },
+            );
         }
         let before = servers.requests.load(Ordering::SeqCst);
         for _ in 0..10 {
@@ -380,7 +512,11 @@ mod tests {
         servers.down.store(1, Ordering::SeqCst);
         let identity = acls.resolve(Some("mend")).await.unwrap();
         let may = &identity.authorizer;
-        assert!(may.agent("n1", Access::Write) && !may.agent("n2", Access::Read) && may.node("n2", Access::Read));
+        assert!(
+            may.agent("n1", Access::Write)
+                && !may.agent("n2", Access::Read)
+                && may.node("n2", Access::Read)
+        );
         assert!(!may.key("a", Access::Read) && !may.operator(Access::Read));
     }
 }

@@ -1,4 +1,5 @@
-//! Checks inside a container, through Docker's API on its Unix socket. The runner enforces the timeout.
+//! Checks inside a container, through Docker's API on its Unix socket. The runner enforces the
+//! timeout.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +23,10 @@ const DEFAULT_SHELL: &str = "/bin/sh";
 #[derive(Debug, thiserror::Error)]
 enum DockerError {
     #[error("Cannot connect to the Docker daemon at unix://{}: {source}; is it running?", .socket.display())]
-    Connect { socket: PathBuf, source: std::io::Error },
+    Connect {
+        socket: PathBuf,
+        source: std::io::Error,
+    },
     #[error("{0:?} is no container id")]
     InvalidId(String),
     #[error("create exec failed for unknown container {0:?}")]
@@ -30,7 +34,11 @@ enum DockerError {
     #[error("create exec failed since container {0:?} is paused or stopped")]
     NotRunning(String),
     #[error("create exec failed for container {container:?} with status {status}: {text}")]
-    Create { container: String, status: u16, text: String },
+    Create {
+        container: String,
+        status: u16,
+        text: String,
+    },
     #[error("start exec failed for container {container:?} with status {status}")]
     Start { container: String, status: u16 },
     #[error("inspect exec failed for container {container:?} with status {status}")]
@@ -45,7 +53,13 @@ enum DockerError {
 }
 
 /// Runs the check. Exit status 0 is passing, 1 a warning, anything else critical.
-pub(super) async fn run(socket: &Path, container: &str, shell: &str, script: &ScriptCheck, limit: usize) -> Outcome {
+pub(super) async fn run(
+    socket: &Path,
+    container: &str,
+    shell: &str,
+    script: &ScriptCheck,
+    limit: usize,
+) -> Outcome {
     match exec(socket, container, shell, script, limit).await {
         Ok((code, output)) => {
             let status = match code {
@@ -66,15 +80,24 @@ async fn exec(
     script: &ScriptCheck,
     limit: usize,
 ) -> Result<(i64, String), DockerError> {
-    let shell = if shell.is_empty() { DEFAULT_SHELL } else { shell };
+    let shell = if shell.is_empty() {
+        DEFAULT_SHELL
+    } else {
+        shell
+    };
     let command = match script {
         ScriptCheck::Args(args) => args.clone(),
         ScriptCheck::Shell(line) => vec![shell.to_owned(), "-c".to_owned(), line.clone()],
     };
     let create = docker::create(&command);
-    let (code, text) =
-        call(socket, Method::POST, &format!("/containers/{}/exec", name(container)?), create, MAX_API_RESPONSE_BYTES)
-            .await?;
+    let (code, text) = call(
+        socket,
+        Method::POST,
+        &format!("/containers/{}/exec", name(container)?),
+        create,
+        MAX_API_RESPONSE_BYTES,
+    )
+    .await?;
     match code {
         StatusCode::CREATED => {}
         StatusCode::NOT_FOUND => return Err(DockerError::UnknownContainer(container.to_owned())),
@@ -91,18 +114,37 @@ async fn exec(
     }
 
     let id = docker::id(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
-    let (code, output) =
-        call(socket, Method::POST, &format!("/exec/{}/start", name(&id)?), docker::START.to_owned(), limit).await?;
+    let (code, output) = call(
+        socket,
+        Method::POST,
+        &format!("/exec/{}/start", name(&id)?),
+        docker::START.to_owned(),
+        limit,
+    )
+    .await?;
     if code != StatusCode::OK {
-        return Err(DockerError::Start { container: container.to_owned(), status: code.as_u16() });
+        return Err(DockerError::Start {
+            container: container.to_owned(),
+            status: code.as_u16(),
+        });
     }
 
-    let (code, text) =
-        call(socket, Method::GET, &format!("/exec/{}/json", name(&id)?), String::new(), MAX_API_RESPONSE_BYTES).await?;
+    let (code, text) = call(
+        socket,
+        Method::GET,
+        &format!("/exec/{}/json", name(&id)?),
+        String::new(),
+        MAX_API_RESPONSE_BYTES,
+    )
+    .await?;
     if code != StatusCode::OK {
-        return Err(DockerError::Inspect { container: container.to_owned(), status: code.as_u16() });
+        return Err(DockerError::Inspect {
+            container: container.to_owned(),
+            status: code.as_u16(),
+        });
     }
-    let exit = docker::exit_code(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
+    let exit =
+        docker::exit_code(&text.text()).map_err(|error| DockerError::Response(error.into()))?;
     Ok((exit, output.captured()))
 }
 
@@ -125,7 +167,10 @@ async fn call(
 ) -> Result<(StatusCode, Tail), DockerError> {
     let io = UnixStream::connect(socket)
         .await
-        .map_err(|source| DockerError::Connect { socket: socket.to_owned(), source })?;
+        .map_err(|source| DockerError::Connect {
+            socket: socket.to_owned(),
+            source,
+        })?;
     let request = Request::builder()
         .method(method)
         .uri(path)
@@ -151,36 +196,44 @@ mod tests {
 
     use super::*;
 
-    /// A Docker daemon with one container, `web`. `Cmd` is its output, and the length determines the exit code.
+    /// A Docker daemon with one container, `web`. `Cmd` is its output, and the length determines
+    /// the exit code.
     fn daemon(socket: &Path) {
         let listener = UnixListener::bind(socket).unwrap();
         let command = Arc::new(Mutex::new(Vec::<String>::new()));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let command = command.clone();
-                let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-                    let command = command.clone();
-                    async move {
-                        let path = request.uri().path().to_owned();
-                        let body = request.into_body().collect().await.unwrap().to_bytes();
-                        let (code, text) = match path.as_str() {
-                            "/containers/web/exec" => {
-                                let exec_config: Value = serde_json::from_slice(&body).unwrap();
-                                *command.lock().unwrap() = serde_json::from_value(exec_config["Cmd"].clone()).unwrap();
-                                (201, r#"{"Id":"e1"}"#.to_owned())
-                            }
-                            "/exec/e1/start" => (200, command.lock().unwrap().join(" ")),
-                            "/exec/e1/json" => {
-                                (200, json!({"ExitCode": command.lock().unwrap().len() - 1}).to_string())
-                            }
-                            _ => (404, r#"{"message":"No such container"}"#.to_owned()),
-                        };
-                        let response = http::Response::builder().status(code).body(Full::<Bytes>::from(text));
-                        Ok::<_, Infallible>(response.unwrap())
-                    }
-                });
+                let service =
+                    hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+                        let command = command.clone();
+                        async move {
+                            let path = request.uri().path().to_owned();
+                            let body = request.into_body().collect().await.unwrap().to_bytes();
+                            let (code, text) = match path.as_str() {
+                                "/containers/web/exec" => {
+                                    let exec_config: Value = serde_json::from_slice(&body).unwrap();
+                                    *command.lock().unwrap() =
+                                        serde_json::from_value(exec_config["Cmd"].clone()).unwrap();
+                                    (201, r#"{"Id":"e1"}"#.to_owned())
+                                }
+                                "/exec/e1/start" => (200, command.lock().unwrap().join(" ")),
+                                "/exec/e1/json" => (
+                                    200,
+                                    json!({"ExitCode": command.lock().unwrap().len() - 1})
+                                        .to_string(),
+                                ),
+                                _ => (404, r#"{"message":"No such container"}"#.to_owned()),
+                            };
+                            let response = http::Response::builder()
+                                .status(code)
+                                .body(Full::<Bytes>::from(text));
+                            Ok::<_, Infallible>(response.unwrap())
+                        }
+                    });
                 tokio::spawn(
-                    hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service),
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(stream), service),
                 );
             }
         });
@@ -190,19 +243,40 @@ mod tests {
     async fn programs_run_inside_containers() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
-        let args = |list: &[&str]| ScriptCheck::Args(list.iter().map(|s| (*s).to_owned()).collect());
+        let args =
+            |list: &[&str]| ScriptCheck::Args(list.iter().map(|s| (*s).to_owned()).collect());
         let missing = run(&socket, "web", "", &args(&["a"]), 4096).await;
-        assert!(missing.output.starts_with("Cannot connect to the Docker daemon"), "{missing:?}");
+        assert!(
+            missing
+                .output
+                .starts_with("Cannot connect to the Docker daemon"),
+            "{missing:?}"
+        );
         daemon(&socket);
         for (script, status, output) in [
             (args(&["a"]), Status::Passing, "a"),
             (args(&["a", "b"]), Status::Warning, "a b"),
-            (ScriptCheck::Shell("x y".into()), Status::Critical, "/bin/bash -c x y"),
+            (
+                ScriptCheck::Shell("x y".into()),
+                Status::Critical,
+                "/bin/bash -c x y",
+            ),
         ] {
-            assert_eq!(run(&socket, "web", "/bin/bash", &script, 4096).await, Outcome::new(status, output));
+            assert_eq!(
+                run(&socket, "web", "/bin/bash", &script, 4096).await,
+                Outcome::new(status, output)
+            );
         }
         let unknown = run(&socket, "db", "", &args(&["a"]), 4096).await;
-        assert_eq!(unknown, Outcome::critical("create exec failed for unknown container \"db\""));
-        assert!(run(&socket, "../exec", "", &args(&["a"]), 4096).await.output.contains("no container id"));
+        assert_eq!(
+            unknown,
+            Outcome::critical("create exec failed for unknown container \"db\"")
+        );
+        assert!(
+            run(&socket, "../exec", "", &args(&["a"]), 4096)
+                .await
+                .output
+                .contains("no container id")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Errors of checks that use the network. Their texts become the output of the check, and follow Go's where Consul has one.
+//! Errors of checks that use the network. Their texts become the output of the check, and follow
+//! Go's where Consul has one.
 
 use std::io;
 
@@ -25,14 +26,19 @@ pub(super) enum ConnectError {
 
 impl ConnectError {
     pub(super) fn dial(address: &str, source: io::Error) -> Self {
-        Self::Dial { address: address.to_owned(), source }
+        Self::Dial {
+            address: address.to_owned(),
+            source,
+        }
     }
 }
 
 /// Error of a failed connection, in Go's wording.
 fn dial_error(address: &str, error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => format!("dial tcp {address}: connect: connection refused"),
+        io::ErrorKind::ConnectionRefused => {
+            format!("dial tcp {address}: connect: connection refused")
+        }
         _ => format!("dial tcp {address}: {error}"),
     }
 }

@@ -29,7 +29,10 @@ const SERVING: i32 = 1;
 #[derive(Debug, thiserror::Error)]
 enum GrpcError {
     #[error("{address:?}: {source}")]
-    Address { address: String, source: tonic::transport::Error },
+    Address {
+        address: String,
+        source: tonic::transport::Error,
+    },
     #[error(transparent)]
     ServerName(#[from] ServerNameError),
     #[error("{}", with_causes(.0))]
@@ -56,9 +59,17 @@ pub(super) async fn run(target: &str, with: &CheckTls, tls: &Tls) -> Outcome {
     }
 }
 
-async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls)>) -> Result<i32, GrpcError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|source| GrpcError::Address { address: address.to_owned(), source })?;
+async fn query_health(
+    address: &str,
+    service: &str,
+    tls: Option<(&Tls, &CheckTls)>,
+) -> Result<i32, GrpcError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|source| {
+        GrpcError::Address {
+            address: address.to_owned(),
+            source,
+        }
+    })?;
     let channel: Channel = match tls {
         None => endpoint.connect().await.map_err(GrpcError::Transport)?,
         Some((tls, with)) => {
@@ -74,7 +85,10 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
                     connector.connect(name, tcp).await.map(TokioIo::new)
                 }
             });
-            endpoint.connect_with_connector(connect).await.map_err(GrpcError::Transport)?
+            endpoint
+                .connect_with_connector(connect)
+                .await
+                .map_err(GrpcError::Transport)?
         }
     };
 
@@ -82,7 +96,9 @@ async fn query_health(address: &str, service: &str, tls: Option<(&Tls, &CheckTls
     client.ready().await.map_err(GrpcError::Transport)?;
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = tonic_prost::ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
-    let request = tonic::Request::new(HealthCheckRequest { service: service.to_owned() });
+    let request = tonic::Request::new(HealthCheckRequest {
+        service: service.to_owned(),
+    });
     match client.unary(request, path, codec).await {
         Ok(response) => Ok(response.into_inner().status),
         Err(status) => Err(GrpcError::Status(status)),
@@ -118,18 +134,25 @@ mod tests {
     async fn server(status: u8) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| async move {
-            assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
-            let body = request.into_body().collect().await.unwrap().to_bytes();
-            let health_request = HealthCheckRequest::decode(&body[5..]).unwrap();
-            let answer = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, status]));
-            let mut trailers = http::HeaderMap::new();
-            let code = if health_request.service == "web" { "0" } else { "5" };
-            trailers.insert("grpc-status", code.parse().unwrap());
-            let answer = answer.with_trailers(async move { Some(Ok::<_, Infallible>(trailers)) });
-            let response = http::Response::builder().header("content-type", "application/grpc");
-            Ok::<_, Infallible>(response.body(answer).unwrap())
-        });
+        let service = hyper::service::service_fn(
+            move |request: http::Request<hyper::body::Incoming>| async move {
+                assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+                let body = request.into_body().collect().await.unwrap().to_bytes();
+                let health_request = HealthCheckRequest::decode(&body[5..]).unwrap();
+                let answer = Full::new(Bytes::from(vec![0, 0, 0, 0, 2, 8, status]));
+                let mut trailers = http::HeaderMap::new();
+                let code = if health_request.service == "web" {
+                    "0"
+                } else {
+                    "5"
+                };
+                trailers.insert("grpc-status", code.parse().unwrap());
+                let answer =
+                    answer.with_trailers(async move { Some(Ok::<_, Infallible>(trailers)) });
+                let response = http::Response::builder().header("content-type", "application/grpc");
+                Ok::<_, Infallible>(response.body(answer).unwrap())
+            },
+        );
 
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -143,13 +166,30 @@ mod tests {
     #[tokio::test]
     async fn statuses() {
         let tls = Tls::new(&[]).unwrap();
-        for (answer, status) in [(1, Status::Passing), (2, Status::Critical), (3, Status::Critical)] {
+        for (answer, status) in [
+            (1, Status::Passing),
+            (2, Status::Critical),
+            (3, Status::Critical),
+        ] {
             let addr = server(answer).await;
             let outcome = run(&format!("{addr}/web"), &CheckTls::default(), &tls).await;
             assert_eq!(outcome.status, status, "{}", outcome.output);
-            assert_eq!(run(&addr.to_string(), &CheckTls::default(), &tls).await.status, Status::Critical);
+            assert_eq!(
+                run(&addr.to_string(), &CheckTls::default(), &tls)
+                    .await
+                    .status,
+                Status::Critical
+            );
         }
-        assert_eq!(run("127.0.0.1:1/web", &CheckTls::default(), &tls).await.status, Status::Critical);
-        assert_eq!(run("no address", &CheckTls::default(), &tls).await.status, Status::Critical);
+        assert_eq!(
+            run("127.0.0.1:1/web", &CheckTls::default(), &tls)
+                .await
+                .status,
+            Status::Critical
+        );
+        assert_eq!(
+            run("no address", &CheckTls::default(), &tls).await.status,
+            Status::Critical
+        );
     }
 }

@@ -38,13 +38,23 @@ pub(super) async fn run(address: &str, tls: Option<(&Tls, bool)>, name: &str) ->
     }
 }
 
-async fn connect_and_ping(address: &str, tls: Option<(&Tls, bool)>, name: &str) -> Result<(), PingError> {
-    let tcp = TcpStream::connect(address).await.map_err(|e| ConnectError::dial(address, e))?;
+async fn connect_and_ping(
+    address: &str,
+    tls: Option<(&Tls, bool)>,
+    name: &str,
+) -> Result<(), PingError> {
+    let tcp = TcpStream::connect(address)
+        .await
+        .map_err(|e| ConnectError::dial(address, e))?;
     match tls {
         None => ping(tcp).await.map_err(PingError::Io),
         Some((tls, skip_verify)) => {
             let name = tls.server_name(name, address).map_err(ConnectError::from)?;
-            let io = tls.connector(skip_verify, true).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
+            let io = tls
+                .connector(skip_verify, true)
+                .connect(name, tcp)
+                .await
+                .map_err(ConnectError::Handshake)?;
             ping(io).await.map_err(PingError::Io)
         }
     }
@@ -111,24 +121,38 @@ mod tests {
                 Ok::<_, Infallible>(http::Response::new(Full::<Bytes>::default()))
             });
             let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            let _ = connection.serve_connection(TokioIo::new(stream), service).await;
+            let _ = connection
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         };
         let (outcome, ()) = tokio::join!(run(&address, None, ""), server);
-        assert_eq!(outcome, Outcome::new(Status::Passing, "HTTP2 ping was successful"));
+        assert_eq!(
+            outcome,
+            Outcome::new(Status::Passing, "HTTP2 ping was successful")
+        );
 
         // An HTTP/1 server answers with text.
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
+            stream
+                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .await
+                .unwrap();
         };
         let (outcome, ()) = tokio::join!(run(&address, None, ""), server);
-        assert_eq!(outcome, Outcome::critical("HTTP2 ping failed: the answer is not HTTP/2"));
+        assert_eq!(
+            outcome,
+            Outcome::critical("HTTP2 ping failed: the answer is not HTTP/2")
+        );
 
         // Bound without listening. A closed listener may live on in a child of another test.
         let refuses = tokio::net::TcpSocket::new_v4().unwrap();
         refuses.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = refuses.local_addr().unwrap().to_string();
         let outcome = run(&address, None, "").await;
-        assert_eq!(outcome.output, format!("HTTP2 ping failed: dial tcp {address}: connect: connection refused"));
+        assert_eq!(
+            outcome.output,
+            format!("HTTP2 ping failed: dial tcp {address}: connect: connection refused")
+        );
     }
 }

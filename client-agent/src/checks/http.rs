@@ -24,7 +24,10 @@ const MAX_BODY_BYTES: u64 = 16 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HttpError {
     #[error("parse {url:?}: {source}")]
-    Url { url: String, source: http::uri::InvalidUri },
+    Url {
+        url: String,
+        source: http::uri::InvalidUri,
+    },
     #[error("unsupported protocol scheme {0:?}")]
     Scheme(String),
     #[error("no Host in request URL")]
@@ -32,9 +35,15 @@ pub(super) enum HttpError {
     #[error("invalid method {0:?}")]
     Method(String),
     #[error("path {path:?}: {source}")]
-    Path { path: String, source: http::uri::InvalidUri },
+    Path {
+        path: String,
+        source: http::uri::InvalidUri,
+    },
     #[error("host {host:?}: {source}")]
-    Host { host: String, source: header::InvalidHeaderValue },
+    Host {
+        host: String,
+        source: header::InvalidHeaderValue,
+    },
     #[error("invalid header field name {0:?}")]
     HeaderName(String),
     /// Holds the name of the header, since its value may be a secret.
@@ -62,32 +71,51 @@ struct Target {
 }
 
 fn target(url: &str) -> Result<Target, HttpError> {
-    let uri: Uri = url.parse().map_err(|source| HttpError::Url { url: redact::url(url), source })?;
+    let uri: Uri = url.parse().map_err(|source| HttpError::Url {
+        url: redact::url(url),
+        source,
+    })?;
     let https = match uri.scheme_str() {
         Some("http") => false,
         Some("https") => true,
         other => return Err(HttpError::Scheme(other.unwrap_or_default().to_owned())),
     };
-    let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
+    let authority = uri
+        .authority()
+        .map(http::uri::Authority::as_str)
+        .unwrap_or_default();
     let (user, authority) = match authority.rsplit_once('@') {
         Some((user, rest)) => (Some(user.to_owned()), rest.to_owned()),
         None => (None, authority.to_owned()),
     };
-    let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']').to_owned();
+    let host = uri
+        .host()
+        .unwrap_or_default()
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .to_owned();
     if host.is_empty() {
         return Err(HttpError::NoHost);
     }
     let port = uri.port_u16().unwrap_or(if https { 443 } else { 80 });
     let path = uri.path_and_query().map_or("/", |p| p.as_str()).to_owned();
-    Ok(Target { https, host, port, authority, user, path })
+    Ok(Target {
+        https,
+        host,
+        port,
+        authority,
+        user,
+        path,
+    })
 }
 
 /// Resolves a `Location` header relative to a URL.
 fn follow(from: &Target, location: &str) -> String {
     let scheme = if from.https { "https" } else { "http" };
     // A path or query may contain another URL.
-    let is_absolute =
-        location.split_once("://").is_some_and(|(scheme, _)| scheme.bytes().all(|b| b.is_ascii_alphanumeric()));
+    let is_absolute = location
+        .split_once("://")
+        .is_some_and(|(scheme, _)| scheme.bytes().all(|b| b.is_ascii_alphanumeric()));
     if is_absolute {
         location.to_owned()
     } else if location.starts_with("//") {
@@ -109,7 +137,11 @@ pub(super) struct Answer {
 
 /// Sends the request. 2xx is passing, 429 a warning, anything else critical.
 pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
-    let method = if check.method.is_empty() { Method::GET.as_str() } else { &check.method };
+    let method = if check.method.is_empty() {
+        Method::GET.as_str()
+    } else {
+        &check.method
+    };
     let url = redact::url(&check.url);
     match fetch(check, method, limit, tls).await {
         Err(error) => Outcome::critical(format!("{} {url:?}: {error}", go_method(method))),
@@ -121,7 +153,10 @@ pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
             };
             let reason = answer.status.canonical_reason().unwrap_or_default();
             let code = answer.status.as_u16();
-            let output = format!("HTTP {method} {url}: {code} {reason} Output: {}", answer.output.text());
+            let output = format!(
+                "HTTP {method} {url}: {code} {reason} Output: {}",
+                answer.output.text()
+            );
             Outcome::new(status, output)
         }
     }
@@ -129,7 +164,11 @@ pub(crate) async fn run(check: &HttpCheck, limit: usize, tls: &Tls) -> Outcome {
 
 /// Output of a check that timed out.
 pub(crate) fn timed_out(check: &HttpCheck) -> String {
-    let method = if check.method.is_empty() { "GET" } else { &check.method };
+    let method = if check.method.is_empty() {
+        "GET"
+    } else {
+        &check.method
+    };
     format!(
         "{} {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
         go_method(method),
@@ -137,8 +176,14 @@ pub(crate) fn timed_out(check: &HttpCheck) -> String {
     )
 }
 
-async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Result<Answer, HttpError> {
-    let mut method = Method::from_bytes(method.as_bytes()).map_err(|_| HttpError::Method(method.to_owned()))?;
+async fn fetch(
+    check: &HttpCheck,
+    method: &str,
+    limit: usize,
+    tls: &Tls,
+) -> Result<Answer, HttpError> {
+    let mut method =
+        Method::from_bytes(method.as_bytes()).map_err(|_| HttpError::Method(method.to_owned()))?;
     let mut body = Bytes::from(check.body.clone());
     let mut to = target(&check.url)?;
     let first = (to.host.clone(), to.port);
@@ -147,7 +192,11 @@ async fn fetch(check: &HttpCheck, method: &str, limit: usize, tls: &Tls) -> Resu
         let trusted = (to.host.clone(), to.port) == first;
         let request = request(check, &method, body.clone(), &to, trusted)?;
         let answer = exchange(&to, request, limit, tls, check).await?;
-        let Some(location) = answer.location.as_deref().filter(|_| !check.disable_redirects) else {
+        let Some(location) = answer
+            .location
+            .as_deref()
+            .filter(|_| !check.disable_redirects)
+        else {
             return Ok(answer);
         };
         match answer.status.as_u16() {
@@ -174,22 +223,41 @@ fn request(
 ) -> Result<Request<Full<Bytes>>, HttpError> {
     let mut request = Request::new(Full::new(body));
     *request.method_mut() = method.clone();
-    *request.uri_mut() = to.path.parse().map_err(|source| HttpError::Path { path: redact::url(&to.path), source })?;
+    *request.uri_mut() = to.path.parse().map_err(|source| HttpError::Path {
+        path: redact::url(&to.path),
+        source,
+    })?;
     let headers = request.headers_mut();
-    headers.insert(header::USER_AGENT, HeaderValue::from_static("Consul Health Check"));
-    headers.insert(header::ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));
+    headers.insert(
+        header::USER_AGENT,
+        HeaderValue::from_static("Consul Health Check"),
+    );
+    headers.insert(
+        header::ACCEPT,
+        HeaderValue::from_static("text/plain, text/*, */*"),
+    );
     headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
 
-    let host = HeaderValue::try_from(to.authority.as_str())
-        .map_err(|source| HttpError::Host { host: to.authority.clone(), source })?;
+    let host = HeaderValue::try_from(to.authority.as_str()).map_err(|source| HttpError::Host {
+        host: to.authority.clone(),
+        source,
+    })?;
     headers.insert(header::HOST, host);
     if let Some(user) = &to.user {
-        let value = format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(user));
-        headers.extend(HeaderValue::try_from(value).ok().map(|v| (header::AUTHORIZATION, v)));
+        let value = format!(
+            "Basic {}",
+            base64::engine::general_purpose::STANDARD.encode(user)
+        );
+        headers.extend(
+            HeaderValue::try_from(value)
+                .ok()
+                .map(|v| (header::AUTHORIZATION, v)),
+        );
     }
 
     for (name, values) in &check.header {
-        let name = HeaderName::try_from(name.as_str()).map_err(|_| HttpError::HeaderName(name.clone()))?;
+        let name =
+            HeaderName::try_from(name.as_str()).map_err(|_| HttpError::HeaderName(name.clone()))?;
         let secret = [header::AUTHORIZATION, header::COOKIE, header::HOST].contains(&name);
         if secret && !trusted {
             continue;
@@ -197,7 +265,10 @@ fn request(
         headers.remove(&name);
         for value in values {
             let value = HeaderValue::try_from(value.as_str());
-            headers.append(&name, value.map_err(|_| HttpError::HeaderValue(name.to_string()))?);
+            headers.append(
+                &name,
+                value.map_err(|_| HttpError::HeaderValue(name.to_string()))?,
+            );
         }
     }
     Ok(request)
@@ -211,12 +282,20 @@ async fn exchange(
     check: &HttpCheck,
 ) -> Result<Answer, HttpError> {
     let shown = format!("{}:{}", to.host, to.port);
-    let tcp = TcpStream::connect((to.host.as_str(), to.port)).await.map_err(|e| ConnectError::dial(&shown, e))?;
+    let tcp = TcpStream::connect((to.host.as_str(), to.port))
+        .await
+        .map_err(|e| ConnectError::dial(&shown, e))?;
     if !to.https {
         return send_over(tcp, request, limit).await;
     }
-    let name = tls.server_name(&check.tls_server_name, &to.host).map_err(ConnectError::from)?;
-    let tls = tls.connector(check.tls_skip_verify, false).connect(name, tcp).await.map_err(ConnectError::Handshake)?;
+    let name = tls
+        .server_name(&check.tls_server_name, &to.host)
+        .map_err(ConnectError::from)?;
+    let tls = tls
+        .connector(check.tls_skip_verify, false)
+        .connect(name, tcp)
+        .await
+        .map_err(ConnectError::Handshake)?;
     send_over(tls, request, limit).await
 }
 
@@ -226,7 +305,9 @@ pub(super) async fn send_over(
     request: Request<Full<Bytes>>,
     limit: usize,
 ) -> Result<Answer, HttpError> {
-    let mut response = http1::request(io, request).await.map_err(HttpError::Exchange)?;
+    let mut response = http1::request(io, request)
+        .await
+        .map_err(HttpError::Exchange)?;
     let mut output = Tail::new(limit);
     while output.total() < MAX_BODY_BYTES
         && let Some(frame) = response.body_mut().frame().await
@@ -239,14 +320,25 @@ pub(super) async fn send_over(
             }
         }
     }
-    let location = response.headers().get(header::LOCATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
-    Ok(Answer { status: response.status(), location, output })
+    let location = response
+        .headers()
+        .get(header::LOCATION)
+        .and_then(|v| v.to_str().ok())
+        .map(str::to_owned);
+    Ok(Answer {
+        status: response.status(),
+        location,
+        output,
+    })
 }
 
 /// A method as in Go's errors: `Get`.
 fn go_method(method: &str) -> String {
     let mut chars = method.chars();
-    chars.next().map_or_else(|| "Get".to_owned(), |first| format!("{first}{}", chars.as_str().to_ascii_lowercase()))
+    chars.next().map_or_else(
+        || "Get".to_owned(),
+        |first| format!("{first}{}", chars.as_str().to_ascii_lowercase()),
+    )
 }
 
 #[cfg(test)]

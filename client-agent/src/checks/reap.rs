@@ -14,10 +14,14 @@ pub fn due(local: &Local, minimum: Duration, now: Instant) -> Vec<(String, Strin
     let mut due: Vec<_> = local
         .checks
         .values()
-        .filter(|c| !c.check.service_id.is_empty() && !c.definition.deregister_critical_service_after.is_zero())
+        .filter(|c| {
+            !c.check.service_id.is_empty()
+                && !c.definition.deregister_critical_service_after.is_zero()
+        })
         .filter(|c| {
             let after = c.definition.deregister_critical_service_after.max(minimum);
-            c.critical_since.is_some_and(|since| now.saturating_duration_since(since) >= after)
+            c.critical_since
+                .is_some_and(|since| now.saturating_duration_since(since) >= after)
         })
         .map(|c| (c.check.service_id.clone(), c.check.id.clone()))
         .collect();
@@ -46,19 +50,32 @@ mod tests {
                 deregister_critical_service_after: after * second,
                 ..CheckDefinition::default()
             };
-            let service = ServiceDefinition { name: id.into(), checks: vec![check], ..ServiceDefinition::default() };
+            let service = ServiceDefinition {
+                name: id.into(),
+                checks: vec![check],
+                ..ServiceDefinition::default()
+            };
             state.add_service(service, Source::Api, false, t0).unwrap();
         }
 
         let ids = |state: &State, s: u32| {
-            due(state.local(), MIN_CRITICAL_TIME, t0 + s * second).into_iter().map(|d| d.0).collect::<Vec<_>>()
+            due(state.local(), MIN_CRITICAL_TIME, t0 + s * second)
+                .into_iter()
+                .map(|d| d.0)
+                .collect::<Vec<_>>()
         };
         assert!(ids(&state, 59).is_empty(), "five seconds count as a minute");
         assert_eq!(ids(&state, 60), ["short"]);
         assert_eq!(ids(&state, 120), ["long", "short"]);
-        state.update_ttl("service:long", Status::Passing, "", t0 + 100 * second).unwrap();
+        state
+            .update_ttl("service:long", Status::Passing, "", t0 + 100 * second)
+            .unwrap();
         assert_eq!(ids(&state, 120), ["short"]);
-        assert_eq!(due(state.local(), 5 * second, t0 + 5 * second).len(), 1, "tests may set it lower");
+        assert_eq!(
+            due(state.local(), 5 * second, t0 + 5 * second).len(),
+            1,
+            "tests may set it lower"
+        );
     }
 
     #[test]
@@ -74,10 +91,17 @@ mod tests {
                 ..CheckDefinition::default()
             };
             let checks = ids.into_iter().map(check).collect();
-            let service = ServiceDefinition { name: name.into(), checks, ..ServiceDefinition::default() };
+            let service = ServiceDefinition {
+                name: name.into(),
+                checks,
+                ..ServiceDefinition::default()
+            };
             state.add_service(service, Source::Api, false, t0).unwrap();
         }
-        let due: Vec<_> = due(state.local(), second, t0 + second).into_iter().map(|(service, _)| service).collect();
+        let due: Vec<_> = due(state.local(), second, t0 + second)
+            .into_iter()
+            .map(|(service, _)| service)
+            .collect();
         assert_eq!(due, ["a", "b"]);
     }
 }

@@ -119,11 +119,16 @@ impl TlsInUse {
             None => Tls::new(&authorities),
             Some(own) => {
                 let read = |path: &PathBuf| {
-                    std::fs::read(path).map_err(|e| StartError(format!("{} cannot be read: {e}", path.display())))
+                    std::fs::read(path)
+                        .map_err(|e| StartError(format!("{} cannot be read: {e}", path.display())))
                 };
                 let cert = read(&own.cert)?;
                 let key = read(&own.key)?;
-                Tls::with_client_certificate(&authorities, Some((&cert, &key)), own.server_name.clone())
+                Tls::with_client_certificate(
+                    &authorities,
+                    Some((&cert, &key)),
+                    own.server_name.clone(),
+                )
             }
         };
         tls.map(StagedTls).map_err(|e| StartError(e.to_string()))
@@ -137,7 +142,11 @@ impl TlsInUse {
 
 impl Checks {
     /// Starts the runner, which ends with `stop` and kills its scripts. Reads the CAs' files first.
-    pub fn start(registry: Registry, settings: Settings, stop: CancellationToken) -> Result<Self, StartError> {
+    pub fn start(
+        registry: Registry,
+        settings: Settings,
+        stop: CancellationToken,
+    ) -> Result<Self, StartError> {
         let StagedTls(tls) = TlsInUse::read(&settings.ca_files, settings.agent_tls.as_ref())?;
         let tls = TlsInUse(Arc::new(ArcSwap::from_pointee(tls)));
         let runner = Runner {
@@ -152,13 +161,20 @@ impl Checks {
             settings,
             schedule: Schedule::default(),
             running: JoinSet::new(),
-            job: jobs::job("checks", "runs this agent's checks; queue: those under way, each once at a time", 0),
+            job: jobs::job(
+                "checks",
+                "runs this agent's checks; queue: those under way, each once at a time",
+                0,
+            ),
             runs: HashMap::new(),
             waiting: HashMap::new(),
             aliases: Vec::new(),
             rng: rand::make_rng(),
         };
-        Ok(Self { task: tokio::spawn(runner.run(stop)), tls })
+        Ok(Self {
+            task: tokio::spawn(runner.run(stop)),
+            tls,
+        })
     }
 
     /// The TLS configuration, for changes.
@@ -217,7 +233,8 @@ impl Runner {
             changed.borrow_and_update();
             let local = self.registry.snapshot();
             if definitions.is_none() {
-                self.schedule.start(&local, Instant::now().into_std(), &mut self.rng);
+                self.schedule
+                    .start(&local, Instant::now().into_std(), &mut self.rng);
             }
             if definitions != Some(local.definitions) {
                 definitions = Some(local.definitions);
@@ -231,7 +248,10 @@ impl Runner {
             drop(local);
             self.start_due();
 
-            let wake = self.schedule.next_wakeup().map_or(reap_at, |at| Instant::from_std(at).min(reap_at));
+            let wake = self
+                .schedule
+                .next_wakeup()
+                .map_or(reap_at, |at| Instant::from_std(at).min(reap_at));
             tokio::select! {
                 () = stop.cancelled() => break,
                 change = changed.changed() => {
@@ -276,7 +296,9 @@ impl Runner {
             .checks
             .iter()
             .filter_map(|(id, check)| match &check.definition.kind {
-                CheckKind::Alias { node, service } if here(node) => Some((id.clone(), service.clone())),
+                CheckKind::Alias { node, service } if here(node) => {
+                    Some((id.clone(), service.clone()))
+                }
                 _ => None,
             })
             .collect();
@@ -300,7 +322,10 @@ impl Runner {
             if matches!(definition.kind, CheckKind::Ttl) {
                 let at = self.registry.expire_ttl(&run.id, now);
                 // Any later update extends the deadline to at least one TTL from now.
-                self.schedule.again(run, at.unwrap_or(now + definition.ttl.max(Duration::from_millis(1))));
+                self.schedule.again(
+                    run,
+                    at.unwrap_or(now + definition.ttl.max(Duration::from_millis(1))),
+                );
                 continue;
             }
             let slots = self.slots.clone();
@@ -319,16 +344,31 @@ impl Runner {
         let (id, outcome) = match done {
             Ok(done) => done,
             Err(error) if error.is_cancelled() => (error.id(), Outcome::critical("stopped")),
-            Err(error) => (error.id(), Outcome::critical("the check failed inside the agent; see the agent's log")),
+            Err(error) => (
+                error.id(),
+                Outcome::critical("the check failed inside the agent; see the agent's log"),
+            ),
         };
-        let Some((run, _)) = self.runs.remove(&id) else { return };
+        let Some((run, _)) = self.runs.remove(&id) else {
+            return;
+        };
         self.job.record_success(Instant::now().into_std());
         self.job.set_queue_len(self.runs.len() as u64);
 
         let check_id = run.id.clone();
         let is_awaited = self.waiting.contains_key(&check_id);
-        let result = (outcome.status, if is_awaited { outcome.output.clone() } else { String::new() });
-        match self.schedule.finished(run, outcome, Instant::now().into_std()) {
+        let result = (
+            outcome.status,
+            if is_awaited {
+                outcome.output.clone()
+            } else {
+                String::new()
+            },
+        );
+        match self
+            .schedule
+            .finished(run, outcome, Instant::now().into_std())
+        {
             CheckUpdate::Tell(outcome) => self.report(&check_id, &outcome),
             CheckUpdate::Wait => {}
             // A run of the new definition follows.
@@ -343,11 +383,17 @@ impl Runner {
 
     fn report(&self, id: &str, outcome: &Outcome) {
         // Fails only if the check was removed just now.
-        let _ = self.registry.set_status(id, outcome.status, &outcome.output);
+        let _ = self
+            .registry
+            .set_status(id, outcome.status, &outcome.output);
     }
 
     async fn reap(&self) {
-        let due = reap::due(&self.registry.peek(), self.settings.reap_minimum, Instant::now().into_std());
+        let due = reap::due(
+            &self.registry.peek(),
+            self.settings.reap_minimum,
+            Instant::now().into_std(),
+        );
         for (service, check) in due {
             tracing::warn!(
                 service,
@@ -367,40 +413,68 @@ async fn next(requests: &mut Option<mpsc::Receiver<RunRequest>>) -> Option<RunRe
 
 async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
     let limit = output_limit(definition, context.output_max_size);
-    let default = if matches!(definition.kind, CheckKind::Script(_) | CheckKind::Docker { .. }) {
+    let default = if matches!(
+        definition.kind,
+        CheckKind::Script(_) | CheckKind::Docker { .. }
+    ) {
         DEFAULT_SCRIPT_TIMEOUT
     } else {
         DEFAULT_TIMEOUT
     };
-    let within = if definition.timeout.is_zero() { default } else { definition.timeout };
+    let within = if definition.timeout.is_zero() {
+        default
+    } else {
+        definition.timeout
+    };
     let in_use = context.tls.0.load_full();
     let (run, late): (_, String) = match &definition.kind {
         // Scripts handle their own timeout, since they have to kill processes and keep the output.
         CheckKind::Script(script) => return script::run(script, limit, within).await,
-        CheckKind::OsService { unit } => return os_service::run(os_service::SYSTEMCTL, unit, within).await,
+        CheckKind::OsService { unit } => {
+            return os_service::run(os_service::SYSTEMCTL, unit, within).await;
+        }
         // Most services do not answer an empty datagram.
         CheckKind::Udp { address } => {
-            return timeout(within, udp::run(address)).await.unwrap_or_else(|_| udp::silent(address));
+            return timeout(within, udp::run(address))
+                .await
+                .unwrap_or_else(|_| udp::silent(address));
         }
-        CheckKind::Tcp { address, tls } => {
-            (timeout(within, tcp::run(address, tls, &in_use)).await, tcp::dial_timeout(address))
-        }
+        CheckKind::Tcp { address, tls } => (
+            timeout(within, tcp::run(address, tls, &in_use)).await,
+            tcp::dial_timeout(address),
+        ),
         CheckKind::H2Ping { address, tls } => {
             let with = tls.enabled.then_some((&*in_use, tls.skip_verify));
             let run = h2ping::run(address, with, &tls.server_name);
-            (timeout(within, run).await, format!("HTTP2 ping failed: dial tcp {address}: i/o timeout"))
+            (
+                timeout(within, run).await,
+                format!("HTTP2 ping failed: dial tcp {address}: i/o timeout"),
+            )
         }
-        CheckKind::Docker { container, shell, script } => {
+        CheckKind::Docker {
+            container,
+            shell,
+            script,
+        } => {
             let run = docker::run(&context.docker, container, shell, script, limit);
             (
                 timeout(within, run).await,
-                format!("Timed out ({}) running check", causeway_util::duration::format(within)),
+                format!(
+                    "Timed out ({}) running check",
+                    causeway_util::duration::format(within)
+                ),
             )
         }
-        CheckKind::Http(check) => (timeout(within, http::run(check, limit, &in_use)).await, http::timed_out(check)),
+        CheckKind::Http(check) => (
+            timeout(within, http::run(check, limit, &in_use)).await,
+            http::timed_out(check),
+        ),
         CheckKind::Grpc { address, tls } => {
             let run = grpc::run(address, tls, &in_use);
-            (timeout(within, run).await, format!("gRPC check {address}: context deadline exceeded"))
+            (
+                timeout(within, run).await,
+                format!("gRPC check {address}: context deadline exceeded"),
+            )
         }
         CheckKind::Alias { node, service } => (
             timeout(within, remote_alias(node, service, context)).await,
@@ -413,9 +487,13 @@ async fn run_once(definition: &CheckDefinition, context: &Context) -> Outcome {
     };
 
     let outcome = run.unwrap_or_else(|_| Outcome::critical(late));
-    // HTTP and Docker checks limit their output themselves. The output of an alias contains that of other checks.
+    // HTTP and Docker checks limit their output themselves. The output of an alias contains that of
+    // other checks.
     Outcome {
-        output: if matches!(definition.kind, CheckKind::Http(_) | CheckKind::Docker { .. }) {
+        output: if matches!(
+            definition.kind,
+            CheckKind::Http(_) | CheckKind::Docker { .. }
+        ) {
             outcome.output
         } else {
             bounded(&outcome.output, limit)
@@ -429,8 +507,16 @@ async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
         return Outcome::critical("this agent has no way to ask for checks of other nodes");
     };
     let mut client = HealthClient::new(channel.clone());
-    let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
-    match client.node_checks(meta.request(NodeChecksRequest { node: node.to_owned() })).await {
+    let meta = Meta {
+        consistency: Consistency::Stale,
+        ..Meta::default()
+    };
+    match client
+        .node_checks(meta.request(NodeChecksRequest {
+            node: node.to_owned(),
+        }))
+        .await
+    {
         Ok(reply) => {
             let checks = reply.into_inner().checks;
             // A service without checks of its own may exist all the same.
@@ -438,26 +524,48 @@ async fn remote_alias(node: &str, service: &str, context: &Context) -> Outcome {
                 match is_registered(node, service, channel).await {
                     Ok(true) => {}
                     Ok(false) => {
-                        return Outcome::critical(format!("Service {service} could not be found on node {node}"));
+                        return Outcome::critical(format!(
+                            "Service {service} could not be found on node {node}"
+                        ));
                     }
                     Err(status) => {
                         let reason = status.message();
-                        return Outcome::critical(format!("cannot ask for the services of node {node}: {reason}"));
+                        return Outcome::critical(format!(
+                            "cannot ask for the services of node {node}: {reason}"
+                        ));
                     }
                 }
             }
             alias::worst(checks.iter(), service)
         }
-        Err(status) => Outcome::critical(format!("cannot ask for the checks of node {node}: {}", status.message())),
+        Err(status) => Outcome::critical(format!(
+            "cannot ask for the checks of node {node}: {}",
+            status.message()
+        )),
     }
 }
 
 /// Whether the catalog has a service of this ID on another node.
-async fn is_registered(node: &str, service: &str, channel: &Channel) -> Result<bool, tonic::Status> {
-    let meta = Meta { consistency: Consistency::Stale, ..Meta::default() };
-    let request = meta.request(NodeServicesRequest { node: node.to_owned() });
-    let reply = CatalogClient::new(channel.clone()).node_services(request).await?;
-    Ok(reply.into_inner().services.iter().any(|registered| registered.id == service))
+async fn is_registered(
+    node: &str,
+    service: &str,
+    channel: &Channel,
+) -> Result<bool, tonic::Status> {
+    let meta = Meta {
+        consistency: Consistency::Stale,
+        ..Meta::default()
+    };
+    let request = meta.request(NodeServicesRequest {
+        node: node.to_owned(),
+    });
+    let reply = CatalogClient::new(channel.clone())
+        .node_services(request)
+        .await?;
+    Ok(reply
+        .into_inner()
+        .services
+        .iter()
+        .any(|registered| registered.id == service))
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ use crate::registry::{CheckDefinition, CheckKind, Local, Status};
 /// Interval for aliases of other nodes.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One version of a check. A redefined check gets another number, so that late results of the old definition are ignored.
+/// One version of a check. A redefined check gets another number, so that late results of the old
+/// definition are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Run {
     /// ID of the check.
@@ -53,13 +54,16 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Schedules the checks of a starting agent. All run at once, since their last status predates the restart. Their second runs
-    /// are spread over the interval.
+    /// Schedules the checks of a starting agent. All run at once, since their last status predates
+    /// the restart. Their second runs are spread over the interval.
     pub fn start(&mut self, local: &Local, now: Instant, rng: &mut impl RngExt) {
         self.update(local, now, rng);
         let mut due: Vec<_> = std::mem::take(&mut self.due).into_vec();
         for Reverse((at, run)) in &mut due {
-            if let Some(entry) = self.entries.get_mut(&run.id).filter(|e| !matches!(e.definition.kind, CheckKind::Ttl))
+            if let Some(entry) = self
+                .entries
+                .get_mut(&run.id)
+                .filter(|e| !matches!(e.definition.kind, CheckKind::Ttl))
             {
                 entry.second = Some(at.saturating_duration_since(now));
                 *at = now;
@@ -68,16 +72,19 @@ impl Schedule {
         self.due = due.into();
     }
 
-    /// Applies the current definitions. Returns the runs to abort, of checks that were removed or redefined.
+    /// Applies the current definitions. Returns the runs to abort, of checks that were removed or
+    /// redefined.
     pub fn update(&mut self, local: &Local, now: Instant, rng: &mut impl RngExt) -> Vec<Run> {
         let mut stopped = Vec::new();
         self.entries.retain(|id, entry| {
-            let stays = local
-                .checks
-                .get(id)
-                .is_some_and(|c| Arc::ptr_eq(&c.definition, &entry.definition) || c.definition == entry.definition);
+            let stays = local.checks.get(id).is_some_and(|c| {
+                Arc::ptr_eq(&c.definition, &entry.definition) || c.definition == entry.definition
+            });
             if !stays {
-                stopped.push(Run { id: id.clone(), number: entry.number });
+                stopped.push(Run {
+                    id: id.clone(),
+                    number: entry.number,
+                });
             }
             stays
         });
@@ -90,29 +97,51 @@ impl Schedule {
 
             let first = match &definition.kind {
                 CheckKind::Maintenance => continue,
-                CheckKind::Alias { node, .. } if node.is_empty() || *node == check.check.node => continue,
+                CheckKind::Alias { node, .. } if node.is_empty() || *node == check.check.node => {
+                    continue;
+                }
                 CheckKind::Ttl => check.ttl_deadline.unwrap_or(now + definition.ttl),
-                // A random time within the interval, so that checks defined together do not all run at once.
+                // A random time within the interval, so that checks defined together do not all run
+                // at once.
                 _ => now + interval(definition).mul_f64(rng.random_range(0.0..1.0)),
             };
 
             self.numbers += 1;
             let number = self.numbers;
-            let entry =
-                Entry { definition: definition.clone(), number, running: false, second: None, passed: 0, failed: 0 };
+            let entry = Entry {
+                definition: definition.clone(),
+                number,
+                running: false,
+                second: None,
+                passed: 0,
+                failed: 0,
+            };
             self.entries.insert(id.clone(), entry);
-            self.due.push(Reverse((first, Run { id: id.clone(), number })));
+            self.due.push(Reverse((
+                first,
+                Run {
+                    id: id.clone(),
+                    number,
+                },
+            )));
         }
         stopped
     }
 
     /// Makes a check due now, unless it is running. Returns whether the agent runs it at all.
     pub fn run_now(&mut self, id: &str, now: Instant) -> bool {
-        let Some(entry) = self.entries.get(id).filter(|e| !matches!(e.definition.kind, CheckKind::Ttl)) else {
+        let Some(entry) = self
+            .entries
+            .get(id)
+            .filter(|e| !matches!(e.definition.kind, CheckKind::Ttl))
+        else {
             return false;
         };
         if !entry.running {
-            let run = Run { id: id.to_owned(), number: entry.number };
+            let run = Run {
+                id: id.to_owned(),
+                number: entry.number,
+            };
             self.due.retain(|Reverse((_, due))| *due != run);
             self.due.push(Reverse((now, run)));
         }
@@ -124,7 +153,8 @@ impl Schedule {
         self.due.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// The next check that is due. It counts as running until [`Schedule::finished`] or [`Schedule::again`].
+    /// The next check that is due. It counts as running until [`Schedule::finished`] or
+    /// [`Schedule::again`].
     pub fn pop_due(&mut self, now: Instant) -> Option<(Run, Arc<CheckDefinition>)> {
         while self.due.peek().is_some_and(|Reverse((at, _))| *at <= now) {
             let Reverse((_, run)) = self.due.pop()?;
@@ -141,19 +171,31 @@ impl Schedule {
 
     /// Schedules the next look at a TTL check.
     pub fn again(&mut self, run: Run, at: Instant) {
-        if let Some(entry) = self.entries.get_mut(&run.id).filter(|e| e.number == run.number) {
+        if let Some(entry) = self
+            .entries
+            .get_mut(&run.id)
+            .filter(|e| e.number == run.number)
+        {
             entry.running = false;
             self.due.push(Reverse((at, run)));
         }
     }
 
-    /// Records the end of a run and schedules the next one. Returns whether the status changes, according to the thresholds.
+    /// Records the end of a run and schedules the next one. Returns whether the status changes,
+    /// according to the thresholds.
     pub fn finished(&mut self, run: Run, outcome: Outcome, now: Instant) -> CheckUpdate {
-        let Some(entry) = self.entries.get_mut(&run.id).filter(|e| e.number == run.number) else {
+        let Some(entry) = self
+            .entries
+            .get_mut(&run.id)
+            .filter(|e| e.number == run.number)
+        else {
             return CheckUpdate::Stale;
         };
         entry.running = false;
-        let next = entry.second.take().unwrap_or_else(|| interval(&entry.definition));
+        let next = entry
+            .second
+            .take()
+            .unwrap_or_else(|| interval(&entry.definition));
         self.due.push(Reverse((now + next, run)));
         if outcome.status == Status::Critical {
             entry.passed = 0;
@@ -166,7 +208,10 @@ impl Schedule {
             return if entry.failed >= critical {
                 CheckUpdate::Tell(outcome)
             } else if entry.failed >= warning {
-                CheckUpdate::Tell(Outcome { status: Status::Warning, ..outcome })
+                CheckUpdate::Tell(Outcome {
+                    status: Status::Warning,
+                    ..outcome
+                })
             } else {
                 CheckUpdate::Wait
             };
@@ -193,7 +238,11 @@ impl Schedule {
 }
 
 fn interval(definition: &CheckDefinition) -> Duration {
-    if definition.interval.is_zero() { ALIAS_INTERVAL } else { definition.interval }
+    if definition.interval.is_zero() {
+        ALIAS_INTERVAL
+    } else {
+        definition.interval
+    }
 }
 
 #[cfg(test)]
@@ -214,7 +263,10 @@ mod tests {
             id: id.into(),
             name: id.into(),
             interval: 10 * SECOND,
-            kind: CheckKind::Tcp { address: "a:1".into(), tls: CheckTls::default() },
+            kind: CheckKind::Tcp {
+                address: "a:1".into(),
+                tls: CheckTls::default(),
+            },
             ..CheckDefinition::default()
         }
     }
@@ -237,7 +289,9 @@ mod tests {
         let state = state([tcp("a")], t0);
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));
-        assert!(schedule.run_now("a", t0) && schedule.run_now("a", t0) && !schedule.run_now("b", t0));
+        assert!(
+            schedule.run_now("a", t0) && schedule.run_now("a", t0) && !schedule.run_now("b", t0)
+        );
         let (run, _) = schedule.pop_due(t0).unwrap();
         assert!(schedule.run_now("a", t0), "the run under way counts");
         assert_eq!(schedule.pop_due(t0 + 60 * SECOND), None);
@@ -261,12 +315,22 @@ mod tests {
     #[test]
     fn after_a_start_all_run_at_once_and_then_apart() {
         let t0 = Instant::now();
-        let ttl = CheckDefinition { name: "t".into(), ttl: 7 * SECOND, ..CheckDefinition::default() };
+        let ttl = CheckDefinition {
+            name: "t".into(),
+            ttl: 7 * SECOND,
+            ..CheckDefinition::default()
+        };
         let state = state((0..100).map(|i| tcp(&i.to_string())).chain([ttl]), t0);
         let mut schedule = Schedule::default();
         schedule.start(state.local(), t0, &mut StdRng::seed_from_u64(3));
-        let first: Vec<_> = std::iter::from_fn(|| schedule.pop_due(t0)).map(|(run, _)| run).collect();
-        assert_eq!(first.len(), 100, "a TTL is not over because the agent starts");
+        let first: Vec<_> = std::iter::from_fn(|| schedule.pop_due(t0))
+            .map(|(run, _)| run)
+            .collect();
+        assert_eq!(
+            first.len(),
+            100,
+            "a TTL is not over because the agent starts"
+        );
         for run in first {
             schedule.finished(run, outcome(Status::Passing), t0);
         }
@@ -288,7 +352,10 @@ mod tests {
         schedule.update(state.local(), t0, &mut rng);
         assert_eq!(schedule.pop_due(t0 + 1000 * SECOND), None);
         let end = t0 + 30 * SECOND;
-        assert_eq!(schedule.finished(run, outcome(Status::Passing), end), CheckUpdate::Tell(outcome(Status::Passing)));
+        assert_eq!(
+            schedule.finished(run, outcome(Status::Passing), end),
+            CheckUpdate::Tell(outcome(Status::Passing))
+        );
         assert_eq!(schedule.next_wakeup(), Some(end + 10 * SECOND));
     }
 
@@ -299,14 +366,29 @@ mod tests {
         let mut schedule = Schedule::default();
         let mut rng = StdRng::seed_from_u64(3);
         schedule.update(state.local(), t0, &mut rng);
-        let runs: Vec<_> = std::iter::from_fn(|| schedule.pop_due(t0 + 10 * SECOND)).map(|(run, _)| run).collect();
+        let runs: Vec<_> = std::iter::from_fn(|| schedule.pop_due(t0 + 10 * SECOND))
+            .map(|(run, _)| run)
+            .collect();
         state.remove_check("a");
-        state.add_check(CheckDefinition { interval: 5 * SECOND, ..tcp("b") }, Source::Api, t0).unwrap();
+        state
+            .add_check(
+                CheckDefinition {
+                    interval: 5 * SECOND,
+                    ..tcp("b")
+                },
+                Source::Api,
+                t0,
+            )
+            .unwrap();
         let mut stopped = schedule.update(state.local(), t0, &mut rng);
         stopped.sort();
-        assert_eq!(stopped.iter().map(|r| r.id.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            stopped.iter().map(|r| r.id.as_str()).collect::<Vec<_>>(),
+            ["a", "b"]
+        );
         for run in runs {
-            let stale = schedule.finished(run.clone(), outcome(Status::Passing), t0) == CheckUpdate::Stale;
+            let stale =
+                schedule.finished(run.clone(), outcome(Status::Passing), t0) == CheckUpdate::Stale;
             assert_eq!(stale, run.id != "c");
         }
     }
@@ -315,7 +397,11 @@ mod tests {
     fn thresholds() {
         use Status::{Critical as C, Passing as P, Warning as W};
         let t0 = Instant::now();
-        let check = CheckDefinition { success_before_passing: 2, failures_before_critical: 3, ..tcp("a") };
+        let check = CheckDefinition {
+            success_before_passing: 2,
+            failures_before_critical: 3,
+            ..tcp("a")
+        };
         let state = state([check], t0);
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));
@@ -347,27 +433,47 @@ mod tests {
     fn failures_warn_first() {
         use Status::{Critical as C, Passing as P, Warning as W};
         let t0 = Instant::now();
-        let check = CheckDefinition { failures_before_warning: 2, failures_before_critical: 4, ..tcp("a") };
+        let check = CheckDefinition {
+            failures_before_warning: 2,
+            failures_before_critical: 4,
+            ..tcp("a")
+        };
         let state = state([check], t0);
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));
         let mut now = t0;
-        for (step, (status, reported)) in
-            [(C, None), (C, Some(W)), (C, Some(W)), (C, Some(C)), (C, Some(C)), (P, Some(P)), (C, None), (C, Some(W))]
-                .into_iter()
-                .enumerate()
+        for (step, (status, reported)) in [
+            (C, None),
+            (C, Some(W)),
+            (C, Some(W)),
+            (C, Some(C)),
+            (C, Some(C)),
+            (P, Some(P)),
+            (C, None),
+            (C, Some(W)),
+        ]
+        .into_iter()
+        .enumerate()
         {
             now += 10 * SECOND;
             let (run, _) = schedule.pop_due(now).unwrap();
             let verdict = schedule.finished(run, outcome(status), now);
-            assert_eq!(verdict, reported.map_or(CheckUpdate::Wait, |s| CheckUpdate::Tell(outcome(s))), "step {step}");
+            assert_eq!(
+                verdict,
+                reported.map_or(CheckUpdate::Wait, |s| CheckUpdate::Tell(outcome(s))),
+                "step {step}"
+            );
         }
     }
 
     #[test]
     fn ttl_checks_wait_for_their_deadline() {
         let t0 = Instant::now();
-        let ttl = CheckDefinition { name: "t".into(), ttl: 7 * SECOND, ..CheckDefinition::default() };
+        let ttl = CheckDefinition {
+            name: "t".into(),
+            ttl: 7 * SECOND,
+            ..CheckDefinition::default()
+        };
         let state = state([ttl], t0);
         let mut schedule = Schedule::default();
         schedule.update(state.local(), t0, &mut StdRng::seed_from_u64(3));

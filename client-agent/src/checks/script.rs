@@ -17,12 +17,18 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
         ScriptCheck::Shell(line) => ("/bin/sh", &["-c".to_owned(), line.clone()]),
         ScriptCheck::Args(args) => match args.split_first() {
             Some((program, args)) => (program, args),
-            None => return Outcome::critical("the script has no program to run; give it one in args"),
+            None => {
+                return Outcome::critical("the script has no program to run; give it one in args");
+            }
         },
     };
 
     let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -30,7 +36,9 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
             return Outcome::critical(format!("fork/exec {program}: no such file or directory"));
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Outcome::critical(format!("exec: {program:?}: executable file not found in $PATH"));
+            return Outcome::critical(format!(
+                "exec: {program:?}: executable file not found in $PATH"
+            ));
         }
         Err(error) => return Outcome::critical(format!("fork/exec {program}: {error}")),
     };
@@ -50,7 +58,11 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
             drop(group);
             // The process is dead already. This collects its exit status to avoid a zombie.
             let _ = timeout(Duration::from_secs(1), child.wait()).await;
-            Outcome::critical(format!("Timed out ({}) running check\n\n{}", duration::format(within), tail.captured()))
+            Outcome::critical(format!(
+                "Timed out ({}) running check\n\n{}",
+                duration::format(within),
+                tail.captured()
+            ))
         }
         Ok(status) => {
             group.release();
@@ -66,7 +78,10 @@ pub(super) async fn run(script: &ScriptCheck, limit: usize, within: Duration) ->
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::disallowed_methods, reason = "tests look at the clock and at real processes")]
+    #![allow(
+        clippy::disallowed_methods,
+        reason = "tests look at the clock and at real processes"
+    )]
 
     use std::time::Instant;
 
@@ -85,31 +100,61 @@ mod tests {
             ("echo bad >&2; exit 2", Status::Critical, "bad\n"),
             ("kill -9 $$", Status::Critical, ""),
         ] {
-            assert_eq!(run(&shell(line), 4096, TEST_TIMEOUT).await, Outcome::new(status, output), "{line}");
+            assert_eq!(
+                run(&shell(line), 4096, TEST_TIMEOUT).await,
+                Outcome::new(status, output),
+                "{line}"
+            );
         }
         let args = ScriptCheck::Args(vec!["echo".into(), "a b".into(), "$HOME".into()]);
-        assert_eq!(run(&args, 4096, TEST_TIMEOUT).await.output, "a b $HOME\n", "no shell between");
+        assert_eq!(
+            run(&args, 4096, TEST_TIMEOUT).await.output,
+            "a b $HOME\n",
+            "no shell between"
+        );
     }
 
     #[tokio::test]
     async fn programs_that_are_not_there() {
         let args = |p: &str| ScriptCheck::Args(vec![p.into()]);
         let missing = run(&args("/nonexist"), 4096, TEST_TIMEOUT).await;
-        assert_eq!(missing, Outcome::critical("fork/exec /nonexist: no such file or directory"));
-        assert_eq!(run(&args("no-such-program"), 4096, TEST_TIMEOUT).await.status, Status::Critical);
-        assert_eq!(run(&ScriptCheck::Args(vec![]), 4096, TEST_TIMEOUT).await.status, Status::Critical);
+        assert_eq!(
+            missing,
+            Outcome::critical("fork/exec /nonexist: no such file or directory")
+        );
+        assert_eq!(
+            run(&args("no-such-program"), 4096, TEST_TIMEOUT)
+                .await
+                .status,
+            Status::Critical
+        );
+        assert_eq!(
+            run(&ScriptCheck::Args(vec![]), 4096, TEST_TIMEOUT)
+                .await
+                .status,
+            Status::Critical
+        );
     }
 
     #[tokio::test]
     async fn big_output_is_bounded() {
         let outcome = run(&shell("yes | head -c 5000000"), 20, TEST_TIMEOUT).await;
-        assert_eq!(outcome.output, format!("Captured 20 of 5000000 bytes\n...\n{}", "y\n".repeat(10)));
+        assert_eq!(
+            outcome.output,
+            format!("Captured 20 of 5000000 bytes\n...\n{}", "y\n".repeat(10))
+        );
     }
 
     /// Whether a process exists and has not ended.
     fn lives(pid: &str) -> bool {
-        std::fs::read_to_string(format!("/proc/{pid}/stat"))
-            .is_ok_and(|stat| !stat.rsplit(')').next().unwrap_or_default().trim_start().starts_with('Z'))
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
+            !stat
+                .rsplit(')')
+                .next()
+                .unwrap_or_default()
+                .trim_start()
+                .starts_with('Z')
+        })
     }
 
     async fn ends(pid: &str) {
@@ -122,14 +167,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_script_is_killed_with_its_children() {
-        // Longer on a busy machine, where the script might otherwise be killed before it prints anything.
+        // Longer on a busy machine, where the script might otherwise be killed before it prints
+        // anything.
         let mut seconds = 1;
         let child = loop {
             let time = Duration::from_secs(seconds);
             let outcome = run(&shell("echo begin; sleep 600 & echo $!; wait"), 4096, time).await;
             assert_eq!(outcome.status, Status::Critical);
             let words = format!("Timed out ({seconds}s) running check\n\nbegin\n");
-            if let Some(child) = outcome.output.strip_prefix(&words).filter(|child| child.ends_with('\n')) {
+            if let Some(child) = outcome
+                .output
+                .strip_prefix(&words)
+                .filter(|child| child.ends_with('\n'))
+            {
                 break child.trim().to_owned();
             }
             seconds *= 2;

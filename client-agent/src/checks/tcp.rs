@@ -15,7 +15,10 @@ pub(super) async fn run(address: &str, with: &CheckTls, tls: &Tls) -> Outcome {
         Ok(tcp) => match tls.server_name(&with.server_name, address) {
             Err(error) => Err(error.into()),
             Ok(name) => {
-                let result = tls.connector(with.skip_verify, false).connect(name, tcp).await;
+                let result = tls
+                    .connector(with.skip_verify, false)
+                    .connect(name, tcp)
+                    .await;
                 result.map(|_| ()).map_err(ConnectError::Handshake)
             }
         },

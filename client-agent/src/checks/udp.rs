@@ -7,8 +7,9 @@ use tokio::net::{UdpSocket, lookup_host};
 use super::Outcome;
 use crate::registry::Status;
 
-/// Sends an empty datagram and waits for an answer. An answer is passing, and so is a timeout (see [`silent`]), since most
-/// services do not answer an empty datagram. Critical if the host reports that nothing listens.
+/// Sends an empty datagram and waits for an answer. An answer is passing, and so is a timeout (see
+/// [`silent`]), since most services do not answer an empty datagram. Critical if the host reports
+/// that nothing listens.
 pub(super) async fn run(address: &str) -> Outcome {
     match exchange(address).await {
         Ok(()) => silent(address),
@@ -25,7 +26,10 @@ pub(super) fn silent(address: &str) -> Outcome {
 }
 
 async fn exchange(address: &str) -> io::Result<()> {
-    let to = lookup_host(address).await?.next().ok_or_else(|| io::Error::other("no such host"))?;
+    let to = lookup_host(address)
+        .await?
+        .next()
+        .ok_or_else(|| io::Error::other("no such host"))?;
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).await?;
     socket.connect(to).await?;
@@ -49,7 +53,11 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap().to_string();
         // Without an answer it keeps waiting.
-        assert!(timeout(Duration::from_millis(50), run(&address)).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(50), run(&address))
+                .await
+                .is_err()
+        );
         let server = async {
             let (_, from) = socket.recv_from(&mut [0; 16]).await.unwrap();
             socket.send_to(b"x", from).await.unwrap();
@@ -57,11 +65,18 @@ mod tests {
             socket.send_to(b"x", from).await.unwrap();
         };
         let (outcome, ()) = tokio::join!(run(&address), server);
-        assert_eq!(outcome, Outcome::new(Status::Passing, format!("UDP connect {address}: Success")));
-        // Refuses all other senders. Closing it would not do while a child of another test still has a copy.
+        assert_eq!(
+            outcome,
+            Outcome::new(Status::Passing, format!("UDP connect {address}: Success"))
+        );
+        // Refuses all other senders. Closing it would not do while a child of another test still
+        // has a copy.
         socket.connect(&address).await.unwrap();
         let outcome = timeout(crate::TEST_TIMEOUT, run(&address)).await.unwrap();
-        assert_eq!(outcome, Outcome::critical(format!("read udp {address}: connection refused")));
+        assert_eq!(
+            outcome,
+            Outcome::critical(format!("read udp {address}: connection refused"))
+        );
         assert_eq!(run("no address").await.status, Status::Critical);
     }
 }

@@ -1,5 +1,8 @@
 //! The task that sends the coordinate.
-#![allow(clippy::disallowed_methods, reason = "reads the clock and draws jitter")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and draws jitter"
+)]
 
 use std::time::Duration;
 
@@ -16,8 +19,8 @@ use crate::registry::Secret;
 /// Timeout of an update. The next one replaces it.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends this node's coordinate to the servers behind `channel` from time to time, until `stop`. Returns at once if coordinates are
-/// disabled.
+/// Sends this node's coordinate to the servers behind `channel` from time to time, until `stop`.
+/// Returns at once if coordinates are disabled.
 pub async fn send_updates(
     channel: Channel,
     gossip: Gossip,
@@ -39,14 +42,29 @@ pub async fn send_updates(
             continue;
         }
 
-        let update = NodeCoordinate { node: node.clone(), segment: String::new(), coord: Some(coord.clone()) };
-        let meta = Meta { token: Some(token.0.clone()).filter(|t| !t.is_empty()), ..Meta::default() };
+        let update = NodeCoordinate {
+            node: node.clone(),
+            segment: String::new(),
+            coord: Some(coord.clone()),
+        };
+        let meta = Meta {
+            token: Some(token.0.clone()).filter(|t| !t.is_empty()),
+            ..Meta::default()
+        };
         let mut client = CoordinatesClient::new(channel.clone());
-        let call = client.update(meta.request(UpdateRequest { update: Some(update) }));
-        match stop.run_until_cancelled(tokio::time::timeout(UPDATE_TIMEOUT, call)).await {
+        let call = client.update(meta.request(UpdateRequest {
+            update: Some(update),
+        }));
+        match stop
+            .run_until_cancelled(tokio::time::timeout(UPDATE_TIMEOUT, call))
+            .await
+        {
             None => return,
             Some(Ok(Ok(_))) => last_sent = Some(coord),
-            Some(Ok(Err(status))) => tracing::debug!(error = status.message(), "cannot send the network coordinate"),
+            Some(Ok(Err(status))) => tracing::debug!(
+                error = status.message(),
+                "cannot send the network coordinate"
+            ),
             Some(Err(_)) => tracing::debug!("sending the network coordinate timed out"),
         }
     }

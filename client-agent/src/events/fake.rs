@@ -17,7 +17,10 @@ pub struct Echo {
 
 impl Echo {
     pub fn new() -> Arc<Self> {
-        Arc::new(Self { received: broadcast::Sender::new(16), fired: Mutex::default() })
+        Arc::new(Self {
+            received: broadcast::Sender::new(16),
+            fired: Mutex::default(),
+        })
     }
 }
 
@@ -41,6 +44,12 @@ impl EventBroadcaster for Echo {
 /// An agent on node `s1` with one service.
 pub fn agent(echo: &Arc<Echo>) -> Events {
     let tags = vec!["v1".to_owned()];
-    let meant: receiver::Services = Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
-    Events::start_with(echo.clone(), echo.received.subscribe(), meant, CancellationToken::new())
+    let meant: receiver::Services =
+        Arc::new(move |filters| filters.take("s1", [("web-1", tags.as_slice())]));
+    Events::start_with(
+        echo.clone(),
+        echo.received.subscribe(),
+        meant,
+        CancellationToken::new(),
+    )
 }

@@ -37,8 +37,18 @@ fn explain(pattern: &str, error: &regex::Error) -> String {
         return format!("expression too large: `{pattern}`");
     }
     let text = error.to_string();
-    let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
-    let from = |starts: &[char]| pattern.find(starts).and_then(|at| pattern.get(at..)).unwrap_or(pattern);
+    let reason = text
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .trim()
+        .trim_start_matches("error: ");
+    let from = |starts: &[char]| {
+        pattern
+            .find(starts)
+            .and_then(|at| pattern.get(at..))
+            .unwrap_or(pattern)
+    };
     match reason {
         "unclosed group" => format!("missing closing ): `{pattern}`"),
         "unopened group" => format!("unexpected ): `{pattern}`"),
@@ -55,8 +65,14 @@ fn compile(which: &'static str, pattern: &str) -> Result<Option<Regex>, FilterEr
     if pattern.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(pattern).size_limit(MAX_COMPILED_BYTES).dfa_size_limit(MAX_COMPILED_BYTES).build();
-    built.map(Some).map_err(|error| FilterError::Invalid { which, reason: explain(pattern, &error) })
+    let built = RegexBuilder::new(pattern)
+        .size_limit(MAX_COMPILED_BYTES)
+        .dfa_size_limit(MAX_COMPILED_BYTES)
+        .build();
+    built.map(Some).map_err(|error| FilterError::Invalid {
+        which,
+        reason: explain(pattern, &error),
+    })
 }
 
 impl Filters {
@@ -73,14 +89,27 @@ impl Filters {
     }
 
     /// Whether the filters match a node and its services (ID and tags of each).
-    pub fn take<'a>(&self, node: &str, services: impl IntoIterator<Item = (&'a str, &'a [String])>) -> bool {
-        if self.node.as_ref().is_some_and(|node_filter| !node_filter.is_match(node)) {
+    pub fn take<'a>(
+        &self,
+        node: &str,
+        services: impl IntoIterator<Item = (&'a str, &'a [String])>,
+    ) -> bool {
+        if self
+            .node
+            .as_ref()
+            .is_some_and(|node_filter| !node_filter.is_match(node))
+        {
             return false;
         }
-        let Some(service) = &self.service else { return true };
-        services.into_iter().filter(|(id, _)| service.is_match(id)).any(|(_, tags)| match &self.tag {
-            Some(tag) => tags.iter().any(|t| tag.is_match(t)),
-            None => true,
-        })
+        let Some(service) = &self.service else {
+            return true;
+        };
+        services
+            .into_iter()
+            .filter(|(id, _)| service.is_match(id))
+            .any(|(_, tags)| match &self.tag {
+                Some(tag) => tags.iter().any(|t| tag.is_match(t)),
+                None => true,
+            })
     }
 }

@@ -12,7 +12,9 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{Event, EventBroadcaster, EventError, Filters, REMOTE_EXEC_EVENT, Ring, VERSION, from_message};
+use super::{
+    Event, EventBroadcaster, EventError, Filters, REMOTE_EXEC_EVENT, Ring, VERSION, from_message,
+};
 use crate::registry::Registry;
 
 /// Capacity of the queue for remote execution. A slower receiver misses the oldest events.
@@ -63,7 +65,8 @@ impl Events {
         }));
         let keeper = events.clone();
         tokio::spawn(async move {
-            stop.run_until_cancelled(keeper.receive_events(received, meant)).await;
+            stop.run_until_cancelled(keeper.receive_events(received, meant))
+                .await;
         });
         events
     }
@@ -73,7 +76,10 @@ impl Events {
             let event = match received.recv().await {
                 Ok(event) => event,
                 Err(RecvError::Lagged(missed)) => {
-                    tracing::warn!(missed, "user events dropped: they arrived faster than they were handled");
+                    tracing::warn!(
+                        missed,
+                        "user events dropped: they arrived faster than they were handled"
+                    );
                     continue;
                 }
                 Err(RecvError::Closed) => return,
@@ -101,7 +107,11 @@ impl Events {
                 }
             }
 
-            tracing::debug!(name = event.name, id = causeway_util::uuid::format(event.id), "user event received");
+            tracing::debug!(
+                name = event.name,
+                id = causeway_util::uuid::format(event.id),
+                "user event received"
+            );
             metrics::counter!("causeway_events_received_total").increment(1);
             self.0.ring.send_modify(|ring| ring.push(event));
         }
@@ -109,7 +119,13 @@ impl Events {
 
     /// A new event with a random ID.
     pub fn draft(name: String, payload: Vec<u8>) -> Event {
-        Event { id: rand::random(), name, payload, version: VERSION, ..Event::default() }
+        Event {
+            id: rand::random(),
+            name,
+            payload,
+            version: VERSION,
+            ..Event::default()
+        }
     }
 
     /// Validates an event, except for its size, which is checked where it is fired.
@@ -148,16 +164,27 @@ impl Events {
 fn is_meant(node: String, registry: Registry) -> Services {
     Arc::new(move |filters| {
         let local = registry.snapshot();
-        filters.take(&node, local.services.iter().map(|(id, s)| (id.as_str(), s.service.tags.as_slice())))
+        filters.take(
+            &node,
+            local
+                .services
+                .iter()
+                .map(|(id, s)| (id.as_str(), s.service.tags.as_slice())),
+        )
     })
 }
 
 #[tonic::async_trait]
 impl Service for Events {
     async fn fire(&self, request: Request<FireRequest>) -> Result<Response<FireReply>, Status> {
-        let message = request.into_inner().event.ok_or_else(|| Reason::Invalid.status("an event is missing"))?;
+        let message = request
+            .into_inner()
+            .event
+            .ok_or_else(|| Reason::Invalid.status("an event is missing"))?;
         let event = from_message(message).map_err(|e| Reason::Invalid.status(e.to_string()))?;
-        Events::fire(self, event).await.map_err(|e| Reason::Refused.status(e.to_string()))?;
+        Events::fire(self, event)
+            .await
+            .map_err(|e| Reason::Refused.status(e.to_string()))?;
         Ok(Response::new(FireReply {}))
     }
 }

@@ -12,7 +12,8 @@ pub const MAX_EVENTS: usize = 256;
 #[derive(Debug, Default)]
 pub struct Ring(VecDeque<Arc<Event>>);
 
-/// Consul's index of an event: the XOR of its UUID's halves. It identifies the event, but does not increase.
+/// Consul's index of an event: the XOR of its UUID's halves. It identifies the event, but does not
+/// increase.
 pub fn index(event: &Event) -> u64 {
     (event.id >> 64) as u64 ^ event.id as u64
 }

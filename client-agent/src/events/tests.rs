@@ -11,17 +11,32 @@ use super::ring::{MAX_EVENTS, index};
 use super::*;
 
 fn event(id: u128, name: &str) -> Event {
-    Event { id, name: name.into(), version: VERSION, ..Event::default() }
+    Event {
+        id,
+        name: name.into(),
+        version: VERSION,
+        ..Event::default()
+    }
 }
 
 /// Two responses of the real Consul 1.8.7: its IDs, and the indexes that it computed from them.
 #[test]
 fn the_index_is_consuls() {
     for (id, expected) in [
-        ("9f8b43e1-cc52-e21a-8f05-c20eeadfcbaf", 1_193_033_815_443_712_437),
-        ("43253f6d-d639-1de5-3e2c-513cd5fc5d48", 9_009_853_823_766_053_037),
+        (
+            "9f8b43e1-cc52-e21a-8f05-c20eeadfcbaf",
+            1_193_033_815_443_712_437,
+        ),
+        (
+            "43253f6d-d639-1de5-3e2c-513cd5fc5d48",
+            9_009_853_823_766_053_037,
+        ),
     ] {
-        assert_eq!(index(&event(uuid::parse(id).unwrap(), "x")), expected, "{id}");
+        assert_eq!(
+            index(&event(uuid::parse(id).unwrap(), "x")),
+            expected,
+            "{id}"
+        );
     }
 }
 
@@ -30,7 +45,10 @@ fn the_ring_keeps_the_latest() {
     let mut ring = Ring::default();
     assert_eq!(ring.list(""), (Vec::new(), 1));
     for id in 1..=300 {
-        ring.push(Arc::new(event(id, if id % 2 == 0 { "even" } else { "odd" })));
+        ring.push(Arc::new(event(
+            id,
+            if id % 2 == 0 { "even" } else { "odd" },
+        )));
     }
     let (all, last) = ring.list("");
     assert_eq!((all.len(), all[0].id, last), (MAX_EVENTS, 45, 300));
@@ -50,7 +68,10 @@ fn filters(node: &str, service: &str, tag: &str) -> Result<Filters, FilterError>
 
 #[test]
 fn filters_are_of_node_and_service() {
-    let tags = [vec!["v1".to_owned(), "blue".to_owned()], vec!["v2".to_owned()]];
+    let tags = [
+        vec!["v1".to_owned(), "blue".to_owned()],
+        vec!["v2".to_owned()],
+    ];
     let services = [("web-1", tags[0].as_slice()), ("db", tags[1].as_slice())];
     for (node, service, tag, expected) in [
         ("", "", "", true),
@@ -69,7 +90,11 @@ fn filters_are_of_node_and_service() {
         ("", "cache", "", false),
     ] {
         let filters = filters(node, service, tag).unwrap();
-        assert_eq!(filters.take("s1", services), expected, "{node:?} {service:?} {tag:?}");
+        assert_eq!(
+            filters.take("s1", services),
+            expected,
+            "{node:?} {service:?} {tag:?}"
+        );
     }
     assert!(!filters("", "web", "").unwrap().take("s1", []));
 }
@@ -78,20 +103,49 @@ fn filters_are_of_node_and_service() {
 #[test]
 fn bad_filters_are_named() {
     for (node, service, tag, expected) in [
-        ("", "", "blu", "Cannot provide tag filter without service filter"),
-        ("(", "", "", "Invalid node filter: error parsing regexp: missing closing ): `(`"),
-        ("", "[", "", "Invalid service filter: error parsing regexp: missing closing ]: `[`"),
-        ("", "a", "*", "Invalid tag filter: error parsing regexp: missing argument to repetition operator: `*`"),
+        (
+            "",
+            "",
+            "blu",
+            "Cannot provide tag filter without service filter",
+        ),
+        (
+            "(",
+            "",
+            "",
+            "Invalid node filter: error parsing regexp: missing closing ): `(`",
+        ),
+        (
+            "",
+            "[",
+            "",
+            "Invalid service filter: error parsing regexp: missing closing ]: `[`",
+        ),
+        (
+            "",
+            "a",
+            "*",
+            "Invalid tag filter: error parsing regexp: missing argument to repetition operator: `*`",
+        ),
     ] {
-        assert_eq!(filters(node, service, tag).unwrap_err().to_string(), expected);
+        assert_eq!(
+            filters(node, service, tag).unwrap_err().to_string(),
+            expected
+        );
     }
-    assert!(filters("(a{1000}){1000}", "", "").is_err(), "one that would fill memory");
+    assert!(
+        filters("(a{1000}){1000}", "", "").is_err(),
+        "one that would fill memory"
+    );
 }
 
 async fn names(events: &Events, count: usize) -> Vec<String> {
     let mut ring = events.watch();
     let full = ring.wait_for(|ring| ring.list("").0.len() >= count);
-    let full = tokio::time::timeout(crate::TEST_TIMEOUT, full).await.expect("in time").unwrap();
+    let full = tokio::time::timeout(crate::TEST_TIMEOUT, full)
+        .await
+        .expect("in time")
+        .unwrap();
     full.list("").0.iter().map(|e| e.name.clone()).collect()
 }
 
@@ -112,7 +166,12 @@ async fn only_what_is_meant_for_the_node_is_kept() {
         (10, REMOTE_EXEC_EVENT, "s2", "", 1),
         (9, "last", "", "", 1),
     ] {
-        let event = Event { node_filter: node.into(), service_filter: service.into(), version, ..event(id, name) };
+        let event = Event {
+            node_filter: node.into(),
+            service_filter: service.into(),
+            version,
+            ..event(id, name)
+        };
         echo.received.send(Arc::new(event)).unwrap();
     }
 
@@ -127,18 +186,60 @@ async fn another_datacenter_fires_through_the_channel() {
     let events = agent(&echo);
     let mut client = EventsClient::new(events.channel());
     let message = to_message(&event(7, "far"));
-    client.fire(FireRequest { event: Some(message.clone()) }).await.unwrap();
+    client
+        .fire(FireRequest {
+            event: Some(message.clone()),
+        })
+        .await
+        .unwrap();
     assert_eq!(names(&events, 1).await, ["far"]);
-    assert_eq!(echo.fired.lock().unwrap()[0], event(7, "far"), "the same id there as here");
+    assert_eq!(
+        echo.fired.lock().unwrap()[0],
+        event(7, "far"),
+        "the same id there as here"
+    );
     for (bad, reason) in [
         (None, Reason::Invalid),
-        (Some(Message { id: "x".into(), ..message.clone() }), Reason::Invalid),
-        (Some(Message { name: String::new(), ..message.clone() }), Reason::Refused),
-        (Some(Message { version: 256, ..message.clone() }), Reason::Invalid),
-        (Some(Message { tag_filter: "t".into(), ..message.clone() }), Reason::Refused),
-        (Some(Message { payload: vec![0; 500], ..message.clone() }), Reason::Refused),
+        (
+            Some(Message {
+                id: "x".into(),
+                ..message.clone()
+            }),
+            Reason::Invalid,
+        ),
+        (
+            Some(Message {
+                name: String::new(),
+                ..message.clone()
+            }),
+            Reason::Refused,
+        ),
+        (
+            Some(Message {
+                version: 256,
+                ..message.clone()
+            }),
+            Reason::Invalid,
+        ),
+        (
+            Some(Message {
+                tag_filter: "t".into(),
+                ..message.clone()
+            }),
+            Reason::Refused,
+        ),
+        (
+            Some(Message {
+                payload: vec![0; 500],
+                ..message.clone()
+            }),
+            Reason::Refused,
+        ),
     ] {
-        let refused = client.fire(FireRequest { event: bad.clone() }).await.unwrap_err();
+        let refused = client
+            .fire(FireRequest { event: bad.clone() })
+            .await
+            .unwrap_err();
         assert_eq!(Reason::from_status(&refused), reason, "{bad:?}");
     }
     assert_eq!(echo.fired.lock().unwrap().len(), 1);

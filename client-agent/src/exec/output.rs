@@ -69,7 +69,9 @@ mod tests {
     #[test]
     fn a_flood_is_cut() {
         let mut buffer = OutputBuffer::default();
-        let out: Vec<Vec<u8>> = (0..2 * MAX_CHUNKS).flat_map(|_| buffer.add(&[b'x'; CHUNK_BYTES])).collect();
+        let out: Vec<Vec<u8>> = (0..2 * MAX_CHUNKS)
+            .flat_map(|_| buffer.add(&[b'x'; CHUNK_BYTES]))
+            .collect();
         assert_eq!(out.len(), MAX_CHUNKS + 1);
         assert_eq!(out.last().unwrap(), TRUNCATION_NOTICE);
         assert!(!buffer.pending() && buffer.flush().is_empty());

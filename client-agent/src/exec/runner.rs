@@ -28,7 +28,8 @@ use super::output::OutputBuffer;
 use crate::events::Event;
 use crate::process::Group;
 
-/// Maximum number of concurrent jobs. Further ones are refused, and the client gets no answer from this node.
+/// Maximum number of concurrent jobs. Further ones are refused, and the client gets no answer from
+/// this node.
 const MAX_JOBS: usize = 16;
 /// Timeout of a call to the servers.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,12 +51,18 @@ pub struct Dependencies {
 
 impl std::fmt::Debug for Dependencies {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dependencies").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("Dependencies")
+            .field("node", &self.node)
+            .finish_non_exhaustive()
     }
 }
 
 /// Runs jobs until `stop`, which kills running ones.
-pub async fn serve(dependencies: Dependencies, mut calls: broadcast::Receiver<Arc<Event>>, stop: CancellationToken) {
+pub async fn serve(
+    dependencies: Dependencies,
+    mut calls: broadcast::Receiver<Arc<Event>>,
+    stop: CancellationToken,
+) {
     let mut jobs = JoinSet::new();
     loop {
         tokio::select! {
@@ -95,20 +102,36 @@ impl Dependencies {
             Err(error) => return Err(error),
         };
         tracing::info!(session = call.session, code, "remote exec: job finished");
-        self.write(&call, "exit", code.to_string().into_bytes()).await
+        self.write(&call, "exit", code.to_string().into_bytes())
+            .await
     }
 
-    /// Reads the job from any server first, since all agents read it at once, then from the leader if that server does not have
-    /// it yet.
+    /// Reads the job from any server first, since all agents read it at once, then from the leader
+    /// if that server does not have it yet.
     async fn job(&self, call: &Call) -> Result<Job, JobError> {
         let key = call.job_key();
         for consistency in [Consistency::Stale, Consistency::Default] {
-            let meta = Meta { consistency, ..Meta::default() };
+            let meta = Meta {
+                consistency,
+                ..Meta::default()
+            };
             let mut client = KvClient::new(self.channel.clone());
-            let reply = timeout(RPC_TIMEOUT, client.get(meta.request(GetRequest { key: key.clone() }))).await;
-            let failed = |reason| JobError::Store { key: key.clone(), what: "read", reason };
+            let reply = timeout(
+                RPC_TIMEOUT,
+                client.get(meta.request(GetRequest { key: key.clone() })),
+            )
+            .await;
+            let failed = |reason| JobError::Store {
+                key: key.clone(),
+                what: "read",
+                reason,
+            };
             let reply = reply.map_err(|_| failed("no answer in time".to_owned()))?;
-            if let Some(entry) = reply.map_err(|s| failed(s.message().to_owned()))?.into_inner().entry {
+            if let Some(entry) = reply
+                .map_err(|s| failed(s.message().to_owned()))?
+                .into_inner()
+                .entry
+            {
                 return Job::read(&entry.value).map_err(|reason| JobError::Garbled { key, reason });
             }
         }
@@ -126,33 +149,53 @@ impl Dependencies {
             ..ApplyRequest::default()
         };
         let mut client = KvClient::new(self.channel.clone());
-        let failed = |reason| JobError::Store { key: key.clone(), what: "written", reason };
+        let failed = |reason| JobError::Store {
+            key: key.clone(),
+            what: "written",
+            reason,
+        };
         match timeout(RPC_TIMEOUT, client.apply(Meta::default().request(request))).await {
             Err(_) => Err(failed("no answer in time".to_owned())),
             // The only rule that can refuse this lock is the end of the session.
-            Ok(Err(status)) if Reason::from_status(&status) == Reason::Refused => Err(JobError::Over(key)),
+            Ok(Err(status)) if Reason::from_status(&status) == Reason::Refused => {
+                Err(JobError::Over(key))
+            }
             Ok(Err(status)) => Err(failed(status.message().to_owned())),
             Ok(Ok(reply)) if reply.get_ref().done => Ok(()),
             Ok(Ok(_)) => Err(JobError::Over(key)),
         }
     }
 
-    /// Runs a job until it ends. Its process group is killed if its output can no longer be written.
+    /// Runs a job until it ends. Its process group is killed if its output can no longer be
+    /// written.
     async fn run(&self, call: &Call, job: Job) -> Result<i32, JobError> {
         let (mut command, what, _file) = prepare(job.run).await?;
         tracing::info!(session = call.session, what, "remote exec: job started");
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         command.process_group(0).kill_on_drop(true);
-        let mut child = command.spawn().map_err(|source| JobError::Start { what, source })?;
+        let mut child = command
+            .spawn()
+            .map_err(|source| JobError::Start { what, source })?;
         let group = Group::of(&child);
         self.upload_output(call, &mut child, job.heartbeat).await?;
         let status = child.wait().await;
         group.release();
-        Ok(status.ok().map_or(1, |s| s.code().unwrap_or(EXIT_SIGNALLED)))
+        Ok(status
+            .ok()
+            .map_or(1, |s| s.code().unwrap_or(EXIT_SIGNALLED)))
     }
 
-    /// Writes the output as it arrives, and a heartbeat if there is none, until both pipes are closed.
-    async fn upload_output(&self, call: &Call, child: &mut Child, heartbeat: Duration) -> Result<(), JobError> {
+    /// Writes the output as it arrives, and a heartbeat if there is none, until both pipes are
+    /// closed.
+    async fn upload_output(
+        &self,
+        call: &Call,
+        child: &mut Child,
+        heartbeat: Duration,
+    ) -> Result<(), JobError> {
         let mut out = child.stdout.take();
         let mut err = child.stderr.take();
         let (mut from_out, mut from_err) = (vec![0; 4096], vec![0; 4096]);
@@ -166,13 +209,15 @@ impl Dependencies {
                 () = sleep(if buffer.pending() { FLUSH_DELAY } else { heartbeat }) => vec![buffer.flush()],
             };
             for chunk in ready {
-                self.write(call, &format!("out/{number:05x}"), chunk).await?;
+                self.write(call, &format!("out/{number:05x}"), chunk)
+                    .await?;
                 number += 1;
             }
         }
 
         if buffer.pending() {
-            self.write(call, &format!("out/{number:05x}"), buffer.flush()).await?;
+            self.write(call, &format!("out/{number:05x}"), buffer.flush())
+                .await?;
         }
         Ok(())
     }
@@ -180,7 +225,9 @@ impl Dependencies {
 
 /// Number of bytes read; 0 if the pipe ended or failed, after which it is `None`.
 async fn read(from: &mut Option<impl AsyncRead + Unpin>, into: &mut [u8]) -> usize {
-    let Some(pipe) = from else { return std::future::pending().await };
+    let Some(pipe) = from else {
+        return std::future::pending().await;
+    };
     let n = pipe.read(into).await.unwrap_or(0);
     if n == 0 {
         *from = None;
@@ -208,9 +255,17 @@ async fn prepare(run: Run) -> Result<(Command, String, Option<ScriptFile>), JobE
         Run::Line(line) => (line, None),
         Run::Script(script) => {
             let path = std::env::temp_dir().join(format!("rexec{:016x}", rand::random::<u64>()));
-            let failed = |source| JobError::Start { what: format!("script file {}", path.display()), source };
+            let failed = |source| JobError::Start {
+                what: format!("script file {}", path.display()),
+                source,
+            };
             let mut options = tokio::fs::OpenOptions::new();
-            let opened = options.write(true).create_new(true).mode(0o700).open(&path).await;
+            let opened = options
+                .write(true)
+                .create_new(true)
+                .mode(0o700)
+                .open(&path)
+                .await;
             let mut open = opened.map_err(failed)?;
             let file = ScriptFile(path.clone());
             open.write_all(&script).await.map_err(failed)?;
@@ -221,7 +276,10 @@ async fn prepare(run: Run) -> Result<(Command, String, Option<ScriptFile>), JobE
         }
     };
 
-    let shell = std::env::var("SHELL").ok().filter(|s| !s.is_empty()).unwrap_or_else(|| "/bin/sh".to_owned());
+    let shell = std::env::var("SHELL")
+        .ok()
+        .filter(|s| !s.is_empty())
+        .unwrap_or_else(|| "/bin/sh".to_owned());
     let mut command = Command::new(shell);
     command.arg("-c").arg(&line);
     Ok((command, line, file))

@@ -12,7 +12,8 @@ use super::KnownDatacenter;
 
 /// Default time for which a preferred datacenter must be healthy before it answers again.
 pub const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
-/// The servers' own service. It belongs to its datacenter, and the entry for all services does not apply to it.
+/// The servers' own service. It belongs to its datacenter, and the entry for all services does not
+/// apply to it.
 const SERVERS_SERVICE: &str = "consul";
 /// Maximum number of other datacenters considered for a service.
 const MAX_CANDIDATES: usize = 8;
@@ -44,7 +45,9 @@ impl Definition {
         let resolver = entry.resolver.clone().unwrap_or_default();
         let order = match resolver.failover {
             None => Order::Nowhere,
-            Some(f) if f.nearest => Order::Nearest((!f.datacenters.is_empty()).then_some(f.datacenters)),
+            Some(f) if f.nearest => {
+                Order::Nearest((!f.datacenters.is_empty()).then_some(f.datacenters))
+            }
             Some(f) => Order::Listed(f.datacenters),
         };
         Self {
@@ -60,27 +63,41 @@ impl Definition {
 
     /// The rule for the datacenter `any`: the nearest one, starting with the own.
     pub fn any() -> Self {
-        Self { order: Order::Nearest(None), hysteresis: Duration::ZERO, only_passing: false }
+        Self {
+            order: Order::Nearest(None),
+            hysteresis: Duration::ZERO,
+            only_passing: false,
+        }
     }
 
-    /// The other datacenters, each with its cost (lower is preferred) and whether it is reachable. `datacenters`: the known
-    /// datacenters. `takes`: whether one may answer for the service.
+    /// The other datacenters, each with its cost (lower is preferred) and whether it is reachable.
+    /// `datacenters`: the known datacenters. `takes`: whether one may answer for the service.
     pub fn candidates(
         &self,
         datacenters: &[KnownDatacenter],
         own: &str,
         takes: impl Fn(&str) -> bool,
     ) -> Vec<(Arc<str>, u64, bool)> {
-        let linked = |dc: &str| datacenters.iter().find(|s| &*s.datacenter == dc).is_none_or(|s| s.linked);
+        let linked = |dc: &str| {
+            datacenters
+                .iter()
+                .find(|s| &*s.datacenter == dc)
+                .is_none_or(|s| s.linked)
+        };
         let mut out: Vec<(Arc<str>, u64, bool)> = match &self.order {
             Order::Nowhere => Vec::new(),
             Order::Listed(list) => {
                 let places = list.iter().zip(0_u64..);
-                places.map(|(dc, place)| (Arc::from(dc.as_str()), place, linked(dc))).collect()
+                places
+                    .map(|(dc, place)| (Arc::from(dc.as_str()), place, linked(dc)))
+                    .collect()
             }
             Order::Nearest(only) => datacenters
                 .iter()
-                .filter(|s| only.as_ref().is_none_or(|only| only.iter().any(|dc| **dc == *s.datacenter)))
+                .filter(|s| {
+                    only.as_ref()
+                        .is_none_or(|only| only.iter().any(|dc| **dc == *s.datacenter))
+                })
                 .map(|s| (s.datacenter.clone(), s.rtt_us.unwrap_or(u64::MAX), s.linked))
                 .collect(),
         };
@@ -110,13 +127,17 @@ pub struct Definitions {
 impl Definitions {
     /// Parses the servers' entries; `imports`: what may be taken from other datacenters.
     pub fn of(entries: &[Entry], imports: Option<Imports>) -> Self {
-        let mut out = Self { imports, ..Self::default() };
+        let mut out = Self {
+            imports,
+            ..Self::default()
+        };
         for entry in entries.iter().filter(|e| e.kind == "service-resolver") {
             let definition = Arc::new(Definition::of(entry));
             if entry.name == "*" {
                 out.for_all = Some(definition);
             } else {
-                out.by_name.insert(entry.name.to_lowercase().into(), definition);
+                out.by_name
+                    .insert(entry.name.to_lowercase().into(), definition);
             }
         }
         out
@@ -125,12 +146,18 @@ impl Definitions {
     /// The rule for a service (name in lower case); `None`: no failover.
     pub fn find(&self, name: &str) -> Option<&Arc<Definition>> {
         let for_all = self.for_all.as_ref().filter(|_| name != SERVERS_SERVICE);
-        self.by_name.get(name).or(for_all).filter(|d| d.order != Order::Nowhere)
+        self.by_name
+            .get(name)
+            .or(for_all)
+            .filter(|d| d.order != Order::Nowhere)
     }
 
     /// Services with a rule of their own.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.by_name.iter().filter(|(_, d)| d.order != Order::Nowhere).map(|(name, _)| &**name)
+        self.by_name
+            .iter()
+            .filter(|(_, d)| d.order != Order::Nowhere)
+            .map(|(name, _)| &**name)
     }
 
     /// Whether a datacenter may answer for a service of this one.
@@ -151,7 +178,11 @@ mod tests {
     use super::*;
 
     fn entry(name: &str, failover: Option<Failover>, hysteresis: &str) -> Entry {
-        let resolver = ServiceResolver { failover, hysteresis: hysteresis.into(), ..ServiceResolver::default() };
+        let resolver = ServiceResolver {
+            failover,
+            hysteresis: hysteresis.into(),
+            ..ServiceResolver::default()
+        };
         Entry {
             kind: "service-resolver".into(),
             name: name.into(),
@@ -163,11 +194,18 @@ mod tests {
     }
 
     fn failover(dcs: &[&str], nearest: bool) -> Option<Failover> {
-        Some(Failover { datacenters: dcs.iter().map(|dc| (*dc).to_owned()).collect(), nearest })
+        Some(Failover {
+            datacenters: dcs.iter().map(|dc| (*dc).to_owned()).collect(),
+            nearest,
+        })
     }
 
     fn site(dc: &str, rtt_us: Option<u64>, linked: bool) -> KnownDatacenter {
-        KnownDatacenter { datacenter: dc.into(), rtt_us, linked }
+        KnownDatacenter {
+            datacenter: dc.into(),
+            rtt_us,
+            linked,
+        }
     }
 
     #[test]
@@ -182,7 +220,11 @@ mod tests {
         );
         assert_eq!(all.find("web").unwrap().hysteresis, Duration::from_secs(3));
         assert_eq!(all.find("other").unwrap().hysteresis, DEFAULT_HYSTERESIS);
-        assert_eq!(all.find("db"), None, "an entry without failover keeps its service here");
+        assert_eq!(
+            all.find("db"),
+            None,
+            "an entry without failover keeps its service here"
+        );
         assert_eq!(all.find("consul"), None);
         assert!(Definitions::default().is_empty() && Definitions::default().find("web").is_none());
     }
@@ -205,10 +247,26 @@ mod tests {
         };
 
         let of = |f| Definition::of(&entry("web", f, ""));
-        assert_eq!(names(&of(failover(&[], true)), "dc1"), ["near", "far", "new", "cut"]);
-        assert_eq!(names(&of(failover(&["far", "cut"], true)), "dc1"), ["far", "cut"]);
-        assert_eq!(names(&of(failover(&["far", "dc1", "unheard"], false)), "dc1"), ["far", "unheard"]);
-        assert_eq!(names(&of(failover(&["far", "dc1"], false)), "far"), ["dc1"], "one entry serves all sites");
-        assert_eq!(names(&Definition::any(), "near"), ["dc1", "far", "new", "cut"]);
+        assert_eq!(
+            names(&of(failover(&[], true)), "dc1"),
+            ["near", "far", "new", "cut"]
+        );
+        assert_eq!(
+            names(&of(failover(&["far", "cut"], true)), "dc1"),
+            ["far", "cut"]
+        );
+        assert_eq!(
+            names(&of(failover(&["far", "dc1", "unheard"], false)), "dc1"),
+            ["far", "unheard"]
+        );
+        assert_eq!(
+            names(&of(failover(&["far", "dc1"], false)), "far"),
+            ["dc1"],
+            "one entry serves all sites"
+        );
+        assert_eq!(
+            names(&Definition::any(), "near"),
+            ["dc1", "far", "new", "cut"]
+        );
     }
 }

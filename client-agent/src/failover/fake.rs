@@ -21,30 +21,61 @@ pub struct Stage {
 }
 
 pub fn site(dc: &str, rtt_us: u64) -> KnownDatacenter {
-    KnownDatacenter { datacenter: dc.into(), rtt_us: Some(rtt_us), linked: true }
+    KnownDatacenter {
+        datacenter: dc.into(),
+        rtt_us: Some(rtt_us),
+        linked: true,
+    }
 }
 
 pub fn entry(name: &str, dcs: &[&str], nearest: bool, hysteresis: &str) -> Entry {
     let datacenters = dcs.iter().map(|dc| (*dc).to_owned()).collect();
-    let failover = Some(Definition { datacenters, nearest });
-    let resolver = ServiceResolver { failover, hysteresis: hysteresis.into(), ..ServiceResolver::default() };
-    Entry { kind: "service-resolver".into(), name: name.into(), resolver: Some(resolver), ..Entry::default() }
+    let failover = Some(Definition {
+        datacenters,
+        nearest,
+    });
+    let resolver = ServiceResolver {
+        failover,
+        hysteresis: hysteresis.into(),
+        ..ServiceResolver::default()
+    };
+    Entry {
+        kind: "service-resolver".into(),
+        name: name.into(),
+        resolver: Some(resolver),
+        ..Entry::default()
+    }
 }
 
 pub fn stage() -> Stage {
     let fake = Fake::new();
     let stop = CancellationToken::new();
-    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(
+        fake.channel(),
+        "dc1".into(),
+        Limits::default(),
+        stop.clone(),
+    );
     let failover = Failover::idle(fake.channel(), views.clone(), stop.clone());
     failover.set_datacenters(vec![site("dc2", 80_000), site("dc3", 5_000)]);
     for (dc, port) in [("dc1", 81), ("dc2", 82), ("dc3", 83)] {
         fake.put(dc, instance("n1", "10.0.0.1", "w", "web", port));
     }
-    Stage { fake, views, failover, _stop: stop.drop_guard() }
+    Stage {
+        fake,
+        views,
+        failover,
+        _stop: stop.drop_guard(),
+    }
 }
 
 pub fn plain(name: &str) -> FailoverQuery<'_> {
-    FailoverQuery { name, tags: &[], strict: false, any: false }
+    FailoverQuery {
+        name,
+        tags: &[],
+        strict: false,
+        any: false,
+    }
 }
 
 pub fn at(selection: &Selection) -> &str {
@@ -53,7 +84,9 @@ pub fn at(selection: &Selection) -> &str {
 
 impl Stage {
     pub async fn decide(&self, query: FailoverQuery<'_>) -> Selection {
-        self.failover.decide(query, Instant::now() + TEST_TIMEOUT).await
+        self.failover
+            .decide(query, Instant::now() + TEST_TIMEOUT)
+            .await
     }
 
     /// Waits until the lookup selects this datacenter, and runs the ticks.

@@ -1,17 +1,17 @@
 //! State machine that decides which datacenter serves a service: it leaves a failed datacenter at
 //! once, and returns to a preferred one only when that has been stable for a while.
 //!
-//! [`Machine`] is sans-I/O. [`super::tracker`] has one for each kind of lookup of a service. It calls
-//! [`Machine::step`] with the time and all [`Candidate`]s whenever one of them may have changed, and
-//! again at the time that `step` returned.
+//! [`Machine`] is sans-I/O. [`super::tracker`] has one for each kind of lookup of a service. It
+//! calls [`Machine::step`] with the time and all [`Candidate`]s whenever one of them may have
+//! changed, and again at the time that `step` returned.
 //!
 //! # The order of candidates
 //!
-//! [`Availability`] counts first: a datacenter that has a suitable instance now goes before one that
-//! had one when it was last reachable. Then comes the agent's own datacenter, and then the lowest
-//! cost, which is the place in a configured list or the round-trip time. Round-trip times fluctuate,
-//! so one counts as better only if it wins by a tenth and a millisecond. Within that margin, the
-//! datacenter that serves the other lookups of the service wins ([`Machine::share`]).
+//! [`Availability`] counts first: a datacenter that has a suitable instance now goes before one
+//! that had one when it was last reachable. Then comes the agent's own datacenter, and then the
+//! lowest cost, which is the place in a configured list or the round-trip time. Round-trip times
+//! fluctuate, so one counts as better only if it wins by a tenth and a millisecond. Within that
+//! margin, the datacenter that serves the other lookups of the service wins ([`Machine::share`]).
 //!
 //! # States and transitions
 //!
@@ -28,15 +28,15 @@
 //! | it is no longer `Yes`, or no longer preferred | its timer is discarded |
 //! | a timer reaches the hysteresis | the best of those that are due takes over |
 //!
-//! The last transition keeps the timers of datacenters that are better still, so that a move between
-//! two other datacenters does not delay the return to the own one.
+//! The last transition keeps the timers of datacenters that are better still, so that a move
+//! between two other datacenters does not delay the return to the own one.
 //!
 //! # Invariants
 //!
 //! [`Machine::check_invariants`] asserts them after a step.
 //!
-//! - The current datacenter is a candidate, and none is more available. If none has an instance, the
-//!   own one serves.
+//! - The current datacenter is a candidate, and none is more available. If none has an instance,
+//!   the own one serves.
 //! - Only candidates that are `Yes` have a timer, and no timer starts in the future.
 //! - The current datacenter has no timer, and nobody has one while the own datacenter serves.
 //!
@@ -62,8 +62,9 @@ pub enum Availability {
 }
 
 impl Availability {
-    /// By a view: whether an instance in it qualifies, and whether it is current. The last known state of the own datacenter stays valid,
-    /// since its servers may be down while the services are healthy.
+    /// By a view: whether an instance in it qualifies, and whether it is current. The last known
+    /// state of the own datacenter stays valid, since its servers may be down while the services
+    /// are healthy.
     pub fn of(qualifies: bool, is_current: bool, is_own: bool) -> Self {
         match qualifies {
             true if is_current || is_own => Self::Yes,
@@ -96,13 +97,15 @@ pub struct Machine {
     better_since: BTreeMap<Option<Arc<str>>, Instant>,
 }
 
-/// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so that datacenters at similar
-/// distances do not alternate.
+/// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so
+/// that datacenters at similar distances do not alternate.
 fn is_better(a: &Candidate, b: &Candidate, measured: bool) -> bool {
     match (&a.datacenter, &b.datacenter) {
         (_, None) => false,
         (None, Some(_)) => true,
-        (Some(_), Some(_)) if measured => a.cost.saturating_add(a.cost / 10).saturating_add(1000) < b.cost,
+        (Some(_), Some(_)) if measured => {
+            a.cost.saturating_add(a.cost / 10).saturating_add(1000) < b.cost
+        }
         (Some(_), Some(_)) => a.cost < b.cost,
     }
 }
@@ -113,14 +116,15 @@ impl Machine {
         self.current.as_ref()
     }
 
-    /// Sets the datacenter that serves other lookups of the service. It wins over one at a similar distance, so that DNS and HTTP
-    /// agree.
+    /// Sets the datacenter that serves other lookups of the service. It wins over one at a similar
+    /// distance, so that DNS and HTTP agree.
     pub fn share(&mut self, datacenter: Option<Arc<str>>) {
         self.shared = datacenter;
     }
 
-    /// Updates the choice. If the current datacenter becomes unavailable, another one takes over at once. A preferred one takes
-    /// over only after it has been available for `hysteresis`. Returns when to call this again without a change.
+    /// Updates the choice. If the current datacenter becomes unavailable, another one takes over at
+    /// once. A preferred one takes over only after it has been available for `hysteresis`. Returns
+    /// when to call this again without a change.
     pub fn step(
         &mut self,
         now: Instant,
@@ -128,18 +132,35 @@ impl Machine {
         measured: bool,
         candidates: &[Candidate],
     ) -> Option<Instant> {
-        let order = |c: &&Candidate| (c.availability != Availability::Yes, c.datacenter.is_some(), c.cost);
-        let best = candidates.iter().filter(|c| c.availability != Availability::No).min_by_key(order).map(|best| {
-            let shared = candidates
-                .iter()
-                .find(|c| c.datacenter.is_some() && c.datacenter == self.shared && c.availability == best.availability);
-            shared.filter(|shared| best.datacenter.is_some() && !is_better(best, shared, measured)).unwrap_or(best)
-        });
+        let order = |c: &&Candidate| {
+            (
+                c.availability != Availability::Yes,
+                c.datacenter.is_some(),
+                c.cost,
+            )
+        };
+        let best = candidates
+            .iter()
+            .filter(|c| c.availability != Availability::No)
+            .min_by_key(order)
+            .map(|best| {
+                let shared = candidates.iter().find(|c| {
+                    c.datacenter.is_some()
+                        && c.datacenter == self.shared
+                        && c.availability == best.availability
+                });
+                shared
+                    .filter(|shared| {
+                        best.datacenter.is_some() && !is_better(best, shared, measured)
+                    })
+                    .unwrap_or(best)
+            });
 
         let current = candidates.iter().find(|c| c.datacenter == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
-            // Current data wins over old data. Old data of the current datacenter is used only if there is nothing better.
+            // Current data wins over old data. Old data of the current datacenter is used only if
+            // there is nothing better.
             Some(c)
                 if c.availability == Availability::Yes
                     || (c.availability == Availability::Old
@@ -172,7 +193,8 @@ impl Machine {
         wakeup
     }
 
-    /// Records since when preferred datacenters have been available. Returns when the first one may take over.
+    /// Records since when preferred datacenters have been available. Returns when the first one may
+    /// take over.
     fn track_preferred(
         &mut self,
         now: Instant,
@@ -186,15 +208,19 @@ impl Machine {
             .filter(|c| c.availability == Availability::Yes && is_better(c, current, measured))
             .map(|c| &c.datacenter)
             .collect();
-        self.better_since.retain(|datacenter, _| better.contains(&datacenter));
+        self.better_since
+            .retain(|datacenter, _| better.contains(&datacenter));
         for datacenter in better {
             self.better_since.entry(datacenter.clone()).or_insert(now);
         }
-        self.better_since.values().min().map(|since| *since + hysteresis)
+        self.better_since
+            .values()
+            .min()
+            .map(|since| *since + hysteresis)
     }
 
-    /// Panics if an invariant of this module does not hold after a step with these arguments. For simulations and tests; the
-    /// product never calls it.
+    /// Panics if an invariant of this module does not hold after a step with these arguments. For
+    /// simulations and tests; the product never calls it.
     pub fn check_invariants(&self, now: Instant, candidates: &[Candidate]) {
         let availability_of = |datacenter: &Option<Arc<str>>| {
             candidates
@@ -203,18 +229,43 @@ impl Machine {
                 .map(|candidate| candidate.availability)
         };
 
-        match candidates.iter().map(|candidate| candidate.availability).max() {
+        match candidates
+            .iter()
+            .map(|candidate| candidate.availability)
+            .max()
+        {
             None | Some(Availability::No) => {
-                assert_eq!(self.current, None, "another datacenter serves, though none has an instance");
+                assert_eq!(
+                    self.current, None,
+                    "another datacenter serves, though none has an instance"
+                );
             }
-            best => assert_eq!(availability_of(&self.current), best, "{:?} is not the most available", self.current),
+            best => assert_eq!(
+                availability_of(&self.current),
+                best,
+                "{:?} is not the most available",
+                self.current
+            ),
         }
 
         for (datacenter, since) in &self.better_since {
-            assert!(self.current.is_some(), "{datacenter:?} is preferred to the own datacenter");
-            assert_ne!(*datacenter, self.current, "the current datacenter waits to take over");
-            assert_eq!(availability_of(datacenter), Some(Availability::Yes), "{datacenter:?} has a timer");
-            assert!(*since <= now, "the timer of {datacenter:?} starts in the future");
+            assert!(
+                self.current.is_some(),
+                "{datacenter:?} is preferred to the own datacenter"
+            );
+            assert_ne!(
+                *datacenter, self.current,
+                "the current datacenter waits to take over"
+            );
+            assert_eq!(
+                availability_of(datacenter),
+                Some(Availability::Yes),
+                "{datacenter:?} has a timer"
+            );
+            assert!(
+                *since <= now,
+                "the timer of {datacenter:?} starts in the future"
+            );
         }
     }
 }
@@ -239,7 +290,13 @@ mod tests {
             availability: *fit,
             cost: *cost,
         });
-        std::iter::once(Candidate { datacenter: None, availability: own, cost: 0 }).chain(others).collect()
+        std::iter::once(Candidate {
+            datacenter: None,
+            availability: own,
+            cost: 0,
+        })
+        .chain(others)
+        .collect()
     }
 
     fn at(machine: &Machine) -> &str {
@@ -250,7 +307,10 @@ mod tests {
     fn falls_over_at_once_and_comes_back_after_a_while() {
         let mut m = Machine::default();
         let t = Instant::now();
-        let others = [("dc2", Availability::Yes, 2_000), ("dc3", Availability::Yes, 80_000)];
+        let others = [
+            ("dc2", Availability::Yes, 2_000),
+            ("dc3", Availability::Yes, 80_000),
+        ];
         let mut step = |after: u64, own| {
             let wakeup = m.step(t + s(after), HYSTERESIS, true, &candidates(own, &others));
             (at(&m).to_owned(), wakeup.map(|w| w - t))
@@ -269,35 +329,109 @@ mod tests {
     fn the_nearest_of_three_by_round_trip() {
         let mut m = Machine::default();
         let t = Instant::now();
-        let step = |m: &mut Machine, after: u64, dc2: (Availability, u64), dc3: (Availability, u64)| {
-            m.step(
-                t + s(after),
-                HYSTERESIS,
-                true,
-                &candidates(Availability::No, &[("dc2", dc2.0, dc2.1), ("dc3", dc3.0, dc3.1)]),
-            );
-            at(m).to_owned()
-        };
-        assert_eq!(step(&mut m, 0, (Availability::Yes, 80_000), (Availability::Yes, 9_000)), "dc3");
+        let step =
+            |m: &mut Machine, after: u64, dc2: (Availability, u64), dc3: (Availability, u64)| {
+                m.step(
+                    t + s(after),
+                    HYSTERESIS,
+                    true,
+                    &candidates(
+                        Availability::No,
+                        &[("dc2", dc2.0, dc2.1), ("dc3", dc3.0, dc3.1)],
+                    ),
+                );
+                at(m).to_owned()
+            };
+        assert_eq!(
+            step(
+                &mut m,
+                0,
+                (Availability::Yes, 80_000),
+                (Availability::Yes, 9_000)
+            ),
+            "dc3"
+        );
 
         // At a similar distance: no change. Clearly nearer: only after the hysteresis.
-        assert_eq!(step(&mut m, 30, (Availability::Yes, 8_000), (Availability::Yes, 9_000)), "dc3");
-        assert_eq!(step(&mut m, 60, (Availability::Yes, 2_000), (Availability::Yes, 9_000)), "dc3");
-        assert_eq!(step(&mut m, 71, (Availability::Yes, 2_000), (Availability::Yes, 9_000)), "dc2");
+        assert_eq!(
+            step(
+                &mut m,
+                30,
+                (Availability::Yes, 8_000),
+                (Availability::Yes, 9_000)
+            ),
+            "dc3"
+        );
+        assert_eq!(
+            step(
+                &mut m,
+                60,
+                (Availability::Yes, 2_000),
+                (Availability::Yes, 9_000)
+            ),
+            "dc3"
+        );
+        assert_eq!(
+            step(
+                &mut m,
+                71,
+                (Availability::Yes, 2_000),
+                (Availability::Yes, 9_000)
+            ),
+            "dc2"
+        );
         // Unreachable: current data wins over old data, however near.
-        assert_eq!(step(&mut m, 72, (Availability::Old, 2_000), (Availability::Yes, 9_000)), "dc3");
+        assert_eq!(
+            step(
+                &mut m,
+                72,
+                (Availability::Old, 2_000),
+                (Availability::Yes, 9_000)
+            ),
+            "dc3"
+        );
 
         // All unreachable: the current datacenter's last known state stays valid.
-        assert_eq!(step(&mut m, 73, (Availability::Old, 2_000), (Availability::Old, 9_000)), "dc3");
-        assert_eq!(step(&mut m, 74, (Availability::Old, 2_000), (Availability::No, 9_000)), "dc2");
+        assert_eq!(
+            step(
+                &mut m,
+                73,
+                (Availability::Old, 2_000),
+                (Availability::Old, 9_000)
+            ),
+            "dc3"
+        );
+        assert_eq!(
+            step(
+                &mut m,
+                74,
+                (Availability::Old, 2_000),
+                (Availability::No, 9_000)
+            ),
+            "dc2"
+        );
         // Available nowhere: back to the own datacenter, which reports that.
-        assert_eq!(step(&mut m, 75, (Availability::No, 2_000), (Availability::No, 9_000)), "own");
+        assert_eq!(
+            step(
+                &mut m,
+                75,
+                (Availability::No, 2_000),
+                (Availability::No, 9_000)
+            ),
+            "own"
+        );
     }
 
     #[test]
     fn of_two_about_as_far_the_one_that_answers_already() {
         let far = |dc2, dc3| {
-            candidates(Availability::No, &[("dc2", Availability::Yes, dc2), ("dc3", Availability::Yes, dc3)])
+            candidates(
+                Availability::No,
+                &[
+                    ("dc2", Availability::Yes, dc2),
+                    ("dc3", Availability::Yes, dc3),
+                ],
+            )
         };
         let first = |shared: Option<&str>, measured, candidates: &[Candidate]| {
             let mut m = Machine::default();
@@ -307,8 +441,16 @@ mod tests {
         };
         assert_eq!(first(None, true, &far(9_000, 8_900)), "dc3");
         assert_eq!(first(Some("dc2"), true, &far(9_000, 8_900)), "dc2");
-        assert_eq!(first(Some("dc2"), true, &far(80_000, 8_900)), "dc3", "a nearer one goes first");
-        assert_eq!(first(Some("dc2"), false, &far(1, 0)), "dc3", "a list is in its order");
+        assert_eq!(
+            first(Some("dc2"), true, &far(80_000, 8_900)),
+            "dc3",
+            "a nearer one goes first"
+        );
+        assert_eq!(
+            first(Some("dc2"), false, &far(1, 0)),
+            "dc3",
+            "a list is in its order"
+        );
         assert_eq!(first(Some("gone"), true, &far(9_000, 8_900)), "dc3");
     }
 
@@ -320,7 +462,10 @@ mod tests {
             t,
             HYSTERESIS,
             false,
-            &candidates(Availability::No, &[("b", Availability::No, 0), ("a", Availability::Yes, 1)]),
+            &candidates(
+                Availability::No,
+                &[("b", Availability::No, 0), ("a", Availability::Yes, 1)],
+            ),
         );
 
         assert_eq!(at(&m), "a");
@@ -328,7 +473,10 @@ mod tests {
             t,
             HYSTERESIS,
             false,
-            &candidates(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
+            &candidates(
+                Availability::No,
+                &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)],
+            ),
         );
 
         assert_eq!(at(&m), "a");
@@ -336,7 +484,10 @@ mod tests {
             t + HYSTERESIS,
             HYSTERESIS,
             false,
-            &candidates(Availability::No, &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)]),
+            &candidates(
+                Availability::No,
+                &[("b", Availability::Yes, 0), ("a", Availability::Yes, 1)],
+            ),
         );
         assert_eq!(at(&m), "b");
     }
@@ -347,10 +498,18 @@ mod tests {
         let mut m = Machine::default();
         let t = Instant::now();
         let mut step = |after: u64, own, first| {
-            m.step(t + s(after), HYSTERESIS, false, &candidates(own, &[("a", first, 0), ("b", Yes, 1)]));
+            m.step(
+                t + s(after),
+                HYSTERESIS,
+                false,
+                &candidates(own, &[("a", first, 0), ("b", Yes, 1)]),
+            );
             at(&m).to_owned()
         };
-        assert_eq!([step(0, No, No), step(1, No, Yes), step(5, Yes, Yes)], ["b"; 3]);
+        assert_eq!(
+            [step(0, No, No), step(1, No, Yes), step(5, Yes, Yes)],
+            ["b"; 3]
+        );
         assert_eq!([step(11, Yes, Yes), step(15, Yes, Yes)], ["a", "own"]);
     }
 
@@ -358,14 +517,25 @@ mod tests {
     fn without_hysteresis_the_best_always() {
         let mut m = Machine::default();
         let t = Instant::now();
-        m.step(t, s(0), true, &candidates(Availability::No, &[("dc2", Availability::Yes, 5)]));
+        m.step(
+            t,
+            s(0),
+            true,
+            &candidates(Availability::No, &[("dc2", Availability::Yes, 5)]),
+        );
         assert_eq!(at(&m), "dc2");
-        m.step(t, s(0), true, &candidates(Availability::Yes, &[("dc2", Availability::Yes, 5)]));
+        m.step(
+            t,
+            s(0),
+            true,
+            &candidates(Availability::Yes, &[("dc2", Availability::Yes, 5)]),
+        );
         assert_eq!(at(&m), "own");
     }
 
-    /// In any sequence of events, an unavailable datacenter never serves while another is available; the own datacenter never
-    /// takes over too early; and after everything has been healthy for the hysteresis, it serves.
+    /// In any sequence of events, an unavailable datacenter never serves while another is
+    /// available; the own datacenter never takes over too early; and after everything has been
+    /// healthy for the hysteresis, it serves.
     #[test]
     fn seeded() {
         for seed in 0..300_u64 {
@@ -380,35 +550,62 @@ mod tests {
                 now += Duration::from_millis(rng.random_range(0..4000));
                 let own = fits[rng.random_range(0..3)];
                 let others = [
-                    ("a", fits[rng.random_range(0..3)], rng.random_range(0..100_000)),
-                    ("b", fits[rng.random_range(0..3)], rng.random_range(0..100_000)),
+                    (
+                        "a",
+                        fits[rng.random_range(0..3)],
+                        rng.random_range(0..100_000),
+                    ),
+                    (
+                        "b",
+                        fits[rng.random_range(0..3)],
+                        rng.random_range(0..100_000),
+                    ),
                 ];
                 let view = candidates(own, &others);
                 let before = m.current().cloned();
                 let wakeup = m.step(now, HYSTERESIS, measured, &view);
                 m.check_invariants(now, &view);
 
-                let chosen = view.iter().find(|s| s.datacenter.as_ref() == m.current()).unwrap();
+                let chosen = view
+                    .iter()
+                    .find(|s| s.datacenter.as_ref() == m.current())
+                    .unwrap();
                 let best = view.iter().map(|s| s.availability).max().unwrap();
                 assert!(
                     chosen.availability == best || best == Availability::No,
                     "seed {seed} step {step}: {chosen:?} of {view:?}"
                 );
 
-                let before_fit = view.iter().find(|s| s.datacenter == before).unwrap().availability;
-                let came_home =
-                    step > 0 && before.is_some() && m.current().is_none() && before_fit == Availability::Yes;
+                let before_fit = view
+                    .iter()
+                    .find(|s| s.datacenter == before)
+                    .unwrap()
+                    .availability;
+                let came_home = step > 0
+                    && before.is_some()
+                    && m.current().is_none()
+                    && before_fit == Availability::Yes;
                 if came_home {
                     assert!(
                         well_since.is_some_and(|since| now - since >= HYSTERESIS),
                         "seed {seed} step {step}: too soon"
                     );
                 }
-                well_since = if own == Availability::Yes { well_since.or(Some(now)) } else { None };
-                assert!(wakeup.is_none_or(|w| w > now), "seed {seed} step {step}: a wake-up in the past");
+                well_since = if own == Availability::Yes {
+                    well_since.or(Some(now))
+                } else {
+                    None
+                };
+                assert!(
+                    wakeup.is_none_or(|w| w > now),
+                    "seed {seed} step {step}: a wake-up in the past"
+                );
             }
 
-            let all = candidates(Availability::Yes, &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)]);
+            let all = candidates(
+                Availability::Yes,
+                &[("a", Availability::Yes, 1), ("b", Availability::Yes, 2)],
+            );
             m.step(now, HYSTERESIS, measured, &all);
             m.check_invariants(now, &all);
             m.step(now + HYSTERESIS, HYSTERESIS, measured, &all);

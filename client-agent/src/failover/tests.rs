@@ -35,7 +35,9 @@ async fn the_nearest_takes_over_and_gives_back() {
     assert_eq!((at(&selection), selection.change_count), ("own", Some(0)));
     // Meanwhile the views of the other datacenters stay open.
     let end = Instant::now() + TEST_TIMEOUT;
-    while s.views.peek_service("dc3", "web").is_none() || s.views.peek_service("dc2", "web").is_none() {
+    while s.views.peek_service("dc3", "web").is_none()
+        || s.views.peek_service("dc2", "web").is_none()
+    {
         s.failover.reevaluate(Instant::now());
         assert!(Instant::now() < end);
         sleep(Duration::from_millis(5)).await;
@@ -48,7 +50,11 @@ async fn the_nearest_takes_over_and_gives_back() {
     let back = Instant::now();
     s.set("dc1", 81, "passing");
     s.until(plain("web"), "own").await;
-    assert!(back.elapsed() >= Duration::from_millis(300), "{:?}", back.elapsed());
+    assert!(
+        back.elapsed() >= Duration::from_millis(300),
+        "{:?}",
+        back.elapsed()
+    );
 
     // The last instance is removed, and dc3 becomes unreachable.
     s.fake.remove("dc1", "n1", "w");
@@ -67,14 +73,31 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
     s.set("dc1", 81, "warning");
     let tags = ["v1".to_owned()];
     assert_eq!(at(&s.decide(plain("web")).await), "own");
-    assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
-    assert_eq!(at(&s.decide(FailoverQuery { tags: &tags, ..plain("web") }).await), "dc2");
+    assert_eq!(
+        at(&s
+            .decide(FailoverQuery {
+                strict: true,
+                ..plain("web")
+            })
+            .await),
+        "dc2"
+    );
+    assert_eq!(
+        at(&s
+            .decide(FailoverQuery {
+                tags: &tags,
+                ..plain("web")
+            })
+            .await),
+        "dc2"
+    );
     // A service that exists nowhere stays here, and no choice is kept for it.
     let selection = s.decide(plain("none")).await;
     assert_eq!((at(&selection), selection.change_count), ("own", None));
     assert!(selection.guard.is_none());
     // It exists only elsewhere.
-    s.fake.put("dc2", instance("n2", "10.0.0.2", "d", "db", 5432));
+    s.fake
+        .put("dc2", instance("n2", "10.0.0.2", "d", "db", 5432));
     s.until(plain("db"), "dc2").await;
 }
 
@@ -82,61 +105,116 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
 #[tokio::test]
 async fn lookups_of_one_service_are_answered_from_one_datacenter() {
     let s = stage();
-    s.failover.set_datacenters(vec![site("dc2", 5_000), site("dc3", 5_100)]);
+    s.failover
+        .set_datacenters(vec![site("dc2", 5_000), site("dc3", 5_100)]);
     s.failover.define(&[entry("web", &[], true, "")]);
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
     // Round trip times fluctuate.
-    s.failover.set_datacenters(vec![site("dc2", 5_000), site("dc3", 4_900)]);
+    s.failover
+        .set_datacenters(vec![site("dc2", 5_000), site("dc3", 4_900)]);
     assert_eq!(at(&s.decide(plain("web")).await), "dc2");
-    assert_eq!(at(&s.decide(FailoverQuery { strict: true, ..plain("web") }).await), "dc2");
+    assert_eq!(
+        at(&s
+            .decide(FailoverQuery {
+                strict: true,
+                ..plain("web")
+            })
+            .await),
+        "dc2"
+    );
 }
 
 #[tokio::test]
 async fn any_asks_the_own_first_then_the_nearest() {
     let s = stage();
-    let any = FailoverQuery { any: true, ..plain("web") };
+    let any = FailoverQuery {
+        any: true,
+        ..plain("web")
+    };
     assert_eq!(at(&s.decide(any).await), "own");
     s.set("dc1", 81, "critical");
     s.until(any, "dc3").await;
-    s.failover.set_datacenters(vec![site("dc2", 1_000), site("dc3", 5_000)]);
+    s.failover
+        .set_datacenters(vec![site("dc2", 1_000), site("dc3", 5_000)]);
     s.until(any, "dc2").await;
     s.set("dc1", 81, "passing");
     s.until(any, "own").await;
-    assert_eq!(at(&s.decide(plain("web")).await), "own", "nothing is defined");
+    assert_eq!(
+        at(&s.decide(plain("web")).await),
+        "own",
+        "nothing is defined"
+    );
 }
 
 #[tokio::test]
 async fn services_that_others_answer_for_are_listed() {
     let s = stage();
-    s.failover.define(&[entry("web", &[], true, "0s"), entry("db", &["dc2"], false, "0s")]);
-    s.fake.put("dc1", instance("n2", "10.0.0.2", "d", "db", 5432));
+    s.failover.define(&[
+        entry("web", &[], true, "0s"),
+        entry("db", &["dc2"], false, "0s"),
+    ]);
+    s.fake
+        .put("dc1", instance("n2", "10.0.0.2", "d", "db", 5432));
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc3").await;
     s.until(plain("db"), "own").await;
-    let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
-    assert_eq!((shown.found, shown.unchecked), (vec![("web".to_owned(), Arc::from("dc3"))], vec![]));
+    let shown = s
+        .failover
+        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .await;
+    assert_eq!(
+        (shown.found, shown.unchecked),
+        (vec![("web".to_owned(), Arc::from("dc3"))], vec![])
+    );
 }
 
-/// However often the report is requested, it opens views of other datacenters only for a limited number of services.
+/// However often the report is requested, it opens views of other datacenters only for a limited
+/// number of services.
 #[tokio::test]
 async fn looking_at_failover_leaves_other_datacenters_alone() {
     let s = stage();
     let names: Vec<String> = (0..100).map(|n| format!("s{n:02}")).collect();
-    s.failover.define(&names.iter().map(|name| entry(name, &["dc2"], false, "0s")).collect::<Vec<_>>());
+    s.failover.define(
+        &names
+            .iter()
+            .map(|name| entry(name, &["dc2"], false, "0s"))
+            .collect::<Vec<_>>(),
+    );
     for (name, port) in names.iter().zip(1000..) {
-        s.fake.put("dc2", instance("n1", "10.0.0.1", name, name, port));
+        s.fake
+            .put("dc2", instance("n1", "10.0.0.1", name, name, port));
     }
-    let open = || names.iter().filter(|name| !matches!(s.views.cached_service("dc2", name), Lookup::Cold)).count();
+    let open = || {
+        names
+            .iter()
+            .filter(|name| !matches!(s.views.cached_service("dc2", name), Lookup::Cold))
+            .count()
+    };
     for _ in 0..3 {
-        let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
-        assert_eq!((shown.found.len(), shown.unchecked.len(), open()), (32, 68, 32));
+        let shown = s
+            .failover
+            .remote_services(Instant::now() + TEST_TIMEOUT)
+            .await;
+        assert_eq!(
+            (shown.found.len(), shown.unchecked.len(), open()),
+            (32, 68, 32)
+        );
         s.failover.reevaluate(Instant::now());
     }
     // A service that was looked up is always reported.
     s.until(plain("s99"), "dc2").await;
-    let shown = s.failover.remote_services(Instant::now() + TEST_TIMEOUT).await;
-    assert!(shown.found.iter().any(|(name, site)| name == "s99" && **site == *"dc2"), "{shown:?}");
+    let shown = s
+        .failover
+        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .await;
+    assert!(
+        shown
+            .found
+            .iter()
+            .any(|(name, site)| name == "s99" && **site == *"dc2"),
+        "{shown:?}"
+    );
 }
 
 /// The view of another datacenter may be opened only when it is needed.
@@ -149,17 +227,35 @@ async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
     assert_eq!((at(&selection), selection.change_count), ("own", Some(0)));
     s.set("dc1", 81, "critical");
     let index = *s.fake.version.borrow();
-    s.views.wait_for_service("dc1", "web", |live| live.index >= index).await;
-    let mut taken_over = pin!(s.failover.settle(plain("web"), &selection, index, Instant::now() + TEST_TIMEOUT));
-    assert!(futures::poll!(&mut taken_over).is_pending(), "dc2 may have an instance");
+    s.views
+        .wait_for_service("dc1", "web", |live| live.index >= index)
+        .await;
+    let mut taken_over = pin!(s.failover.settle(
+        plain("web"),
+        &selection,
+        index,
+        Instant::now() + TEST_TIMEOUT
+    ));
+    assert!(
+        futures::poll!(&mut taken_over).is_pending(),
+        "dc2 may have an instance"
+    );
     s.fake.hold(None);
     assert_eq!(at(&taken_over.await), "dc2");
     // A refusal is an answer.
     s.fake.refuse("dc2", Some(Reason::Denied));
     s.until(plain("web"), "own").await;
     let selection = s.decide(plain("web")).await;
-    let settled = s.failover.settle(plain("web"), &selection, index, Instant::now() + 2 * TEST_TIMEOUT);
-    assert_eq!(at(&tokio::time::timeout(TEST_TIMEOUT, settled).await.unwrap()), "own");
+    let settled = s.failover.settle(
+        plain("web"),
+        &selection,
+        index,
+        Instant::now() + 2 * TEST_TIMEOUT,
+    );
+    assert_eq!(
+        at(&tokio::time::timeout(TEST_TIMEOUT, settled).await.unwrap()),
+        "own"
+    );
 }
 
 /// The servers know of a change before the agent's view does.
@@ -169,11 +265,23 @@ async fn a_view_older_than_the_response_is_waited_for() {
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     let selection = s.decide(plain("web")).await;
     let index = *s.fake.version.borrow();
-    let settle = |index| s.failover.settle(plain("web"), &selection, index, Instant::now() + TEST_TIMEOUT);
-    let same = settle(index).now_or_never().expect("the view is as new as the response");
+    let settle = |index| {
+        s.failover.settle(
+            plain("web"),
+            &selection,
+            index,
+            Instant::now() + TEST_TIMEOUT,
+        )
+    };
+    let same = settle(index)
+        .now_or_never()
+        .expect("the view is as new as the response");
     assert_eq!(at(&same), "own");
     let mut taken_over = pin!(settle(index + 1));
-    assert!(futures::poll!(&mut taken_over).is_pending(), "the view is older");
+    assert!(
+        futures::poll!(&mut taken_over).is_pending(),
+        "the view is older"
+    );
     s.set("dc1", 81, "critical");
     assert_eq!(at(&taken_over.await), "dc2");
 }
@@ -184,11 +292,20 @@ async fn a_waiter_is_woken_by_a_change() {
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     let selection = s.decide(plain("web")).await;
     let failover = s.failover.clone();
-    let waiting = tokio::spawn(async move { failover.wait_for_change(plain("web"), &selection).await });
+    let waiting =
+        tokio::spawn(async move { failover.wait_for_change(plain("web"), &selection).await });
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
-    tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, waiting)
+        .await
+        .unwrap()
+        .unwrap();
     let selection = s.decide(plain("web")).await;
     s.failover.define(&[]);
-    tokio::time::timeout(TEST_TIMEOUT, s.failover.wait_for_change(plain("web"), &selection)).await.unwrap();
+    tokio::time::timeout(
+        TEST_TIMEOUT,
+        s.failover.wait_for_change(plain("web"), &selection),
+    )
+    .await
+    .unwrap();
 }

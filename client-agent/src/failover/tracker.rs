@@ -1,24 +1,25 @@
 //! The failover tracker: keeps the decisions of [`super::machine`] current, and tells DNS and HTTP
 //! which datacenter a service is served from.
 //!
-//! This is the side of failover that has the clock, the tasks and the calls. It has three inputs: the
-//! rules and imports, which it follows at the servers ([`rules`]); the datacenters with their
+//! This is the side of failover that has the clock, the tasks and the calls. It has three inputs:
+//! the rules and imports, which it follows at the servers ([`rules`]); the datacenters with their
 //! round-trip times, which it follows at a gateway once a rule or a lookup needs them
 //! ([`datacenters`]); and the views of the service in the candidate datacenters.
 //!
 //! # The life of a choice
 //!
-//! A [`Choice`] is a machine with its last [`Decision`], for one service with one set of tags and one
-//! notion of health. The choices of a service prefer the same datacenter, so that DNS and HTTP agree.
-//! Clients whose token reads other instances than the agent's have choices of their own ([`clients`]).
+//! A [`Choice`] is a machine with its last [`Decision`], for one service with one set of tags and
+//! one notion of health. The choices of a service prefer the same datacenter, so that DNS and HTTP
+//! agree. Clients whose token reads other instances than the agent's have choices of their own
+//! ([`clients`]).
 //!
 //! 1. **Made** by the first lookup to which a rule applies. If the needed views are not open,
-//!    [`Failover::cached_selection`] has no answer, and [`Failover::decide`] opens them and waits. No
-//!    choice is kept for a service that exists nowhere, so made-up names take no memory here.
-//! 2. **Evaluated** by every lookup and every tick. A decision records the versions of its inputs, and
-//!    the machine runs only if one has changed, a timer is due, or a view had no content.
-//! 3. **Moved** when the machine picks another datacenter. That invalidates the [`Guard`]s of cached
-//!    answers, and wakes the blocking queries in [`Failover::wait_for_change`].
+//!    [`Failover::cached_selection`] has no answer, and [`Failover::decide`] opens them and waits.
+//!    No choice is kept for a service that exists nowhere, so made-up names take no memory here.
+//! 2. **Evaluated** by every lookup and every tick. A decision records the versions of its inputs,
+//!    and the machine runs only if one has changed, a timer is due, or a view had no content.
+//! 3. **Moved** when the machine picks another datacenter. That invalidates the [`Guard`]s of
+//!    cached answers, and wakes the blocking queries in [`Failover::wait_for_change`].
 //! 4. **Dropped**, with the same effects, when the rules change or nobody has used it for a while.
 //!
 //! While the own datacenter serves, the views of the next three stay open, so that failing over to
@@ -26,8 +27,8 @@
 //!
 //! # Invariants
 //!
-//! - The published decision of a choice names the current datacenter of its machine, and waiters have
-//!   been sent its number of changes. `Failover::check_invariants` asserts this in tests.
+//! - The published decision of a choice names the current datacenter of its machine, and waiters
+//!   have been sent its number of changes. `Failover::check_invariants` asserts this in tests.
 //! - There are at most [`MAX_CHOICES`] choices. Further lookups are decided each time.
 //! - A guard's version is read before the datacenter, so a later move always invalidates it.
 //!
@@ -43,12 +44,15 @@
 //!
 //! # Failures
 //!
-//! Without servers the last rules stay valid, and without a gateway the last datacenters do. Until the
-//! servers have sent the imports once, no other datacenter is a candidate. A view that cannot be read
-//! counts as a datacenter without instances, and is opened again. A view may lag behind a server's
-//! response; [`Failover::settle`] waits for it, so that a client does not get an empty answer while
-//! another datacenter is about to take over.
-#![allow(clippy::disallowed_methods, reason = "reads the clock, draws jitter and owns the tasks")]
+//! Without servers the last rules stay valid, and without a gateway the last datacenters do. Until
+//! the servers have sent the imports once, no other datacenter is a candidate. A view that cannot
+//! be read counts as a datacenter without instances, and is opened again. A view may lag behind a
+//! server's response; [`Failover::settle`] waits for it, so that a client does not get an empty
+//! answer while another datacenter is about to take over.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, draws jitter and owns the tasks"
+)]
 
 mod clients;
 mod datacenters;
@@ -143,7 +147,12 @@ impl Guard {
 
 /// The lookup of a service without tags.
 fn plain(name: &str) -> FailoverQuery<'_> {
-    FailoverQuery { name, tags: &[], strict: false, any: false }
+    FailoverQuery {
+        name,
+        tags: &[],
+        strict: false,
+        any: false,
+    }
 }
 
 /// The datacenter selected for a lookup.
@@ -160,7 +169,12 @@ pub struct Selection {
 
 impl Selection {
     fn own(guard: Option<Guard>) -> Self {
-        Self { datacenter: None, guard, change_count: None, changes: None }
+        Self {
+            datacenter: None,
+            guard,
+            change_count: None,
+            changes: None,
+        }
     }
 }
 
@@ -183,7 +197,10 @@ impl Decision {
     fn is_current(&self, inputs_version: u64, now: Instant) -> bool {
         self.inputs_version == inputs_version
             && self.wakeup.is_none_or(|at| now < at)
-            && self.from.iter().all(|(view_version, version)| view_version.version() == *version)
+            && self
+                .from
+                .iter()
+                .all(|(view_version, version)| view_version.version() == *version)
     }
 }
 
@@ -203,7 +220,12 @@ struct Choice {
 
 impl Choice {
     fn query(&self) -> FailoverQuery<'_> {
-        FailoverQuery { name: &self.name, tags: &self.tags, strict: self.strict, any: false }
+        FailoverQuery {
+            name: &self.name,
+            tags: &self.tags,
+            strict: self.strict,
+            any: false,
+        }
     }
 }
 
@@ -214,7 +236,8 @@ struct Datacenters {
     known: bool,
 }
 
-/// The fields in an [`Arc`], and `has_definitions`, are shared with the decisions for the tokens of clients.
+/// The fields in an [`Arc`], and `has_definitions`, are shared with the decisions for the tokens of
+/// clients.
 struct Inner {
     views: Views,
     channel: Channel,
@@ -313,44 +336,70 @@ impl Failover {
         self.select(query, now, false)
     }
 
-    /// As [`Failover::cached_selection`], but waits for the first snapshots of the views until the deadline.
+    /// As [`Failover::cached_selection`], but waits for the first snapshots of the views until the
+    /// deadline.
     pub async fn decide(&self, query: FailoverQuery<'_>, deadline: Instant) -> Selection {
         if let Some(selection) = self.select(query, Instant::now(), false) {
             return selection;
         }
         let inner = &*self.0;
-        let Some(definition) = inner.definition(query) else { return Selection::own(None) };
+        let Some(definition) = inner.definition(query) else {
+            return Selection::own(None);
+        };
         if query.any {
             let mut has_definitions = inner.has_definitions.subscribe();
             let first = deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT);
-            let _ = timeout_at(first.into(), has_definitions.wait_for(|has_definitions| *has_definitions)).await;
+            let _ = timeout_at(
+                first.into(),
+                has_definitions.wait_for(|has_definitions| *has_definitions),
+            )
+            .await;
         }
-        let _ = inner.views.live_service(&inner.own, query.name, deadline).await;
+        let _ = inner
+            .views
+            .live_service(&inner.own, query.name, deadline)
+            .await;
         if !self.is_available_locally(query, definition.only_passing) {
-            self.query_candidates(query, &definition, deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT)).await;
+            self.query_candidates(
+                query,
+                &definition,
+                deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT),
+            )
+            .await;
         }
-        self.select(query, Instant::now(), true).unwrap_or_else(|| Selection::own(None))
+        self.select(query, Instant::now(), true)
+            .unwrap_or_else(|| Selection::own(None))
     }
 
-    /// Waits for the first snapshots of the other datacenters that may answer. Returns whether one of them can: it has a suitable instance, or
-    /// it neither answered nor refused.
-    async fn query_candidates(&self, query: FailoverQuery<'_>, definition: &Definition, deadline: Instant) -> bool {
+    /// Waits for the first snapshots of the other datacenters that may answer. Returns whether one
+    /// of them can: it has a suitable instance, or it neither answered nor refused.
+    async fn query_candidates(
+        &self,
+        query: FailoverQuery<'_>,
+        definition: &Definition,
+        deadline: Instant,
+    ) -> bool {
         let inner = &*self.0;
         if definition.is_measured() && !inner.datacenters.load().known {
             let _ = timeout_at(deadline.into(), inner.fetch_datacenters(0)).await;
         }
         let candidates = inner.candidates(definition, query.name);
-        let lookups = candidates.iter().map(|(dc, ..)| inner.views.live_service(dc, query.name, deadline));
+        let lookups = candidates
+            .iter()
+            .map(|(dc, ..)| inner.views.live_service(dc, query.name, deadline));
         let found = futures::future::join_all(lookups).await;
         found.iter().any(|found| match found {
-            Ok(live) => has_suitable_instance(live, query.tags, query.strict || definition.only_passing),
+            Ok(live) => {
+                has_suitable_instance(live, query.tags, query.strict || definition.only_passing)
+            }
             Err(error) => error.is_transient(),
         })
     }
 
-    /// Call this after the servers of the selected datacenter returned no suitable instance, as of `index`. Waits until another datacenter
-    /// takes over, or until it is certain that none does: the agent's view lags behind the servers, and others may not have answered yet.
-    /// After the deadline, returns the decision so far.
+    /// Call this after the servers of the selected datacenter returned no suitable instance, as of
+    /// `index`. Waits until another datacenter takes over, or until it is certain that none does:
+    /// the agent's view lags behind the servers, and others may not have answered yet. After the
+    /// deadline, returns the decision so far.
     pub async fn settle(
         &self,
         query: FailoverQuery<'_>,
@@ -369,32 +418,52 @@ impl Failover {
         self.decide(query, deadline).await
     }
 
-    /// Whether the datacenter that was asked has a suitable instance again, in a view that is newer than `index`.
+    /// Whether the datacenter that was asked has a suitable instance again, in a view that is newer
+    /// than `index`.
     pub fn is_back(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64) -> bool {
         let inner = &*self.0;
-        let strict = query.strict || inner.definition(query).is_some_and(|definition| definition.only_passing);
+        let strict = query.strict
+            || inner
+                .definition(query)
+                .is_some_and(|definition| definition.only_passing);
         let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
         let view = inner.views.cached_service(from, query.name);
         matches!(view, Lookup::Warm(live) if live.index > index && has_suitable_instance(&live, query.tags, strict))
     }
 
-    async fn follow_up(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64, deadline: Instant) {
+    async fn follow_up(
+        &self,
+        query: FailoverQuery<'_>,
+        selection: &Selection,
+        index: u64,
+        deadline: Instant,
+    ) {
         let inner = &*self.0;
         let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
         while let Some(definition) = inner.definition(query) {
             let strict = query.strict || definition.only_passing;
-            let is_up_to_date =
-                |live: &LiveValue<ServiceView>| live.index >= index || !has_suitable_instance(live, query.tags, strict);
-            inner.views.wait_for_service(from, query.name, is_up_to_date).await;
+            let is_up_to_date = |live: &LiveValue<ServiceView>| {
+                live.index >= index || !has_suitable_instance(live, query.tags, strict)
+            };
+            inner
+                .views
+                .wait_for_service(from, query.name, is_up_to_date)
+                .await;
             let known = match inner.views.cached_service(from, query.name) {
-                Lookup::Warm(live) if has_suitable_instance(&live, query.tags, strict) => Some(live.index),
+                Lookup::Warm(live) if has_suitable_instance(&live, query.tags, strict) => {
+                    Some(live.index)
+                }
                 _ => None,
             };
             let may_move = match known {
-                // With a view as new as the response, the instance is back, or the request has conditions that failover does not know.
+                // With a view as new as the response, the instance is back, or the request has
+                // conditions that failover does not know.
                 Some(known) => known < index,
                 // The own datacenter can take over from any other.
-                None => selection.datacenter.is_some() || self.query_candidates(query, &definition, deadline).await,
+                None => {
+                    selection.datacenter.is_some()
+                        || self.query_candidates(query, &definition, deadline).await
+                }
             };
 
             if !may_move || self.decide(query, deadline).await.datacenter != selection.datacenter {
@@ -404,8 +473,8 @@ impl Failover {
         }
     }
 
-    /// Services that are currently served from other datacenters, among those with a rule of their own and those recently looked
-    /// up by this agent.
+    /// Services that are currently served from other datacenters, among those with a rule of their
+    /// own and those recently looked up by this agent.
     ///
     /// For services that were not looked up, this opens views of other datacenters, up to a limit.
     pub async fn remote_services(&self, deadline: Instant) -> RemoteServices {
@@ -419,14 +488,24 @@ impl Failover {
             }
         }
 
-        let defined: Vec<String> =
-            inner.definitions.load().names().take(MAX_REPORTED_SERVICES).map(str::to_owned).collect();
-        let here = defined.iter().map(|name| inner.views.live_service(&inner.own, name, deadline));
+        let defined: Vec<String> = inner
+            .definitions
+            .load()
+            .names()
+            .take(MAX_REPORTED_SERVICES)
+            .map(str::to_owned)
+            .collect();
+        let here = defined
+            .iter()
+            .map(|name| inner.views.live_service(&inner.own, name, deadline));
         // Services that cannot be read here are looked for elsewhere.
         let _ = futures::future::join_all(here).await;
         names.extend(defined.into_iter().filter(|name| {
             let query = plain(name);
-            !self.is_available_locally(query, inner.definition(query).is_some_and(|d| d.only_passing))
+            !self.is_available_locally(
+                query,
+                inner.definition(query).is_some_and(|d| d.only_passing),
+            )
         }));
         {
             let mut opened = inner.opened.lock();
@@ -439,15 +518,27 @@ impl Failover {
             known.extend(opened.iter().cloned());
         }
 
-        let (to_decide, unasked): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| known.contains(name));
-        let lookups = to_decide
-            .iter()
-            .map(|name| async move { Some((name.clone(), self.decide(plain(name), deadline).await.datacenter?)) });
-        let found = futures::future::join_all(lookups).await.into_iter().flatten().collect();
-        RemoteServices { found, unchecked: unasked }
+        let (to_decide, unasked): (Vec<String>, Vec<String>) =
+            names.into_iter().partition(|name| known.contains(name));
+        let lookups = to_decide.iter().map(|name| async move {
+            Some((
+                name.clone(),
+                self.decide(plain(name), deadline).await.datacenter?,
+            ))
+        });
+        let found = futures::future::join_all(lookups)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+        RemoteServices {
+            found,
+            unchecked: unasked,
+        }
     }
 
-    /// Completes when failover selects another datacenter. Stays pending if the service has no failover rule.
+    /// Completes when failover selects another datacenter. Stays pending if the service has no
+    /// failover rule.
     pub async fn wait_for_change(&self, query: FailoverQuery<'_>, selection: &Selection) {
         if let (Some(changes), Some(turn)) = (&selection.changes, selection.change_count) {
             // Fails if the choice was dropped; the caller then decides again.
@@ -459,31 +550,51 @@ impl Failover {
         }
         loop {
             sleep(MISSING_SERVICE_POLL_INTERVAL).await;
-            if self.decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT).await.change_count.is_some() {
+            if self
+                .decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT)
+                .await
+                .change_count
+                .is_some()
+            {
                 return;
             }
         }
     }
 
     /// Whether an instance qualifies for this lookup.
-    pub fn is_suitable(&self, query: FailoverQuery<'_>, instance: &causeway_proto::catalog::ServiceHealth) -> bool {
+    pub fn is_suitable(
+        &self,
+        query: FailoverQuery<'_>,
+        instance: &causeway_proto::catalog::ServiceHealth,
+    ) -> bool {
         let only_passing = self.0.definition(query).is_some_and(|d| d.only_passing);
         is_suitable(instance, query.tags, query.strict || only_passing)
     }
 
     fn is_available_locally(&self, query: FailoverQuery<'_>, only_passing: bool) -> bool {
         match self.0.views.cached_service(&self.0.own, query.name) {
-            Lookup::Warm(live) => has_suitable_instance(&live, query.tags, query.strict || only_passing),
+            Lookup::Warm(live) => {
+                has_suitable_instance(&live, query.tags, query.strict || only_passing)
+            }
             Lookup::Failed(_) | Lookup::Cold => false,
         }
     }
 
     /// `has_waited`: the caller has waited already, so missing content counts as unavailable.
-    fn select(&self, query: FailoverQuery<'_>, now: Instant, has_waited: bool) -> Option<Selection> {
+    fn select(
+        &self,
+        query: FailoverQuery<'_>,
+        now: Instant,
+        has_waited: bool,
+    ) -> Option<Selection> {
         let inner = &*self.0;
-        let guard =
-            Guard { version: inner.definitions_version.version(), view_version: inner.definitions_version.clone() };
-        let Some(definition) = inner.definition(query) else { return Some(Selection::own(Some(guard))) };
+        let guard = Guard {
+            version: inner.definitions_version.version(),
+            view_version: inner.definitions_version.clone(),
+        };
+        let Some(definition) = inner.definition(query) else {
+            return Some(Selection::own(Some(guard)));
+        };
         if query.any {
             inner.request_datacenters();
             if !has_waited && !*inner.has_definitions.borrow() {
@@ -499,7 +610,8 @@ impl Failover {
             return Some(inner.selection_of(&choice, now));
         }
 
-        // First lookup: decides only from known content, and keeps a choice only for services that exist.
+        // First lookup: decides only from known content, and keeps a choice only for services that
+        // exist.
         let strict = query.strict || definition.only_passing;
         let own = match inner.views.cached_service(&inner.own, query.name) {
             Lookup::Warm(live) => Some(live),
@@ -507,11 +619,16 @@ impl Failover {
             Lookup::Cold if has_waited => None,
             Lookup::Cold => return None,
         };
-        if !own.as_ref().is_some_and(|live| has_suitable_instance(live, query.tags, strict)) {
+        if !own
+            .as_ref()
+            .is_some_and(|live| has_suitable_instance(live, query.tags, strict))
+        {
             if definition.is_measured() && !inner.datacenters.load().known && !has_waited {
                 return None;
             }
-            let mut exists = own.as_ref().is_some_and(|live| !live.value.instances.is_empty());
+            let mut exists = own
+                .as_ref()
+                .is_some_and(|live| !live.value.instances.is_empty());
             for (dc, ..) in inner.candidates(&definition, query.name) {
                 match inner.views.cached_service(&dc, query.name) {
                     Lookup::Warm(live) => exists |= !live.value.instances.is_empty(),
@@ -526,7 +643,10 @@ impl Failover {
 
         let choice = {
             let mut choices = inner.choices.write();
-            match choices.get(&*key).filter(|other| Arc::ptr_eq(&other.definition, &definition)) {
+            match choices
+                .get(&*key)
+                .filter(|other| Arc::ptr_eq(&other.definition, &definition))
+            {
                 Some(other) => other.clone(),
                 None => {
                     let same = choices.values().find(|other| *other.name == *query.name);
@@ -537,7 +657,10 @@ impl Failover {
                         definition,
                         machine: Mutex::default(),
                         shared: same.map(|other| other.shared.clone()).unwrap_or_default(),
-                        decided: ArcSwap::from_pointee(Decision { inputs_version: u64::MAX, ..Decision::default() }),
+                        decided: ArcSwap::from_pointee(Decision {
+                            inputs_version: u64::MAX,
+                            ..Decision::default()
+                        }),
                         view_version: Arc::new(ViewVersion::new(inner.started)),
                         changes: watch::Sender::new(0),
                         prefetched_at: Mutex::new(None),
@@ -580,16 +703,28 @@ impl Failover {
         let inner = &*self.0;
         let all: Vec<_> = {
             let choices = inner.choices.read();
-            choices.iter().map(|(key, choice)| (key.clone(), choice.clone())).collect()
+            choices
+                .iter()
+                .map(|(key, choice)| (key.clone(), choice.clone()))
+                .collect()
         };
 
         for (key, choice) in all {
             // New definitions drop only the choices for the agent's own token at once.
-            let is_rule = |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
-            let is_outdated = !is_rule(&inner.any) && !inner.definitions.load().find(&choice.name).is_some_and(is_rule);
+            let is_rule =
+                |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
+            let is_outdated = !is_rule(&inner.any)
+                && !inner
+                    .definitions
+                    .load()
+                    .find(&choice.name)
+                    .is_some_and(is_rule);
             if is_outdated || choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
                 let mut choices = inner.choices.write();
-                if choices.get(&*key).is_some_and(|stored| Arc::ptr_eq(stored, &choice)) {
+                if choices
+                    .get(&*key)
+                    .is_some_and(|stored| Arc::ptr_eq(stored, &choice))
+                {
                     choices.remove(&*key);
                 }
                 choice.view_version.invalidate();
@@ -608,15 +743,27 @@ impl Failover {
     #[cfg(any(test, fuzzing, feature = "testing"))]
     pub(super) fn check_invariants(&self) {
         let choices = self.0.choices.read();
-        assert!(choices.len() <= MAX_CHOICES, "{} choices exceed the limit", choices.len());
+        assert!(
+            choices.len() <= MAX_CHOICES,
+            "{} choices exceed the limit",
+            choices.len()
+        );
 
         for choice in choices.values() {
             // Decisions are published under this lock.
             let machine = choice.machine.lock();
             let decision = choice.decided.load();
             let name = &choice.name;
-            assert_eq!(decision.datacenter.as_ref(), machine.current(), "the decision for {name} is not its machine's");
-            assert_eq!(decision.change_count, *choice.changes.borrow(), "waiters for {name} missed a change");
+            assert_eq!(
+                decision.datacenter.as_ref(),
+                machine.current(),
+                "the decision for {name} is not its machine's"
+            );
+            assert_eq!(
+                decision.change_count,
+                *choice.changes.borrow(),
+                "waiters for {name} missed a change"
+            );
         }
     }
 
@@ -650,12 +797,19 @@ fn key<'a>(query: FailoverQuery<'a>) -> std::borrow::Cow<'a, str> {
 }
 
 fn has_suitable_instance(live: &LiveValue<ServiceView>, tags: &[String], strict: bool) -> bool {
-    live.value.instances.iter().any(|instance| is_suitable(instance, tags, strict))
+    live.value
+        .instances
+        .iter()
+        .any(|instance| is_suitable(instance, tags, strict))
 }
 
 impl Inner {
     fn definition(&self, query: FailoverQuery<'_>) -> Option<Arc<Definition>> {
-        if query.any { Some(self.any.clone()) } else { self.definitions.load().find(query.name).cloned() }
+        if query.any {
+            Some(self.any.clone())
+        } else {
+            self.definitions.load().find(query.name).cloned()
+        }
     }
 
     /// The other datacenters that may answer for a service.
@@ -675,7 +829,10 @@ impl Inner {
         let decided = choice.decided.load_full();
         Selection {
             datacenter: decided.datacenter.clone(),
-            guard: Some(Guard { view_version: choice.view_version.clone(), version }),
+            guard: Some(Guard {
+                view_version: choice.view_version.clone(),
+                version,
+            }),
             change_count: Some(decided.change_count),
             changes: Some(choice.changes.subscribe()),
         }
@@ -695,33 +852,53 @@ impl Inner {
         let mut candidates = self.candidates(&choice.definition, &choice.name);
         let mut from = Vec::with_capacity(candidates.len() + 1);
         let mut unsettled = false;
-        let mut availability_in = |dc: &str, linked: bool, own: bool| match self.views.cached_service(dc, query.name) {
-            Lookup::Warm(live) => {
-                let fit =
-                    Availability::of(has_suitable_instance(&live, query.tags, choice.strict), live.up && linked, own);
-                from.push((live.view_version, live.version));
-                fit
-            }
-            Lookup::Failed(_) | Lookup::Cold => {
-                unsettled = true;
-                Availability::No
-            }
-        };
+        let mut availability_in =
+            |dc: &str, linked: bool, own: bool| match self.views.cached_service(dc, query.name) {
+                Lookup::Warm(live) => {
+                    let fit = Availability::of(
+                        has_suitable_instance(&live, query.tags, choice.strict),
+                        live.up && linked,
+                        own,
+                    );
+                    from.push((live.view_version, live.version));
+                    fit
+                }
+                Lookup::Failed(_) | Lookup::Cold => {
+                    unsettled = true;
+                    Availability::No
+                }
+            };
 
-        let mut availabilities =
-            vec![Candidate { datacenter: None, availability: availability_in(&self.own, true, true), cost: 0 }];
-        if machine.current().is_none() && availabilities.iter().all(|own| own.availability == Availability::Yes) {
+        let mut availabilities = vec![Candidate {
+            datacenter: None,
+            availability: availability_in(&self.own, true, true),
+            cost: 0,
+        }];
+        if machine.current().is_none()
+            && availabilities
+                .iter()
+                .all(|own| own.availability == Availability::Yes)
+        {
             // The other datacenters are not needed yet.
             candidates.truncate(PREFETCHED_DATACENTERS);
         }
         for (dc, cost, linked) in candidates {
             let fit = availability_in(&dc, linked, false);
-            availabilities.push(Candidate { datacenter: Some(dc), availability: fit, cost });
+            availabilities.push(Candidate {
+                datacenter: Some(dc),
+                availability: fit,
+                cost,
+            });
         }
 
         let begun = choice.decided.load().inputs_version != u64::MAX;
         machine.share(choice.shared.lock().clone());
-        let wakeup = machine.step(now, choice.definition.hysteresis, choice.definition.is_measured(), &availabilities);
+        let wakeup = machine.step(
+            now,
+            choice.definition.hysteresis,
+            choice.definition.is_measured(),
+            &availabilities,
+        );
         let datacenter = machine.current().cloned();
 
         let last = choice.decided.load();
@@ -750,14 +927,17 @@ impl Inner {
         }
     }
 
-    /// Opens missing views: of the next datacenters, or of all if the own one has no suitable instance.
+    /// Opens missing views: of the next datacenters, or of all if the own one has no suitable
+    /// instance.
     fn prefetch_views(self: &Arc<Self>, choice: &Choice, now: Instant) {
         if !choice.decided.load().unsettled {
             return;
         }
         {
             let mut prefetched_at = choice.prefetched_at.lock();
-            if prefetched_at.is_some_and(|at| now.saturating_duration_since(at) < MIN_PREFETCH_INTERVAL) {
+            if prefetched_at
+                .is_some_and(|at| now.saturating_duration_since(at) < MIN_PREFETCH_INTERVAL)
+            {
                 return;
             }
             *prefetched_at = Some(now);
@@ -765,7 +945,11 @@ impl Inner {
 
         let away = choice.decided.load().datacenter.is_some();
         let has = matches!(self.views.cached_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
-        let max_prefetched = if has && !away { PREFETCHED_DATACENTERS } else { usize::MAX };
+        let max_prefetched = if has && !away {
+            PREFETCHED_DATACENTERS
+        } else {
+            usize::MAX
+        };
         let candidates = self.candidates(&choice.definition, &choice.name);
         let next = candidates.iter().take(max_prefetched).map(|(dc, ..)| dc);
         let cold: Vec<_> = std::iter::once(&self.own)
@@ -777,7 +961,9 @@ impl Inner {
         let name = choice.name.clone();
         self.tasks.spawn(async move {
             let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT * 2;
-            let lookups = cold.iter().map(|dc| inner.views.live_service(dc, &name, deadline));
+            let lookups = cold
+                .iter()
+                .map(|dc| inner.views.live_service(dc, &name, deadline));
             tokio::select! {
                 () = inner.stop.cancelled() => {}
                 _ = futures::future::join_all(lookups) => {}

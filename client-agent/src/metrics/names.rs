@@ -1,4 +1,5 @@
-//! Names of metrics as in Consul, and filters (`telemetry.metrics_prefix`, `prefix_filter`, `filter_default`).
+//! Names of metrics as in Consul, and filters (`telemetry.metrics_prefix`, `prefix_filter`,
+//! `filter_default`).
 
 /// Default prefix of names.
 const DEFAULT_PREFIX: &str = "consul";
@@ -12,13 +13,19 @@ pub struct MetricNames {
     pub host: String,
     /// Whether to show metrics without a matching rule (`telemetry.filter_default`).
     pub default: bool,
-    /// Prefixes and whether to show matching metrics (`telemetry.prefix_filter`). The longest matching one applies.
+    /// Prefixes and whether to show matching metrics (`telemetry.prefix_filter`). The longest
+    /// matching one applies.
     pub rules: Vec<(String, bool)>,
 }
 
 impl Default for MetricNames {
     fn default() -> Self {
-        Self { prefix: DEFAULT_PREFIX.into(), host: String::new(), default: true, rules: Vec::new() }
+        Self {
+            prefix: DEFAULT_PREFIX.into(),
+            host: String::new(),
+            default: true,
+            rules: Vec::new(),
+        }
     }
 }
 
@@ -35,7 +42,9 @@ impl MetricNames {
     /// The configured name, without the host.
     pub(crate) fn plain(&self, dotted: &str) -> String {
         match dotted.strip_prefix(DEFAULT_PREFIX) {
-            Some(rest) if rest.starts_with('.') && self.prefix != DEFAULT_PREFIX => format!("{}{rest}", self.prefix),
+            Some(rest) if rest.starts_with('.') && self.prefix != DEFAULT_PREFIX => {
+                format!("{}{rest}", self.prefix)
+            }
             _ => dotted.to_owned(),
         }
     }
@@ -48,17 +57,29 @@ impl MetricNames {
         }
     }
 
-    /// Whether to show a metric, by its configured name: with the host, as Consul compares it, or without.
+    /// Whether to show a metric, by its configured name: with the host, as Consul compares it, or
+    /// without.
     pub(crate) fn shows(&self, dotted: &str, gauge: bool) -> bool {
         if self.rules.is_empty() {
             return self.default;
         }
         let verdict = |name: &str| {
-            let fitting = self.rules.iter().filter(|(prefix, _)| name.starts_with(prefix.as_str()));
-            fitting.max_by_key(|(prefix, _)| prefix.len()).map(|(_, shown)| *shown)
+            let fitting = self
+                .rules
+                .iter()
+                .filter(|(prefix, _)| name.starts_with(prefix.as_str()));
+            fitting
+                .max_by_key(|(prefix, _)| prefix.len())
+                .map(|(_, shown)| *shown)
         };
-        let with_host = if gauge { verdict(&self.gauge(dotted)) } else { None };
-        with_host.or_else(|| verdict(&self.plain(dotted))).unwrap_or(self.default)
+        let with_host = if gauge {
+            verdict(&self.gauge(dotted))
+        } else {
+            None
+        };
+        with_host
+            .or_else(|| verdict(&self.plain(dotted)))
+            .unwrap_or(self.default)
     }
 }
 

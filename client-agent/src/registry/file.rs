@@ -1,11 +1,13 @@
-//! Files of the data directory: one for each service, each check, and the last result of each check. Each has a magic line, the
-//! SHA-256 of the rest, and a protobuf message, so damage is detected.
+//! Files of the data directory: one for each service, each check, and the last result of each
+//! check. Each has a magic line, the SHA-256 of the rest, and a protobuf message, so damage is
+//! detected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use causeway_api::definition::{
-    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition, Status, Weights,
+    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition,
+    Status, Weights,
 };
 use causeway_proto::catalog;
 use prost::Message;
@@ -58,12 +60,15 @@ impl Subdirectory {
 /// Name of a file: the digest of the ID, which may contain any characters.
 pub(super) fn name(id: &str) -> String {
     let digest = digest::digest(&digest::SHA256, id.as_bytes());
-    digest.as_ref().iter().fold(String::with_capacity(2 * DIGEST_BYTES), |mut text, byte| {
-        use std::fmt::Write;
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    digest
+        .as_ref()
+        .iter()
+        .fold(String::with_capacity(2 * DIGEST_BYTES), |mut text, byte| {
+            use std::fmt::Write;
+            // Writing to a string cannot fail.
+            let _ = write!(text, "{byte:02x}");
+            text
+        })
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -159,7 +164,9 @@ fn seal(record: &impl Message) -> Vec<u8> {
 
 fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
     let rest = bytes.strip_prefix(MAGIC).ok_or(DecodeError::Magic)?;
-    let (sum, body) = rest.split_at_checked(DIGEST_BYTES).ok_or(DecodeError::Checksum)?;
+    let (sum, body) = rest
+        .split_at_checked(DIGEST_BYTES)
+        .ok_or(DecodeError::Checksum)?;
     if digest::digest(&digest::SHA256, body).as_ref() != sum {
         return Err(DecodeError::Checksum);
     }
@@ -167,12 +174,17 @@ fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, DecodeError> {
 }
 
 pub(super) fn encode_service(service: &LocalService) -> Vec<u8> {
-    seal(&ServiceRecord { service: Some(service.service.clone()), token: service.token.0.clone() })
+    seal(&ServiceRecord {
+        service: Some(service.service.clone()),
+        token: service.token.0.clone(),
+    })
 }
 
 pub(super) fn decode_service(bytes: &[u8]) -> Result<ServiceDefinition, DecodeError> {
     let record: ServiceRecord = unseal(bytes)?;
-    let service = record.service.ok_or_else(|| DecodeError::Content("no service in it".into()))?;
+    let service = record
+        .service
+        .ok_or_else(|| DecodeError::Content("no service in it".into()))?;
     Ok(ServiceDefinition {
         id: service.id,
         name: service.name,
@@ -182,7 +194,10 @@ pub(super) fn decode_service(bytes: &[u8]) -> Result<ServiceDefinition, DecodeEr
         ports: service.ports,
         tagged_addresses: service.tagged_addresses,
         meta: service.meta,
-        weights: service.weights.map(|w| Weights { passing: w.passing, warning: w.warning }),
+        weights: service.weights.map(|w| Weights {
+            passing: w.passing,
+            warning: w.warning,
+        }),
         enable_tag_override: service.enable_tag_override,
         kind: service.kind,
         socket_path: service.socket_path,
@@ -229,16 +244,26 @@ pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {
             record.tls_server_name.clone_from(&http.tls_server_name);
             record.disable_redirects = http.disable_redirects;
             let list = |v: &Vec<String>| catalog::StringList { values: v.clone() };
-            record.header = http.header.iter().map(|(k, v)| (k.clone(), list(v))).collect();
+            record.header = http
+                .header
+                .iter()
+                .map(|(k, v)| (k.clone(), list(v)))
+                .collect();
         }
         CheckKind::Udp { address } => record.target.clone_from(address),
-        CheckKind::Tcp { address, tls } | CheckKind::Grpc { address, tls } | CheckKind::H2Ping { address, tls } => {
+        CheckKind::Tcp { address, tls }
+        | CheckKind::Grpc { address, tls }
+        | CheckKind::H2Ping { address, tls } => {
             record.target.clone_from(address);
             record.use_tls = tls.enabled;
             record.tls_skip_verify = tls.skip_verify;
             record.tls_server_name.clone_from(&tls.server_name);
         }
-        CheckKind::Docker { container, shell, script } => {
+        CheckKind::Docker {
+            container,
+            shell,
+            script,
+        } => {
             record.target.clone_from(container);
             record.shell.clone_from(shell);
             match script {
@@ -257,7 +282,11 @@ pub(super) fn encode_check(check: &LocalCheck) -> Vec<u8> {
 
 pub(super) fn decode_check(bytes: &[u8]) -> Result<CheckDefinition, DecodeError> {
     let r: CheckRecord = unseal(bytes)?;
-    let tls = CheckTls { enabled: r.use_tls, skip_verify: r.tls_skip_verify, server_name: r.tls_server_name.clone() };
+    let tls = CheckTls {
+        enabled: r.use_tls,
+        skip_verify: r.tls_skip_verify,
+        server_name: r.tls_server_name.clone(),
+    };
     let kind = match r.kind.as_str() {
         "ttl" => CheckKind::Ttl,
         "maintenance" => CheckKind::Maintenance,
@@ -272,17 +301,41 @@ pub(super) fn decode_check(bytes: &[u8]) -> Result<CheckDefinition, DecodeError>
             tls_server_name: r.tls_server_name,
             disable_redirects: r.disable_redirects,
         }),
-        "tcp" => CheckKind::Tcp { address: r.target, tls },
+        "tcp" => CheckKind::Tcp {
+            address: r.target,
+            tls,
+        },
         "udp" => CheckKind::Udp { address: r.target },
-        "grpc" => CheckKind::Grpc { address: r.target, tls },
-        "h2ping" => CheckKind::H2Ping { address: r.target, tls },
+        "grpc" => CheckKind::Grpc {
+            address: r.target,
+            tls,
+        },
+        "h2ping" => CheckKind::H2Ping {
+            address: r.target,
+            tls,
+        },
         "docker" => {
-            let script = if r.args.is_empty() { ScriptCheck::Shell(r.body) } else { ScriptCheck::Args(r.args) };
-            CheckKind::Docker { container: r.target, shell: r.shell, script }
+            let script = if r.args.is_empty() {
+                ScriptCheck::Shell(r.body)
+            } else {
+                ScriptCheck::Args(r.args)
+            };
+            CheckKind::Docker {
+                container: r.target,
+                shell: r.shell,
+                script,
+            }
         }
         "os_service" => CheckKind::OsService { unit: r.target },
-        "alias" => CheckKind::Alias { node: r.target, service: r.alias_service },
-        other => return Err(DecodeError::Content(format!("checks of type {other:?} are not known"))),
+        "alias" => CheckKind::Alias {
+            node: r.target,
+            service: r.alias_service,
+        },
+        other => {
+            return Err(DecodeError::Content(format!(
+                "checks of type {other:?} are not known"
+            )));
+        }
     };
 
     Ok(CheckDefinition {
@@ -304,7 +357,8 @@ pub(super) fn decode_check(bytes: &[u8]) -> Result<CheckDefinition, DecodeError>
     })
 }
 
-/// `left`: remaining validity of the status. `unix`: wall-clock time, which lets a restart compute the time in between.
+/// `left`: remaining validity of the status. `unix`: wall-clock time, which lets a restart compute
+/// the time in between.
 pub(super) fn encode_state(check: &LocalCheck, left: Duration, unix: Duration) -> Vec<u8> {
     seal(&StateRecord {
         check_id: check.check.id.clone(),
@@ -331,8 +385,19 @@ pub(super) fn decode_state(bytes: &[u8], unix: Duration) -> Result<SavedState, D
     let status = Status::parse(&record.status)
         .ok_or_else(|| DecodeError::Content(format!("{:?} is no status", record.status)))?;
     let left = Duration::from_millis(record.expires_unix_ms).saturating_sub(unix);
-    let StateRecord { check_id, output, is_expired, .. } = record;
-    Ok(SavedState { check_id, status, output, left, is_expired })
+    let StateRecord {
+        check_id,
+        output,
+        is_expired,
+        ..
+    } = record;
+    Ok(SavedState {
+        check_id,
+        status,
+        output,
+        left,
+        is_expired,
+    })
 }
 
 #[cfg(test)]
@@ -345,7 +410,11 @@ mod tests {
 
     fn local(definition: CheckDefinition) -> LocalCheck {
         LocalCheck {
-            check: catalog::Check { id: definition.id.clone(), output: "out".into(), ..catalog::Check::default() },
+            check: catalog::Check {
+                id: definition.id.clone(),
+                output: "out".into(),
+                ..catalog::Check::default()
+            },
             status: Status::Warning,
             token: definition.token.clone(),
             definition: Arc::new(definition),
@@ -358,7 +427,11 @@ mod tests {
 
     #[test]
     fn every_kind_of_check_comes_back() {
-        let tls = CheckTls { enabled: true, skip_verify: true, server_name: "n".into() };
+        let tls = CheckTls {
+            enabled: true,
+            skip_verify: true,
+            server_name: "n".into(),
+        };
         let kinds = [
             CheckKind::Ttl,
             CheckKind::Maintenance,
@@ -373,19 +446,42 @@ mod tests {
                 tls_server_name: "n".into(),
                 disable_redirects: true,
             }),
-            CheckKind::Tcp { address: "a:1".into(), tls: CheckTls::default() },
-            CheckKind::Tcp { address: "a:1".into(), tls: tls.clone() },
-            CheckKind::Udp { address: "a:1".into() },
-            CheckKind::Grpc { address: "a:1/s".into(), tls: tls.clone() },
-            CheckKind::H2Ping { address: "a:1".into(), tls },
+            CheckKind::Tcp {
+                address: "a:1".into(),
+                tls: CheckTls::default(),
+            },
+            CheckKind::Tcp {
+                address: "a:1".into(),
+                tls: tls.clone(),
+            },
+            CheckKind::Udp {
+                address: "a:1".into(),
+            },
+            CheckKind::Grpc {
+                address: "a:1/s".into(),
+                tls: tls.clone(),
+            },
+            CheckKind::H2Ping {
+                address: "a:1".into(),
+                tls,
+            },
             CheckKind::Docker {
                 container: "c".into(),
                 shell: "/bin/bash".into(),
                 script: ScriptCheck::Args(vec!["a".into(), "b".into()]),
             },
-            CheckKind::Docker { container: "c".into(), shell: String::new(), script: ScriptCheck::Shell("a".into()) },
-            CheckKind::OsService { unit: "sshd".into() },
-            CheckKind::Alias { node: "n".into(), service: "s".into() },
+            CheckKind::Docker {
+                container: "c".into(),
+                shell: String::new(),
+                script: ScriptCheck::Shell("a".into()),
+            },
+            CheckKind::OsService {
+                unit: "sshd".into(),
+            },
+            CheckKind::Alias {
+                node: "n".into(),
+                service: "s".into(),
+            },
         ];
 
         for kind in kinds {
@@ -406,13 +502,19 @@ mod tests {
                 output_max_size: 7,
                 token: "t".into(),
             };
-            assert_eq!(decode_check(&encode_check(&local(definition.clone()))), Ok(definition));
+            assert_eq!(
+                decode_check(&encode_check(&local(definition.clone()))),
+                Ok(definition)
+            );
         }
     }
 
     #[test]
     fn any_altered_byte_is_noticed() {
-        let bytes = encode_check(&local(CheckDefinition { id: "i".into(), ..CheckDefinition::default() }));
+        let bytes = encode_check(&local(CheckDefinition {
+            id: "i".into(),
+            ..CheckDefinition::default()
+        }));
         for i in 0..bytes.len() {
             let mut bad = bytes.clone();
             bad[i] ^= 0x20;
@@ -426,15 +528,32 @@ mod tests {
     fn states_end() {
         let unix = Duration::from_secs(1000);
         let left = Duration::from_secs(10);
-        let bytes = encode_state(&local(CheckDefinition { id: "i".into(), ..CheckDefinition::default() }), left, unix);
-        let after = |s| decode_state(&bytes, unix + Duration::from_secs(s)).map(|s| (s.status, s.left)).unwrap();
+        let bytes = encode_state(
+            &local(CheckDefinition {
+                id: "i".into(),
+                ..CheckDefinition::default()
+            }),
+            left,
+            unix,
+        );
+        let after = |s| {
+            decode_state(&bytes, unix + Duration::from_secs(s))
+                .map(|s| (s.status, s.left))
+                .unwrap()
+        };
         assert_eq!(after(0), (Status::Warning, left));
         assert_eq!(after(9), (Status::Warning, Duration::from_secs(1)));
         assert_eq!(after(10), (Status::Warning, Duration::ZERO));
-        let expired = LocalCheck { is_expired: true, ..local(CheckDefinition::default()) };
+        let expired = LocalCheck {
+            is_expired: true,
+            ..local(CheckDefinition::default())
+        };
         for (check, is_expired) in [(local(CheckDefinition::default()), false), (expired, true)] {
             let bytes = encode_state(&check, left, unix);
-            assert_eq!(decode_state(&bytes, unix).map(|saved| saved.is_expired), Ok(is_expired));
+            assert_eq!(
+                decode_state(&bytes, unix).map(|saved| saved.is_expired),
+                Ok(is_expired)
+            );
         }
     }
 

@@ -1,5 +1,9 @@
-//! The registry: state behind a short lock, lock-free snapshots for readers, and a thread that writes the files.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches clock, threads and disk")]
+//! The registry: state behind a short lock, lock-free snapshots for readers, and a thread that
+//! writes the files.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the one file of this feature that touches clock, threads and disk"
+)]
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -58,22 +62,37 @@ fn dry_run(
 ) -> Result<(), DefinitionError> {
     let now = now();
     for service in services {
-        let id = if service.id.is_empty() { &service.name } else { &service.id };
+        let id = if service.id.is_empty() {
+            &service.name
+        } else {
+            &service.id
+        };
         let taken = state.add_service(service.clone(), Source::Config, true, now);
-        taken.map_err(|source| DefinitionError { kind: "service", id: id.clone(), source })?;
-    }
-    for check in checks {
-        let id = if check.id.is_empty() { &check.name } else { &check.id };
-        state.add_check(check.clone(), Source::Config, now).map_err(|source| DefinitionError {
-            kind: "check",
+        taken.map_err(|source| DefinitionError {
+            kind: "service",
             id: id.clone(),
             source,
         })?;
     }
+    for check in checks {
+        let id = if check.id.is_empty() {
+            &check.name
+        } else {
+            &check.id
+        };
+        state
+            .add_check(check.clone(), Source::Config, now)
+            .map_err(|source| DefinitionError {
+                kind: "check",
+                id: id.clone(),
+                source,
+            })?;
+    }
     Ok(())
 }
 
-/// Checks whether a starting agent would accept these services and checks from its configuration files.
+/// Checks whether a starting agent would accept these services and checks from its configuration
+/// files.
 ///
 /// # Errors
 /// The first definition that would be refused, and the reason.
@@ -96,19 +115,33 @@ pub enum Registration {
     State(SavedState),
 }
 
-/// Saves registrations in a data directory as if the API had made them, before [`Registry::open`] loads it. Logs and skips invalid ones.
+/// Saves registrations in a data directory as if the API had made them, before [`Registry::open`]
+/// loads it. Logs and skips invalid ones.
 pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io::Result<()> {
     // The agent's policy for scripts applies when the files are loaded.
-    let mut state = State::new(node.to_owned(), Policy { enable_script_checks: true, ..Policy::default() });
+    let mut state = State::new(
+        node.to_owned(),
+        Policy {
+            enable_script_checks: true,
+            ..Policy::default()
+        },
+    );
     let now = now();
     let mut writes = Vec::new();
     for registration in registrations {
         let (id, added) = match registration {
-            Registration::Service(it) => (it.id.clone(), state.add_service(*it, Source::Api, false, now).map(drop)),
+            Registration::Service(it) => (
+                it.id.clone(),
+                state.add_service(*it, Source::Api, false, now).map(drop),
+            ),
             Registration::Check(it) => (it.id.clone(), state.restore_check(*it, now)),
             Registration::State(saved) => {
                 let bytes = Some(file::encode_saved(&saved, unix()));
-                writes.push(FileWrite { subdirectory: Subdirectory::States, id: saved.check_id, bytes });
+                writes.push(FileWrite {
+                    subdirectory: Subdirectory::States,
+                    id: saved.check_id,
+                    bytes,
+                });
                 continue;
             }
         };
@@ -117,13 +150,23 @@ pub fn save_all(dir: &Path, node: &str, registrations: Vec<Registration>) -> io:
         }
     }
 
-    let services = state.local().services.values().map(|service| Effect::WriteService(service.clone()));
-    let checks = state.local().checks.values().map(|check| Effect::WriteCheck(check.clone()));
+    let services = state
+        .local()
+        .services
+        .values()
+        .map(|service| Effect::WriteService(service.clone()));
+    let checks = state
+        .local()
+        .checks
+        .values()
+        .map(|check| Effect::WriteCheck(check.clone()));
     writes.extend(services.chain(checks).map(|effect| write_of(&effect, now)));
     for subdirectory in Subdirectory::ALL {
         std::fs::create_dir_all(dir.join(subdirectory.name()))?;
     }
-    writes.iter().try_for_each(|write| write_one(dir, write, true))
+    writes
+        .iter()
+        .try_for_each(|write| write_one(dir, write, true))
 }
 
 /// The services and checks of this agent. Cheap to clone; clones share the state.
@@ -168,7 +211,12 @@ struct FileWrite {
 impl std::fmt::Debug for Registry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let local = self.snapshot();
-        write!(f, "Registry({} services, {} checks)", local.services.len(), local.checks.len())
+        write!(
+            f,
+            "Registry({} services, {} checks)",
+            local.services.len(),
+            local.checks.len()
+        )
     }
 }
 
@@ -177,23 +225,27 @@ fn now() -> Instant {
 }
 
 fn unix() -> Duration {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 impl Registry {
-    /// Opens the registry of this node and loads the API registrations from the last run. Reads the disk, so call it before
-    /// serving requests. Without a data directory, nothing is saved.
+    /// Opens the registry of this node and loads the API registrations from the last run. Reads the
+    /// disk, so call it before serving requests. Without a data directory, nothing is saved.
     pub fn open(data_dir: Option<PathBuf>, node: &str, policy: Policy) -> Result<Self, OpenError> {
         let mut state = State::new(node.to_owned(), policy);
         let mut disk = None;
         if let Some(dir) = data_dir {
             for subdirectory in Subdirectory::ALL {
                 let path = dir.join(subdirectory.name());
-                std::fs::create_dir_all(&path).map_err(|source| OpenError::Directory { path, source })?;
+                std::fs::create_dir_all(&path)
+                    .map_err(|source| OpenError::Directory { path, source })?;
             }
             load(&dir, &mut state)?;
             let (sender, jobs) = mpsc::channel(WRITE_QUEUE_CAPACITY);
-            // The thread ends when the last clone of the registry is dropped and everything is written.
+            // The thread ends when the last clone of the registry is dropped and everything is
+            // written.
             std::thread::Builder::new()
                 .name("registry-disk".into())
                 .spawn(move || write_jobs(&dir, jobs))
@@ -205,7 +257,16 @@ impl Registry {
         let changed = watch::Sender::new(state.local().version);
         let (runs, run_requests) = mpsc::channel(RUN_QUEUE_CAPACITY);
         let run_requests = Mutex::new(Some(run_requests));
-        Ok(Self { inner: Arc::new(Inner { state: Mutex::new(state), published, changed, disk, runs, run_requests }) })
+        Ok(Self {
+            inner: Arc::new(Inner {
+                state: Mutex::new(state),
+                published,
+                changed,
+                disk,
+                runs,
+                run_requests,
+            }),
+        })
     }
 
     /// The current registrations. Takes no lock.
@@ -223,25 +284,35 @@ impl Registry {
         self.inner.changed.subscribe()
     }
 
-    /// Registers a service with its checks, or replaces it. With `replace_existing_checks`, removes checks of the service that
-    /// are not in the definition. After `Ok`, an API registration is synced to disk.
+    /// Registers a service with its checks, or replaces it. With `replace_existing_checks`, removes
+    /// checks of the service that are not in the definition. After `Ok`, an API registration is
+    /// synced to disk.
     pub async fn add_service(
         &self,
         definition: ServiceDefinition,
         source: Source,
         replace_existing_checks: bool,
     ) -> Result<(), RegisterError> {
-        self.durably(|s| s.add_service(definition, source, replace_existing_checks, now()), RegisterError::Disk).await
+        self.durably(
+            |s| s.add_service(definition, source, replace_existing_checks, now()),
+            RegisterError::Disk,
+        )
+        .await
     }
 
-    /// Checks whether these services and checks from configuration files would be accepted, one after another, without a change.
-    /// The error names the first that would be refused.
-    pub fn dry_run(&self, services: &[ServiceDefinition], checks: &[CheckDefinition]) -> Result<(), DefinitionError> {
+    /// Checks whether these services and checks from configuration files would be accepted, one
+    /// after another, without a change. The error names the first that would be refused.
+    pub fn dry_run(
+        &self,
+        services: &[ServiceDefinition],
+        checks: &[CheckDefinition],
+    ) -> Result<(), DefinitionError> {
         let state = self.lock().clone();
         dry_run(state, services, checks)
     }
 
-    /// Removes a service with its checks; `false` if there was none, which is not an error, as in Consul 1.8.
+    /// Removes a service with its checks; `false` if there was none, which is not an error, as in
+    /// Consul 1.8.
     pub async fn remove_service(&self, id: &str) -> Result<bool, ChangeError> {
         let mut there = false;
         let change = |s: &mut State| {
@@ -254,8 +325,16 @@ impl Registry {
     }
 
     /// Registers a check of the node, or (with `service_id`) of a registered service.
-    pub async fn add_check(&self, definition: CheckDefinition, source: Source) -> Result<(), RegisterError> {
-        self.durably(|s| s.add_check(definition, source, now()), RegisterError::Disk).await
+    pub async fn add_check(
+        &self,
+        definition: CheckDefinition,
+        source: Source,
+    ) -> Result<(), RegisterError> {
+        self.durably(
+            |s| s.add_check(definition, source, now()),
+            RegisterError::Disk,
+        )
+        .await
     }
 
     /// Removes a check; `false` if there was none, which is not an error, as in Consul 1.8.
@@ -271,8 +350,17 @@ impl Registry {
     }
 
     /// Puts the node into maintenance (a critical check with the reason) or takes it out.
-    pub async fn set_node_maintenance(&self, enable: bool, reason: &str, token: Secret) -> Result<(), ChangeError> {
-        self.durably(|s| s.set_maintenance(None, enable, reason, token, now()), ChangeError::Disk).await
+    pub async fn set_node_maintenance(
+        &self,
+        enable: bool,
+        reason: &str,
+        token: Secret,
+    ) -> Result<(), ChangeError> {
+        self.durably(
+            |s| s.set_maintenance(None, enable, reason, token, now()),
+            ChangeError::Disk,
+        )
+        .await
     }
 
     /// Puts a service into maintenance (a critical check with the reason) or takes it out.
@@ -283,12 +371,21 @@ impl Registry {
         reason: &str,
         token: Secret,
     ) -> Result<(), ChangeError> {
-        self.durably(|s| s.set_maintenance(Some(service_id), enable, reason, token, now()), ChangeError::Disk).await
+        self.durably(
+            |s| s.set_maintenance(Some(service_id), enable, reason, token, now()),
+            ChangeError::Disk,
+        )
+        .await
     }
 
-    /// Call this after adding the configuration's services and checks, at the start and after each reload. Removes earlier ones
-    /// from configuration files that are not in these lists, and saved checks without a service.
-    pub async fn retain_config(&self, service_ids: &[String], check_ids: &[String]) -> Result<(), ChangeError> {
+    /// Call this after adding the configuration's services and checks, at the start and after each
+    /// reload. Removes earlier ones from configuration files that are not in these lists, and saved
+    /// checks without a service.
+    pub async fn retain_config(
+        &self,
+        service_ids: &[String],
+        check_ids: &[String],
+    ) -> Result<(), ChangeError> {
         let change = |state: &mut State| {
             let mut effects = state.retain_config(service_ids, check_ids);
             effects.extend(state.drop_orphans());
@@ -297,8 +394,14 @@ impl Registry {
         self.durably(change, ChangeError::Disk).await
     }
 
-    /// Updates a TTL check. The status is saved asynchronously, since it is only a hint for a restart.
-    pub fn update_ttl(&self, check_id: &str, status: Status, output: &str) -> Result<(), ChangeError> {
+    /// Updates a TTL check. The status is saved asynchronously, since it is only a hint for a
+    /// restart.
+    pub fn update_ttl(
+        &self,
+        check_id: &str,
+        status: Status,
+        output: &str,
+    ) -> Result<(), ChangeError> {
         let now = now();
         let mut guard = self.lock();
         let (changed, effect) = guard.update_ttl(check_id, status, output, now)?;
@@ -307,16 +410,25 @@ impl Registry {
         Ok(())
     }
 
-    /// Records the result of a check, for the runner of checks. A changed status is saved as by [`Registry::update_ttl`].
-    pub fn set_status(&self, check_id: &str, status: Status, output: &str) -> Result<(), ChangeError> {
-        self.change_status(check_id, |state, now| state.set_status(check_id, status, output, now).map(|_| ()))
+    /// Records the result of a check, for the runner of checks. A changed status is saved as by
+    /// [`Registry::update_ttl`].
+    pub fn set_status(
+        &self,
+        check_id: &str,
+        status: Status,
+        output: &str,
+    ) -> Result<(), ChangeError> {
+        self.change_status(check_id, |state, now| {
+            state.set_status(check_id, status, output, now).map(|_| ())
+        })
     }
 
     /// Makes a change that may affect a check's status, and saves a new status for a restart.
     fn change_status<T>(&self, check_id: &str, change: impl FnOnce(&mut State, Instant) -> T) -> T {
         let now = now();
         self.change(|state| {
-            let status = |state: &State| state.local().checks.get(check_id).map(|check| check.status);
+            let status =
+                |state: &State| state.local().checks.get(check_id).map(|check| check.status);
             let before = status(state);
             let answer = change(state, now);
             if status(state) != before
@@ -328,14 +440,22 @@ impl Registry {
         })
     }
 
-    /// Runs a check now. Returns status and output of this run, which thresholds may keep from the check's own status.
+    /// Runs a check now. Returns status and output of this run, which thresholds may keep from the
+    /// check's own status.
     pub async fn run_check(&self, check_id: &str) -> Result<(Status, String), ChangeError> {
         if !self.peek().checks.contains_key(check_id) {
             return Err(ChangeError::NoCheck(check_id.to_owned()));
         }
         let (done, result) = oneshot::channel();
         let run = async {
-            self.inner.runs.send(RunRequest { id: check_id.to_owned(), done }).await.ok()?;
+            self.inner
+                .runs
+                .send(RunRequest {
+                    id: check_id.to_owned(),
+                    done,
+                })
+                .await
+                .ok()?;
             result.await.ok()
         };
         match tokio::time::timeout(RUN_TIMEOUT, run).await {
@@ -344,7 +464,8 @@ impl Registry {
         }
     }
 
-    /// The requests of [`Registry::run_check`], for the runner of checks; `None`: another one has them.
+    /// The requests of [`Registry::run_check`], for the runner of checks; `None`: another one has
+    /// them.
     pub fn run_requests(&self) -> Option<mpsc::Receiver<RunRequest>> {
         self.inner.run_requests.lock().take()
     }
@@ -352,7 +473,11 @@ impl Registry {
     /// Saves a hint for a restart asynchronously; skipped if the write queue is full.
     fn hint(&self, effect: &Effect, now: Instant) {
         if let Some(permit) = self.inner.disk.as_ref().and_then(|d| d.try_reserve().ok()) {
-            permit.send(Job { writes: vec![write_of(effect, now)], sync: false, done: None });
+            permit.send(Job {
+                writes: vec![write_of(effect, now)],
+                sync: false,
+                done: None,
+            });
         }
     }
 
@@ -361,7 +486,8 @@ impl Registry {
         self.change(|state| state.set_discard_output(on));
     }
 
-    /// Makes a TTL check critical if it has expired; otherwise returns its deadline. For the runner of checks.
+    /// Makes a TTL check critical if it has expired; otherwise returns its deadline. For the runner
+    /// of checks.
     pub fn expire_ttl(&self, check_id: &str, now: Instant) -> Option<Instant> {
         self.change_status(check_id, |state, _| state.expire_ttl(check_id, now))
     }
@@ -369,11 +495,17 @@ impl Registry {
     /// Adopts tags that others changed in the catalog, for anti-entropy.
     pub fn adopt_tags(&self, service_id: &str, tags: Vec<String>) {
         let now = now();
-        let effects = self.change(|state| state.adopt_tags(service_id, tags)).unwrap_or_default();
+        let effects = self
+            .change(|state| state.adopt_tags(service_id, tags))
+            .unwrap_or_default();
         if !effects.is_empty()
             && let Some(permit) = self.inner.disk.as_ref().and_then(|d| d.try_reserve().ok())
         {
-            permit.send(Job { writes: effects.iter().map(|e| write_of(e, now)).collect(), sync: true, done: None });
+            permit.send(Job {
+                writes: effects.iter().map(|e| write_of(e, now)).collect(),
+                sync: true,
+                done: None,
+            });
         }
     }
 
@@ -381,13 +513,22 @@ impl Registry {
     pub async fn flush(&self) {
         let Some(disk) = &self.inner.disk else { return };
         let (done, written) = oneshot::channel();
-        if disk.send(Job { writes: Vec::new(), sync: false, done: Some(done) }).await.is_ok() {
+        if disk
+            .send(Job {
+                writes: Vec::new(),
+                sync: false,
+                done: Some(done),
+            })
+            .await
+            .is_ok()
+        {
             let _ = written.await;
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic under the lock leaves a usable state, since each change is a sequence of complete insertions.
+        // A panic under the lock leaves a usable state, since each change is a sequence of complete
+        // insertions.
         self.inner.state.lock()
     }
 
@@ -416,7 +557,8 @@ impl Registry {
         let Some(disk) = &self.inner.disk else {
             return self.change(change).map(|_| ());
         };
-        // Reserved before the lock and used under it, so that files change in the same order as the state.
+        // Reserved before the lock and used under it, so that files change in the same order as the
+        // state.
         let Ok(permit) = disk.reserve().await else {
             return Err(disk_error("the writer thread has stopped".into()));
         };
@@ -433,7 +575,11 @@ impl Registry {
                 return Ok(());
             }
             let writes = effects.iter().map(|e| write_of(e, now)).collect();
-            permit.send(Job { writes, sync: true, done: Some(done) });
+            permit.send(Job {
+                writes,
+                sync: true,
+                done: Some(done),
+            });
         }
 
         match written.await {
@@ -446,17 +592,36 @@ impl Registry {
 
 fn write_of(effect: &Effect, now: Instant) -> FileWrite {
     let (subdirectory, id, bytes) = match effect {
-        Effect::WriteService(s) => (Subdirectory::Services, &s.service.id, Some(file::encode_service(s))),
+        Effect::WriteService(s) => (
+            Subdirectory::Services,
+            &s.service.id,
+            Some(file::encode_service(s)),
+        ),
         Effect::RemoveService(id) => (Subdirectory::Services, id, None),
-        Effect::WriteCheck(c) => (Subdirectory::Checks, &c.check.id, Some(file::encode_check(c))),
+        Effect::WriteCheck(c) => (
+            Subdirectory::Checks,
+            &c.check.id,
+            Some(file::encode_check(c)),
+        ),
         Effect::RemoveCheck(id) => (Subdirectory::Checks, id, None),
         Effect::WriteState(c) => {
-            let left = c.ttl_deadline.map(|d| d.saturating_duration_since(now)).unwrap_or_default();
-            (Subdirectory::States, &c.check.id, Some(file::encode_state(c, left, unix())))
+            let left = c
+                .ttl_deadline
+                .map(|d| d.saturating_duration_since(now))
+                .unwrap_or_default();
+            (
+                Subdirectory::States,
+                &c.check.id,
+                Some(file::encode_state(c, left, unix())),
+            )
         }
         Effect::RemoveState(id) => (Subdirectory::States, id, None),
     };
-    FileWrite { subdirectory, id: id.clone(), bytes }
+    FileWrite {
+        subdirectory,
+        id: id.clone(),
+        bytes,
+    }
 }
 
 fn write_jobs(dir: &Path, mut jobs: mpsc::Receiver<Job>) {
@@ -484,7 +649,13 @@ fn write_one(dir: &Path, write: &FileWrite, sync: bool) -> io::Result<()> {
         Some(bytes) => {
             let temporary = path.with_extension("tmp");
             let mut options = std::fs::OpenOptions::new();
-            options.write(true).create(true).truncate(true).mode(files::PRIVATE).open(&temporary)?.write_all(bytes)?;
+            options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(files::PRIVATE)
+                .open(&temporary)?
+                .write_all(bytes)?;
             std::fs::rename(&temporary, &path)
         }
         None => match std::fs::remove_file(&path) {
@@ -500,8 +671,15 @@ fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     let unix = unix();
     for subdirectory in Subdirectory::ALL {
         let path = dir.join(subdirectory.name());
-        let entries = std::fs::read_dir(&path).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
-        let mut files: Vec<_> = entries.filter_map(Result::ok).map(|e| e.path()).filter(|p| p.is_file()).collect();
+        let entries = std::fs::read_dir(&path).map_err(|source| OpenError::Directory {
+            path: path.clone(),
+            source,
+        })?;
+        let mut files: Vec<_> = entries
+            .filter_map(Result::ok)
+            .map(|e| e.path())
+            .filter(|p| p.is_file())
+            .collect();
         files.sort();
         for file in files {
             match file.extension().and_then(|e| e.to_str()) {
@@ -517,11 +695,19 @@ fn load(dir: &Path, state: &mut State) -> Result<(), OpenError> {
     Ok(())
 }
 
-fn load_one(subdirectory: Subdirectory, path: &Path, state: &mut State, now: Instant, unix: Duration) {
+fn load_one(
+    subdirectory: Subdirectory,
+    path: &Path,
+    state: &mut State,
+    now: Instant,
+    unix: Duration,
+) {
     let shown = path.display();
     let bytes = match std::fs::metadata(path).and_then(|m| {
         if m.len() > MAX_FILE_BYTES {
-            Err(io::Error::other("the file is too large to be a registration"))
+            Err(io::Error::other(
+                "the file is too large to be a registration",
+            ))
         } else {
             std::fs::read(path)
         }
@@ -544,12 +730,17 @@ fn load_one(subdirectory: Subdirectory, path: &Path, state: &mut State, now: Ins
     };
     let outcome = match subdirectory {
         Subdirectory::Services => file::decode_service(&bytes).map(|definition| {
-            state.add_service(definition, Source::Api, false, now).map(|_| ()).unwrap_or_else(refused);
+            state
+                .add_service(definition, Source::Api, false, now)
+                .map(|_| ())
+                .unwrap_or_else(refused);
         }),
         Subdirectory::Checks => file::decode_check(&bytes).map(|definition| {
             state.restore_check(definition, now).unwrap_or_else(refused);
         }),
-        Subdirectory::States => file::decode_state(&bytes, unix).map(|saved| state.restore_state(&saved, now)),
+        Subdirectory::States => {
+            file::decode_state(&bytes, unix).map(|saved| state.restore_state(&saved, now))
+        }
     };
 
     if let Err(error) = outcome {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_api::definition::{
-    CheckDefinition, CheckKind, DEFAULT_OUTPUT_MAX_SIZE, Secret, ServiceAddress, ServiceDefinition, Source, Status,
+    CheckDefinition, CheckKind, DEFAULT_OUTPUT_MAX_SIZE, Secret, ServiceAddress, ServiceDefinition,
+    Source, Status,
 };
 use causeway_proto::catalog;
 use imbl::OrdMap;
@@ -33,7 +34,9 @@ pub enum RegisterError {
     #[error("{0}")]
     Refused(String),
     /// It is registered, but could not be written to the data directory (HTTP 500).
-    #[error("registered, but it will not survive a restart: {0}; free space in the data directory and register again")]
+    #[error(
+        "registered, but it will not survive a restart: {0}; free space in the data directory and register again"
+    )]
     Disk(String),
 }
 
@@ -49,14 +52,17 @@ pub enum ChangeError {
     /// Unknown check (HTTP 404).
     #[error("No check registered with ID {0:?}")]
     NoCheck(String),
-    /// A check with a TTL or of maintenance, or one that follows a service of this agent (HTTP 400).
+    /// A check with a TTL or of maintenance, or one that follows a service of this agent (HTTP
+    /// 400).
     #[error("CheckID {0:?} is not run by this agent: it is told its status")]
     NotRun(String),
     /// A run takes too long to wait for it (HTTP 500).
     #[error("CheckID {0:?} still runs; its result will be in the catalog")]
     Running(String),
     /// The change is in effect, but could not be written to the data directory (HTTP 500).
-    #[error("changed, but the change will not survive a restart: {0}; free space in the data directory and try again")]
+    #[error(
+        "changed, but the change will not survive a restart: {0}; free space in the data directory and try again"
+    )]
     Disk(String),
 }
 
@@ -124,13 +130,21 @@ pub struct Local {
 
 impl Local {
     /// The checks of a service, by ID.
-    pub fn checks_of<'a>(&'a self, service_id: &'a str) -> impl Iterator<Item = &'a Arc<LocalCheck>> {
-        self.checks.values().filter(move |c| c.check.service_id == service_id)
+    pub fn checks_of<'a>(
+        &'a self,
+        service_id: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<LocalCheck>> {
+        self.checks
+            .values()
+            .filter(move |c| c.check.service_id == service_id)
     }
 
     /// The worst status of a service's checks; passing if it has none.
     pub fn service_status(&self, service_id: &str) -> Status {
-        self.checks_of(service_id).map(|c| c.status).max().unwrap_or(Status::Passing)
+        self.checks_of(service_id)
+            .map(|c| c.status)
+            .max()
+            .unwrap_or(Status::Passing)
     }
 }
 
@@ -180,7 +194,13 @@ pub struct State {
 impl State {
     /// An empty registry.
     pub fn new(node: String, policy: Policy) -> Self {
-        Self { node, policy, discard_output: false, local: Local::default(), unclaimed: BTreeMap::new() }
+        Self {
+            node,
+            policy,
+            discard_output: false,
+            local: Local::default(),
+            unclaimed: BTreeMap::new(),
+        }
     }
 
     /// The current registrations.
@@ -196,7 +216,8 @@ impl State {
         replace_existing_checks: bool,
         now: Instant,
     ) -> Result<Vec<Effect>, RegisterError> {
-        validate::service(&definition).map_err(|error| RegisterError::Invalid(error.to_string()))?;
+        validate::service(&definition)
+            .map_err(|error| RegisterError::Invalid(error.to_string()))?;
         definition.complete();
         let checks = std::mem::take(&mut definition.checks);
         for check in &checks {
@@ -208,7 +229,11 @@ impl State {
         let mut effects = Vec::new();
         let token = definition.token.clone();
         let id = definition.id.clone();
-        let local = Arc::new(LocalService { service: as_catalog(definition), token: token.clone(), source });
+        let local = Arc::new(LocalService {
+            service: as_catalog(definition),
+            token: token.clone(),
+            source,
+        });
         let before = self.local.services.insert(id.clone(), local.clone());
         match source {
             Source::Api => effects.push(Effect::WriteService(local.clone())),
@@ -225,8 +250,12 @@ impl State {
             self.put_check(check, source, now, &mut effects);
         }
         if replace_existing_checks {
-            let gone: Vec<_> =
-                self.local.checks_of(&id).map(|c| c.check.id.clone()).filter(|c| !registered_ids.contains(c)).collect();
+            let gone: Vec<_> = self
+                .local
+                .checks_of(&id)
+                .map(|c| c.check.id.clone())
+                .filter(|c| !registered_ids.contains(c))
+                .collect();
             for check in gone {
                 self.drop_check(&check, &mut effects);
             }
@@ -237,28 +266,42 @@ impl State {
         Ok(effects)
     }
 
-    /// Copies the service's name and tags to its checks, including those registered separately or earlier.
+    /// Copies the service's name and tags to its checks, including those registered separately or
+    /// earlier.
     fn label_checks(&mut self, of: &LocalService) {
         let name = &of.service.name;
         let tags = &of.service.tags;
-        let other = |c: &&Arc<LocalCheck>| c.check.service_name != *name || c.check.service_tags != *tags;
-        let stale: Vec<_> = self.local.checks_of(&of.service.id).filter(other).cloned().collect();
+        let other =
+            |c: &&Arc<LocalCheck>| c.check.service_name != *name || c.check.service_tags != *tags;
+        let stale: Vec<_> = self
+            .local
+            .checks_of(&of.service.id)
+            .filter(other)
+            .cloned()
+            .collect();
         for check in stale {
             let mut check = (*check).clone();
             check.check.service_name.clone_from(name);
             check.check.service_tags.clone_from(tags);
-            self.local.checks.insert(check.check.id.clone(), Arc::new(check));
+            self.local
+                .checks
+                .insert(check.check.id.clone(), Arc::new(check));
         }
     }
 
-    /// Removes a service with its checks. `None`: there was none, which is not an error, as in Consul 1.8.
+    /// Removes a service with its checks. `None`: there was none, which is not an error, as in
+    /// Consul 1.8.
     pub fn remove_service(&mut self, id: &str) -> Option<Vec<Effect>> {
         let before = self.local.services.remove(id)?;
         let mut effects = Vec::new();
         if before.source == Source::Api {
             effects.push(Effect::RemoveService(id.to_owned()));
         }
-        let checks: Vec<_> = self.local.checks_of(id).map(|c| c.check.id.clone()).collect();
+        let checks: Vec<_> = self
+            .local
+            .checks_of(id)
+            .map(|c| c.check.id.clone())
+            .collect();
         for check in checks {
             self.drop_check(&check, &mut effects);
         }
@@ -283,7 +326,10 @@ impl State {
 
         if !definition.service_id.is_empty() {
             let Some(service) = self.local.services.get(&definition.service_id) else {
-                return Err(RegisterError::Refused(format!("ServiceID {:?} does not exist", definition.service_id)));
+                return Err(RegisterError::Refused(format!(
+                    "ServiceID {:?} does not exist",
+                    definition.service_id
+                )));
             };
             if definition.token.get().is_none() {
                 definition.token = service.token.clone();
@@ -299,9 +345,13 @@ impl State {
         Ok(effects)
     }
 
-    /// Restores a saved check. As [`State::add_check`], but accepts maintenance, and a service that a configuration file has yet
-    /// to define.
-    pub fn restore_check(&mut self, definition: CheckDefinition, now: Instant) -> Result<(), RegisterError> {
+    /// Restores a saved check. As [`State::add_check`], but accepts maintenance, and a service that
+    /// a configuration file has yet to define.
+    pub fn restore_check(
+        &mut self,
+        definition: CheckDefinition,
+        now: Instant,
+    ) -> Result<(), RegisterError> {
         validate::check(&definition).map_err(|error| RegisterError::Invalid(error.to_string()))?;
         if let Some(text) = self.policy.refuses(&definition, Source::Api) {
             return Err(RegisterError::Refused(text.to_owned()));
@@ -317,7 +367,10 @@ impl State {
             .local
             .checks
             .values()
-            .filter(|c| !c.check.service_id.is_empty() && !self.local.services.contains_key(&c.check.service_id))
+            .filter(|c| {
+                !c.check.service_id.is_empty()
+                    && !self.local.services.contains_key(&c.check.service_id)
+            })
             .map(|c| c.check.id.clone())
             .collect();
         let mut effects = Vec::new();
@@ -345,12 +398,19 @@ impl State {
         output: &str,
         now: Instant,
     ) -> Result<(bool, Effect), ChangeError> {
-        let Some(before) = self.local.checks.get(id).filter(|c| matches!(c.definition.kind, CheckKind::Ttl)) else {
+        let Some(before) = self
+            .local
+            .checks
+            .get(id)
+            .filter(|c| matches!(c.definition.kind, CheckKind::Ttl))
+        else {
             return Err(ChangeError::NoTtl(id.to_owned()));
         };
         let mut check = (**before).clone();
-        let output =
-            self.retained_output(bounded(output, output_limit(&check.definition, self.policy.output_max_size)));
+        let output = self.retained_output(bounded(
+            output,
+            output_limit(&check.definition, self.policy.output_max_size),
+        ));
         let changed = set(&mut check, status, output, now);
         check.ttl_deadline = now.checked_add(check.definition.ttl);
         let check = Arc::new(check);
@@ -359,8 +419,8 @@ impl State {
         Ok((changed, Effect::WriteState(check)))
     }
 
-    /// Restores the status of a check, now or as soon as the check is defined. It takes precedence over the initial status, so a
-    /// restart does not change the health of a service.
+    /// Restores the status of a check, now or as soon as the check is defined. It takes precedence
+    /// over the initial status, so a restart does not change the health of a service.
     pub fn restore_state(&mut self, saved: &SavedState, now: Instant) {
         let Some(before) = self.local.checks.get(&saved.check_id) else {
             self.unclaimed.insert(saved.check_id.clone(), saved.clone());
@@ -379,17 +439,24 @@ impl State {
                 expire(&mut check, self.discard_output, now);
             }
         }
-        self.local.checks.insert(saved.check_id.clone(), Arc::new(check));
+        self.local
+            .checks
+            .insert(saved.check_id.clone(), Arc::new(check));
         self.local.version += 1;
     }
 
-    /// Sets whether the output of checks is discarded (`discard_check_output`). Their status is kept.
+    /// Sets whether the output of checks is discarded (`discard_check_output`). Their status is
+    /// kept.
     pub fn set_discard_output(&mut self, on: bool) {
         self.discard_output = on;
     }
 
     fn retained_output(&self, output: String) -> String {
-        if self.discard_output { String::new() } else { output }
+        if self.discard_output {
+            String::new()
+        } else {
+            output
+        }
     }
 
     /// Makes a TTL check critical if it has expired; otherwise returns its deadline.
@@ -410,8 +477,18 @@ impl State {
     }
 
     /// Records the result of a check. Returns whether anything changed.
-    pub fn set_status(&mut self, id: &str, status: Status, output: &str, now: Instant) -> Result<bool, ChangeError> {
-        let before = self.local.checks.get(id).ok_or_else(|| ChangeError::NoCheck(id.to_owned()))?;
+    pub fn set_status(
+        &mut self,
+        id: &str,
+        status: Status,
+        output: &str,
+        now: Instant,
+    ) -> Result<bool, ChangeError> {
+        let before = self
+            .local
+            .checks
+            .get(id)
+            .ok_or_else(|| ChangeError::NoCheck(id.to_owned()))?;
         let output = if self.discard_output { "" } else { output };
         if before.status == status && before.check.output == output {
             return Ok(false);
@@ -441,7 +518,11 @@ impl State {
                 if token.get().is_none() {
                     token = of.token.clone();
                 }
-                (format!("{SERVICE_MAINTENANCE_PREFIX}{service}"), "Service Maintenance Mode", "service")
+                (
+                    format!("{SERVICE_MAINTENANCE_PREFIX}{service}"),
+                    "Service Maintenance Mode",
+                    "service",
+                )
             }
         };
 
@@ -477,18 +558,26 @@ impl State {
 
     /// Adopts tags that others changed in the catalog (`enable_tag_override`).
     pub fn adopt_tags(&mut self, id: &str, tags: Vec<String>) -> Option<Vec<Effect>> {
-        let before = self.local.services.get(id).filter(|s| s.service.enable_tag_override && s.service.tags != tags)?;
+        let before = self
+            .local
+            .services
+            .get(id)
+            .filter(|s| s.service.enable_tag_override && s.service.tags != tags)?;
         let mut service = (**before).clone();
         service.service.tags = tags;
         let service = Arc::new(service);
         self.local.services.insert(id.to_owned(), service.clone());
         self.label_checks(&service);
         self.local.version += 1;
-        Some(if service.source == Source::Api { vec![Effect::WriteService(service)] } else { Vec::new() })
+        Some(if service.source == Source::Api {
+            vec![Effect::WriteService(service)]
+        } else {
+            Vec::new()
+        })
     }
 
-    /// Removes registrations from configuration files that are not in these lists. Call it after reading the files again.
-    /// `check_ids` includes the checks in service definitions.
+    /// Removes registrations from configuration files that are not in these lists. Call it after
+    /// reading the files again. `check_ids` includes the checks in service definitions.
     pub fn retain_config(&mut self, service_ids: &[String], check_ids: &[String]) -> Vec<Effect> {
         let mut effects = Vec::new();
         let gone: Vec<_> = self
@@ -514,11 +603,21 @@ impl State {
         }
 
         // Saved statuses of checks that no file defines any more.
-        effects.extend(std::mem::take(&mut self.unclaimed).into_keys().map(Effect::RemoveState));
+        effects.extend(
+            std::mem::take(&mut self.unclaimed)
+                .into_keys()
+                .map(Effect::RemoveState),
+        );
         effects
     }
 
-    fn put_check(&mut self, mut definition: CheckDefinition, source: Source, now: Instant, effects: &mut Vec<Effect>) {
+    fn put_check(
+        &mut self,
+        mut definition: CheckDefinition,
+        source: Source,
+        now: Instant,
+        effects: &mut Vec<Effect>,
+    ) {
         if !definition.interval.is_zero() {
             definition.interval = definition.interval.max(MIN_INTERVAL);
         }
@@ -589,7 +688,9 @@ impl State {
     }
 
     fn drop_check(&mut self, id: &str, effects: &mut Vec<Effect>) {
-        let Some(before) = self.local.checks.remove(id) else { return };
+        let Some(before) = self.local.checks.remove(id) else {
+            return;
+        };
         if before.source == Source::Api {
             effects.push(Effect::RemoveCheck(id.to_owned()));
         }
@@ -600,10 +701,19 @@ impl State {
     }
 }
 
-/// Limit of a check's stored output in bytes. `max_bytes`: the agent's own limit (0: [`DEFAULT_OUTPUT_MAX_SIZE`]).
+/// Limit of a check's stored output in bytes. `max_bytes`: the agent's own limit (0:
+/// [`DEFAULT_OUTPUT_MAX_SIZE`]).
 pub fn output_limit(definition: &CheckDefinition, max_bytes: usize) -> usize {
-    let max_bytes = if max_bytes == 0 { DEFAULT_OUTPUT_MAX_SIZE } else { max_bytes };
-    if definition.output_max_size == 0 { max_bytes } else { definition.output_max_size.min(max_bytes) }
+    let max_bytes = if max_bytes == 0 {
+        DEFAULT_OUTPUT_MAX_SIZE
+    } else {
+        max_bytes
+    };
+    if definition.output_max_size == 0 {
+        max_bytes
+    } else {
+        definition.output_max_size.min(max_bytes)
+    }
 }
 
 /// Truncates output to its last `limit` bytes, with a note, as Consul does.
@@ -615,10 +725,16 @@ pub fn bounded(output: &str, limit: usize) -> String {
     while !output.is_char_boundary(from) {
         from += 1;
     }
-    format!("Captured {} of {} bytes\n...\n{}", limit, output.len(), output.get(from..).unwrap_or_default())
+    format!(
+        "Captured {} of {} bytes\n...\n{}",
+        limit,
+        output.len(),
+        output.get(from..).unwrap_or_default()
+    )
 }
 
-/// Expires a TTL check. If it had expired before it was registered again or restored, its output does not change.
+/// Expires a TTL check. If it had expired before it was registered again or restored, its output
+/// does not change.
 fn expire(check: &mut LocalCheck, discard_output: bool, now: Instant) {
     check.ttl_deadline = None;
     if check.is_expired {
@@ -659,7 +775,10 @@ fn as_catalog(definition: ServiceDefinition) -> catalog::Service {
     for family in families {
         tagged
             .entry((*family).to_owned())
-            .or_insert_with(|| ServiceAddress { address: definition.address.clone(), port: definition.port });
+            .or_insert_with(|| ServiceAddress {
+                address: definition.address.clone(),
+                port: definition.port,
+            });
     }
 
     let weights = definition.weights.unwrap_or_default();
@@ -672,7 +791,10 @@ fn as_catalog(definition: ServiceDefinition) -> catalog::Service {
         ports: definition.ports,
         tagged_addresses: tagged,
         meta: definition.meta,
-        weights: Some(catalog::Weights { passing: weights.passing, warning: weights.warning }),
+        weights: Some(catalog::Weights {
+            passing: weights.passing,
+            warning: weights.warning,
+        }),
         enable_tag_override: definition.enable_tag_override,
         kind: definition.kind,
         socket_path: definition.socket_path,

@@ -109,7 +109,11 @@ pub fn service(definition: &ServiceDefinition) -> Result<(), ServiceError> {
     if definition.name.is_empty() {
         return Err(ServiceError::NoName);
     }
-    if definition.address.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+    if definition
+        .address
+        .parse::<IpAddr>()
+        .is_ok_and(|ip| ip.is_unspecified())
+    {
         return Err(ServiceError::Address);
     }
     meta(&definition.meta)?;
@@ -145,7 +149,10 @@ pub fn meta(pairs: &BTreeMap<String, String>) -> Result<(), MetaError> {
     for (key, value) in pairs {
         let reason = if key.is_empty() {
             PairError::BlankKey
-        } else if !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_') {
+        } else if !key
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
+        {
             PairError::KeyCharacters
         } else if key.len() > MAX_META_KEY_BYTES {
             PairError::LongKey
@@ -156,14 +163,21 @@ pub fn meta(pairs: &BTreeMap<String, String>) -> Result<(), MetaError> {
         } else {
             continue;
         };
-        return Err(MetaError::Pair { key: key.clone(), value: value.clone(), reason });
+        return Err(MetaError::Pair {
+            key: key.clone(),
+            value: value.clone(),
+            reason,
+        });
     }
     Ok(())
 }
 
 /// Validates the kind of a check and its times.
 pub fn check(definition: &CheckDefinition) -> Result<(), CheckError> {
-    let runs = !matches!(definition.kind, CheckKind::Ttl | CheckKind::Alias { .. } | CheckKind::Maintenance);
+    let runs = !matches!(
+        definition.kind,
+        CheckKind::Ttl | CheckKind::Alias { .. } | CheckKind::Maintenance
+    );
     let alias = matches!(definition.kind, CheckKind::Alias { .. });
     let reason = if definition.interval > Duration::ZERO && definition.ttl > Duration::ZERO {
         CheckError::IntervalAndTtl
@@ -173,7 +187,8 @@ pub fn check(definition: &CheckDefinition) -> Result<(), CheckError> {
         CheckError::AliasWithTtl
     } else if matches!(definition.kind, CheckKind::Ttl) && definition.ttl.is_zero() {
         CheckError::NoTtl
-    } else if matches!(&definition.kind, CheckKind::Script(ScriptCheck::Args(args)) if args.is_empty()) {
+    } else if matches!(&definition.kind, CheckKind::Script(ScriptCheck::Args(args)) if args.is_empty())
+    {
         CheckError::NoProgram
     } else if definition.failures_before_warning > definition.failures_before_critical {
         CheckError::Thresholds
@@ -194,7 +209,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn web() -> ServiceDefinition {
-        ServiceDefinition { name: "web".into(), ..ServiceDefinition::default() }
+        ServiceDefinition {
+            name: "web".into(),
+            ..ServiceDefinition::default()
+        }
     }
 
     /// Texts recorded from Consul 1.8.7.
@@ -204,25 +222,55 @@ mod tests {
             meta: BTreeMap::from([(key.to_owned(), value.to_owned())]),
             ..web()
         };
-        let weights = |passing, warning| ServiceDefinition { weights: Some(Weights { passing, warning }), ..web() };
+        let weights = |passing, warning| ServiceDefinition {
+            weights: Some(Weights { passing, warning }),
+            ..web()
+        };
         let table = [
             (ServiceDefinition::default(), "Missing service name"),
-            (ServiceDefinition { address: "0.0.0.0".into(), ..web() }, "Invalid service address"),
-            (ServiceDefinition { address: "::".into(), ..web() }, "Invalid service address"),
+            (
+                ServiceDefinition {
+                    address: "0.0.0.0".into(),
+                    ..web()
+                },
+                "Invalid service address",
+            ),
+            (
+                ServiceDefinition {
+                    address: "::".into(),
+                    ..web()
+                },
+                "Invalid service address",
+            ),
             (
                 with_meta("a b", "x"),
                 "Invalid Service Meta: Couldn't load metadata pair ('a b', 'x'): Key contains invalid characters",
             ),
-            (with_meta("", "x"), "Invalid Service Meta: Couldn't load metadata pair ('', 'x'): Key cannot be blank"),
+            (
+                with_meta("", "x"),
+                "Invalid Service Meta: Couldn't load metadata pair ('', 'x'): Key cannot be blank",
+            ),
             (
                 with_meta("consul-foo", "x"),
                 "Invalid Service Meta: Couldn't load metadata pair ('consul-foo', 'x'): Key prefix 'consul-' is reserved for internal use",
             ),
-            (weights(0, 1), "Invalid Weights: Passing must be greater than 0"),
-            (weights(1, -1), "Invalid Weights: Warning must be greater or equal than 0"),
-            (weights(70000, 1), "Invalid Weights: DNS Weight must be between 0 and 65535"),
             (
-                ServiceDefinition { meta: (0..65).map(|i| (format!("k{i}"), String::new())).collect(), ..web() },
+                weights(0, 1),
+                "Invalid Weights: Passing must be greater than 0",
+            ),
+            (
+                weights(1, -1),
+                "Invalid Weights: Warning must be greater or equal than 0",
+            ),
+            (
+                weights(70000, 1),
+                "Invalid Weights: DNS Weight must be between 0 and 65535",
+            ),
+            (
+                ServiceDefinition {
+                    meta: (0..65).map(|i| (format!("k{i}"), String::new())).collect(),
+                    ..web()
+                },
                 "Invalid Service Meta: Node metadata cannot contain more than 64 key/value pairs",
             ),
         ];
@@ -244,34 +292,82 @@ mod tests {
                 .to_string()
                 .ends_with("Value is too long (limit: 512 characters)")
         );
-        assert_eq!(service(&with_meta(&"k".repeat(128), &"v".repeat(512))), Ok(()));
+        assert_eq!(
+            service(&with_meta(&"k".repeat(128), &"v".repeat(512))),
+            Ok(())
+        );
     }
 
     #[test]
     fn checks() {
-        let ttl = || CheckDefinition { ttl: SECOND, ..CheckDefinition::default() };
-        let http = || CheckDefinition { kind: CheckKind::Http(HttpCheck::default()), ..CheckDefinition::default() };
+        let ttl = || CheckDefinition {
+            ttl: SECOND,
+            ..CheckDefinition::default()
+        };
+        let http = || CheckDefinition {
+            kind: CheckKind::Http(HttpCheck::default()),
+            ..CheckDefinition::default()
+        };
         let alias = || CheckDefinition {
-            kind: CheckKind::Alias { node: String::new(), service: "a".into() },
+            kind: CheckKind::Alias {
+                node: String::new(),
+                service: "a".into(),
+            },
             ..CheckDefinition::default()
         };
         let table = [
-            (CheckDefinition { interval: SECOND, ..ttl() }, "Interval and TTL cannot both be specified"),
-            (http(), "Interval must be > 0 for Script, HTTP, or TCP checks"),
-            (CheckDefinition { ttl: SECOND, ..alias() }, "TTL must be not be set for Alias checks"),
-            (CheckDefinition { name: "x".into(), ..CheckDefinition::default() }, "TTL must be > 0 for TTL checks"),
+            (
+                CheckDefinition {
+                    interval: SECOND,
+                    ..ttl()
+                },
+                "Interval and TTL cannot both be specified",
+            ),
+            (
+                http(),
+                "Interval must be > 0 for Script, HTTP, or TCP checks",
+            ),
+            (
+                CheckDefinition {
+                    ttl: SECOND,
+                    ..alias()
+                },
+                "TTL must be not be set for Alias checks",
+            ),
+            (
+                CheckDefinition {
+                    name: "x".into(),
+                    ..CheckDefinition::default()
+                },
+                "TTL must be > 0 for TTL checks",
+            ),
         ];
         for (definition, text) in table {
-            assert_eq!(check(&definition).unwrap_err().to_string(), format!("Invalid check: {text}"));
+            assert_eq!(
+                check(&definition).unwrap_err().to_string(),
+                format!("Invalid check: {text}")
+            );
         }
         assert_eq!(check(&ttl()), Ok(()));
         assert_eq!(check(&alias()), Ok(()));
-        assert_eq!(check(&CheckDefinition { interval: SECOND, ..http() }), Ok(()));
+        assert_eq!(
+            check(&CheckDefinition {
+                interval: SECOND,
+                ..http()
+            }),
+            Ok(())
+        );
     }
 
     /// An empty check in a service definition is ignored.
     #[test]
     fn an_empty_check_is_no_check() {
-        assert_eq!(service(&ServiceDefinition { checks: vec![CheckDefinition::default()], ..web() }), Ok(()));
+        assert_eq!(
+            service(&ServiceDefinition {
+                checks: vec![CheckDefinition::default()],
+                ..web()
+            }),
+            Ok(())
+        );
     }
 }

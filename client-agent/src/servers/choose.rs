@@ -13,7 +13,8 @@ use tonic::Status;
 
 /// Attempts of one call in a round, the first included.
 pub const MAX_ATTEMPTS: usize = 4;
-/// After this time without a response, a non-blocking read is hedged: another server is asked as well.
+/// After this time without a response, a non-blocking read is hedged: another server is asked as
+/// well.
 pub const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Deadline of a call that sets none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -27,8 +28,9 @@ pub struct Order {
 }
 
 impl Order {
-    /// Updates the live servers. Known ones keep their places. New ones are inserted at random behind the first, so that agents
-    /// spread over all servers and none switches without need. Returns whether the order changed.
+    /// Updates the live servers. Known ones keep their places. New ones are inserted at random
+    /// behind the first, so that agents spread over all servers and none switches without need.
+    /// Returns whether the order changed.
     pub fn update(&mut self, mut alive: Vec<SocketAddr>, rng: &mut impl RngExt) -> bool {
         alive.sort();
         alive.dedup();
@@ -47,8 +49,9 @@ impl Order {
         self.servers != before
     }
 
-    /// Moves a failed server behind all others, and returns whether the order changed. Late reports about a server that is no
-    /// longer the first are ignored, so that a burst of failures does not rotate the order repeatedly.
+    /// Moves a failed server behind all others, and returns whether the order changed. Late reports
+    /// about a server that is no longer the first are ignored, so that a burst of failures does not
+    /// rotate the order repeatedly.
     pub fn broke(&mut self, server: SocketAddr) -> bool {
         if self.servers.first() != Some(&server) || self.servers.len() < 2 {
             return false;
@@ -91,20 +94,33 @@ pub fn plan(uri: &Uri, headers: &HeaderMap) -> Plan {
     };
     // The silence may be the other datacenter's. Hedging would only multiply its calls.
     let away = call_meta.datacenter.is_some();
-    let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away).then_some(HEDGE_DELAY);
-    Plan { repeatable, hedge, deadline }
+    let hedge = (matches!(kind, Some(Kind::Read | Kind::Local)) && !blocking && !away)
+        .then_some(HEDGE_DELAY);
+    Plan {
+        repeatable,
+        hedge,
+        deadline,
+    }
 }
 
-/// Whether the response says that the server is shutting down and did nothing, so that another one should be asked.
+/// Whether the response says that the server is shutting down and did nothing, so that another one
+/// should be asked.
 pub fn is_draining(headers: &HeaderMap) -> bool {
-    headers.get(meta::REASON).is_some_and(|v| v.as_bytes() == Reason::Draining.as_str().as_bytes())
+    headers
+        .get(meta::REASON)
+        .is_some_and(|v| v.as_bytes() == Reason::Draining.as_str().as_bytes())
 }
 
-/// Whether this refusal of a retried write says nothing about an earlier attempt, which may have been executed.
+/// Whether this refusal of a retried write says nothing about an earlier attempt, which may have
+/// been executed.
 pub fn leaves_doubt(path: &str, headers: &HeaderMap) -> bool {
     let is_write = method::find(path).is_some_and(|method| method.kind == Kind::Write);
     let reason = Status::from_header_map(headers).map(|refused| Reason::from_status(&refused));
-    is_write && matches!(reason, Some(Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded))
+    is_write
+        && matches!(
+            reason,
+            Some(Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded)
+        )
 }
 
 #[cfg(test)]
@@ -123,7 +139,10 @@ mod tests {
         let mut firsts = [0; 3];
         for seed in 0..300 {
             let mut order = Order::default();
-            order.update(vec![addr(0), addr(1), addr(2)], &mut StdRng::seed_from_u64(seed));
+            order.update(
+                vec![addr(0), addr(1), addr(2)],
+                &mut StdRng::seed_from_u64(seed),
+            );
             let first = order.servers()[0];
             let at = (0..3).find(|n| addr(*n) == first).unwrap();
             firsts[usize::from(at)] += 1;
@@ -140,7 +159,10 @@ mod tests {
             order.update((1..=n).map(addr).collect(), &mut rng);
             assert_eq!(order.servers()[0], addr(1));
         }
-        assert!(!order.update((1..9).map(addr).collect(), &mut rng), "nothing new");
+        assert!(
+            !order.update((1..9).map(addr).collect(), &mut rng),
+            "nothing new"
+        );
         assert!(order.broke(addr(1)));
         let next = order.servers()[0];
         assert_ne!(next, addr(1));
@@ -156,17 +178,44 @@ mod tests {
     #[test]
     fn plans() {
         let plan_of = |path: &str, headers: &[(http::HeaderName, &str)]| {
-            let headers: HeaderMap = headers.iter().map(|(k, v)| (k.clone(), v.parse().unwrap())).collect();
+            let headers: HeaderMap = headers
+                .iter()
+                .map(|(k, v)| (k.clone(), v.parse().unwrap()))
+                .collect();
             plan(&format!("http://x{path}").parse().unwrap(), &headers)
         };
         let read = "/causeway.kv.v1.Kv/Get";
         let ten = DEFAULT_DEADLINE;
-        assert_eq!(plan_of(read, &[]), Plan { repeatable: true, hedge: Some(HEDGE_DELAY), deadline: ten });
+        assert_eq!(
+            plan_of(read, &[]),
+            Plan {
+                repeatable: true,
+                hedge: Some(HEDGE_DELAY),
+                deadline: ten
+            }
+        );
         let blocking = plan_of(read, &[(meta::INDEX, "7"), (meta::WAIT, "16000")]);
-        assert_eq!(blocking, Plan { repeatable: true, hedge: None, deadline: Duration::from_secs(17 + 5) });
-        assert_eq!(plan_of(read, &[(meta::GRPC_TIMEOUT, "500m")]).deadline, Duration::from_millis(500));
+        assert_eq!(
+            blocking,
+            Plan {
+                repeatable: true,
+                hedge: None,
+                deadline: Duration::from_secs(17 + 5)
+            }
+        );
+        assert_eq!(
+            plan_of(read, &[(meta::GRPC_TIMEOUT, "500m")]).deadline,
+            Duration::from_millis(500)
+        );
         let write = plan_of("/causeway.kv.v1.Kv/Apply", &[]);
-        assert_eq!(write, Plan { repeatable: false, hedge: None, deadline: ten });
+        assert_eq!(
+            write,
+            Plan {
+                repeatable: false,
+                hedge: None,
+                deadline: ten
+            }
+        );
         assert!(!plan_of("/unknown/Method", &[]).repeatable);
         let stream = plan_of("/causeway.view.v1.Views/Subscribe", &[]);
         assert_eq!((stream.repeatable, stream.hedge), (true, None));

@@ -1,5 +1,8 @@
 //! Follows the members, keeps a connection to each server, and sends calls to them.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and randomness")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the one file of this feature that touches tasks, clock and randomness"
+)]
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -75,8 +78,15 @@ impl Servers {
         local: Option<Channel>,
         stop: CancellationToken,
     ) -> Self {
-        // The dialer's owner closes connections to removed servers, since others may use the dialer, too.
-        Self::with_dial(members, move |addr| dialer.channel(addr, Role::Server), datacenter, local, stop)
+        // The dialer's owner closes connections to removed servers, since others may use the
+        // dialer, too.
+        Self::with_dial(
+            members,
+            move |addr| dialer.channel(addr, Role::Server),
+            datacenter,
+            local,
+            stop,
+        )
     }
 
     fn with_dial(
@@ -116,12 +126,19 @@ impl Servers {
     /// Sets the rate limit (`limits.rpc_rate`). Calls beyond it are refused with Consul's text.
     pub fn set_rate(&self, rate: Rate) {
         self.inner.rate.lock().set_rate(rate);
-        self.inner.limited.store(rate.per_second.is_finite(), Ordering::Release);
+        self.inner
+            .limited
+            .store(rate.per_second.is_finite(), Ordering::Release);
     }
 
     /// The servers in order of preference, without the one in this process.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.inner.channels.load().iter().map(|(addr, _)| *addr).collect()
+        self.inner
+            .channels
+            .load()
+            .iter()
+            .map(|(addr, _)| *addr)
+            .collect()
     }
 
     /// A channel that sends each call to one of the servers.
@@ -158,10 +175,14 @@ impl Inner {
     fn publish(&self, order: &Order) {
         let before = self.channels.load();
         let channel = |addr: &SocketAddr| {
-            let known = before.iter().find(|(known, _)| known == addr).map(|(_, channel)| channel.clone());
+            let known = before
+                .iter()
+                .find(|(known, _)| known == addr)
+                .map(|(_, channel)| channel.clone());
             (*addr, known.unwrap_or_else(|| (self.dial)(*addr)))
         };
-        self.channels.store(Arc::new(order.servers().iter().map(channel).collect()));
+        self.channels
+            .store(Arc::new(order.servers().iter().map(channel).collect()));
     }
 
     /// Whether the rate limit allows another call.
@@ -180,7 +201,10 @@ impl Inner {
         if method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Write)
             && !request.headers().contains_key(meta::IDEMPOTENCY_KEY)
         {
-            request.headers_mut().insert(meta::IDEMPOTENCY_KEY, IdempotencyKey::new(rand::random()).header_value());
+            request.headers_mut().insert(
+                meta::IDEMPOTENCY_KEY,
+                IdempotencyKey::new(rand::random()).header_value(),
+            );
         }
 
         if self.local.is_none() && self.channels.load().is_empty() {
@@ -192,8 +216,10 @@ impl Inner {
         let deadline = start + plan.deadline;
         let attempt = async {
             let (parts, body) = request.into_parts();
-            let from =
-                parts.headers.get(meta::FROM).map(|from| meta::direct_caller(from.to_str().unwrap_or("?")).to_owned());
+            let from = parts
+                .headers
+                .get(meta::FROM)
+                .map(|from| meta::direct_caller(from.to_str().unwrap_or("?")).to_owned());
             // Held until the response, since the request may be sent again.
             let mut quota = None;
             let body = match self.buffer_body(body, from.as_ref(), &mut quota).await? {
@@ -222,21 +248,36 @@ impl Inner {
     fn candidates(&self) -> Vec<(Option<SocketAddr>, Channel)> {
         let channels = self.channels.load();
         let local = self.local.iter().map(|channel| (None, channel.clone()));
-        local.chain(channels.iter().map(|(addr, channel)| (Some(*addr), channel.clone()))).take(MAX_ATTEMPTS).collect()
+        local
+            .chain(
+                channels
+                    .iter()
+                    .map(|(addr, channel)| (Some(*addr), channel.clone())),
+            )
+            .take(MAX_ATTEMPTS)
+            .collect()
     }
 
-    /// Tries all servers, and starts over while they are silent, since the only server of a datacenter may be paused for a
-    /// moment. A server that is gone refuses the connection at once, and the call fails. The silence is limited for blocking
-    /// reads as well: a client that watches a lock must learn that its state is unknown.
+    /// Tries all servers, and starts over while they are silent, since the only server of a
+    /// datacenter may be paused for a moment. A server that is gone refuses the connection at once,
+    /// and the call fails. The silence is limited for blocking reads as well: a client that watches
+    /// a lock must learn that its state is unknown.
     async fn persist(&self, template: &Template, plan: Plan) -> Result<Response, TransportError> {
         let mut doubt = None;
         let mut silent_since = None;
         loop {
             let began = Instant::now();
-            let answer = self.try_all(self.candidates(), template, plan, &mut doubt).await;
-            let may_repeat = answer.as_ref().is_err_and(|broken| plan.repeatable || !broken.sent);
+            let answer = self
+                .try_all(self.candidates(), template, plan, &mut doubt)
+                .await;
+            let may_repeat = answer
+                .as_ref()
+                .is_err_and(|broken| plan.repeatable || !broken.sent);
             let silent_for = silent_since.get_or_insert_with(Instant::now).elapsed();
-            if !may_repeat || began.elapsed() < CONNECT_TIMEOUT || silent_for >= choose::DEFAULT_DEADLINE {
+            if !may_repeat
+                || began.elapsed() < CONNECT_TIMEOUT
+                || silent_for >= choose::DEFAULT_DEADLINE
+            {
                 return answer.map(|response| match doubt {
                     Some(reason) if choose::leaves_doubt(template.parts.uri.path(), response.headers()) => {
                         let text = format!(
@@ -250,7 +291,8 @@ impl Inner {
         }
     }
 
-    /// Buffers a request and counts it against the datacenter it comes `from`. The inner error is the response to the caller.
+    /// Buffers a request and counts it against the datacenter it comes `from`. The inner error is
+    /// the response to the caller.
     async fn buffer_body(
         &self,
         body: Body,
@@ -264,21 +306,33 @@ impl Inner {
             let frame = match frame {
                 Ok(frame) => frame,
                 Err(error) if error.is::<LengthLimitError>() => {
-                    return Ok(Err(Reason::TooLarge.status("the request is larger than 8 MiB")));
+                    return Ok(Err(
+                        Reason::TooLarge.status("the request is larger than 8 MiB")
+                    ));
                 }
-                Err(error) => return Err(TransportError::unsent(format!("the request could not be read: {error}"))),
+                Err(error) => {
+                    return Err(TransportError::unsent(format!(
+                        "the request could not be read: {error}"
+                    )));
+                }
             };
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             size += data.len();
             chunks.push(data);
             if let Some(from) = from.filter(|from| !self.foreign.grow(from, size, quota)) {
-                let labels = [("datacenter", from.clone()), ("limit", "request_bytes".to_owned())];
+                let labels = [
+                    ("datacenter", from.clone()),
+                    ("limit", "request_bytes".to_owned()),
+                ];
                 metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
                 return Ok(Err(limit_reached(from, "request_bytes", "gateway")));
             }
         }
         // Most requests are a single chunk, which needs no copy.
-        Ok(Ok(<[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one)))
+        Ok(Ok(<[Bytes; 1]>::try_from(chunks)
+            .map_or_else(|chunks| chunks.concat().into(), |[one]| one)))
     }
 
     /// `doubt`: the first failure after which the request may have been executed.
@@ -300,7 +354,10 @@ impl Inner {
                 running.push(Box::pin(async move { (addr, channel.call(request).await) }));
             }
 
-            let hedge = plan.hedge.filter(|_| candidates.len() > 0).map(|after| Instant::now() + after);
+            let hedge = plan
+                .hedge
+                .filter(|_| candidates.len() > 0)
+                .map(|after| Instant::now() + after);
             tokio::select! {
                 biased;
                 answer = running.next() => {
@@ -317,7 +374,8 @@ impl Inner {
                         broken.sent = doubt.is_some();
                     }
                     if !again {
-                        // The servers before this one are silent. The next call must not wait for them again.
+                        // The servers before this one are silent. The next call must not wait for
+                        // them again.
                         for silent in tried.iter().take_while(|a| **a != addr).flatten() {
                             self.broke(*silent);
                         }
@@ -353,7 +411,10 @@ impl Template {
         *request.headers_mut() = self.parts.headers.clone();
         *request.extensions_mut() = self.parts.extensions.clone();
         if let Some(call) = IdempotencyKey::from_headers(request.headers()) {
-            request.headers_mut().insert(meta::IDEMPOTENCY_KEY, call.aged(self.start.elapsed()).header_value());
+            request.headers_mut().insert(
+                meta::IDEMPOTENCY_KEY,
+                call.aged(self.start.elapsed()).header_value(),
+            );
         }
         request
     }

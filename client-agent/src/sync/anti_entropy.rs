@@ -1,5 +1,8 @@
 //! Runs anti-entropy: reads the catalog, writes the differences, waits for the next change.
-#![allow(clippy::disallowed_methods, reason = "the one file of this feature that touches tasks, clock and randomness")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the one file of this feature that touches tasks, clock and randomness"
+)]
 
 mod writer;
 
@@ -78,17 +81,24 @@ impl NodeInfo {
 /// Settings of anti-entropy.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Consul's `check_update_interval`: delay for changes that concern only a check's output. Zero: none.
+    /// Consul's `check_update_interval`: delay for changes that concern only a check's output.
+    /// Zero: none.
     pub check_update_interval: Duration,
-    /// The agent's token registers the node; the default token registers services without their own.
+    /// The agent's token registers the node; the default token registers services without their
+    /// own.
     pub tokens: Tokens,
-    /// Members of the datacenter. Their number scales the interval of comparisons, and a new server triggers a retry.
+    /// Members of the datacenter. Their number scales the interval of comparisons, and a new server
+    /// triggers a retry.
     pub members: Option<watch::Receiver<Members>>,
 }
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { check_update_interval: Duration::from_secs(300), tokens: Tokens::default(), members: None }
+        Self {
+            check_update_interval: Duration::from_secs(300),
+            tokens: Tokens::default(),
+            members: None,
+        }
     }
 }
 
@@ -117,7 +127,8 @@ struct Shared {
     progress: watch::Sender<Progress>,
     /// Informed of every write that the catalog accepted.
     views: OnceLock<Views>,
-    /// Whether the log already says that registrations are reduced to what an earlier release knows.
+    /// Whether the log already says that registrations are reduced to what an earlier release
+    /// knows.
     reduces: AtomicBool,
 }
 
@@ -152,7 +163,10 @@ impl AntiEntropy {
         settings: Settings,
         stop: CancellationToken,
     ) -> Self {
-        let shared = Arc::new(Shared { node: Mutex::new(node.node()), ..Shared::default() });
+        let shared = Arc::new(Shared {
+            node: Mutex::new(node.node()),
+            ..Shared::default()
+        });
         let task = Task {
             catalog: CatalogClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             health: HealthClient::new(channel).max_decoding_message_size(usize::MAX),
@@ -164,12 +178,18 @@ impl AntiEntropy {
             remote: None,
             output_due: HashMap::new(),
             rng: rand::make_rng(),
-            job: jobs::job("anti-entropy", "tells the catalog of this agent's services and checks", 0),
+            job: jobs::job(
+                "anti-entropy",
+                "tells the catalog of this agent's services and checks",
+                0,
+            ),
         };
 
         tokio::spawn(async move {
             let job = task.job.clone();
-            let _ = stop.run_until_cancelled(job.run(Box::pin(task.run()))).await;
+            let _ = stop
+                .run_until_cancelled(job.run(Box::pin(task.run())))
+                .await;
         });
         Self { shared }
     }
@@ -179,7 +199,8 @@ impl AntiEntropy {
         self.shared.in_sync.load(Ordering::Acquire)
     }
 
-    /// Sends nothing until the guard is dropped, while the agent loads its configuration. Pauses may overlap.
+    /// Sends nothing until the guard is dropped, while the agent loads its configuration. Pauses
+    /// may overlap.
     #[must_use = "the pause ends when this is dropped"]
     pub fn pause(&self) -> PauseGuard {
         self.shared.paused.fetch_add(1, Ordering::SeqCst);
@@ -193,7 +214,9 @@ impl AntiEntropy {
 
     /// Sets this node's address and updates the catalog at once.
     pub fn set_address(&self, address: String, tagged_addresses: BTreeMap<String, String>) {
-        self.change_node(|node| (node.address, node.tagged_addresses) = (address, tagged_addresses));
+        self.change_node(|node| {
+            (node.address, node.tagged_addresses) = (address, tagged_addresses)
+        });
     }
 
     fn change_node(&self, change: impl FnOnce(&mut catalog::Node)) {
@@ -227,7 +250,8 @@ struct Task {
     registry: Registry,
     settings: Settings,
     shared: Arc<Shared>,
-    /// The catalog's entries and the registry's state when they were compared; `None`: not read yet, or no longer trusted.
+    /// The catalog's entries and the registry's state when they were compared; `None`: not read
+    /// yet, or no longer trusted.
     remote: Option<(Remote, Arc<Local>)>,
     output_due: HashMap<String, Instant>,
     rng: StdRng,
@@ -260,12 +284,18 @@ impl Task {
                 (std::mem::take(&mut shared.0), shared.1)
             };
             let known = !self.servers().is_empty();
-            self.shared.progress.send_if_modified(|p| known && std::mem::take(&mut p.alone));
+            self.shared
+                .progress
+                .send_if_modified(|p| known && std::mem::take(&mut p.alone));
             match self.round(&again).await {
                 Ok(compared) => {
                     retry.succeeded();
                     // The round read the registry after `version`, so it sent at least that.
-                    let progress = Progress { version, registrations, ..Progress::default() };
+                    let progress = Progress {
+                        version,
+                        registrations,
+                        ..Progress::default()
+                    };
                     self.shared.progress.send_replace(progress);
                     self.job.record_success(Instant::now().into_std());
                     if compared {
@@ -276,10 +306,12 @@ impl Task {
                 Err(status) => {
                     self.remote = None;
                     self.set_in_sync(false);
-                    self.job.record_failure(Instant::now().into_std(), status.message());
+                    self.job
+                        .record_failure(Instant::now().into_std(), status.message());
                     let delay = retry.failed(&mut self.rng);
                     let failures = retry.failures();
-                    // Logs only the first failure and every 16th, so that an outage does not fill the log.
+                    // Logs only the first failure and every 16th, so that an outage does not fill
+                    // the log.
                     if failures == 1 || failures.is_multiple_of(16) {
                         tracing::warn!(
                             reason = Reason::from_status(&status).as_str(),
@@ -315,10 +347,16 @@ impl Task {
                 // A new server, or one that lost its data, may not know this agent.
                 if retry.update_servers(self.servers()) {
                     let count = members.as_ref().map_or(1, |m| m.borrow().len());
-                    next_full = next_full.min(Instant::now() + pace::after_server(count, &mut self.rng));
+                    next_full =
+                        next_full.min(Instant::now() + pace::after_server(count, &mut self.rng));
                 }
 
-                let due = self.output_due.values().min().copied().map_or(next_full, |due| due.min(next_full));
+                let due = self
+                    .output_due
+                    .values()
+                    .min()
+                    .copied()
+                    .map_or(next_full, |due| due.min(next_full));
                 tokio::select! {
                     () = sleep_until(due) => break,
                     () = self.shared.wake.notified() => break,
@@ -348,21 +386,33 @@ impl Task {
         }
     }
 
-    /// Live servers with their identities. A server is new again when it lost its data, restored a snapshot or was upgraded,
-    /// since an upgraded one may accept what it rejected before.
+    /// Live servers with their identities. A server is new again when it lost its data, restored a
+    /// snapshot or was upgraded, since an upgraded one may accept what it rejected before.
     fn servers(&self) -> BTreeSet<String> {
-        let Some(members) = &self.settings.members else { return BTreeSet::new() };
+        let Some(members) = &self.settings.members else {
+            return BTreeSet::new();
+        };
         let members = members.borrow();
         let alive = members.iter().filter(|m| m.is_server() && m.is_alive());
         let tags = [tag::RAFT, tag::RESTORED, tag::FEATURE_LEVEL];
-        alive.map(|m| format!("{} {} {}", m.name, m.id(), tags.map(|name| m.tag(name)).join(" "))).collect()
+        alive
+            .map(|m| {
+                format!(
+                    "{} {} {}",
+                    m.name,
+                    m.id(),
+                    tags.map(|name| m.tag(name)).join(" ")
+                )
+            })
+            .collect()
     }
 
     fn set_in_sync(&self, in_sync: bool) {
         self.shared.in_sync.store(in_sync, Ordering::Release);
     }
 
-    /// One comparison and the resulting writes. `Ok(true)`: it read the catalog itself, not this agent's record of it.
+    /// One comparison and the resulting writes. `Ok(true)`: it read the catalog itself, not this
+    /// agent's record of it.
     async fn round(&mut self, again: &ForcedUpdates) -> Result<bool, Status> {
         let (mut remote, before) = match self.remote.take() {
             Some((remote, before)) => (remote, Some(before)),
@@ -377,12 +427,18 @@ impl Task {
         let now = Instant::now();
         let immediate = self.settings.check_update_interval.is_zero();
         let waiting = &self.output_due;
-        // Output found to differ after reading the catalog is left over from an earlier run: send it now.
+        // Output found to differ after reading the catalog is left over from an earlier run: send
+        // it now.
         let send = |id: &str| immediate || waiting.get(id).map_or(compared, |due| *due <= now);
         let scope = match &before {
             Some(before) => {
-                let due = waiting.iter().filter(|(_, due)| **due <= now).map(|(id, _)| id.as_str());
-                Scope::between(before, &local).with_checks(due).with_again(&local, again)
+                let due = waiting
+                    .iter()
+                    .filter(|(_, due)| **due <= now)
+                    .map(|(id, _)| id.as_str());
+                Scope::between(before, &local)
+                    .with_checks(due)
+                    .with_again(&local, again)
             }
             None => Scope::all(&local, &remote),
         };
@@ -391,7 +447,11 @@ impl Task {
         // Compared checks whose output no longer waits.
         let still: BTreeSet<&str> = found.output_only.iter().map(String::as_str).collect();
         let waits_no_more = |id: &&str| waiting.contains_key(*id) && !still.contains(id);
-        let over: Vec<String> = scope.checks().filter(waits_no_more).map(str::to_owned).collect();
+        let over: Vec<String> = scope
+            .checks()
+            .filter(waits_no_more)
+            .map(str::to_owned)
+            .collect();
         for id in over {
             self.output_due.remove(&id);
         }
@@ -399,7 +459,9 @@ impl Task {
         for id in found.output_only {
             let rng = &mut self.rng;
             let interval = self.settings.check_update_interval;
-            self.output_due.entry(id).or_insert_with(|| now + pace::output_delay(interval, rng));
+            self.output_due
+                .entry(id)
+                .or_insert_with(|| now + pace::output_delay(interval, rng));
         }
 
         let outcome = self.carry_out(found.actions, &mut remote).await;
@@ -415,24 +477,34 @@ impl Task {
         let name = self.node.name.clone();
         let mut catalog = self.catalog.clone();
         let mut health = self.health.clone();
-        let services =
-            catalog.node_services(with_timeout(meta.request(catalog::NodeServicesRequest { node: name.clone() })));
-        let checks = health.node_checks(with_timeout(meta.request(health::NodeChecksRequest { node: name })));
-        let (services, checks) =
-            timeout(RPC_TIMEOUT, async { tokio::try_join!(services, checks) }).await.map_err(|_| timed_out())??;
+        let services = catalog.node_services(with_timeout(
+            meta.request(catalog::NodeServicesRequest { node: name.clone() }),
+        ));
+        let checks = health.node_checks(with_timeout(
+            meta.request(health::NodeChecksRequest { node: name }),
+        ));
+        let (services, checks) = timeout(RPC_TIMEOUT, async { tokio::try_join!(services, checks) })
+            .await
+            .map_err(|_| timed_out())??;
         let services = services.into_inner();
-        Ok(Remote::read(services.node, services.services, checks.into_inner().checks))
+        Ok(Remote::read(
+            services.node,
+            services.services,
+            checks.into_inner().checks,
+        ))
     }
 
-    /// Executes the actions: the node first, then services, then separate checks, several at a time. Stops at the first transport
-    /// failure; a refusal affects only its own action.
+    /// Executes the actions: the node first, then services, then separate checks, several at a
+    /// time. Stops at the first transport failure; a refusal affects only its own action.
     async fn carry_out(&self, actions: Vec<Action>, remote: &mut Remote) -> Result<(), Status> {
         let mut stages: [Vec<Action>; 3] = Default::default();
         for action in actions {
             let stage = match &action {
                 Action::RegisterNode => 0,
                 Action::RegisterService { .. } | Action::DeregisterService(_) => 1,
-                Action::RegisterCheck(_) | Action::DeregisterCheck(_) | Action::AdoptTags { .. } => 2,
+                Action::RegisterCheck(_)
+                | Action::DeregisterCheck(_)
+                | Action::AdoptTags { .. } => 2,
             };
             if let Some(stage) = stages.get_mut(stage) {
                 stage.push(action);
@@ -447,17 +519,22 @@ impl Task {
                 match outcome {
                     Ok(index) => {
                         if let Some(views) = self.shared.views.get() {
-                            remote.names(&action).into_iter().for_each(|name| views.record_write(name, index));
+                            remote
+                                .names(&action)
+                                .into_iter()
+                                .for_each(|name| views.record_write(name, index));
                         }
                     }
                     // Another node still has this name. A service would be registered on that node.
                     Err(status)
-                        if action == Action::RegisterNode && Reason::from_status(&status) == Reason::Refused =>
+                        if action == Action::RegisterNode
+                            && Reason::from_status(&status) == Reason::Refused =>
                     {
                         return Err(status);
                     }
                     Err(status) if is_final(&status) => {
-                        let needs = (Reason::from_status(&status) == Reason::Denied).then(|| needed(&action));
+                        let needs = (Reason::from_status(&status) == Reason::Denied)
+                            .then(|| needed(&action));
                         tracing::warn!(what = %describe(&action), error = status.message(), needs, "the catalog refused a registration; retrying at the next sync");
                     }
                     Err(status) => return Err(status),
@@ -474,7 +551,10 @@ impl Task {
         let node = Some(self.node.clone());
         match action {
             Action::RegisterNode => {
-                let request = catalog::RegisterRequest { node, ..catalog::RegisterRequest::default() };
+                let request = catalog::RegisterRequest {
+                    node,
+                    ..catalog::RegisterRequest::default()
+                };
                 self.send(request, self.meta_of_node()).await
             }
             Action::RegisterService { service, checks } => {
@@ -488,12 +568,25 @@ impl Task {
             }
             Action::RegisterCheck(check) => {
                 let checks = vec![check.check.clone()];
-                let request = catalog::RegisterRequest { node, service: None, checks, skip_node_update: true };
-                match self.register(request.clone(), &check.token, check.source).await {
-                    // The service's token no longer exists. The failure must still be published, and the agent's token may do
-                    // that.
-                    Err(status) if check.status == Critical && Reason::from_status(&status) == Reason::Denied => {
-                        self.send(request, self.meta_of_node()).await.map_err(|_| status)
+                let request = catalog::RegisterRequest {
+                    node,
+                    service: None,
+                    checks,
+                    skip_node_update: true,
+                };
+                match self
+                    .register(request.clone(), &check.token, check.source)
+                    .await
+                {
+                    // The service's token no longer exists. The failure must still be published,
+                    // and the agent's token may do that.
+                    Err(status)
+                        if check.status == Critical
+                            && Reason::from_status(&status) == Reason::Denied =>
+                    {
+                        self.send(request, self.meta_of_node())
+                            .await
+                            .map_err(|_| status)
                     }
                     done => done,
                 }
@@ -507,12 +600,18 @@ impl Task {
         }
     }
 
-    async fn register(&self, request: catalog::RegisterRequest, token: &Secret, source: Source) -> Result<u64, Status> {
+    async fn register(
+        &self,
+        request: catalog::RegisterRequest,
+        token: &Secret,
+        source: Source,
+    ) -> Result<u64, Status> {
         self.send(request, self.meta(token, source)).await
     }
 
-    /// Registers. The leader refuses fields that servers of an earlier release would drop. These are then left out, so that the
-    /// rest need not wait for the upgrade, after which a comparison finds and adds them.
+    /// Registers. The leader refuses fields that servers of an earlier release would drop. These
+    /// are then left out, so that the rest need not wait for the upgrade, after which a comparison
+    /// finds and adds them.
     async fn send(&self, request: catalog::RegisterRequest, meta: Meta) -> Result<u64, Status> {
         let reduced = registration::without_level_3_fields(&request);
         let says_more = reduced.is_some();
@@ -536,31 +635,61 @@ impl Task {
         }
     }
 
-    async fn send_as_is(&self, request: catalog::RegisterRequest, meta: &Meta) -> Result<u64, Status> {
+    async fn send_as_is(
+        &self,
+        request: catalog::RegisterRequest,
+        meta: &Meta,
+    ) -> Result<u64, Status> {
         let request = with_timeout(meta.request(request));
-        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().register(request)).await.map_err(|_| timed_out())??;
+        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().register(request))
+            .await
+            .map_err(|_| timed_out())??;
         Ok(reply.into_inner().index)
     }
 
     async fn deregister(&self, service_id: String, check_id: String) -> Result<u64, Status> {
-        let request = catalog::DeregisterRequest { node: self.node.name.clone(), service_id, check_id };
+        let request = catalog::DeregisterRequest {
+            node: self.node.name.clone(),
+            service_id,
+            check_id,
+        };
         let request = with_timeout(self.meta_of_node().request(request));
-        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().deregister(request)).await.map_err(|_| timed_out())??;
+        let reply = timeout(RPC_TIMEOUT, self.catalog.clone().deregister(request))
+            .await
+            .map_err(|_| timed_out())??;
         Ok(reply.into_inner().index)
     }
 
     fn meta(&self, token: &Secret, source: Source) -> Meta {
         let tokens = &self.settings.tokens;
-        let of_files = || tokens.get(TokenKind::ConfigFiles).filter(|_| source == Source::Config);
-        let own = || of_files().or_else(|| tokens.get(TokenKind::Default)).map(|token| token.to_string());
-        let token = token.get().map(str::to_owned).or_else(own).or_else(|| self.token.get().map(str::to_owned));
-        Meta { token, ..Meta::default() }
+        let of_files = || {
+            tokens
+                .get(TokenKind::ConfigFiles)
+                .filter(|_| source == Source::Config)
+        };
+        let own = || {
+            of_files()
+                .or_else(|| tokens.get(TokenKind::Default))
+                .map(|token| token.to_string())
+        };
+        let token = token
+            .get()
+            .map(str::to_owned)
+            .or_else(own)
+            .or_else(|| self.token.get().map(str::to_owned));
+        Meta {
+            token,
+            ..Meta::default()
+        }
     }
 
     /// Metadata with the agent's own token.
     fn meta_of_node(&self) -> Meta {
         let own = self.settings.tokens.agent().map(|token| token.to_string());
-        Meta { token: own.or_else(|| self.token.get().map(str::to_owned)), ..Meta::default() }
+        Meta {
+            token: own.or_else(|| self.token.get().map(str::to_owned)),
+            ..Meta::default()
+        }
     }
 }
 
@@ -568,7 +697,9 @@ impl Task {
 fn describe(action: &Action) -> String {
     match action {
         Action::RegisterNode => "register node".to_owned(),
-        Action::RegisterService { service, .. } => format!("register service {}", service.service.id),
+        Action::RegisterService { service, .. } => {
+            format!("register service {}", service.service.id)
+        }
         Action::RegisterCheck(check) => format!("register check {}", check.check.id),
         Action::DeregisterService(id) => format!("deregister service {id}"),
         Action::DeregisterCheck(id) => format!("deregister check {id}"),

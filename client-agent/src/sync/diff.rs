@@ -35,11 +35,21 @@ pub struct Remote {
 
 impl Remote {
     /// The entries as read from the catalog.
-    pub fn read(node: Option<catalog::Node>, services: Vec<catalog::Service>, checks: Vec<catalog::Check>) -> Self {
+    pub fn read(
+        node: Option<catalog::Node>,
+        services: Vec<catalog::Service>,
+        checks: Vec<catalog::Check>,
+    ) -> Self {
         Self {
             node,
-            services: services.into_iter().map(|s| (s.id.clone(), CatalogEntry::Read(s))).collect(),
-            checks: checks.into_iter().map(|c| (c.id.clone(), CatalogEntry::Read(c))).collect(),
+            services: services
+                .into_iter()
+                .map(|s| (s.id.clone(), CatalogEntry::Read(s)))
+                .collect(),
+            checks: checks
+                .into_iter()
+                .map(|c| (c.id.clone(), CatalogEntry::Read(c)))
+                .collect(),
         }
     }
 
@@ -52,23 +62,27 @@ impl Remote {
             id => named(id).into_iter().collect(),
         };
         match action {
-            Action::RegisterService { service, .. } => {
-                named(&service.service.id).into_iter().chain([service.service.name.as_str()]).collect()
-            }
+            Action::RegisterService { service, .. } => named(&service.service.id)
+                .into_iter()
+                .chain([service.service.name.as_str()])
+                .collect(),
             Action::DeregisterService(id) => named(id).into_iter().collect(),
             Action::RegisterCheck(check) => by_id(&check.check.service_id),
-            Action::DeregisterCheck(id) => {
-                self.checks.get(id).map(|check| by_id(service_of(check))).unwrap_or_default()
-            }
+            Action::DeregisterCheck(id) => self
+                .checks
+                .get(id)
+                .map(|check| by_id(service_of(check)))
+                .unwrap_or_default(),
             Action::RegisterNode => by_id(""),
             Action::AdoptTags { .. } => BTreeSet::new(),
         }
     }
 
-    /// Forgets these entries, so that they are sent again. Entries that are no longer registered here are kept, since they still
-    /// have to be removed from the catalog.
+    /// Forgets these entries, so that they are sent again. Entries that are no longer registered
+    /// here are kept, since they still have to be removed from the catalog.
     pub fn forget(&mut self, again: &ForcedUpdates, local: &Local) {
-        self.services.retain(|id, _| !(again.services.contains(id) && local.services.contains_key(id)));
+        self.services
+            .retain(|id, _| !(again.services.contains(id) && local.services.contains_key(id)));
         self.checks.retain(|id, check| {
             let is_again = again.checks.contains(id) || again.services.contains(service_of(check));
             !(is_again && local.checks.contains_key(id))
@@ -80,13 +94,18 @@ impl Remote {
         match action {
             Action::RegisterNode => self.node = Some(node.clone()),
             Action::RegisterService { service, checks } => {
-                self.services.insert(service.service.id.clone(), CatalogEntry::Ours(service.clone()));
+                self.services.insert(
+                    service.service.id.clone(),
+                    CatalogEntry::Ours(service.clone()),
+                );
                 for check in checks {
-                    self.checks.insert(check.check.id.clone(), CatalogEntry::Ours(check.clone()));
+                    self.checks
+                        .insert(check.check.id.clone(), CatalogEntry::Ours(check.clone()));
                 }
             }
             Action::RegisterCheck(check) => {
-                self.checks.insert(check.check.id.clone(), CatalogEntry::Ours(check.clone()));
+                self.checks
+                    .insert(check.check.id.clone(), CatalogEntry::Ours(check.clone()));
             }
             Action::DeregisterService(id) => {
                 self.services.remove(id);
@@ -100,8 +119,8 @@ impl Remote {
     }
 }
 
-/// Services and checks that clients registered, changed or not. The catalog may have lost them without this agent's knowledge, so
-/// they are sent in any case.
+/// Services and checks that clients registered, changed or not. The catalog may have lost them
+/// without this agent's knowledge, so they are sent in any case.
 #[derive(Debug, Default, PartialEq)]
 pub struct ForcedUpdates {
     /// Services by ID, with their checks.
@@ -115,7 +134,8 @@ pub struct ForcedUpdates {
 pub enum Action {
     /// Register the node itself, before everything else.
     RegisterNode,
-    /// Register a service together with those of its checks that the catalog lacks or has in another state.
+    /// Register a service together with those of its checks that the catalog lacks or has in
+    /// another state.
     RegisterService {
         /// The service.
         service: Arc<LocalService>,
@@ -158,21 +178,32 @@ impl<'a> Scope<'a> {
     pub fn all(local: &'a Local, remote: &'a Remote) -> Self {
         let services = local.services.keys().chain(remote.services.keys());
         let checks = local.checks.keys().chain(remote.checks.keys());
-        Self { services: services.map(String::as_str).collect(), checks: checks.map(String::as_str).collect() }
+        Self {
+            services: services.map(String::as_str).collect(),
+            checks: checks.map(String::as_str).collect(),
+        }
     }
 
-    /// Differences between two states of the registry. Costs only what changed, since the states share the rest.
+    /// Differences between two states of the registry. Costs only what changed, since the states
+    /// share the rest.
     pub fn between(before: &'a Local, after: &'a Local) -> Self {
         let services = before.services.diff(&after.services).map(key).collect();
-        Self { services, checks: before.checks.diff(&after.checks).map(key).collect() }
+        Self {
+            services,
+            checks: before.checks.diff(&after.checks).map(key).collect(),
+        }
     }
 
     /// Adds registrations by clients.
     pub fn with_again(mut self, local: &'a Local, again: &'a ForcedUpdates) -> Self {
-        self.services.extend(again.services.iter().map(String::as_str));
+        self.services
+            .extend(again.services.iter().map(String::as_str));
         self.checks.extend(again.checks.iter().map(String::as_str));
         if !again.services.is_empty() {
-            let of_these = local.checks.iter().filter(|(_, check)| again.services.contains(&check.check.service_id));
+            let of_these = local
+                .checks
+                .iter()
+                .filter(|(_, check)| again.services.contains(&check.check.service_id));
             self.checks.extend(of_these.map(|(id, _)| id.as_str()));
         }
         self
@@ -192,11 +223,14 @@ impl<'a> Scope<'a> {
 
 fn key<'a, V>(item: DiffItem<'a, 'a, String, V>) -> &'a str {
     match item {
-        DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key,
+        DiffItem::Add(key, _)
+        | DiffItem::Remove(key, _)
+        | DiffItem::Update { new: (key, _), .. } => key,
     }
 }
 
-/// Compares the entries in the scope. `send_output`: whether to send a check now that differs only in its output.
+/// Compares the entries in the scope. `send_output`: whether to send a check now that differs only
+/// in its output.
 pub fn diff(
     local: &Local,
     remote: &Remote,
@@ -205,7 +239,11 @@ pub fn diff(
     send_output: impl Fn(&str) -> bool,
 ) -> Diff {
     let mut diff = Diff::default();
-    if !remote.node.as_ref().is_some_and(|there| same_node(there, node)) {
+    if !remote
+        .node
+        .as_ref()
+        .is_some_and(|there| same_node(there, node))
+    {
         diff.actions.push(Action::RegisterNode);
     }
 
@@ -217,10 +255,15 @@ pub fn diff(
                 Service::Same => {}
                 Service::Differs => _ = registers.insert(*id, (service, Vec::new())),
                 Service::Tags(tags) => {
-                    diff.actions.push(Action::AdoptTags { service_id: (*id).to_owned(), tags: tags.to_vec() });
+                    diff.actions.push(Action::AdoptTags {
+                        service_id: (*id).to_owned(),
+                        tags: tags.to_vec(),
+                    });
                 }
             },
-            (None, Some(_)) if *id != LEADERS_SERVICE => gone.push(Action::DeregisterService((*id).to_owned())),
+            (None, Some(_)) if *id != LEADERS_SERVICE => {
+                gone.push(Action::DeregisterService((*id).to_owned()))
+            }
             (None, _) => {}
         }
     }
@@ -258,7 +301,11 @@ pub fn diff(
 
     // Services precede checks that are sent separately, since a check needs its service.
     let services = registers.into_values();
-    diff.actions.extend(services.map(|(service, checks)| Action::RegisterService { service: service.clone(), checks }));
+    diff.actions
+        .extend(services.map(|(service, checks)| Action::RegisterService {
+            service: service.clone(),
+            checks,
+        }));
     diff.actions.extend(apart);
     diff.actions.extend(gone);
     diff
@@ -277,11 +324,21 @@ fn compare_service<'a>(
 ) -> Service<'a> {
     let service = &here.service;
     match there {
-        Some(CatalogEntry::Ours(there)) if Arc::ptr_eq(there, here) || there.service == *service => Service::Same,
+        Some(CatalogEntry::Ours(there))
+            if Arc::ptr_eq(there, here) || there.service == *service =>
+        {
+            Service::Same
+        }
         Some(CatalogEntry::Read(there)) if same_service(there, service) => Service::Same,
         Some(CatalogEntry::Read(there))
             if service.enable_tag_override
-                && same_service(&catalog::Service { tags: service.tags.clone(), ..there.clone() }, service) =>
+                && same_service(
+                    &catalog::Service {
+                        tags: service.tags.clone(),
+                        ..there.clone()
+                    },
+                    service,
+                ) =>
         {
             Service::Tags(&there.tags)
         }
@@ -293,12 +350,28 @@ fn compare_service<'a>(
 pub fn names_changed<'a>(before: &'a Local, after: &'a Local) -> BTreeSet<&'a str> {
     let scope = Scope::between(before, after);
     let states = [before, after];
-    let services = scope.services.iter().flat_map(|id| states.map(|local| local.services.get(*id)));
-    let mut names: BTreeSet<&str> = services.flatten().map(|local| local.service.name.as_str()).collect();
-    for check in scope.checks.iter().flat_map(|id| states.map(|local| local.checks.get(*id))).flatten() {
+    let services = scope
+        .services
+        .iter()
+        .flat_map(|id| states.map(|local| local.services.get(*id)));
+    let mut names: BTreeSet<&str> = services
+        .flatten()
+        .map(|local| local.service.name.as_str())
+        .collect();
+    for check in scope
+        .checks
+        .iter()
+        .flat_map(|id| states.map(|local| local.checks.get(*id)))
+        .flatten()
+    {
         if check.check.service_id.is_empty() {
             // A check of the node concerns every service on it.
-            names.extend(after.services.values().map(|local| local.service.name.as_str()));
+            names.extend(
+                after
+                    .services
+                    .values()
+                    .map(|local| local.service.name.as_str()),
+            );
         } else {
             names.insert(&check.check.service_name);
         }
@@ -326,7 +399,10 @@ enum Difference {
     Differs,
 }
 
-fn compare(check: &Arc<LocalCheck>, there: Option<&CatalogEntry<LocalCheck, catalog::Check>>) -> Difference {
+fn compare(
+    check: &Arc<LocalCheck>,
+    there: Option<&CatalogEntry<LocalCheck, catalog::Check>>,
+) -> Difference {
     let there = match there {
         None => return Difference::Differs,
         Some(CatalogEntry::Ours(there)) if Arc::ptr_eq(there, check) => return Difference::Same,
@@ -361,7 +437,12 @@ fn same_node(there: &catalog::Node, here: &catalog::Node) -> bool {
 
 fn same_service(there: &catalog::Service, here: &catalog::Service) -> bool {
     // Absent weights are one each.
-    let weights = |s: &catalog::Service| s.weights.unwrap_or(catalog::Weights { passing: 1, warning: 1 });
+    let weights = |s: &catalog::Service| {
+        s.weights.unwrap_or(catalog::Weights {
+            passing: 1,
+            warning: 1,
+        })
+    };
     there.name == here.name
         && there.tags == here.tags
         && there.address == here.address

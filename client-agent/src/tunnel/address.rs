@@ -1,9 +1,10 @@
 //! Virtual addresses of remote services and nodes.
 //!
-//! Every agent computes the same address for a name, so programs may pass addresses between machines. They lie in 127.64.0.0/10,
-//! which needs no setup and no privileges, and does not collide with 127.0.0.1 and its usual neighbours. Two names may share an
-//! address (the chance is 1 in 8 with 1,000 names). Only if their ports collide as well, the second name keeps its real address,
-//! and [`super::Tunnel::list`] reports that.
+//! Every agent computes the same address for a name, so programs may pass addresses between
+//! machines. They lie in 127.64.0.0/10, which needs no setup and no privileges, and does not
+//! collide with 127.0.0.1 and its usual neighbours. Two names may share an address (the chance is 1
+//! in 8 with 1,000 names). Only if their ports collide as well, the second name keeps its real
+//! address, and [`super::Tunnel::list`] reports that.
 
 use std::net::Ipv4Addr;
 
@@ -28,11 +29,16 @@ pub fn is_virtual(ip: Ipv4Addr) -> bool {
     u32::from(ip) >> NAME_HASH_BITS == NETWORK >> NAME_HASH_BITS
 }
 
-/// The address of a service or node. Services see the address of the caller's node, and may connect back to it.
+/// The address of a service or node. Services see the address of the caller's node, and may connect
+/// back to it.
 pub fn of(host: &Host) -> Ipv4Addr {
     let name = format!("{}/{}/{}", host.kind.as_str(), host.datacenter, host.name);
     let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
-    let bits = digest.as_ref().iter().take(4).fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
+    let bits = digest
+        .as_ref()
+        .iter()
+        .take(4)
+        .fold(0_u32, |bits, byte| bits << 8 | u32::from(*byte));
     Ipv4Addr::from(NETWORK | (bits >> (32 - NAME_HASH_BITS)).max(1))
 }
 
@@ -54,12 +60,18 @@ mod tests {
             [of("dc1", "db"), of("dc2", "db"), of("dc2", "web")],
             ["127.94.17.98", "127.79.46.247", "127.111.52.67"]
         );
-        assert_ne!(super::of(&Host::new("dc2", Kind::Node, "db")), of_service("dc2", "db"));
+        assert_ne!(
+            super::of(&Host::new("dc2", Kind::Node, "db")),
+            of_service("dc2", "db")
+        );
     }
 
     #[test]
     fn the_network_holds_them() {
-        assert_eq!((network(), PROBE_ADDRESS), ("127.64.0.0/10".to_owned(), Ipv4Addr::from(NETWORK)));
+        assert_eq!(
+            (network(), PROBE_ADDRESS),
+            ("127.64.0.0/10".to_owned(), Ipv4Addr::from(NETWORK))
+        );
     }
 
     #[test]

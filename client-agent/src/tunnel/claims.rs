@@ -1,30 +1,52 @@
-//! Decides which name has a port of a virtual address, since two names may have the same [address](super::address).
+//! Decides which name has a port of a virtual address, since two names may have the same
+//! [address](super::address).
 //!
-//! The first name keeps its ports, also while nothing is healthy: programs that know its address must never arrive at the other one.
+//! The first name keeps its ports, also while nothing is healthy: programs that know its address
+//! must never arrive at the other one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 
 use super::host::Host;
 
-/// Ports by address and name. `None`: programs learnt the address before a restart, and its ports are not known yet.
+/// Ports by address and name. `None`: programs learnt the address before a restart, and its ports
+/// are not known yet.
 #[derive(Debug, Default)]
 pub(super) struct Claims(HashMap<Ipv4Addr, BTreeMap<Host, Option<BTreeSet<u16>>>>);
 
 impl Claims {
     /// Reserves an address for a name of the last run, until its ports are known.
     pub(super) fn restore(&mut self, address: Ipv4Addr, host: &Host) {
-        self.0.entry(address).or_default().entry(host.clone()).or_default();
+        self.0
+            .entry(address)
+            .or_default()
+            .entry(host.clone())
+            .or_default();
     }
 
-    /// Gives a name those of these ports that are free, instead of its earlier ones. Returns the others, with their owners.
-    pub(super) fn claim(&mut self, address: Ipv4Addr, host: &Host, mut ports: BTreeSet<u16>) -> BTreeMap<u16, Host> {
+    /// Gives a name those of these ports that are free, instead of its earlier ones. Returns the
+    /// others, with their owners.
+    pub(super) fn claim(
+        &mut self,
+        address: Ipv4Addr,
+        host: &Host,
+        mut ports: BTreeSet<u16>,
+    ) -> BTreeMap<u16, Host> {
         let names = self.0.entry(address).or_default();
         let is_new = !names.contains_key(host);
         let mut taken = BTreeMap::new();
         for (other, theirs) in names.iter().filter(|(other, _)| *other != host) {
-            let is_theirs = |port: &&u16| theirs.as_ref().map_or(is_new, |theirs| theirs.contains(port));
-            taken.extend(ports.iter().filter(is_theirs).map(|port| (*port, other.clone())));
+            let is_theirs = |port: &&u16| {
+                theirs
+                    .as_ref()
+                    .map_or(is_new, |theirs| theirs.contains(port))
+            };
+            taken.extend(
+                ports
+                    .iter()
+                    .filter(is_theirs)
+                    .map(|port| (*port, other.clone())),
+            );
         }
         ports.retain(|port| !taken.contains_key(port));
         if !ports.is_empty() {
@@ -41,8 +63,15 @@ mod tests {
 
     /// The ports that are refused, with the names of their owners.
     fn claim(claims: &mut Claims, name: &str, ports: &[u16]) -> Vec<String> {
-        let taken = claims.claim(Ipv4Addr::LOCALHOST, &host(name), ports.iter().copied().collect());
-        taken.iter().map(|(port, owner)| format!("{}:{port}", owner.name)).collect()
+        let taken = claims.claim(
+            Ipv4Addr::LOCALHOST,
+            &host(name),
+            ports.iter().copied().collect(),
+        );
+        taken
+            .iter()
+            .map(|(port, owner)| format!("{}:{port}", owner.name))
+            .collect()
     }
 
     fn host(name: &str) -> Host {
@@ -56,7 +85,11 @@ mod tests {
         assert_eq!(claim(claims, "api", &[80, 81]), ["web:80"]);
         assert_eq!(claim(claims, "web", &[80, 81]), ["api:81"]);
         assert!(claim(claims, "web", &[]).is_empty());
-        assert_eq!(claim(claims, "api", &[80]), ["web:80"], "it may be healthy again");
+        assert_eq!(
+            claim(claims, "api", &[80]),
+            ["web:80"],
+            "it may be healthy again"
+        );
         assert!(claim(claims, "web", &[443]).is_empty() && claim(claims, "api", &[80]).is_empty());
     }
 

@@ -1,8 +1,9 @@
 //! Addresses to which connections of other datacenters may lead.
 //!
-//! Whoever may register an exported service chooses its address and port. That is a smaller permission than connecting to anything
-//! that this machine can reach, so the catalog alone never decides. An address must also be confirmed by this agent's own registry,
-//! by gossip, or by `networks` in the export.
+//! Whoever may register an exported service chooses its address and port. That is a smaller
+//! permission than connecting to anything that this machine can reach, so the catalog alone never
+//! decides. An address must also be confirmed by this agent's own registry, by gossip, or by
+//! `networks` in the export.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +20,8 @@ use super::instances::registered_ports;
 pub enum Basis {
     /// The instance is registered with this agent, and the address belongs to this machine.
     OwnService,
-    /// The instance is on another live member, and the address is the one that the member advertises.
+    /// The instance is on another live member, and the address is the one that the member
+    /// advertises.
     Member,
     /// The export names a network with this address.
     Network(IpAddr),
@@ -55,8 +57,14 @@ pub struct Surroundings<'a> {
 }
 
 impl Surroundings<'_> {
-    /// Decides whether a connection to the instance may go to `to`. `is_local`: whether that is an address of this machine.
-    pub fn check(&self, instance: &ServiceHealth, to: SocketAddr, is_local: bool) -> Result<Basis, DestinationError> {
+    /// Decides whether a connection to the instance may go to `to`. `is_local`: whether that is an
+    /// address of this machine.
+    pub fn check(
+        &self,
+        instance: &ServiceHealth,
+        to: SocketAddr,
+        is_local: bool,
+    ) -> Result<Basis, DestinationError> {
         let ip = to.ip().to_canonical();
         if is_reserved(ip) {
             return Err(DestinationError::Reserved);
@@ -67,17 +75,28 @@ impl Surroundings<'_> {
 
         let node = instance.node.as_ref().map_or("", |node| node.name.as_str());
         if node.eq_ignore_ascii_case(self.node) {
-            let is_registered = self.registered.zip(instance.service.as_ref()).is_some_and(|(a, b)| is_same(a, b));
+            let is_registered = self
+                .registered
+                .zip(instance.service.as_ref())
+                .is_some_and(|(a, b)| is_same(a, b));
             if is_local && is_registered {
                 return Ok(Basis::OwnService);
             }
         } else if self.address_of(node) == Some(ip) {
             // A member has a loopback address only where all share one machine.
-            if !ip.is_loopback() || self.address_of(self.node).is_some_and(|own| own.is_loopback()) {
+            if !ip.is_loopback()
+                || self
+                    .address_of(self.node)
+                    .is_some_and(|own| own.is_loopback())
+            {
                 return Ok(Basis::Member);
             }
         }
-        if in_networks(self.networks, ip) { Ok(Basis::Network(ip)) } else { Err(DestinationError::Unconfirmed) }
+        if in_networks(self.networks, ip) {
+            Ok(Basis::Network(ip))
+        } else {
+            Err(DestinationError::Unconfirmed)
+        }
     }
 
     fn live(&self) -> impl Iterator<Item = &Member> {
@@ -85,7 +104,9 @@ impl Surroundings<'_> {
     }
 
     fn address_of(&self, node: &str) -> Option<IpAddr> {
-        self.live().find(|member| member.name.eq_ignore_ascii_case(node)).map(|member| member.ip().to_canonical())
+        self.live()
+            .find(|member| member.name.eq_ignore_ascii_case(node))
+            .map(|member| member.ip().to_canonical())
     }
 
     fn is_port_of_member(&self, to: SocketAddr, is_local: bool) -> bool {
@@ -94,20 +115,27 @@ impl Surroundings<'_> {
             let ip = member.ip().to_canonical();
             ip == to.ip() || (is_local && (ip.is_loopback() || Some(ip) == own))
         };
-        let matches =
-            |at: SocketAddr| at.port() == to.port() && (at.ip().is_unspecified() || at.ip().to_canonical() == to.ip());
-        self.live().filter(is_on_that_machine).flat_map(Member::listeners).any(matches)
+        let matches = |at: SocketAddr| {
+            at.port() == to.port()
+                && (at.ip().is_unspecified() || at.ip().to_canonical() == to.ip())
+        };
+        self.live()
+            .filter(is_on_that_machine)
+            .flat_map(Member::listeners)
+            .any(matches)
     }
 }
 
-/// Whether one of the networks has the address. A network that merely includes the loopback addresses, as `0.0.0.0/0` does, does not
-/// allow them.
+/// Whether one of the networks has the address. A network that merely includes the loopback
+/// addresses, as `0.0.0.0/0` does, does not allow them.
 pub fn in_networks(networks: &[Network], ip: IpAddr) -> bool {
-    networks.iter().any(|network| network.contains(&ip) && (!ip.is_loopback() || network.network().is_loopback()))
+    networks.iter().any(|network| {
+        network.contains(&ip) && (!ip.is_loopback() || network.network().is_loopback())
+    })
 }
 
-/// Whether no service can have the address. Clouds give out credentials at link-local addresses, and a virtual address would lead on
-/// to a third datacenter.
+/// Whether no service can have the address. Clouds give out credentials at link-local addresses,
+/// and a virtual address would lead on to a third datacenter.
 fn is_reserved(ip: IpAddr) -> bool {
     let is_special = match ip {
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast() || address::is_virtual(ip),
@@ -116,7 +144,8 @@ fn is_reserved(ip: IpAddr) -> bool {
     is_special || ip.is_unspecified() || ip.is_multicast()
 }
 
-/// Whether the catalog's entry has the name and the address of the registered service, and no other ports.
+/// Whether the catalog's entry has the name and the address of the registered service, and no other
+/// ports.
 fn is_same(registered: &Service, listed: &Service) -> bool {
     let ports: BTreeSet<u16> = registered_ports(registered).collect();
     registered.name == listed.name
@@ -135,10 +164,16 @@ mod tests {
 
     fn member(name: &str, ip: &str, listeners: &str, status: MemberStatus) -> Member {
         let tags = [(tag::LISTENERS.to_owned(), listeners.to_owned())].into();
-        Member { name: name.to_owned(), addr: format!("{ip}:8301").parse().unwrap(), tags, status }
+        Member {
+            name: name.to_owned(),
+            addr: format!("{ip}:8301").parse().unwrap(),
+            tags,
+            status,
+        }
     }
 
-    /// Decides at the node `gw`, which has registered `db` at port 5432, for an instance of `db` that the catalog has on `node`.
+    /// Decides at the node `gw`, which has registered `db` at port 5432, for an instance of `db`
+    /// that the catalog has on `node`.
     fn check(node: &str, to: &str, networks: &[&str]) -> Result<Basis, DestinationError> {
         let members = [
             member("gw", "10.0.0.1", "8303,127.0.0.1:8500", MemberStatus::Alive),
@@ -149,9 +184,16 @@ mod tests {
         ];
         let to: SocketAddr = to.parse().unwrap();
         let registered = instance("gw", "10.0.0.1", "db", "db", 5432).service;
-        let networks: Vec<Network> = networks.iter().map(|text| network::parse(text).unwrap()).collect();
-        let around =
-            Surroundings { node: "gw", members: &members, registered: registered.as_ref(), networks: &networks };
+        let networks: Vec<Network> = networks
+            .iter()
+            .map(|text| network::parse(text).unwrap())
+            .collect();
+        let around = Surroundings {
+            node: "gw",
+            members: &members,
+            registered: registered.as_ref(),
+            networks: &networks,
+        };
 
         let ip = to.ip().to_canonical();
         let listed = instance(node, &ip.to_string(), "db", "db", i32::from(to.port()));
@@ -184,11 +226,23 @@ mod tests {
     #[test]
     fn networks_allow_other_addresses_and_loopback_only_by_name() {
         let allowed = |ip: &str| Ok(Basis::Network(ip.parse().unwrap()));
-        assert_eq!(check("external", "10.0.0.9:5432", &["10.0.0.0/24"]), allowed("10.0.0.9"));
-        assert_eq!(check("external", "10.0.1.9:5432", &["10.0.0.0/24"]), Err(Unconfirmed));
-        assert_eq!(check("external", "127.0.0.1:5432", &["0.0.0.0/0"]), Err(Unconfirmed));
+        assert_eq!(
+            check("external", "10.0.0.9:5432", &["10.0.0.0/24"]),
+            allowed("10.0.0.9")
+        );
+        assert_eq!(
+            check("external", "10.0.1.9:5432", &["10.0.0.0/24"]),
+            Err(Unconfirmed)
+        );
+        assert_eq!(
+            check("external", "127.0.0.1:5432", &["0.0.0.0/0"]),
+            Err(Unconfirmed)
+        );
         assert_eq!(check("external", "[::1]:5432", &["::/0"]), Err(Unconfirmed));
-        assert_eq!(check("external", "127.0.0.1:5432", &["127.0.0.1/32"]), allowed("127.0.0.1"));
+        assert_eq!(
+            check("external", "127.0.0.1:5432", &["127.0.0.1/32"]),
+            allowed("127.0.0.1")
+        );
     }
 
     #[test]
@@ -207,8 +261,20 @@ mod tests {
                 assert_eq!(check(node, to, &all), Err(OwnPort), "{node} at {to}");
             }
         }
-        for ip in ["0.0.0.0", "169.254.0.7", "224.0.0.1", "127.79.46.247", "[fe80::1]", "[fd00:ec2::7]", "[::]"] {
-            assert_eq!(check("gw", &format!("{ip}:5432"), &all), Err(Reserved), "{ip}");
+        for ip in [
+            "0.0.0.0",
+            "169.254.0.7",
+            "224.0.0.1",
+            "127.79.46.247",
+            "[fe80::1]",
+            "[fd00:ec2::7]",
+            "[::]",
+        ] {
+            assert_eq!(
+                check("gw", &format!("{ip}:5432"), &all),
+                Err(Reserved),
+                "{ip}"
+            );
         }
     }
 }

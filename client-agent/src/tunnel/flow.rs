@@ -1,18 +1,19 @@
-//! One end of a flow: a reliable byte stream that survives the loss of the channel between its ends.
+//! One end of a flow: a reliable byte stream that survives the loss of the channel between its
+//! ends.
 //!
-//! A channel delivers frames in order, but may break at any byte, and whatever was in flight is then
-//! lost. So each end keeps the bytes of its program until the other end acknowledges them, and sends
-//! them again on the next channel. Neither program notices the change.
+//! A channel delivers frames in order, but may break at any byte, and whatever was in flight is
+//! then lost. So each end keeps the bytes of its program until the other end acknowledges them, and
+//! sends them again on the next channel. Neither program notices the change.
 //!
 //! [`Flow`] is a sans-I/O state machine. The task in [`super::runtime`] (`flow_task`) gives it the
 //! program's bytes and the received frames, and takes frames and bytes out of it. That task also
-//! handles the frames that open, accept and refuse a channel. The simulation beside this module drives
-//! two ends with channels that break at random.
+//! handles the frames that open, accept and refuse a channel. The simulation beside this module
+//! drives two ends with channels that break at random.
 //!
 //! # Offsets and windows
 //!
-//! Each direction numbers its bytes from 0. The end of the stream (`Fin`) counts as one more byte, so
-//! it is acknowledged and repeated like data. An end reports its [`Position`] in every
+//! Each direction numbers its bytes from 0. The end of the stream (`Fin`) counts as one more byte,
+//! so it is acknowledged and repeated like data. An end reports its [`Position`] in every
 //! acknowledgement and at the start of every channel: how much it has received, and up to which
 //! offset the other may send.
 //!
@@ -29,11 +30,11 @@
 //! # States
 //!
 //! A flow has a channel or has none. [`Flow::open`] and [`Flow::connected`] give it one, and the
-//! latter moves `next` back to what the other end has received. After [`Flow::disconnected`] it sends
-//! nothing, while its program goes on reading and writing as far as the buffers allow.
+//! latter moves `next` back to what the other end has received. After [`Flow::disconnected`] it
+//! sends nothing, while its program goes on reading and writing as far as the buffers allow.
 //!
-//! Independently of that, each direction ends with its own `Fin`, and the flow is over when both are
-//! acknowledged and the program has read everything. Or one end aborts it ([`Reset`]):
+//! Independently of that, each direction ends with its own `Fin`, and the flow is over when both
+//! are acknowledged and the program has read everything. Or one end aborts it ([`Reset`]):
 //!
 //! | from | event | to |
 //! |---|---|---|
@@ -50,7 +51,8 @@
 //! - Nothing is acknowledged that was not sent, and no data is sent beyond the other end's limit.
 //! - The send buffer holds exactly the unacknowledged data, and stays within its limit.
 //! - The inbox holds exactly the data that was received and not consumed.
-//! - No data is accepted beyond the announced limit, which is at most a window ahead of the program.
+//! - No data is accepted beyond the announced limit, which is at most a window ahead of the
+//!   program.
 //! - An aborted flow holds no bytes.
 //!
 //! # Timeouts
@@ -67,8 +69,8 @@
 //! # Failures
 //!
 //! A frame that breaks the rules is a [`Violation`]; the task then resets its program's connection.
-//! If a new channel finds that the other end no longer knows the flow, [`Flow::peer_forgot`] tells a
-//! lost last acknowledgement, after which the program still gets its data, from a restart of the
+//! If a new channel finds that the other end no longer knows the flow, [`Flow::peer_forgot`] tells
+//! a lost last acknowledgement, after which the program still gets its data, from a restart of the
 //! other end.
 
 use std::collections::VecDeque;
@@ -143,14 +145,22 @@ impl SendHalf {
     }
 
     fn capacity(&self) -> usize {
-        let limit = self.limit.min(self.acked.saturating_add(self.buffer_limit()));
-        if self.finished { 0 } else { usize::try_from(limit.saturating_sub(self.end)).unwrap_or(usize::MAX) }
+        let limit = self
+            .limit
+            .min(self.acked.saturating_add(self.buffer_limit()));
+        if self.finished {
+            0
+        } else {
+            usize::try_from(limit.saturating_sub(self.end)).unwrap_or(usize::MAX)
+        }
     }
 
     /// Doubles the bytes to keep, if only that limits the program.
     fn grow_buffer(&mut self, reserve: impl FnOnce(u64) -> bool) {
         let buffer_limit = self.buffer_limit();
-        let is_full = !self.finished && self.end >= self.acked.saturating_add(buffer_limit) && self.limit > self.end;
+        let is_full = !self.finished
+            && self.end >= self.acked.saturating_add(buffer_limit)
+            && self.limit > self.end;
         if is_full && buffer_limit < MAX_WINDOW && reserve(buffer_limit) {
             self.extra_buffer += buffer_limit;
         }
@@ -165,9 +175,12 @@ impl SendHalf {
     }
 
     fn next_chunk(&mut self, max_bytes: usize) -> Option<Bytes> {
-        let allowed = usize::try_from(self.end.min(self.limit).saturating_sub(self.next)).unwrap_or(usize::MAX);
+        let allowed = usize::try_from(self.end.min(self.limit).saturating_sub(self.next))
+            .unwrap_or(usize::MAX);
         let chunk = self.unacked.get(self.chunk_index).filter(|_| allowed > 0)?;
-        let end = chunk.len().min(self.chunk_offset.saturating_add(max_bytes.min(allowed)));
+        let end = chunk
+            .len()
+            .min(self.chunk_offset.saturating_add(max_bytes.min(allowed)));
         let taken = chunk.slice(self.chunk_offset..end);
         self.chunk_offset = end;
         if end == chunk.len() {
@@ -193,8 +206,8 @@ impl SendHalf {
         if at.received < self.acked || at.received > sent {
             return Err(Violation::Acknowledgement);
         }
-        let mut to_release =
-            usize::try_from(at.received.min(self.end) - self.acked.min(self.end)).unwrap_or(usize::MAX);
+        let mut to_release = usize::try_from(at.received.min(self.end) - self.acked.min(self.end))
+            .unwrap_or(usize::MAX);
 
         while let Some(first) = self.unacked.front_mut().filter(|_| to_release > 0) {
             if first.len() > to_release {
@@ -226,25 +239,62 @@ impl SendHalf {
     }
 
     fn check_offsets(&self) {
-        let Self { acked, next, sent, end, limit, .. } = *self;
-        assert!(acked <= sent, "{acked} bytes are acknowledged, but only {sent} were sent");
-        assert!(next <= sent, "sending continues at {next}, but only {sent} bytes were sent");
-        assert!(acked <= next || self.is_over(), "sending continues at {next}, before the acknowledged {acked}");
-        assert!(sent <= end + u64::from(self.finished), "{sent} bytes were sent, but the program wrote {end}");
-        assert!(sent.min(end) <= limit, "{sent} bytes were sent, beyond the other end's limit of {limit}");
+        let Self {
+            acked,
+            next,
+            sent,
+            end,
+            limit,
+            ..
+        } = *self;
+        assert!(
+            acked <= sent,
+            "{acked} bytes are acknowledged, but only {sent} were sent"
+        );
+        assert!(
+            next <= sent,
+            "sending continues at {next}, but only {sent} bytes were sent"
+        );
+        assert!(
+            acked <= next || self.is_over(),
+            "sending continues at {next}, before the acknowledged {acked}"
+        );
+        assert!(
+            sent <= end + u64::from(self.finished),
+            "{sent} bytes were sent, but the program wrote {end}"
+        );
+        assert!(
+            sent.min(end) <= limit,
+            "{sent} bytes were sent, beyond the other end's limit of {limit}"
+        );
     }
 
     fn check_buffer(&self) {
         // The end of the stream has an offset, but no place in the buffer.
         let first = self.acked.min(self.end);
         let buffered = total_len(self.unacked.iter());
-        assert_eq!(buffered, self.end - first, "the send buffer does not hold the unacknowledged data");
-        assert!(buffered <= self.buffer_limit(), "{buffered} bytes exceed the limit of the send buffer");
-        assert!(self.buffer_limit() <= MAX_WINDOW, "the limit of the send buffer grew beyond the maximum");
+        assert_eq!(
+            buffered,
+            self.end - first,
+            "the send buffer does not hold the unacknowledged data"
+        );
+        assert!(
+            buffered <= self.buffer_limit(),
+            "{buffered} bytes exceed the limit of the send buffer"
+        );
+        assert!(
+            self.buffer_limit() <= MAX_WINDOW,
+            "the limit of the send buffer grew beyond the maximum"
+        );
 
         if !self.is_over() {
-            let cursor = total_len(self.unacked.iter().take(self.chunk_index)) + self.chunk_offset as u64;
-            assert_eq!(first + cursor, self.next.min(self.end), "the buffer's cursor is not at the next byte to send");
+            let cursor =
+                total_len(self.unacked.iter().take(self.chunk_index)) + self.chunk_offset as u64;
+            assert_eq!(
+                first + cursor,
+                self.next.min(self.end),
+                "the buffer's cursor is not at the next byte to send"
+            );
         }
     }
 }
@@ -266,7 +316,10 @@ struct ReceiveHalf {
 
 impl ReceiveHalf {
     fn position(&self) -> Position {
-        Position { received: self.received, limit: self.announced.limit.max(self.consumed + self.window) }
+        Position {
+            received: self.received,
+            limit: self.announced.limit.max(self.consumed + self.window),
+        }
     }
 
     fn announce(&mut self) -> Position {
@@ -290,13 +343,17 @@ impl ReceiveHalf {
     }
 
     fn grow_window(&mut self, now: Duration, reserve: impl FnOnce(u64) -> bool) {
-        let desired_window = self.tuning.desired_window(now, self.consumed).min(MAX_WINDOW);
+        let desired_window = self
+            .tuning
+            .desired_window(now, self.consumed)
+            .min(MAX_WINDOW);
         if desired_window > self.window && reserve(desired_window - self.window) {
             self.window = desired_window;
         }
     }
 
-    /// Whether to send an update at once: the other end may run out of window, or waits for the end.
+    /// Whether to send an update at once: the other end may run out of window, or waits for the
+    /// end.
     fn is_urgent(&self) -> bool {
         let now = self.position();
         let step = self.window / 8;
@@ -317,16 +374,36 @@ impl ReceiveHalf {
     }
 
     fn check_offsets(&self) {
-        let Position { received: acknowledged, limit } = self.announced;
-        assert!(acknowledged <= self.received, "bytes were acknowledged that did not arrive");
-        assert!(self.data_received() <= limit, "data was accepted beyond the announced limit of {limit}");
-        assert!(limit <= self.consumed + self.window, "the limit {limit} is more than a window ahead of the program");
-        assert!((INITIAL_WINDOW..=MAX_WINDOW).contains(&self.window), "the window {} is out of range", self.window);
+        let Position {
+            received: acknowledged,
+            limit,
+        } = self.announced;
+        assert!(
+            acknowledged <= self.received,
+            "bytes were acknowledged that did not arrive"
+        );
+        assert!(
+            self.data_received() <= limit,
+            "data was accepted beyond the announced limit of {limit}"
+        );
+        assert!(
+            limit <= self.consumed + self.window,
+            "the limit {limit} is more than a window ahead of the program"
+        );
+        assert!(
+            (INITIAL_WINDOW..=MAX_WINDOW).contains(&self.window),
+            "the window {} is out of range",
+            self.window
+        );
     }
 
     fn check_inbox(&self) {
         let waiting = total_len(self.inbox.iter());
-        assert_eq!(self.consumed + waiting, self.data_received(), "the inbox does not hold the unconsumed data");
+        assert_eq!(
+            self.consumed + waiting,
+            self.data_received(),
+            "the inbox does not hold the unconsumed data"
+        );
     }
 }
 
@@ -346,11 +423,20 @@ pub struct Flow {
 impl Flow {
     /// A flow with this receive window: at least [`INITIAL_WINDOW`], which the other end relies on.
     pub fn new(window: u64) -> Self {
-        let receive = ReceiveHalf { window: window.clamp(INITIAL_WINDOW, MAX_WINDOW), ..ReceiveHalf::default() };
-        Self { send: SendHalf::default(), receive, reset: Reset::No, connected: false }
+        let receive = ReceiveHalf {
+            window: window.clamp(INITIAL_WINDOW, MAX_WINDOW),
+            ..ReceiveHalf::default()
+        };
+        Self {
+            send: SendHalf::default(),
+            receive,
+            reset: Reset::No,
+            connected: false,
+        }
     }
 
-    /// Starts the flow. Sending need not wait for the answer. Returns the position for the first frame.
+    /// Starts the flow. Sending need not wait for the answer. Returns the position for the first
+    /// frame.
     pub fn open(&mut self) -> Position {
         self.connected = true;
         self.send.limit = INITIAL_WINDOW;
@@ -379,8 +465,8 @@ impl Flow {
         }
     }
 
-    /// Enlarges the receive window and the bytes to keep, if the path can use more. `now`: time since a fixed moment. `reserve`:
-    /// reserves memory, and returns whether there is enough.
+    /// Enlarges the receive window and the bytes to keep, if the path can use more. `now`: time
+    /// since a fixed moment. `reserve`: reserves memory, and returns whether there is enough.
     pub fn grow_windows(&mut self, now: Duration, mut reserve: impl FnMut(u64) -> bool) {
         self.receive.grow_window(now, &mut reserve);
         self.send.grow_buffer(reserve);
@@ -398,7 +484,11 @@ impl Flow {
 
     /// Number of bytes that the program may hand over now.
     pub fn send_capacity(&self) -> usize {
-        if self.reset == Reset::No { self.send.capacity() } else { 0 }
+        if self.reset == Reset::No {
+            self.send.capacity()
+        } else {
+            0
+        }
     }
 
     /// Takes bytes from the program.
@@ -492,7 +582,9 @@ impl Flow {
     pub fn has_frames(&self) -> bool {
         self.connected
             && match self.reset {
-                Reset::No => self.send.has_data() || self.send.is_fin_due() || self.receive.is_urgent(),
+                Reset::No => {
+                    self.send.has_data() || self.send.is_fin_due() || self.receive.is_urgent()
+                }
                 Reset::Ours { reported } => !reported,
                 Reset::Theirs => true,
                 Reset::Over => false,
@@ -501,7 +593,13 @@ impl Flow {
 
     /// Number of bytes from the program that may be sent now.
     pub fn sendable_bytes(&self) -> usize {
-        usize::try_from(self.send.end.min(self.send.limit).saturating_sub(self.send.next)).unwrap_or(usize::MAX)
+        usize::try_from(
+            self.send
+                .end
+                .min(self.send.limit)
+                .saturating_sub(self.send.next),
+        )
+        .unwrap_or(usize::MAX)
     }
 
     /// Whether an acknowledgement is due, which may wait briefly to travel with data.
@@ -528,7 +626,9 @@ impl Flow {
         }
 
         let begin = out.len();
-        while let Some(left) = max_bytes.checked_sub(out.len() - begin).filter(|left| *left > 0)
+        while let Some(left) = max_bytes
+            .checked_sub(out.len() - begin)
+            .filter(|left| *left > 0)
             && let Some(data) = self.send.next_chunk(left.min(MAX_DATA_BYTES))
         {
             Frame::Data(data).encode(out);
@@ -542,7 +642,9 @@ impl Flow {
             Frame::Fin.encode(out);
         }
 
-        if self.receive.is_urgent() || self.receive.has_unacknowledged() && (flush_ack || out.len() > begin) {
+        if self.receive.is_urgent()
+            || self.receive.has_unacknowledged() && (flush_ack || out.len() > begin)
+        {
             Frame::Ack(self.receive.announce()).encode(out);
         }
     }
@@ -556,8 +658,9 @@ impl Flow {
                 && !self.receive.has_unacknowledged()
     }
 
-    /// The other end no longer knows this flow. `true`: it ended regularly and the last acknowledgement was lost, so only this
-    /// program's data is left. `false`: the other end failed.
+    /// The other end no longer knows this flow. `true`: it ended regularly and the last
+    /// acknowledgement was lost, so only this program's data is left. `false`: the other end
+    /// failed.
     pub fn peer_forgot(&mut self) -> bool {
         self.connected = false;
         if self.reset != Reset::No {
@@ -575,10 +678,16 @@ impl Flow {
 
     /// Number of bytes in memory for this flow.
     pub fn buffered_bytes(&self) -> usize {
-        self.send.unacked.iter().chain(&self.receive.inbox).map(Bytes::len).sum()
+        self.send
+            .unacked
+            .iter()
+            .chain(&self.receive.inbox)
+            .map(Bytes::len)
+            .sum()
     }
 
-    /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it.
+    /// Panics if an invariant of this module does not hold. For simulations and tests; the product
+    /// never calls it.
     pub fn check_invariants(&self) {
         self.send.check_offsets();
         self.receive.check_offsets();

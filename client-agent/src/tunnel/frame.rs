@@ -26,7 +26,8 @@ const HOLDER: u8 = 9;
 const BLOCKED: u8 = 10;
 const DATAGRAM: u8 = 11;
 
-/// Identifies a flow. Random and known only to its two ends, since it is sufficient to resume the flow.
+/// Identifies a flow. Random and known only to its two ends, since it is sufficient to resume the
+/// flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FlowId(pub [u8; 16]);
 
@@ -109,7 +110,14 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    const ALL: [Self; 6] = [Self::NotExported, Self::NoInstance, Self::Limit, Self::Unknown, Self::Denied, Self::Other];
+    const ALL: [Self; 6] = [
+        Self::NotExported,
+        Self::NoInstance,
+        Self::Limit,
+        Self::Unknown,
+        Self::Denied,
+        Self::Other,
+    ];
 
     /// Name in metrics.
     pub fn as_str(self) -> &'static str {
@@ -135,7 +143,10 @@ impl Refusal {
     }
 
     fn from_code(code: u32) -> Self {
-        Self::ALL.into_iter().find(|refusal| refusal.code() == code).unwrap_or(Self::Other)
+        Self::ALL
+            .into_iter()
+            .find(|refusal| refusal.code() == code)
+            .unwrap_or(Self::Other)
     }
 }
 
@@ -210,8 +221,13 @@ impl Frame {
             }
             Self::Resume(id, at, holder) => {
                 let holder = holder.clone();
-                let message =
-                    OpenMessage { id: id.0.to_vec(), target: None, received: at.received, limit: at.limit, holder };
+                let message = OpenMessage {
+                    id: id.0.to_vec(),
+                    target: None,
+                    received: at.received,
+                    limit: at.limit,
+                    holder,
+                };
                 put_control(out, RESUME, &message);
             }
             Self::Holder(node) => {
@@ -220,9 +236,19 @@ impl Frame {
             }
             Self::Accept(at) => put_position(out, ACCEPT, *at),
             Self::Refuse(refusal, text) => {
-                let max_len = text.char_indices().nth(MAX_CONTROL_BYTES / 8).map_or(text.len(), |(at, _)| at);
+                let max_len = text
+                    .char_indices()
+                    .nth(MAX_CONTROL_BYTES / 8)
+                    .map_or(text.len(), |(at, _)| at);
                 let text = text.get(..max_len).unwrap_or_default().to_owned();
-                put_control(out, REFUSE, &RefuseMessage { refusal: refusal.code(), text });
+                put_control(
+                    out,
+                    REFUSE,
+                    &RefuseMessage {
+                        refusal: refusal.code(),
+                        text,
+                    },
+                );
             }
             Self::Data(bytes) => {
                 put_header(out, DATA, bytes.len());
@@ -245,7 +271,10 @@ impl Frame {
             OPEN | RESUME => {
                 let message = OpenMessage::decode(payload).map_err(|_| bad)?;
                 let id = FlowId(message.id.try_into().map_err(|_| bad)?);
-                let at = Position { received: message.received, limit: message.limit };
+                let at = Position {
+                    received: message.received,
+                    limit: message.limit,
+                };
                 match (kind, message.target) {
                     (OPEN, Some(target)) => Self::Open(id, target, at),
                     (RESUME, None) => Self::Resume(id, at, message.holder),
@@ -256,8 +285,15 @@ impl Frame {
                 if payload.len() != 16 {
                     return Err(bad);
                 }
-                let at = Position { received: payload.get_u64(), limit: payload.get_u64() };
-                if kind == ACK { Self::Ack(at) } else { Self::Accept(at) }
+                let at = Position {
+                    received: payload.get_u64(),
+                    limit: payload.get_u64(),
+                };
+                if kind == ACK {
+                    Self::Ack(at)
+                } else {
+                    Self::Accept(at)
+                }
             }
             REFUSE => {
                 let message = RefuseMessage::decode(payload).map_err(|_| bad)?;
@@ -295,7 +331,11 @@ impl Decoder {
                 let kind = self.partial.get_u8();
                 let len = self.partial.get_u32() as usize;
                 self.partial.clear();
-                let max_len = if kind == DATAGRAM { MAX_DATAGRAM_BYTES } else { MAX_CONTROL_BYTES };
+                let max_len = if kind == DATAGRAM {
+                    MAX_DATAGRAM_BYTES
+                } else {
+                    MAX_CONTROL_BYTES
+                };
                 if kind != DATA && len > max_len {
                     return Err(FrameError::Long(kind, len));
                 }
@@ -344,7 +384,9 @@ mod tests {
             let mut chunk = Bytes::copy_from_slice(chunk);
             while let Some(frame) = decoder.next(&mut chunk)? {
                 match (out.last_mut(), frame) {
-                    (Some(Frame::Data(before)), Frame::Data(more)) => *before = [before.clone(), more].concat().into(),
+                    (Some(Frame::Data(before)), Frame::Data(more)) => {
+                        *before = [before.clone(), more].concat().into()
+                    }
                     (_, frame) => out.push(frame),
                 }
             }
@@ -354,13 +396,33 @@ mod tests {
 
     #[test]
     fn frames_survive_any_cut() {
-        let (id, at) = (FlowId([7; 16]), Position { received: 1 << 40, limit: u64::MAX });
+        let (id, at) = (
+            FlowId([7; 16]),
+            Position {
+                received: 1 << 40,
+                limit: u64::MAX,
+            },
+        );
         let service = "db".into();
         let from_node = "app-1".into();
         let node = "db-1".into();
-        let target = Target { service, port: 5432, from_node, node, from_port: 50_000, udp: true };
+        let target = Target {
+            service,
+            port: 5432,
+            from_node,
+            node,
+            from_port: 50_000,
+            udp: true,
+        };
         let frames = vec![
-            Frame::Open(id, target, Position { received: 0, limit: 9 }),
+            Frame::Open(
+                id,
+                target,
+                Position {
+                    received: 0,
+                    limit: 9,
+                },
+            ),
             Frame::Data(Bytes::from_static(b"select 1")),
             Frame::Ack(at),
             Frame::Datagram(Bytes::from(vec![7; 9000])),
@@ -376,16 +438,33 @@ mod tests {
         let mut bytes = BytesMut::new();
         frames.iter().for_each(|frame| frame.encode(&mut bytes));
         for cut in [1, 2, 3, 7, 64, 4096] {
-            assert_eq!(decoded(&bytes, cut).as_ref(), Ok(&frames), "cut every {cut}");
+            assert_eq!(
+                decoded(&bytes, cut).as_ref(),
+                Ok(&frames),
+                "cut every {cut}"
+            );
         }
     }
 
     #[test]
     fn what_is_unknown_is_skipped_and_what_is_wrong_is_refused() {
-        assert_eq!(decoded(&[99, 0, 0, 0, 2, 1, 2, FIN, 0, 0, 0, 0], 5), Ok(vec![Frame::Fin]));
-        assert_eq!(decoded(&[ACK, 0, 1, 0, 0], 5), Err(FrameError::Long(ACK, 65_536)));
-        assert_eq!(decoded(&[ACK, 0, 0, 0, 1, 0], 6), Err(FrameError::Payload(ACK)));
-        assert_eq!(decoded(&[OPEN, 0, 0, 0, 0], 5), Err(FrameError::Payload(OPEN)), "without an identity");
+        assert_eq!(
+            decoded(&[99, 0, 0, 0, 2, 1, 2, FIN, 0, 0, 0, 0], 5),
+            Ok(vec![Frame::Fin])
+        );
+        assert_eq!(
+            decoded(&[ACK, 0, 1, 0, 0], 5),
+            Err(FrameError::Long(ACK, 65_536))
+        );
+        assert_eq!(
+            decoded(&[ACK, 0, 0, 0, 1, 0], 6),
+            Err(FrameError::Payload(ACK))
+        );
+        assert_eq!(
+            decoded(&[OPEN, 0, 0, 0, 0], 5),
+            Err(FrameError::Payload(OPEN)),
+            "without an identity"
+        );
     }
 
     #[test]
@@ -394,6 +473,9 @@ mod tests {
             assert_eq!(Refusal::from_code(refusal.code()), refusal);
         }
         assert_eq!(Refusal::from_code(77), Refusal::Other, "of a later release");
-        assert!(!format!("{:?}", FlowId([7; 16])).contains('7'), "a flow's identity is a secret");
+        assert!(
+            !format!("{:?}", FlowId([7; 16])).contains('7'),
+            "a flow's identity is a secret"
+        );
     }
 }

@@ -27,15 +27,18 @@ pub struct Limits {
 pub struct Grants(Vec<ExportRule>);
 
 impl Grants {
-    /// Reads the response of `Status.Exports`, which contains only the rules for the calling datacenter. Releases without
-    /// `connect` grant nothing.
+    /// Reads the response of `Status.Exports`, which contains only the rules for the calling
+    /// datacenter. Releases without `connect` grant nothing.
     pub fn of(reply: &ExportsReply) -> Self {
-        let connects = |rule: &&ExportRule| rule.operations.iter().any(|operation| operation == CONNECT);
+        let connects =
+            |rule: &&ExportRule| rule.operations.iter().any(|operation| operation == CONNECT);
         Self(reply.rules.iter().filter(connects).cloned().collect())
     }
 
     fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
-        self.0.iter().filter(move |rule| matches_any(&rule.services, service))
+        self.0
+            .iter()
+            .filter(move |rule| matches_any(&rule.services, service))
     }
 
     /// Whether connections to the service are allowed.
@@ -45,24 +48,36 @@ impl Grants {
 
     /// Ports that are exported in addition to the service's own.
     pub fn ports(&self, service: &str) -> BTreeSet<u16> {
-        self.rules_for(service).flat_map(|rule| &rule.ports).filter_map(|port| u16::try_from(*port).ok()).collect()
+        self.rules_for(service)
+            .flat_map(|rule| &rule.ports)
+            .filter_map(|port| u16::try_from(*port).ok())
+            .collect()
     }
 
     /// UDP ports that are exported with the service.
     pub fn udp_ports(&self, service: &str) -> BTreeSet<u16> {
-        self.rules_for(service).flat_map(|rule| &rule.udp_ports).filter_map(|port| u16::try_from(*port).ok()).collect()
+        self.rules_for(service)
+            .flat_map(|rule| &rule.udp_ports)
+            .filter_map(|port| u16::try_from(*port).ok())
+            .collect()
     }
 
     /// Networks in which instances of the service may be, although no agent confirms their address.
     pub fn networks(&self, service: &str) -> Vec<Network> {
-        self.rules_for(service).flat_map(|rule| &rule.networks).filter_map(|text| network::parse(text)).collect()
+        self.rules_for(service)
+            .flat_map(|rule| &rule.networks)
+            .filter_map(|text| network::parse(text))
+            .collect()
     }
 
     /// Limits for the service. If several rules apply, the highest values count.
     pub fn limits(&self, service: &str) -> Limits {
         let highest = |figure: fn(&ExportRule) -> u32, unset: usize| {
-            let of =
-                |rule| Some(figure(rule)).filter(|n| *n > 0).map_or(unset, |n| usize::try_from(n).unwrap_or(unset));
+            let of = |rule| {
+                Some(figure(rule))
+                    .filter(|n| *n > 0)
+                    .map_or(unset, |n| usize::try_from(n).unwrap_or(unset))
+            };
             self.rules_for(service).map(of).max().unwrap_or(unset)
         };
         Limits {
@@ -97,26 +112,79 @@ mod tests {
 
     #[test]
     fn connections_are_granted_by_name_only() {
-        let rules = vec![rule(&["read", "write"], &["*"]), rule(&["read", "connect"], &["DB", "api-*"])];
-        let grants = Grants::of(&ExportsReply { open: true, rules, ..ExportsReply::default() });
-        assert!(grants.allow("db") && grants.allow("api-1") && !grants.allow("web") && !grants.is_empty());
-        let open = ExportsReply { open: true, ..ExportsReply::default() };
-        assert!(Grants::of(&open).is_empty(), "what may be read may not be connected to");
+        let rules = vec![
+            rule(&["read", "write"], &["*"]),
+            rule(&["read", "connect"], &["DB", "api-*"]),
+        ];
+        let grants = Grants::of(&ExportsReply {
+            open: true,
+            rules,
+            ..ExportsReply::default()
+        });
+        assert!(
+            grants.allow("db")
+                && grants.allow("api-1")
+                && !grants.allow("web")
+                && !grants.is_empty()
+        );
+        let open = ExportsReply {
+            open: true,
+            ..ExportsReply::default()
+        };
+        assert!(
+            Grants::of(&open).is_empty(),
+            "what may be read may not be connected to"
+        );
     }
 
     #[test]
     fn rules_for_a_service_add_up() {
-        let galera = ExportRule { ports: vec![4567, 4568], flows: 200, rate: 7, ..rule(&["connect"], &["db"]) };
-        let all =
-            ExportRule { ports: vec![4444, 70_000], flows: 50, flows_per_client: 5, ..rule(&["connect"], &["*"]) };
-        let reads = ExportRule { ports: vec![22], ..rule(&["read"], &["*"]) };
-        let grants = Grants::of(&ExportsReply { rules: vec![galera, all, reads], ..ExportsReply::default() });
+        let galera = ExportRule {
+            ports: vec![4567, 4568],
+            flows: 200,
+            rate: 7,
+            ..rule(&["connect"], &["db"])
+        };
+        let all = ExportRule {
+            ports: vec![4444, 70_000],
+            flows: 50,
+            flows_per_client: 5,
+            ..rule(&["connect"], &["*"])
+        };
+        let reads = ExportRule {
+            ports: vec![22],
+            ..rule(&["read"], &["*"])
+        };
+        let grants = Grants::of(&ExportsReply {
+            rules: vec![galera, all, reads],
+            ..ExportsReply::default()
+        });
         assert_eq!(grants.ports("db"), BTreeSet::from([4444, 4567, 4568]));
         assert_eq!(grants.ports("web"), BTreeSet::from([4444]));
-        assert_eq!(grants.limits("db"), Limits { flows: 200, flows_per_client: usize::MAX, rate: usize::MAX });
-        assert_eq!(grants.limits("web"), Limits { flows: 50, flows_per_client: 5, rate: usize::MAX });
-        let limited = ExportRule { rate: 50, ..rule(&["connect"], &["db"]) };
-        let grants = Grants::of(&ExportsReply { rules: vec![limited], ..ExportsReply::default() });
+        assert_eq!(
+            grants.limits("db"),
+            Limits {
+                flows: 200,
+                flows_per_client: usize::MAX,
+                rate: usize::MAX
+            }
+        );
+        assert_eq!(
+            grants.limits("web"),
+            Limits {
+                flows: 50,
+                flows_per_client: 5,
+                rate: usize::MAX
+            }
+        );
+        let limited = ExportRule {
+            rate: 50,
+            ..rule(&["connect"], &["db"])
+        };
+        let grants = Grants::of(&ExportsReply {
+            rules: vec![limited],
+            ..ExportsReply::default()
+        });
         assert_eq!(grants.limits("db").rate, 50);
     }
 }

@@ -7,7 +7,8 @@ use std::fmt;
 pub enum Kind {
     /// Any healthy instance of a service: `db.service.dc2.consul`.
     Service,
-    /// A certain node, whatever its health: `db-1.node.dc2.consul`. Members of a cluster find each other this way.
+    /// A certain node, whatever its health: `db-1.node.dc2.consul`. Members of a cluster find each
+    /// other this way.
     Node,
 }
 
@@ -35,12 +36,22 @@ pub struct Host {
 impl Host {
     /// Converts the names to lower case.
     pub fn new(datacenter: &str, kind: Kind, name: &str) -> Self {
-        Self { datacenter: datacenter.to_lowercase(), kind, name: name.to_lowercase() }
+        Self {
+            datacenter: datacenter.to_lowercase(),
+            kind,
+            name: name.to_lowercase(),
+        }
     }
 }
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.name, self.kind.as_str(), self.datacenter)
+        write!(
+            f,
+            "{}.{}.{}",
+            self.name,
+            self.kind.as_str(),
+            self.datacenter
+        )
     }
 }

@@ -17,22 +17,36 @@ pub struct Endpoint {
 
 /// Whether DNS returns the instance: no check is critical, and it has a port.
 pub fn is_healthy(instance: &ServiceHealth) -> bool {
-    instance.checks.iter().all(|check| check.status != "critical") && port(instance).is_some()
+    instance
+        .checks
+        .iter()
+        .all(|check| check.status != "critical")
+        && port(instance).is_some()
 }
 
 /// The instances that DNS returns.
 pub fn healthy(view: &ServiceView) -> impl Iterator<Item = &ServiceHealth> {
-    view.instances.iter().map(|instance| &**instance).filter(|instance| is_healthy(instance))
+    view.instances
+        .iter()
+        .map(|instance| &**instance)
+        .filter(|instance| is_healthy(instance))
 }
 
 fn port(instance: &ServiceHealth) -> Option<u16> {
-    instance.service.as_ref().and_then(|service| u16::try_from(service.port).ok()).filter(|port| *port > 0)
+    instance
+        .service
+        .as_ref()
+        .and_then(|service| u16::try_from(service.port).ok())
+        .filter(|port| *port > 0)
 }
 
 /// The service's default port and its named ones.
 pub fn registered_ports(service: &Service) -> impl Iterator<Item = u16> {
     let named = service.ports.iter().map(|port| port.port);
-    std::iter::once(service.port).chain(named).filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0)
+    std::iter::once(service.port)
+        .chain(named)
+        .filter_map(|port| u16::try_from(port).ok())
+        .filter(|port| *port > 0)
 }
 
 fn ports_of(instance: &ServiceHealth) -> impl Iterator<Item = u16> {
@@ -53,8 +67,16 @@ pub fn ports(view: &ServiceView) -> BTreeSet<u16> {
 pub fn endpoint(instance: &ServiceHealth) -> Option<Endpoint> {
     let service = instance.service.as_ref()?;
     let on = instance.node.as_ref()?;
-    let host = if service.address.is_empty() { &on.address } else { &service.address };
-    Some(Endpoint { host: host.clone(), port: port(instance)? }).filter(|endpoint| !endpoint.host.is_empty())
+    let host = if service.address.is_empty() {
+        &on.address
+    } else {
+        &service.address
+    };
+    Some(Endpoint {
+        host: host.clone(),
+        port: port(instance)?,
+    })
+    .filter(|endpoint| !endpoint.host.is_empty())
 }
 
 #[cfg(test)]
@@ -73,24 +95,53 @@ mod tests {
             one.checks.push(check(status));
             Arc::new(one)
         };
-        let instances = vec![with(1, "passing"), with(2, "warning"), with(3, "critical"), with(0, "passing")];
+        let instances = vec![
+            with(1, "passing"),
+            with(2, "warning"),
+            with(3, "critical"),
+            with(0, "passing"),
+        ];
         assert_eq!(ports(&ServiceView { instances }), BTreeSet::from([1, 2]));
     }
 
     #[test]
     fn instances_listen_at_ports_with_names_too() {
         let mut one = instance("n", "10.0.0.1", "db", "db", 80);
-        let grpc = ServicePort { name: "grpc".into(), port: 81, default: false };
+        let grpc = ServicePort {
+            name: "grpc".into(),
+            port: 81,
+            default: false,
+        };
         one.service.as_mut().unwrap().ports.push(grpc);
-        assert_eq!([80, 81, 82].map(|port| listens_at(&one, port)), [Some(80), Some(81), None]);
-        assert_eq!(ports(&ServiceView { instances: vec![Arc::new(one)] }), BTreeSet::from([80, 81]));
+        assert_eq!(
+            [80, 81, 82].map(|port| listens_at(&one, port)),
+            [Some(80), Some(81), None]
+        );
+        assert_eq!(
+            ports(&ServiceView {
+                instances: vec![Arc::new(one)]
+            }),
+            BTreeSet::from([80, 81])
+        );
     }
 
     #[test]
     fn a_service_without_an_address_has_that_of_its_node() {
         let mut one = instance("db-1", "10.0.0.1", "db", "db", 5432);
-        assert_eq!(endpoint(&one), Some(Endpoint { host: "10.0.0.1".into(), port: 5432 }));
+        assert_eq!(
+            endpoint(&one),
+            Some(Endpoint {
+                host: "10.0.0.1".into(),
+                port: 5432
+            })
+        );
         one.service.as_mut().unwrap().address = "db.internal".into();
-        assert_eq!(endpoint(&one), Some(Endpoint { host: "db.internal".into(), port: 5432 }));
+        assert_eq!(
+            endpoint(&one),
+            Some(Endpoint {
+                host: "db.internal".into(),
+                port: 5432
+            })
+        );
     }
 }

@@ -11,7 +11,8 @@ pub struct Change {
     pub close: Vec<u16>,
 }
 
-/// Maximum number of TCP ports and of UDP ports for one service or node, since the other datacenter determines their number.
+/// Maximum number of TCP ports and of UDP ports for one service or node, since the other datacenter
+/// determines their number.
 pub const MAX_PORTS: usize = 1024;
 
 /// Whether a name has too many ports to listen on. It then keeps its real address.
@@ -30,8 +31,9 @@ pub enum UsedBy {
     Stopped,
 }
 
-/// Whether a port is reserved for a local service, which may need it on all addresses when it starts. `beside`: ports on which a
-/// service ran beside our listener. Such a service has its own address, and the remote one is needed most while it is down.
+/// Whether a port is reserved for a local service, which may need it on all addresses when it
+/// starts. `beside`: ports on which a service ran beside our listener. Such a service has its own
+/// address, and the remote one is needed most while it is down.
 pub fn is_reserved(port: u16, by: UsedBy, is_listening: bool, beside: &mut BTreeSet<u16>) -> bool {
     match by {
         UsedBy::Nobody => {
@@ -46,9 +48,14 @@ pub fn is_reserved(port: u16, by: UsedBy, is_listening: bool, beside: &mut BTree
     false
 }
 
-/// Compares the open listeners with the wanted ones. `healthy`: ports of healthy instances; `None`: the datacenter cannot be
-/// asked now. Listeners then stay open, since the path may soon be restored.
-pub fn change(listening: &BTreeSet<u16>, exported: bool, healthy: Option<&BTreeSet<u16>>) -> Change {
+/// Compares the open listeners with the wanted ones. `healthy`: ports of healthy instances; `None`:
+/// the datacenter cannot be asked now. Listeners then stay open, since the path may soon be
+/// restored.
+pub fn change(
+    listening: &BTreeSet<u16>,
+    exported: bool,
+    healthy: Option<&BTreeSet<u16>>,
+) -> Change {
     let none = BTreeSet::new();
     let desired = match healthy {
         _ if !exported => &none,
@@ -74,23 +81,60 @@ mod tests {
     #[test]
     fn a_service_that_ran_beside_a_listener_does_not_end_it_by_stopping() {
         let mut beside = BTreeSet::new();
-        assert!(is_reserved(5432, UsedBy::Stopped, true, &mut beside), "it may want all addresses");
+        assert!(
+            is_reserved(5432, UsedBy::Stopped, true, &mut beside),
+            "it may want all addresses"
+        );
         assert!(!is_reserved(5432, UsedBy::Running, false, &mut beside));
-        assert!(is_reserved(5432, UsedBy::Stopped, false, &mut beside), "it had them");
+        assert!(
+            is_reserved(5432, UsedBy::Stopped, false, &mut beside),
+            "it had them"
+        );
         assert!(!is_reserved(5432, UsedBy::Running, true, &mut beside));
         assert!(!is_reserved(5432, UsedBy::Stopped, true, &mut beside));
         assert!(!is_reserved(5432, UsedBy::Nobody, true, &mut beside));
-        assert!(is_reserved(5432, UsedBy::Stopped, true, &mut beside), "another service");
+        assert!(
+            is_reserved(5432, UsedBy::Stopped, true, &mut beside),
+            "another service"
+        );
     }
 
     #[test]
     fn listeners_follow_exports_and_health() {
         let now = BTreeSet::from([80, 81]);
         let healthy = BTreeSet::from([80, 443]);
-        assert_eq!(change(&now, true, Some(&healthy)), Change { open: vec![443], close: vec![81] });
-        assert_eq!(change(&now, false, Some(&healthy)), Change { open: vec![], close: vec![80, 81] });
-        assert_eq!(change(&now, true, Some(&BTreeSet::new())), Change { open: vec![], close: vec![80, 81] });
-        assert_eq!(change(&now, true, None), Change::default(), "the way to the datacenter may be back in a moment");
-        assert_eq!(change(&now, false, None), Change { open: vec![], close: vec![80, 81] });
+        assert_eq!(
+            change(&now, true, Some(&healthy)),
+            Change {
+                open: vec![443],
+                close: vec![81]
+            }
+        );
+        assert_eq!(
+            change(&now, false, Some(&healthy)),
+            Change {
+                open: vec![],
+                close: vec![80, 81]
+            }
+        );
+        assert_eq!(
+            change(&now, true, Some(&BTreeSet::new())),
+            Change {
+                open: vec![],
+                close: vec![80, 81]
+            }
+        );
+        assert_eq!(
+            change(&now, true, None),
+            Change::default(),
+            "the way to the datacenter may be back in a moment"
+        );
+        assert_eq!(
+            change(&now, false, None),
+            Change {
+                open: vec![],
+                close: vec![80, 81]
+            }
+        );
     }
 }

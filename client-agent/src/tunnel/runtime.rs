@@ -8,7 +8,10 @@
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`exports`] |
 //! | both ends | [`flow_task`], [`datagrams`], [`tunnel_stream`], [`memory_budget`] |
-#![allow(clippy::disallowed_methods, reason = "listens, connects, reads the clock and draws random numbers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "listens, connects, reads the clock and draws random numbers"
+)]
 
 mod accept_loop;
 mod admission;
@@ -82,7 +85,8 @@ pub type GatewaysByName = Arc<dyn Fn() -> Vec<(String, Channel)> + Send + Sync>;
 const INITIAL_RECEIVE_WINDOW: u64 = 2 * INITIAL_WINDOW;
 /// Interval at which listeners are reconciled with health and exports.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which a datacenter's exports are read again. It grows while the datacenter exports nothing.
+/// Interval at which a datacenter's exports are read again. It grows while the datacenter exports
+/// nothing.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper limit of that interval.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -112,7 +116,8 @@ pub struct TunnelParts {
     pub gateways: Gateways,
     /// Name of this node.
     pub node: String,
-    /// Datacenters with a route from this machine, in lower case. Their names keep their real addresses.
+    /// Datacenters with a route from this machine, in lower case. Their names keep their real
+    /// addresses.
     pub routed: Vec<String>,
     /// File that preserves the names used by programs across restarts; `None`: not saved.
     pub names_file: Option<PathBuf>,
@@ -129,7 +134,8 @@ pub enum Addressing {
     Virtual(Ipv4Addr),
 }
 
-/// The datacenter does not answer, so it is unknown whether the service or node can be connected to.
+/// The datacenter does not answer, so it is unknown whether the service or node can be connected
+/// to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownTarget;
 
@@ -175,7 +181,8 @@ impl DatacenterNames {
 struct Datacenter {
     /// `None`: not read yet.
     grants: Option<Arc<Grants>>,
-    /// Whether the datacenter ever reported its exports. Until then, its names keep their real addresses.
+    /// Whether the datacenter ever reported its exports. Until then, its names keep their real
+    /// addresses.
     has_answered: bool,
     refresh_at: Instant,
     /// Consecutive answers without exports.
@@ -260,9 +267,24 @@ impl RemoteHost {
 
     /// Ports that accept no connections, with the reason.
     fn failures(&self) -> Vec<(u16, String)> {
-        let failed = self.failed.iter().chain(&self.udp.failed).map(|(port, reason)| (*port, reason.clone()));
-        let text = |port, other| format!("{other} has the same address, {}:{port}; rename one of them", self.address);
-        failed.chain(self.taken.iter().map(|(port, other)| (*port, text(port, other)))).collect()
+        let failed = self
+            .failed
+            .iter()
+            .chain(&self.udp.failed)
+            .map(|(port, reason)| (*port, reason.clone()));
+        let text = |port, other| {
+            format!(
+                "{other} has the same address, {}:{port}; rename one of them",
+                self.address
+            )
+        };
+        failed
+            .chain(
+                self.taken
+                    .iter()
+                    .map(|(port, other)| (*port, text(port, other))),
+            )
+            .collect()
     }
 }
 
@@ -303,7 +325,8 @@ impl std::fmt::Debug for Tunnel {
 }
 
 impl Tunnel {
-    /// Starts with the names from the last run. Call it inside the runtime for the flows. Everything ends with `stop`.
+    /// Starts with the names from the last run. Call it inside the runtime for the flows.
+    /// Everything ends with `stop`.
     pub fn start(parts: TunnelParts, stop: CancellationToken) -> Self {
         let inner = Arc::new(Inner {
             parts,
@@ -324,7 +347,12 @@ impl Tunnel {
     }
 
     /// How to address a service or node, if known. Names are in lower case.
-    pub fn cached_addressing(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
+    pub fn cached_addressing(
+        &self,
+        datacenter: &str,
+        kind: Kind,
+        name: &str,
+    ) -> Option<Addressing> {
         if self.has_route(datacenter) {
             Some(Addressing::Direct)
         } else {
@@ -333,7 +361,11 @@ impl Tunnel {
     }
 
     fn has_route(&self, datacenter: &str) -> bool {
-        self.0.parts.routed.iter().any(|routed| routed == datacenter)
+        self.0
+            .parts
+            .routed
+            .iter()
+            .any(|routed| routed == datacenter)
     }
 
     /// Changes whenever a result of [`Tunnel::cached_addressing`] may have changed.
@@ -341,12 +373,18 @@ impl Tunnel {
         &self.0.view_version
     }
 
-    /// Decides how to address a service or node: reads its datacenter's exports and starts to listen.
+    /// Decides how to address a service or node: reads its datacenter's exports and starts to
+    /// listen.
     pub async fn decide(&self, host: &Host, deadline: std::time::Instant) -> Addressing {
-        if self.has_route(&host.datacenter) { Addressing::Direct } else { self.0.decide(host, deadline).await }
+        if self.has_route(&host.datacenter) {
+            Addressing::Direct
+        } else {
+            self.0.decide(host, deadline).await
+        }
     }
 
-    /// The virtual address of a service or node, even if there is a route; `None`: it cannot be connected to.
+    /// The virtual address of a service or node, even if there is a route; `None`: it cannot be
+    /// connected to.
     pub async fn virtual_address(
         &self,
         host: &Host,
@@ -365,7 +403,12 @@ impl Tunnel {
         let listed = |(host, of): (&Host, &RemoteHost)| ListenerStatus {
             host: host.clone(),
             address: of.address,
-            ports: of.ports.keys().filter(|port| !of.failed.contains_key(port)).copied().collect(),
+            ports: of
+                .ports
+                .keys()
+                .filter(|port| !of.failed.contains_key(port))
+                .copied()
+                .collect(),
             failed: of.failures(),
             udp_ports: of.udp.listeners.keys().copied().collect(),
             counts: of.metrics.read(),
@@ -411,7 +454,10 @@ impl Inner {
         }
 
         let first = deadline.min(std::time::Instant::now() + EXPORTS_TIMEOUT);
-        if timeout_at(first.into(), self.read_exports(&host.datacenter, false)).await.is_err() {
+        if timeout_at(first.into(), self.read_exports(&host.datacenter, false))
+            .await
+            .is_err()
+        {
             // Remembers the failure, so that the next lookups do not wait for a silent datacenter.
             self.record_exports(&host.datacenter, None);
         }
@@ -420,10 +466,18 @@ impl Inner {
             let registered = match host.kind {
                 Kind::Service => {
                     // The view tells the ports to listen on.
-                    let _ = self.parts.views.live_service(&host.datacenter, &host.name, first).await;
+                    let _ = self
+                        .parts
+                        .views
+                        .live_service(&host.datacenter, &host.name, first)
+                        .await;
                     None
                 }
-                Kind::Node => Some(self.registered_services(host, first).await.unwrap_or_default()),
+                Kind::Node => Some(
+                    self.registered_services(host, first)
+                        .await
+                        .unwrap_or_default(),
+                ),
             };
             self.listen(host, registered);
         }
@@ -432,8 +486,14 @@ impl Inner {
 
     /// Whether the datacenter's own answer decided this.
     fn is_decided(&self, host: &Host) -> bool {
-        self.state.lock().datacenters.get(&host.datacenter).is_some_and(|of| of.has_answered)
-            && self.cached_addressing(&host.datacenter, host.kind, &host.name).is_some()
+        self.state
+            .lock()
+            .datacenters
+            .get(&host.datacenter)
+            .is_some_and(|of| of.has_answered)
+            && self
+                .cached_addressing(&host.datacenter, host.kind, &host.name)
+                .is_some()
     }
 
     /// Reads a datacenter's exports; `again`: even if they are known.
@@ -441,16 +501,35 @@ impl Inner {
         let request_lock = {
             let mut state = self.state.lock();
             let new = || Datacenter::new(Instant::now() + REFRESH_INTERVAL);
-            state.datacenters.entry(datacenter.to_owned()).or_insert_with(new).request_lock.clone()
+            state
+                .datacenters
+                .entry(datacenter.to_owned())
+                .or_insert_with(new)
+                .request_lock
+                .clone()
         };
         let _one = request_lock.lock().await;
-        if !again && self.state.lock().datacenters.get(datacenter).is_some_and(|of| of.grants.is_some()) {
+        if !again
+            && self
+                .state
+                .lock()
+                .datacenters
+                .get(datacenter)
+                .is_some_and(|of| of.grants.is_some())
+        {
             return;
         }
 
-        let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
-        let mut client = StatusClient::new(self.parts.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
-        match client.exports(meta.request(ExportsRequest::default())).await {
+        let meta = Meta {
+            datacenter: Some(datacenter.to_owned()),
+            ..Meta::default()
+        };
+        let mut client = StatusClient::new(self.parts.channel.clone())
+            .max_decoding_message_size(MAX_EXPORTS_BYTES);
+        match client
+            .exports(meta.request(ExportsRequest::default()))
+            .await
+        {
             Ok(reply) => self.record_exports(datacenter, Some(Grants::of(reply.get_ref()))),
             Err(status) => {
                 tracing::debug!(
@@ -466,13 +545,26 @@ impl Inner {
     /// Records a datacenter's exports; `None`: no answer, so the last ones remain valid.
     fn record_exports(&self, datacenter: &str, grants: Option<Grants>) {
         let mut state = self.state.lock();
-        let Some(of) = state.datacenters.get_mut(datacenter) else { return };
+        let Some(of) = state.datacenters.get_mut(datacenter) else {
+            return;
+        };
         of.has_answered |= grants.is_some();
-        let exports = grants.as_ref().or(of.grants.as_deref()).is_some_and(|grants| !grants.is_empty());
+        let exports = grants
+            .as_ref()
+            .or(of.grants.as_deref())
+            .is_some_and(|grants| !grants.is_empty());
         // A datacenter that never answered is asked at the shortest interval.
-        of.empty_answers = if exports || !of.has_answered { 0 } else { of.empty_answers.saturating_add(1) };
-        of.refresh_at =
-            Instant::now() + backoff::delay_without_jitter(REFRESH_INTERVAL, MAX_REFRESH_INTERVAL, of.empty_answers);
+        of.empty_answers = if exports || !of.has_answered {
+            0
+        } else {
+            of.empty_answers.saturating_add(1)
+        };
+        of.refresh_at = Instant::now()
+            + backoff::delay_without_jitter(
+                REFRESH_INTERVAL,
+                MAX_REFRESH_INTERVAL,
+                of.empty_answers,
+            );
         match grants {
             Some(grants) => of.grants = Some(Arc::new(grants)),
             None => drop(of.grants.get_or_insert_default()),
@@ -481,11 +573,25 @@ impl Inner {
     }
 
     /// The services on a node; `None`: its datacenter does not answer.
-    async fn registered_services(&self, host: &Host, deadline: std::time::Instant) -> Option<Vec<ServicePorts>> {
-        match self.parts.views.node_services(&host.datacenter, &host.name, deadline).await {
+    async fn registered_services(
+        &self,
+        host: &Host,
+        deadline: std::time::Instant,
+    ) -> Option<Vec<ServicePorts>> {
+        match self
+            .parts
+            .views
+            .node_services(&host.datacenter, &host.name, deadline)
+            .await
+        {
             Ok(services) => {
                 let of = |service| instances::registered_ports(service).collect();
-                Some(services.iter().map(|service| (service.name.to_lowercase().into(), of(service))).collect())
+                Some(
+                    services
+                        .iter()
+                        .map(|service| (service.name.to_lowercase().into(), of(service)))
+                        .collect(),
+                )
             }
             Err(error) => {
                 tracing::debug!(%host, %error, "cannot list the services of a node");
@@ -498,14 +604,26 @@ impl Inner {
     fn publish(&self, state: &State) {
         let mut published: NameTable = HashMap::new();
         for (name, of) in &state.datacenters {
-            let Some(grants) = of.grants.clone() else { continue };
+            let Some(grants) = of.grants.clone() else {
+                continue;
+            };
             let addressings = |kind| {
-                let hosts = state.hosts.iter().filter(|(host, _)| host.datacenter == *name && host.kind == kind);
-                hosts.filter_map(|(host, of)| Some((host.name.clone(), of.addressing?))).collect()
+                let hosts = state
+                    .hosts
+                    .iter()
+                    .filter(|(host, _)| host.datacenter == *name && host.kind == kind);
+                hosts
+                    .filter_map(|(host, of)| Some((host.name.clone(), of.addressing?)))
+                    .collect()
             };
             let services = addressings(Kind::Service);
             let nodes = addressings(Kind::Node);
-            let names = DatacenterNames { grants, was_queried: AtomicBool::new(true), services, nodes };
+            let names = DatacenterNames {
+                grants,
+                was_queried: AtomicBool::new(true),
+                services,
+                nodes,
+            };
             published.insert(name.clone(), Arc::new(names));
         }
 
@@ -529,7 +647,10 @@ impl Inner {
         if !state.hosts.contains_key(host) && state.hosts.len() >= MAX_HOSTS {
             return;
         }
-        let remote = state.hosts.entry(host.clone()).or_insert_with(|| RemoteHost::new(host));
+        let remote = state
+            .hosts
+            .entry(host.clone())
+            .or_insert_with(|| RemoteHost::new(host));
         if registered.is_some() {
             remote.registered = registered;
         }
@@ -561,8 +682,12 @@ impl Inner {
 
     /// Restores the names from the last run, and returns them.
     async fn restore(self: &Arc<Self>) -> Vec<Host> {
-        let Some(path) = self.parts.names_file.clone() else { return Vec::new() };
-        let hosts = tokio::task::spawn_blocking(move || names_file::read(&path)).await.unwrap_or_default();
+        let Some(path) = self.parts.names_file.clone() else {
+            return Vec::new();
+        };
+        let hosts = tokio::task::spawn_blocking(move || names_file::read(&path))
+            .await
+            .unwrap_or_default();
         if hosts.is_empty() {
             return hosts;
         }
@@ -570,8 +695,15 @@ impl Inner {
         let mut state = self.state.lock();
         for host in &hosts {
             let new = || Datacenter::new(Instant::now());
-            state.datacenters.entry(host.datacenter.clone()).or_insert_with(new);
-            state.hosts.entry(host.clone()).or_insert_with(|| RemoteHost::new(host)).is_advertised = true;
+            state
+                .datacenters
+                .entry(host.datacenter.clone())
+                .or_insert_with(new);
+            state
+                .hosts
+                .entry(host.clone())
+                .or_insert_with(|| RemoteHost::new(host))
+                .is_advertised = true;
             state.claims.restore(address::of(host), host);
         }
         hosts
@@ -588,19 +720,32 @@ impl Inner {
                 let mut state = self.state.lock();
                 let hosts: Vec<_> = state.hosts.keys().cloned().collect();
                 // Counts instead of stopping at the first change, since all have to be reconciled.
-                let local = if hosts.is_empty() { LocalPorts::new() } else { (self.parts.local_ports)() };
-                if hosts.iter().filter(|host| self.reconcile(&mut state, host, &local)).count() > 0 {
+                let local = if hosts.is_empty() {
+                    LocalPorts::new()
+                } else {
+                    (self.parts.local_ports)()
+                };
+                if hosts
+                    .iter()
+                    .filter(|host| self.reconcile(&mut state, host, &local))
+                    .count()
+                    > 0
+                {
                     self.publish(&state);
                 }
                 let published = self.published.load();
                 let used = |name: &String| {
-                    let was_queried = published
-                        .get(name)
-                        .is_some_and(|remote_names| remote_names.was_queried.swap(false, Ordering::Relaxed));
+                    let was_queried = published.get(name).is_some_and(|remote_names| {
+                        remote_names.was_queried.swap(false, Ordering::Relaxed)
+                    });
                     was_queried || hosts.iter().any(|host| host.datacenter == *name)
                 };
                 let mut due = Vec::new();
-                for (name, of) in state.datacenters.iter_mut().filter(|(_, of)| now >= of.refresh_at) {
+                for (name, of) in state
+                    .datacenters
+                    .iter_mut()
+                    .filter(|(_, of)| now >= of.refresh_at)
+                {
                     of.refresh_at = now + REFRESH_INTERVAL;
                     if used(name) {
                         due.push(name.clone());
@@ -611,7 +756,9 @@ impl Inner {
 
             for datacenter in due {
                 let inner = self.clone();
-                self.tasks.spawn(async move { timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await });
+                self.tasks.spawn(async move {
+                    timeout(EXPORTS_TIMEOUT * 5, inner.refresh(&datacenter)).await
+                });
             }
             self.save().await;
         }
@@ -619,17 +766,26 @@ impl Inner {
 
     /// Writes the file of names if they changed, and again after a failure.
     async fn save(&self) {
-        let Some(path) = self.parts.names_file.clone() else { return };
+        let Some(path) = self.parts.names_file.clone() else {
+            return;
+        };
         // Held during the write, so that the newest names are written last.
         let mut saved = self.saved.lock().await;
         let used = self.advertised_hosts();
-        let Some(saved) = saved.as_mut().filter(|saved| saved.is_due(Instant::now().into_std(), &used)) else { return };
+        let Some(saved) = saved
+            .as_mut()
+            .filter(|saved| saved.is_due(Instant::now().into_std(), &used))
+        else {
+            return;
+        };
         let write = move || {
             let written = names_file::write(&path, &used);
             (path, used, written)
         };
         // Fails only when the runtime shuts down.
-        let Ok((path, used, written)) = tokio::task::spawn_blocking(write).await else { return };
+        let Ok((path, used, written)) = tokio::task::spawn_blocking(write).await else {
+            return;
+        };
         if let Err(error) = &written
             && !saved.is_failing()
         {
@@ -643,28 +799,47 @@ impl Inner {
 
     /// Names whose virtual addresses programs may have learnt.
     fn advertised_hosts(&self) -> Vec<Host> {
-        self.state.lock().hosts.iter().filter(|(_, of)| of.is_advertised).map(|(host, _)| host.clone()).collect()
+        self.state
+            .lock()
+            .hosts
+            .iter()
+            .filter(|(_, of)| of.is_advertised)
+            .map(|(host, _)| host.clone())
+            .collect()
     }
 
     /// Reads a datacenter's exports again, and the services of its nodes, which no view follows.
     async fn refresh(self: &Arc<Self>, datacenter: &str) {
         self.read_exports(datacenter, true).await;
-        let hosts: Vec<Host> =
-            self.state.lock().hosts.keys().filter(|host| host.datacenter == datacenter).cloned().collect();
+        let hosts: Vec<Host> = self
+            .state
+            .lock()
+            .hosts
+            .keys()
+            .filter(|host| host.datacenter == datacenter)
+            .cloned()
+            .collect();
         let deadline = std::time::Instant::now() + EXPORTS_TIMEOUT * 2;
-        let refreshes = futures::stream::iter(hosts).for_each_concurrent(MAX_CONCURRENT_REFRESHES, |host| async move {
-            match host.kind {
-                Kind::Service => {
-                    // Reopens a lost view. The next reconciliation uses its content.
-                    let _ = self.parts.views.live_service(&host.datacenter, &host.name, deadline).await;
-                }
-                Kind::Node => {
-                    if let Some(registered) = self.registered_services(&host, deadline).await {
-                        self.listen(&host, Some(registered));
+        let refreshes = futures::stream::iter(hosts).for_each_concurrent(
+            MAX_CONCURRENT_REFRESHES,
+            |host| async move {
+                match host.kind {
+                    Kind::Service => {
+                        // Reopens a lost view. The next reconciliation uses its content.
+                        let _ = self
+                            .parts
+                            .views
+                            .live_service(&host.datacenter, &host.name, deadline)
+                            .await;
+                    }
+                    Kind::Node => {
+                        if let Some(registered) = self.registered_services(&host, deadline).await {
+                            self.listen(&host, Some(registered));
+                        }
                     }
                 }
-            }
-        });
+            },
+        );
         refreshes.await;
     }
 }

@@ -1,9 +1,9 @@
 //! Simulation of a flow whose channels break at random.
 //!
 //! Two programs write and read known bytes in chunks of random size. Frames are cut anywhere, and
-//! those in flight are lost when the channel breaks. Every byte has to arrive once and in order, the
-//! flow has to end, and [`Flow::check_invariants`] has to hold after every step. A failure prints its
-//! seed.
+//! those in flight are lost when the channel breaks. Every byte has to arrive once and in order,
+//! the flow has to end, and [`Flow::check_invariants`] has to hold after every step. A failure
+//! prints its seed.
 
 use std::collections::VecDeque;
 
@@ -34,16 +34,33 @@ struct End {
 impl End {
     fn new(rng: &mut StdRng, salt: u64, writes_first: bool) -> Self {
         let window = INITIAL_WINDOW << rng.random_range(0..3);
-        let to_send = if rng.random_bool(0.1) { 0 } else { rng.random_range(0..1_500_000) };
-        Self { flow: Flow::new(window), salt, to_send, sent: 0, read: 0, writes_first, decoder: Decoder::default() }
+        let to_send = if rng.random_bool(0.1) {
+            0
+        } else {
+            rng.random_range(0..1_500_000)
+        };
+        Self {
+            flow: Flow::new(window),
+            salt,
+            to_send,
+            sent: 0,
+            read: 0,
+            writes_first,
+            decoder: Decoder::default(),
+        }
     }
 
     /// The program writes and reads as much as it can, in chunks of random size.
     fn run(&mut self, rng: &mut StdRng, peer: u64) {
-        let max_bytes = self.flow.send_capacity().min(usize::try_from(self.to_send - self.sent).unwrap());
+        let max_bytes = self
+            .flow
+            .send_capacity()
+            .min(usize::try_from(self.to_send - self.sent).unwrap());
         if max_bytes > 0 {
             let size = rng.random_range(1..=max_bytes.min(60_000)) as u64;
-            let data: Vec<u8> = (self.sent..self.sent + size).map(|at| pattern(self.salt, at)).collect();
+            let data: Vec<u8> = (self.sent..self.sent + size)
+                .map(|at| pattern(self.salt, at))
+                .collect();
             self.flow.push(Bytes::from(data));
             self.sent += size;
         }
@@ -57,7 +74,12 @@ impl End {
         let waiting: usize = self.flow.inbox().map(Bytes::len).sum();
         if waiting > 0 {
             let size = rng.random_range(1..=waiting);
-            let bytes: Vec<u8> = self.flow.inbox().flat_map(|b| b.iter().copied()).take(size).collect();
+            let bytes: Vec<u8> = self
+                .flow
+                .inbox()
+                .flat_map(|b| b.iter().copied())
+                .take(size)
+                .collect();
             for byte in bytes {
                 assert_eq!(byte, pattern(peer, self.read), "at offset {}", self.read);
                 self.read += 1;
@@ -83,7 +105,11 @@ fn run(seed: u64) {
     wires[0].push_back(bytes.freeze());
     let mut down = 0_u32;
     for step in 0_u64.. {
-        assert!(step < 200_000, "seed {seed}: the flow stands still: {:?}", ends.map(|e| e.flow));
+        assert!(
+            step < 200_000,
+            "seed {seed}: the flow stands still: {:?}",
+            ends.map(|e| e.flow)
+        );
         for i in 0..2 {
             let peer = ends[1 - i].salt;
             ends[i].run(rng, peer);
@@ -97,18 +123,26 @@ fn run(seed: u64) {
                 wires[1 - i].push_back(out.freeze());
             }
             ends[i].flow.check_invariants();
-            assert!(ends[i].flow.buffered_bytes() as u64 <= 2 * MAX_WINDOW, "seed {seed}");
+            assert!(
+                ends[i].flow.buffered_bytes() as u64 <= 2 * MAX_WINDOW,
+                "seed {seed}"
+            );
         }
         for i in 0..2 {
             for _ in 0..rng.random_range(0..3) {
-                let Some(mut bytes) = wires[i].pop_front() else { break };
+                let Some(mut bytes) = wires[i].pop_front() else {
+                    break;
+                };
                 // Split at random: the rest arrives later, or never.
                 let rest = bytes.split_off(rng.random_range(0..=bytes.len()));
                 if !rest.is_empty() {
                     wires[i].push_front(rest);
                 }
                 while let Some(frame) = ends[i].decoder.next(&mut bytes).unwrap() {
-                    ends[i].flow.receive(frame).unwrap_or_else(|e| panic!("seed {seed}, end {i}: {e}"));
+                    ends[i]
+                        .flow
+                        .receive(frame)
+                        .unwrap_or_else(|e| panic!("seed {seed}, end {i}: {e}"));
                     ends[i].flow.check_invariants();
                 }
             }
@@ -126,7 +160,8 @@ fn run(seed: u64) {
         } else if down > 0 {
             down -= 1;
             if down == 0 {
-                // One end may have finished while the other still waits for the last acknowledgement.
+                // One end may have finished while the other still waits for the last
+                // acknowledgement.
                 if ends.iter().any(|end| end.flow.is_over()) {
                     for end in ends.iter_mut().filter(|end| !end.flow.is_over()) {
                         assert!(end.flow.peer_forgot(), "seed {seed}: cut short");
@@ -134,7 +169,8 @@ fn run(seed: u64) {
                     }
                     continue;
                 }
-                let positions: Vec<Position> = ends.iter_mut().map(|end| end.flow.position()).collect();
+                let positions: Vec<Position> =
+                    ends.iter_mut().map(|end| end.flow.position()).collect();
                 ends[0].flow.connected(positions[1]).unwrap();
                 ends[1].flow.connected(positions[0]).unwrap();
                 ends.iter().for_each(|end| end.flow.check_invariants());

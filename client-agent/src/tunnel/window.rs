@@ -1,9 +1,10 @@
-//! Receive window of a flow: the bytes that an end accepts ahead of its program. It is twice what the program consumes in a round
-//! trip, as for TCP receive buffers in Linux.
+//! Receive window of a flow: the bytes that an end accepts ahead of its program. It is twice what
+//! the program consumes in a round trip, as for TCP receive buffers in Linux.
 //!
-//! While the window limits the other end, this doubles it each time. Once the path is the limit, the window stays, since more
-//! data would only queue in gateways. A lost packet delays those behind it, which then arrive together; so a path with packet
-//! loss gets the larger window that it needs.
+//! While the window limits the other end, this doubles it each time. Once the path is the limit,
+//! the window stays, since more data would only queue in gateways. A lost packet delays those
+//! behind it, which then arrive together; so a path with packet loss gets the larger window that it
+//! needs.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ struct WindowUpdate {
     old_limit: u64,
     /// Set at the first call of [`WindowTuning::desired_window`] after the announcement.
     at: Option<Duration>,
-    /// Whether the other end had to wait for the announcement. Set by the first byte beyond the old limit.
+    /// Whether the other end had to wait for the announcement. Set by the first byte beyond the old
+    /// limit.
     waited: Option<bool>,
 }
 
@@ -34,7 +36,11 @@ pub struct WindowTuning {
 impl WindowTuning {
     /// The other end may now send beyond this offset.
     pub fn on_limit_raised(&mut self, old_limit: u64) {
-        self.pending_update.get_or_insert(WindowUpdate { old_limit, at: None, waited: None });
+        self.pending_update.get_or_insert(WindowUpdate {
+            old_limit,
+            at: None,
+            waited: None,
+        });
     }
 
     /// The other end has used up its window at this offset.
@@ -45,30 +51,43 @@ impl WindowTuning {
 
     /// Bytes up to this offset have arrived.
     pub fn on_received(&mut self, end: u64) {
-        if let Some(update) = self.pending_update.as_mut().filter(|update| update.old_limit < end) {
-            update.waited.get_or_insert(self.blocked_at == Some(update.old_limit));
+        if let Some(update) = self
+            .pending_update
+            .as_mut()
+            .filter(|update| update.old_limit < end)
+        {
+            update
+                .waited
+                .get_or_insert(self.blocked_at == Some(update.old_limit));
         }
     }
 
-    /// The window that would increase throughput; 0: no change. `consumed`: bytes consumed by the program so far; `now`: time
-    /// since a fixed moment.
+    /// The window that would increase throughput; 0: no change. `consumed`: bytes consumed by the
+    /// program so far; `now`: time since a fixed moment.
     pub fn desired_window(&mut self, now: Duration, consumed: u64) -> u64 {
         if let Some(update) = &mut self.pending_update {
             let at = *update.at.get_or_insert(now);
             if let Some(waited) = update.waited {
                 let took = now.saturating_sub(at);
                 if waited && !took.is_zero() {
-                    self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
+                    self.round_trip =
+                        Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
                 }
                 self.pending_update = None;
             }
         }
-        let Some(round_trip) = self.round_trip else { return 0 };
+        let Some(round_trip) = self.round_trip else {
+            return 0;
+        };
         let (before, began) = *self.began.get_or_insert((consumed, now));
         if now.saturating_sub(began) < round_trip {
             return 0;
         }
         self.began = Some((consumed, now));
-        if std::mem::take(&mut self.was_blocked) { 2 * consumed.saturating_sub(before) } else { 0 }
+        if std::mem::take(&mut self.was_blocked) {
+            2 * consumed.saturating_sub(before)
+        } else {
+            0
+        }
     }
 }

@@ -14,7 +14,11 @@ pub struct ExpiringCache<V> {
 impl<V: Clone> ExpiringCache<V> {
     /// Holds at most `capacity` facts.
     pub fn new(capacity: usize) -> Self {
-        Self { facts: HashMap::new(), order: VecDeque::new(), capacity: capacity.max(1) }
+        Self {
+            facts: HashMap::new(),
+            order: VecDeque::new(),
+            capacity: capacity.max(1),
+        }
     }
 
     /// Adds or replaces a fact, which expires after `ttl`.
@@ -24,7 +28,10 @@ impl<V: Clone> ExpiringCache<V> {
             && (*end <= now || self.order.len() >= self.capacity)
         {
             if let Some((end, name)) = self.order.pop_front()
-                && self.facts.get(&name).is_some_and(|(until, _)| *until == end)
+                && self
+                    .facts
+                    .get(&name)
+                    .is_some_and(|(until, _)| *until == end)
             {
                 self.facts.remove(&name);
             }
@@ -35,7 +42,10 @@ impl<V: Clone> ExpiringCache<V> {
 
     /// The fact, unless it expired.
     pub fn get(&self, now: Instant, name: &str) -> Option<V> {
-        self.facts.get(name).filter(|(until, _)| *until > now).map(|(_, fact)| fact.clone())
+        self.facts
+            .get(name)
+            .filter(|(until, _)| *until > now)
+            .map(|(_, fact)| fact.clone())
     }
 
     /// Number of entries in memory, expired ones included.
@@ -70,8 +80,18 @@ mod tests {
         let t = Instant::now();
         let mut recent = ExpiringCache::new(8);
         recent.insert(t, "a", 1, Duration::from_secs(1));
-        recent.insert(t + Duration::from_millis(900), "a", 2, Duration::from_secs(1));
-        recent.insert(t + Duration::from_millis(1100), "b", 2, Duration::from_secs(1));
+        recent.insert(
+            t + Duration::from_millis(900),
+            "a",
+            2,
+            Duration::from_secs(1),
+        );
+        recent.insert(
+            t + Duration::from_millis(1100),
+            "b",
+            2,
+            Duration::from_secs(1),
+        );
         assert_eq!(recent.get(t + Duration::from_millis(1500), "a"), Some(2));
     }
 }

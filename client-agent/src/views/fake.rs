@@ -45,14 +45,26 @@ pub struct Fake {
 
 pub fn instance(node: &str, address: &str, id: &str, name: &str, port: i32) -> ServiceHealth {
     ServiceHealth {
-        node: Some(Node { name: node.into(), address: address.into(), ..Node::default() }),
-        service: Some(Service { id: id.into(), name: name.into(), port, ..Service::default() }),
+        node: Some(Node {
+            name: node.into(),
+            address: address.into(),
+            ..Node::default()
+        }),
+        service: Some(Service {
+            id: id.into(),
+            name: name.into(),
+            port,
+            ..Service::default()
+        }),
         checks: vec![],
     }
 }
 
 pub fn check(status: &str) -> Check {
-    Check { status: status.into(), ..Check::default() }
+    Check {
+        status: status.into(),
+        ..Check::default()
+    }
 }
 
 impl Default for Fake {
@@ -77,13 +89,28 @@ impl Fake {
     }
 
     pub fn put(&self, dc: &str, instance: ServiceHealth) {
-        let key = (instance.node.as_ref().unwrap().name.clone(), instance.service.as_ref().unwrap().id.clone());
-        self.world.lock().unwrap().instances.entry(dc.into()).or_default().insert(key, instance);
+        let key = (
+            instance.node.as_ref().unwrap().name.clone(),
+            instance.service.as_ref().unwrap().id.clone(),
+        );
+        self.world
+            .lock()
+            .unwrap()
+            .instances
+            .entry(dc.into())
+            .or_default()
+            .insert(key, instance);
         self.version.send_modify(|v| *v += 1);
     }
 
     pub fn remove(&self, dc: &str, node: &str, id: &str) {
-        self.world.lock().unwrap().instances.get_mut(dc).unwrap().remove(&(node.to_owned(), id.to_owned()));
+        self.world
+            .lock()
+            .unwrap()
+            .instances
+            .get_mut(dc)
+            .unwrap()
+            .remove(&(node.to_owned(), id.to_owned()));
         self.version.send_modify(|v| *v += 1);
     }
 
@@ -105,18 +132,38 @@ impl Fake {
 
     fn change(&self, dc: &str, kind: TopicKind, key: &str) -> Change {
         let world = self.world.lock().unwrap();
-        let all: Vec<&ServiceHealth> = world.instances.get(dc).into_iter().flat_map(|i| i.values()).collect();
+        let all: Vec<&ServiceHealth> = world
+            .instances
+            .get(dc)
+            .into_iter()
+            .flat_map(|i| i.values())
+            .collect();
         let name = |i: &ServiceHealth| i.service.as_ref().unwrap().name.clone();
         match kind {
             TopicKind::ServiceHealth => {
-                let upsert = all.into_iter().filter(|i| name(i) == key).cloned().collect();
-                Change::ServiceHealth(ServiceHealthChange { upsert, remove: vec![] })
+                let upsert = all
+                    .into_iter()
+                    .filter(|i| name(i) == key)
+                    .cloned()
+                    .collect();
+                Change::ServiceHealth(ServiceHealthChange {
+                    upsert,
+                    remove: vec![],
+                })
             }
             TopicKind::Node => {
-                let node = all.iter().filter_map(|i| i.node.as_ref()).find(|n| n.name.eq_ignore_ascii_case(key));
-                Change::Node(NodeChange { node: node.cloned() })
+                let node = all
+                    .iter()
+                    .filter_map(|i| i.node.as_ref())
+                    .find(|n| n.name.eq_ignore_ascii_case(key));
+                Change::Node(NodeChange {
+                    node: node.cloned(),
+                })
             }
-            _ => Change::Names(NamesChange { upsert: all.into_iter().map(name).collect(), remove: vec![] }),
+            _ => Change::Names(NamesChange {
+                upsert: all.into_iter().map(name).collect(),
+                remove: vec![],
+            }),
         }
     }
 }
@@ -128,7 +175,10 @@ impl ViewsService for Fake {
     type SubscribeStream = Events;
 
     /// Sends the whole topic as a snapshot after each change.
-    async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Events>, Status> {
+    async fn subscribe(
+        &self,
+        request: Request<SubscribeRequest>,
+    ) -> Result<Response<Events>, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         let dc = meta.datacenter.unwrap_or_else(|| "dc1".into());
         self.streams.fetch_add(1, Ordering::SeqCst);
@@ -139,19 +189,37 @@ impl ViewsService for Fake {
 
         let (reason, copy_age, removed) = {
             let world = self.world.lock().unwrap();
-            (world.refuse.get(&dc).copied(), world.last_known, world.removed)
+            (
+                world.refuse.get(&dc).copied(),
+                world.last_known,
+                world.removed,
+            )
         };
         let request = request.into_inner();
         if let Some(reason) = reason {
-            let refused = if removed { rejection::removed() } else { reason.status("refused by the test") };
-            let copy_age = copy_age.filter(|age| meta.last_known.is_some_and(|max_age| *age <= max_age));
-            let Some(age) = copy_age else { return Err(refused) };
+            let refused = if removed {
+                rejection::removed()
+            } else {
+                reason.status("refused by the test")
+            };
+            let copy_age =
+                copy_age.filter(|age| meta.last_known.is_some_and(|max_age| *age <= max_age));
+            let Some(age) = copy_age else {
+                return Err(refused);
+            };
             let change = Some(self.change(&dc, request.kind(), &request.key));
-            let last = ViewEvent { index: 1, reset: true, complete: true, change };
+            let last = ViewEvent {
+                index: 1,
+                reset: true,
+                complete: true,
+                change,
+            };
             let events: Events = Box::pin(futures::stream::iter([Ok(last), Err(refused)]));
             let mut answer = Response::new(events);
             let age = u64::try_from(age.as_millis()).unwrap();
-            answer.metadata_mut().insert("causeway-last-known-ms", age.into());
+            answer
+                .metadata_mut()
+                .insert("causeway-last-known-ms", age.into());
             return Ok(answer);
         }
 
@@ -188,7 +256,9 @@ impl ViewsService for Fake {
                 }
             }
         });
-        Ok(Response::new(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver))))
+        Ok(Response::new(Box::pin(
+            tokio_stream::wrappers::ReceiverStream::new(receiver),
+        )))
     }
 }
 
@@ -208,10 +278,20 @@ impl Catalog for Fake {
         Err(tonic::Status::unimplemented("only gateways ask this"))
     }
 
-    async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<Response<NodesReply>, Status> {
+    async fn list_nodes(
+        &self,
+        _: Request<ListNodesRequest>,
+    ) -> Result<Response<NodesReply>, Status> {
         let world = self.world.lock().unwrap();
-        let nodes = world.instances.get("dc1").into_iter().flat_map(|i| i.values()).filter_map(|i| i.node.clone());
-        Ok(Response::new(NodesReply { nodes: nodes.collect() }))
+        let nodes = world
+            .instances
+            .get("dc1")
+            .into_iter()
+            .flat_map(|i| i.values())
+            .filter_map(|i| i.node.clone());
+        Ok(Response::new(NodesReply {
+            nodes: nodes.collect(),
+        }))
     }
     async fn service_nodes(
         &self,
@@ -219,36 +299,65 @@ impl Catalog for Fake {
     ) -> Result<Response<ServiceNodesReply>, Status> {
         let name = request.into_inner().service;
         let world = self.world.lock().unwrap();
-        let all = world.instances.get("dc1").into_iter().flat_map(|i| i.values());
+        let all = world
+            .instances
+            .get("dc1")
+            .into_iter()
+            .flat_map(|i| i.values());
         let of = all.filter(|i| i.service.as_ref().unwrap().name == name);
-        let instances = of.map(|i| ServiceNode { node: i.node.clone(), service: i.service.clone() }).collect();
+        let instances = of
+            .map(|i| ServiceNode {
+                node: i.node.clone(),
+                service: i.service.clone(),
+            })
+            .collect();
         Ok(Response::new(ServiceNodesReply { instances }))
     }
     async fn register(&self, _: Request<RegisterRequest>) -> Result<Response<WriteReply>, Status> {
         Err(Status::unimplemented("test"))
     }
-    async fn deregister(&self, _: Request<DeregisterRequest>) -> Result<Response<WriteReply>, Status> {
+    async fn deregister(
+        &self,
+        _: Request<DeregisterRequest>,
+    ) -> Result<Response<WriteReply>, Status> {
         Err(Status::unimplemented("test"))
     }
-    async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<Response<ServicesReply>, Status> {
+    async fn list_services(
+        &self,
+        _: Request<ListServicesRequest>,
+    ) -> Result<Response<ServicesReply>, Status> {
         Err(Status::unimplemented("test"))
     }
-    async fn inventory(&self, _: Request<InventoryRequest>) -> Result<Response<InventoryReply>, Status> {
+    async fn inventory(
+        &self,
+        _: Request<InventoryRequest>,
+    ) -> Result<Response<InventoryReply>, Status> {
         Err(Status::unimplemented("test"))
     }
     async fn node_services(
         &self,
         request: Request<NodeServicesRequest>,
     ) -> Result<Response<NodeServicesReply>, Status> {
-        let dc = Meta::read(request.metadata().as_ref()).datacenter.unwrap_or_else(|| "dc1".into());
+        let dc = Meta::read(request.metadata().as_ref())
+            .datacenter
+            .unwrap_or_else(|| "dc1".into());
         let node = request.into_inner().node;
         let world = self.world.lock().unwrap();
         let all = world.instances.get(&dc).into_iter().flatten();
-        let of: Vec<&ServiceHealth> = all.filter(|((name, _), _)| *name == node).map(|(_, i)| i).collect();
+        let of: Vec<&ServiceHealth> = all
+            .filter(|((name, _), _)| *name == node)
+            .map(|(_, i)| i)
+            .collect();
         let services = of.iter().filter_map(|i| i.service.clone()).collect();
-        Ok(Response::new(NodeServicesReply { node: of.first().and_then(|i| i.node.clone()), services }))
+        Ok(Response::new(NodeServicesReply {
+            node: of.first().and_then(|i| i.node.clone()),
+            services,
+        }))
     }
-    async fn datacenters(&self, _: Request<DatacentersRequest>) -> Result<Response<DatacentersReply>, Status> {
+    async fn datacenters(
+        &self,
+        _: Request<DatacentersRequest>,
+    ) -> Result<Response<DatacentersReply>, Status> {
         Err(Status::unimplemented("test"))
     }
 }

@@ -24,7 +24,10 @@ fn turns_in(time: Duration) -> usize {
 }
 
 fn register(s: &Stage, address: &str) {
-    nodes().for_each(|node| s.fake.put("dc2", instance(&node, address, "web", "web", 80)));
+    nodes().for_each(|node| {
+        s.fake
+            .put("dc2", instance(&node, address, "web", "web", 80))
+    });
 }
 
 async fn until_all(s: &Stage, what: &str, holds: impl Fn(&LiveValue<NodeView>) -> bool) {
@@ -40,7 +43,10 @@ async fn cut_off() -> Stage {
         s.views.node(Some("dc2"), &node, soon()).await.unwrap();
     }
     s.fake.refuse("dc2", Some(Reason::Unreachable));
-    until_all(&s, "all know why", |live| live.down == Some(Reason::Unreachable)).await;
+    until_all(&s, "all know why", |live| {
+        live.down == Some(Reason::Unreachable)
+    })
+    .await;
     s
 }
 
@@ -50,7 +56,12 @@ async fn assert_paced(s: &Stage, time: Duration) {
     let began = Instant::now();
     let retries = || s.fake.streams.load(Ordering::SeqCst) - before;
     until("they retry", || retries() > turns_in(time)).await;
-    assert!(retries() <= turns_in(began.elapsed()), "{} retries in {:?}", retries(), began.elapsed());
+    assert!(
+        retries() <= turns_in(began.elapsed()),
+        "{} retries in {:?}",
+        retries(),
+        began.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -79,6 +90,11 @@ async fn only_a_newer_copy_of_the_gateways_makes_all_views_ask() {
     }
     assert_paced(&s, 2 * STALE_THRESHOLD).await;
     register(&s, "10.2.0.2");
-    let is_newer = |live: &LiveValue<NodeView>| live.value.node.iter().any(|node| node.address == "10.2.0.2");
+    let is_newer = |live: &LiveValue<NodeView>| {
+        live.value
+            .node
+            .iter()
+            .any(|node| node.address == "10.2.0.2")
+    };
     until_all(&s, "all have the newer copy", is_newer).await;
 }

@@ -12,8 +12,8 @@ use tokio::time::timeout_at;
 use super::{MAX_MESSAGE_BYTES, ViewError, Views};
 
 impl Views {
-    /// Executes a prepared query in a datacenter; `None` if there is none of that name. `agent` and `ip`: this node and the
-    /// client, for queries that sort by distance to one of them.
+    /// Executes a prepared query in a datacenter; `None` if there is none of that name. `agent` and
+    /// `ip`: this node and the client, for queries that sort by distance to one of them.
     pub async fn prepared(
         &self,
         dc: Option<&str>,
@@ -23,7 +23,10 @@ impl Views {
         deadline: Instant,
     ) -> Result<Option<ExecuteReply>, ViewError> {
         let (channel, meta) = self.local();
-        let meta = Meta { datacenter: dc.map(str::to_owned), ..meta };
+        let meta = Meta {
+            datacenter: dc.map(str::to_owned),
+            ..meta
+        };
         let mut client = QueriesClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let mut request = meta.request(ExecuteRequest {
             id_or_name: name.to_owned(),
@@ -31,7 +34,8 @@ impl Views {
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
             ..ExecuteRequest::default()
         });
-        // The server gets less time, so that its response arrives before the deadline even if it is an error.
+        // The server gets less time, so that its response arrives before the deadline even if it is
+        // an error.
         request.set_timeout(deadline.saturating_duration_since(now).mul_f64(0.9));
         match timeout_at(deadline.into(), client.execute(request)).await {
             Ok(Ok(reply)) => Ok(Some(reply.into_inner())),

@@ -1,4 +1,5 @@
-//! Reverse lookups, from address to name. They are rare, so they read the catalog instead of keeping a view.
+//! Reverse lookups, from address to name. They are rare, so they read the catalog instead of
+//! keeping a view.
 
 mod reader;
 

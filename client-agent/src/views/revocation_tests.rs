@@ -17,11 +17,25 @@ use crate::until;
 /// A token that reads all nodes and these services in these datacenters.
 fn reading(services: &[&str], datacenters: &[&str]) -> TokenState {
     let mut rules = String::from(r#"node_prefix "" { policy = "read" }"#);
-    rules.extend(services.iter().map(|name| format!(r#" service "{name}" {{ policy = "read" }}"#)));
+    rules.extend(
+        services
+            .iter()
+            .map(|name| format!(r#" service "{name}" {{ policy = "read" }}"#)),
+    );
     let datacenters = datacenters.iter().map(|name| (*name).to_owned()).collect();
-    let policies = vec![Policy { rules, datacenters, ..Policy::default() }];
-    let token = Arc::new(ResolvedToken::new(ResolveReply { policies, ..ResolveReply::default() }));
-    let permissions = Permissions { here: Arc::clone(&token), elsewhere: token };
+    let policies = vec![Policy {
+        rules,
+        datacenters,
+        ..Policy::default()
+    }];
+    let token = Arc::new(ResolvedToken::new(ResolveReply {
+        policies,
+        ..ResolveReply::default()
+    }));
+    let permissions = Permissions {
+        here: Arc::clone(&token),
+        elsewhere: token,
+    };
     TokenState::Valid(Arc::new(Authorizers::new(&permissions, "dc1").unwrap()))
 }
 
@@ -33,7 +47,12 @@ struct Agent {
 impl Agent {
     async fn start(fake: &Fake, file: &Path, token: TokenState) -> Self {
         let stop = CancellationToken::new();
-        let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
+        let views = Views::start(
+            fake.channel(),
+            "dc1".into(),
+            Limits::default(),
+            stop.clone(),
+        );
         views.set_token_state(token);
         views.save_in(file.to_owned()).await;
         Self { views, stop }
@@ -83,7 +102,11 @@ async fn a_change_of_the_token_ends_the_copies_that_it_may_no_longer_read() {
         agent.stop().await;
 
         let without_servers = Agent::start(&fake, &file, TokenState::Unchecked).await;
-        assert_eq!(without_servers.answers().await, left, "they are gone from the file");
+        assert_eq!(
+            without_servers.answers().await,
+            left,
+            "they are gone from the file"
+        );
         without_servers.stop().await;
         std::fs::remove_file(&file).unwrap();
     }

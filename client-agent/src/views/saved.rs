@@ -1,4 +1,5 @@
-//! Saves views of other datacenters on disk, so that an agent that restarts while a link is down can still answer for them.
+//! Saves views of other datacenters on disk, so that an agent that restarts while a link is down
+//! can still answer for them.
 //!
 //! Saved views are used only when a view is opened and its datacenter cannot be reached.
 
@@ -12,7 +13,8 @@ use prost::Message;
 
 use crate::acl::TokenState;
 
-/// Limits on the number and bytes of saved views. The ones that were current the longest ago are evicted.
+/// Limits on the number and bytes of saved views. The ones that were current the longest ago are
+/// evicted.
 const MAX_VIEWS: usize = 4096;
 const MAX_BYTES: usize = 64 << 20;
 /// How far the clock may be set back before ages count as unknown, in milliseconds.
@@ -28,7 +30,8 @@ struct ViewCopies {
 }
 
 impl ViewCopies {
-    /// Decodes a file. Ignores its views if they were read with another token, which may have other rights.
+    /// Decodes a file. Ignores its views if they were read with another token, which may have other
+    /// rights.
     fn decode(file: &[u8], token_digest: &[u8]) -> Result<Self, prost::DecodeError> {
         let file = SavedViews::decode(file)?;
         let mut saved = Self::default();
@@ -43,19 +46,29 @@ impl ViewCopies {
 
     fn encode(&self, token_digest: &[u8]) -> Vec<u8> {
         let views = self.views.values().cloned().collect();
-        SavedViews { token_digest: token_digest.to_vec(), views }.encode_to_vec()
+        SavedViews {
+            token_digest: token_digest.to_vec(),
+            views,
+        }
+        .encode_to_vec()
     }
 
     fn insert(&mut self, view: SavedView) {
         let key = (view.kind, view.key.clone());
-        let same =
-            self.views.get(&key).is_some_and(|old| old.event == view.event && old.permissions == view.permissions);
+        let same = self
+            .views
+            .get(&key)
+            .is_some_and(|old| old.event == view.event && old.permissions == view.permissions);
         self.changed |= !same;
         self.remove(&key);
         self.bytes += view.event.len();
         self.views.insert(key, view);
         while self.views.len() > MAX_VIEWS || self.bytes > MAX_BYTES {
-            let oldest = self.views.iter().min_by_key(|(_, view)| view.heard_unix_ms).map(|(key, _)| key.clone());
+            let oldest = self
+                .views
+                .iter()
+                .min_by_key(|(_, view)| view.heard_unix_ms)
+                .map(|(key, _)| key.clone());
             let Some(oldest) = oldest else { return };
             self.remove(&oldest);
         }
@@ -82,23 +95,38 @@ impl ViewCopies {
         }
         let is_readable = |view: &SavedView| {
             let datacenter = view.key.split('/').next().unwrap_or_default();
-            token.may_read_copy(datacenter, view.permissions, || ViewEvent::decode(view.event.as_slice()).ok()?.change)
+            token.may_read_copy(datacenter, view.permissions, || {
+                ViewEvent::decode(view.event.as_slice()).ok()?.change
+            })
         };
-        let unreadable: Vec<_> =
-            self.views.iter().filter(|(_, view)| !is_readable(view)).map(|(key, _)| key.clone()).collect();
+        let unreadable: Vec<_> = self
+            .views
+            .iter()
+            .filter(|(_, view)| !is_readable(view))
+            .map(|(key, _)| key.clone())
+            .collect();
         self.changed |= !unreadable.is_empty();
         unreadable.iter().for_each(|key| self.remove(key));
     }
 
     /// The version of the permissions that allow the content of a view; 0: unknown.
     fn permissions(&self, kind: TopicKind, key: &str) -> u64 {
-        self.views.get(&(kind.into(), key.to_owned())).map_or(0, |view| view.permissions)
+        self.views
+            .get(&(kind.into(), key.to_owned()))
+            .map_or(0, |view| view.permissions)
     }
 
     /// The content of a view and its age, if that is at most `max_age`.
-    fn recall(&self, kind: TopicKind, key: &str, now_unix_ms: u64, max_age: Duration) -> Option<(ViewEvent, Duration)> {
+    fn recall(
+        &self,
+        kind: TopicKind,
+        key: &str,
+        now_unix_ms: u64,
+        max_age: Duration,
+    ) -> Option<(ViewEvent, Duration)> {
         let view = self.views.get(&(kind.into(), key.to_owned()))?;
-        // A time in the future means that the clock was set back or is not set yet: the age is unknown.
+        // A time in the future means that the clock was set back or is not set yet: the age is
+        // unknown.
         if view.heard_unix_ms > now_unix_ms.saturating_add(CLOCK_STEP_MS) {
             return None;
         }
@@ -113,7 +141,11 @@ mod tests {
     use super::*;
 
     fn view(name: &str, heard_unix_ms: u64, index: u64) -> SavedView {
-        let event = ViewEvent { index, ..ViewEvent::default() }.encode_to_vec();
+        let event = ViewEvent {
+            index,
+            ..ViewEvent::default()
+        }
+        .encode_to_vec();
         SavedView {
             kind: TopicKind::ServiceHealth.into(),
             key: format!("dc2/{name}"),
@@ -132,11 +164,19 @@ mod tests {
         let file = saved.encode(b"token");
         let read = ViewCopies::decode(&file, b"token").unwrap();
         let recall = |saved: &ViewCopies, name: &str, max_age| {
-            let found = saved.recall(TopicKind::ServiceHealth, name, 61_000, Duration::from_secs(max_age));
+            let found = saved.recall(
+                TopicKind::ServiceHealth,
+                name,
+                61_000,
+                Duration::from_secs(max_age),
+            );
             found.map(|(event, age)| (event.index, age.as_secs()))
         };
         assert_eq!(recall(&read, "dc2/web", 60), Some((7, 60)));
-        assert_eq!((recall(&read, "dc2/web", 59), recall(&read, "dc2/db", 60)), (None, None));
+        assert_eq!(
+            (recall(&read, "dc2/web", 59), recall(&read, "dc2/db", 60)),
+            (None, None)
+        );
 
         let mut early = ViewCopies::default();
         early.insert(view("web", 600_000, 7));
@@ -145,8 +185,16 @@ mod tests {
             None,
             "heard nine minutes from now: the clock is wrong, and the age unknown"
         );
-        assert!(ViewCopies::decode(&file, b"another").unwrap().views.is_empty());
-        assert!(ViewCopies::decode(&file[..file.len() - 3], b"token").is_err(), "a torn file");
+        assert!(
+            ViewCopies::decode(&file, b"another")
+                .unwrap()
+                .views
+                .is_empty()
+        );
+        assert!(
+            ViewCopies::decode(&file[..file.len() - 3], b"token").is_err(),
+            "a torn file"
+        );
     }
 
     #[test]
@@ -156,7 +204,11 @@ mod tests {
             saved.insert(view(&n.to_string(), 1_000 + n, 1));
         }
         assert_eq!(saved.views.len(), MAX_VIEWS);
-        assert!(saved.recall(TopicKind::ServiceHealth, "dc2/0", 0, Duration::MAX).is_none());
+        assert!(
+            saved
+                .recall(TopicKind::ServiceHealth, "dc2/0", 0, Duration::MAX)
+                .is_none()
+        );
         saved.changed = false;
         saved.insert(view("5", 90_000, 1));
         assert!(!saved.changed, "it is only newer");

@@ -1,5 +1,8 @@
 //! Opens the streams that keep views current, and answers lookups from their table.
-#![allow(clippy::disallowed_methods, reason = "reads the clock, draws random numbers and owns the stream tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, draws random numbers and owns the stream tasks"
+)]
 
 mod follow;
 pub(super) mod outage;
@@ -32,11 +35,14 @@ use super::expiring_cache::ExpiringCache;
 use super::reverse::{Catalog, Owners, Reverse};
 use super::saved::file::{SAVE_INTERVAL, SavedFile};
 use super::table::{LiveValue, Reader, Slot, Table, ViewVersion};
-use super::view::{Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView};
+use super::view::{
+    Content, NamesContent, NamesView, NodeContent, NodeView, ServiceContent, ServiceView,
+};
 use super::{ViewError, ViewValue};
 use crate::acl::TokenState;
 
-/// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one to three days.
+/// Default limit on the staleness of an unreachable datacenter's answers. RFC 8767 recommends one
+/// to three days.
 const DEFAULT_STALE_LIMIT: Duration = Duration::from_secs(72 * 3600);
 /// Interval of the metrics on the age of views.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
@@ -54,7 +60,10 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { views: 4096, idle: Duration::from_secs(600) }
+        Self {
+            views: 4096,
+            idle: Duration::from_secs(600),
+        }
     }
 }
 
@@ -132,14 +141,26 @@ impl std::fmt::Debug for Views {
 }
 
 impl Views {
-    /// Starts with no view. `datacenter` is the agent's own; `channel` leads to its servers. All streams end with `stop`.
-    pub fn start(channel: Channel, datacenter: String, limits: Limits, stop: CancellationToken) -> Self {
+    /// Starts with no view. `datacenter` is the agent's own; `channel` leads to its servers. All
+    /// streams end with `stop`.
+    pub fn start(
+        channel: Channel,
+        datacenter: String,
+        limits: Limits,
+        stop: CancellationToken,
+    ) -> Self {
         let views = Self::new(channel, datacenter, limits, stop, Handle::current());
         views.0.tasks.spawn(report_metrics(views.0.clone()));
         views
     }
 
-    fn new(channel: Channel, datacenter: String, limits: Limits, stop: CancellationToken, home: Handle) -> Self {
+    fn new(
+        channel: Channel,
+        datacenter: String,
+        limits: Limits,
+        stop: CancellationToken,
+        home: Handle,
+    ) -> Self {
         let max_views = limits.views;
         let started = Instant::now();
         let inner = Arc::new(Inner {
@@ -166,7 +187,9 @@ impl Views {
             home,
         });
 
-        inner.tasks.spawn_on(drop_idle_views(inner.clone()), &inner.home);
+        inner
+            .tasks
+            .spawn_on(drop_idle_views(inner.clone()), &inner.home);
         inner.tasks.close();
         Self(inner, None)
     }
@@ -177,10 +200,12 @@ impl Views {
         Self(self.0.clone(), Some(trace))
     }
 
-    /// Reads with this ACL token from now on. Drops every view, since another token may have other rights.
+    /// Reads with this ACL token from now on. Drops every view, since another token may have other
+    /// rights.
     pub fn set_token(&self, token: Option<String>) {
         let token = token.map(Arc::new);
-        // Before its version changes, so that views with the new version are read with the new token.
+        // Before its version changes, so that views with the new version are read with the new
+        // token.
         if self.0.token.swap(token.clone()) != token {
             self.0.token_replaced.notify_one();
         }
@@ -190,17 +215,22 @@ impl Views {
         self.0.names.drop_where(|_| true);
     }
 
-    /// Saves views of other datacenters in this file, and serves its content while those are unreachable. Call it once, after
-    /// [`Views::set_token`].
+    /// Saves views of other datacenters in this file, and serves its content while those are
+    /// unreachable. Call it once, after [`Views::set_token`].
     pub async fn save_in(&self, path: PathBuf) {
         let inner = self.0.clone();
-        let open = move || inner.saved.open(path, inner.token.load().as_deref().map(String::as_str));
+        let open = move || {
+            inner
+                .saved
+                .open(path, inner.token.load().as_deref().map(String::as_str))
+        };
         // Fails only when the runtime shuts down.
         let _ = tokio::task::spawn_blocking(open).await;
         self.0.tasks.spawn(save(self.0.clone()));
     }
 
-    /// Sets how stale answers of an unreachable datacenter may be (`federation.stale_if_unreachable`).
+    /// Sets how stale answers of an unreachable datacenter may be
+    /// (`federation.stale_if_unreachable`).
     pub fn set_stale_limit(&self, limit: Duration) {
         self.0.stale_limit.store(millis(limit), Ordering::Relaxed);
     }
@@ -239,7 +269,8 @@ impl Views {
         }
     }
 
-    /// Looks a service up in memory. A service that does not exist has no instances. `dc` and `name` are in lower case.
+    /// Looks a service up in memory. A service that does not exist has no instances. `dc` and
+    /// `name` are in lower case.
     pub fn cached_service(&self, dc: &str, name: &str) -> Lookup<ServiceView> {
         let inner = &*self.0;
         let key = key(dc, name);
@@ -252,7 +283,8 @@ impl Views {
         let names = inner.names.get(&self::key(dc, "")).and_then(|s| s.live());
         if let Some(names) = names.filter(|n| n.up) {
             names.view_version.touch(now);
-            // A list older than this agent's last write to the service cannot prove that it does not exist.
+            // A list older than this agent's last write to the service cannot prove that it does
+            // not exist.
             if names.value.find(name).is_none() && names.index >= inner.written(&key) {
                 return Lookup::Warm(absent_service(&names));
             }
@@ -261,7 +293,9 @@ impl Views {
         {
             return Lookup::Warm(inner.absent(index));
         }
-        inner.failure(now, dc, &key).map_or(Lookup::Cold, Lookup::Failed)
+        inner
+            .failure(now, dc, &key)
+            .map_or(Lookup::Cold, Lookup::Failed)
     }
 
     /// Looks a node up in memory. `dc` and `name` are in lower case.
@@ -276,11 +310,13 @@ impl Views {
         if let Some(index) = inner.absences.lock().get(now, &format!("node {key}")) {
             return Lookup::Warm(inner.absent(index));
         }
-        inner.failure(now, dc, &format!("node {key}")).map_or(Lookup::Cold, Lookup::Failed)
+        inner
+            .failure(now, dc, &format!("node {key}"))
+            .map_or(Lookup::Cold, Lookup::Failed)
     }
 
-    /// A service from its view; waits for the first snapshot. `dc`: `None` for the agent's own. No instances: the service does
-    /// not exist, or lost its last one.
+    /// A service from its view; waits for the first snapshot. `dc`: `None` for the agent's own. No
+    /// instances: the service does not exist, or lost its last one.
     pub async fn service(
         &self,
         dc: Option<&str>,
@@ -291,9 +327,14 @@ impl Views {
         Ok(live.with_age(Instant::now()))
     }
 
-    /// Waits until the open view of a service meets the condition. Returns early if there is no view, or its stream is down or silent.
-    /// `dc` and `name` are in lower case.
-    pub async fn wait_for_service(&self, dc: &str, name: &str, condition: impl Fn(&LiveValue<ServiceView>) -> bool) {
+    /// Waits until the open view of a service meets the condition. Returns early if there is no
+    /// view, or its stream is down or silent. `dc` and `name` are in lower case.
+    pub async fn wait_for_service(
+        &self,
+        dc: &str,
+        name: &str,
+        condition: impl Fn(&LiveValue<ServiceView>) -> bool,
+    ) {
         if let Some(slot) = self.0.services.get(&key(dc, name)) {
             slot.wait_until(condition).await;
         }
@@ -311,7 +352,11 @@ impl Views {
     }
 
     /// The names of all services of a datacenter; waits for the first snapshot.
-    pub async fn service_names(&self, dc: Option<&str>, deadline: Instant) -> Result<ViewValue<NamesView>, ViewError> {
+    pub async fn service_names(
+        &self,
+        dc: Option<&str>,
+        deadline: Instant,
+    ) -> Result<ViewValue<NamesView>, ViewError> {
         let dc = self.dc(dc);
         let now = Instant::now();
         let slot_key = key(&dc, "");
@@ -321,7 +366,9 @@ impl Views {
                 if let Some(error) = self.0.failure(now, &dc, &format!("names {slot_key}")) {
                     return Err(error);
                 }
-                let slot = self.open::<NamesContent>(&dc, "", "").ok_or(ViewError::Stopped)?;
+                let slot = self
+                    .open::<NamesContent>(&dc, "", "")
+                    .ok_or(ViewError::Stopped)?;
                 with_deadline(deadline, slot.ready()).await?
             }
         };
@@ -350,16 +397,26 @@ impl Views {
     }
 
     /// The first lookup of a name opens its view and the list of all names at the same time.
-    async fn first_service(&self, dc: &str, name: &str) -> Result<LiveValue<ServiceView>, ViewError> {
-        let names = self.open::<NamesContent>(dc, "", "").ok_or(ViewError::Stopped)?;
+    async fn first_service(
+        &self,
+        dc: &str,
+        name: &str,
+    ) -> Result<LiveValue<ServiceView>, ViewError> {
+        let names = self
+            .open::<NamesContent>(dc, "", "")
+            .ok_or(ViewError::Stopped)?;
         let spelled = names.live().and_then(|n| n.value.find(name).cloned());
         let requested_spelling = spelled.as_deref().unwrap_or(name);
-        let service = self.open::<ServiceContent>(dc, name, requested_spelling).ok_or(ViewError::Stopped)?;
+        let service = self
+            .open::<ServiceContent>(dc, name, requested_spelling)
+            .ok_or(ViewError::Stopped)?;
         let known = tokio::select! {
-            // The names first: once they are known, a concurrent lookup may already have closed the service's stream.
+            // The names first: once they are known, a concurrent lookup may already have closed the
+            // service's stream.
             biased;
             names = names.ready() => match names {
-                // The list may be older than this agent's last write. The service's own stream is not.
+                // The list may be older than this agent's last write. The service's own stream is
+                // not.
                 Ok(names) if names.value.find(name).is_none() && self.0.written(&key(dc, name)) > names.index => {
                     return service.ready().await;
                 }
@@ -369,13 +426,15 @@ impl Views {
             service = service.ready() => match service {
                 Ok(live) if !live.value.instances.is_empty() || spelled.is_some() => return Ok(live),
                 Ok(live) => {
-                    // No service in this spelling. The list of names knows whether there is another one.
+                    // No service in this spelling. The list of names knows whether there is another
+                    // one.
                     match names.ready().await {
                         Ok(names) if names.value.find(name).is_some_and(|n| **n != *requested_spelling) => names,
                         _ => return Ok(live),
                     }
                 }
-                // A concurrent lookup may have received the names in between, and closed the stream because of them.
+                // A concurrent lookup may have received the names in between, and closed the stream
+                // because of them.
                 Err(error) => match names.live() {
                     Some(names) => names,
                     None => return Err(error),
@@ -386,7 +445,8 @@ impl Views {
         match known.value.find(name) {
             None => {
                 let slot_key = key(dc, name);
-                // A stale list cannot prove that the name does not exist: it may be new, so ask the servers.
+                // A stale list cannot prove that the name does not exist: it may be new, so ask the
+                // servers.
                 if known.age(Instant::now()).is_some() {
                     return match timeout(STALE_NAMES_TIMEOUT, service.ready()).await {
                         Ok(Ok(live)) => Ok(live),
@@ -403,7 +463,9 @@ impl Views {
             Some(spelling) if **spelling != *requested_spelling => {
                 self.0.services.remove(&key(dc, name), &service);
                 service.cancel.cancel();
-                let service = self.open::<ServiceContent>(dc, name, spelling).ok_or(ViewError::Stopped)?;
+                let service = self
+                    .open::<ServiceContent>(dc, name, spelling)
+                    .ok_or(ViewError::Stopped)?;
                 service.ready().await
             }
             Some(_) => service.ready().await,
@@ -411,29 +473,54 @@ impl Views {
     }
 
     /// [`Views::node`], with the version of the view.
-    pub async fn live_node(&self, dc: &str, name: &str, deadline: Instant) -> Result<LiveValue<NodeView>, ViewError> {
+    pub async fn live_node(
+        &self,
+        dc: &str,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<LiveValue<NodeView>, ViewError> {
         let lower = name.to_lowercase();
         match self.cached_node(dc, &lower) {
             Lookup::Warm(live) => return Ok(live),
             Lookup::Failed(error) => return Err(error),
             Lookup::Cold => {}
         }
-        let slot = self.open::<NodeContent>(dc, &lower, name).ok_or(ViewError::Stopped)?;
+        let slot = self
+            .open::<NodeContent>(dc, &lower, name)
+            .ok_or(ViewError::Stopped)?;
         with_deadline(deadline, slot.ready()).await
     }
 
-    /// Nodes or services with this address in the agent's own datacenter. The catalog is read for it and cached for a few
-    /// seconds.
+    /// Nodes or services with this address in the agent's own datacenter. The catalog is read for
+    /// it and cached for a few seconds.
     pub async fn reverse_lookup(&self, ip: IpAddr, deadline: Instant) -> Result<Owners, ViewError> {
         let (channel, meta) = self.local();
-        let catalog = Catalog { channel, meta, datacenter: self.datacenter() };
-        with_deadline(deadline, self.0.reverse.reverse_lookup(ip, &catalog, self.service_names(None, deadline))).await
+        let catalog = Catalog {
+            channel,
+            meta,
+            datacenter: self.datacenter(),
+        };
+        with_deadline(
+            deadline,
+            self.0
+                .reverse
+                .reverse_lookup(ip, &catalog, self.service_names(None, deadline)),
+        )
+        .await
     }
 
     /// Channel and metadata for calls to the agent's own datacenter.
     pub(super) fn local(&self) -> (Channel, Meta) {
         let token = self.0.token.load().as_deref().cloned();
-        (self.0.channel.clone(), Meta { token, consistency: Consistency::Stale, trace: self.1, ..Meta::default() })
+        (
+            self.0.channel.clone(),
+            Meta {
+                token,
+                consistency: Consistency::Stale,
+                trace: self.1,
+                ..Meta::default()
+            },
+        )
     }
 
     fn dc(&self, dc: Option<&str>) -> String {
@@ -448,12 +535,26 @@ impl Views {
         let now = Instant::now();
         let key = key(dc, name);
         let suspended = || boot_clock::now().saturating_duration_since(Instant::now());
-        let new = || Slot::new(inner.started, suspended, inner.stop.child_token(), inner.saved.token_version());
+        let new = || {
+            Slot::new(
+                inner.started,
+                suspended,
+                inner.stop.child_token(),
+                inner.saved.token_version(),
+            )
+        };
         let (slot, new) = C::table(inner).get_or_new(&key, new)?;
         slot.view_version.touch(now);
         if new {
-            let subject = Subject { dc: dc.to_owned(), key, spelled: spelled.to_owned() };
-            inner.tasks.spawn_on(run_view::<C>(inner.clone(), subject, slot.clone(), self.1), &inner.home);
+            let subject = Subject {
+                dc: dc.to_owned(),
+                key,
+                spelled: spelled.to_owned(),
+            };
+            inner.tasks.spawn_on(
+                run_view::<C>(inner.clone(), subject, slot.clone(), self.1),
+                &inner.home,
+            );
         }
         Some(slot)
     }
@@ -464,7 +565,10 @@ impl Inner {
     fn check_age<T>(&self, now: Instant, dc: &str, live: LiveValue<T>) -> Lookup<T> {
         match live.age(now) {
             Some(age) if dc != self.datacenter && age > self.stale_limit() => {
-                Lookup::Failed(ViewError::TooOld { dc: dc.to_owned(), age })
+                Lookup::Failed(ViewError::TooOld {
+                    dc: dc.to_owned(),
+                    age,
+                })
             }
             _ => Lookup::Warm(live),
         }
@@ -524,8 +628,13 @@ fn fact_key<C: Content>(key: &str) -> String {
     }
 }
 
-async fn with_deadline<T>(deadline: Instant, work: impl Future<Output = Result<T, ViewError>>) -> Result<T, ViewError> {
-    timeout_at(deadline.into(), work).await.unwrap_or(Err(ViewError::Deadline))
+async fn with_deadline<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, ViewError>>,
+) -> Result<T, ViewError> {
+    timeout_at(deadline.into(), work)
+        .await
+        .unwrap_or(Err(ViewError::Deadline))
 }
 
 /// Drops idle views.
@@ -539,34 +648,45 @@ async fn drop_idle_views(inner: Arc<Inner>) {
         let second = inner.started.elapsed().as_secs();
         let idle = inner.limits.idle.as_secs();
         let unused = |touched: u32| u64::from(touched) + idle < second;
-        // Views of unreachable datacenters cannot be fetched again, so they stay for as long as they may be served, idle or not.
+        // Views of unreachable datacenters cannot be fetched again, so they stay for as long as
+        // they may be served, idle or not.
         let now = Instant::now();
         let limit = inner.stale_limit();
-        inner
-            .services
-            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
-        inner
-            .nodes
-            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
-        inner
-            .names
-            .drop_where(|s| unused(s.view_version.touched.load(Ordering::Relaxed)) && !is_served_stale(s, now, limit));
+        inner.services.drop_where(|s| {
+            unused(s.view_version.touched.load(Ordering::Relaxed))
+                && !is_served_stale(s, now, limit)
+        });
+        inner.nodes.drop_where(|s| {
+            unused(s.view_version.touched.load(Ordering::Relaxed))
+                && !is_served_stale(s, now, limit)
+        });
+        inner.names.drop_where(|s| {
+            unused(s.view_version.touched.load(Ordering::Relaxed))
+                && !is_served_stale(s, now, limit)
+        });
     }
 }
 
 fn is_served_stale<T>(slot: &Slot<T>, now: Instant, limit: Duration) -> bool {
-    slot.live().and_then(|live| live.age(now)).is_some_and(|age| age <= limit)
+    slot.live()
+        .and_then(|live| live.age(now))
+        .is_some_and(|age| age <= limit)
 }
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Saves the views of other datacenters periodically, when the permissions of the token change, and once more at shutdown.
+/// Saves the views of other datacenters periodically, when the permissions of the token change, and
+/// once more at shutdown.
 async fn save(inner: Arc<Inner>) {
     let mut token_state = inner.token_state.subscribe();
     loop {
-        let goes_on = inner.stop.run_until_cancelled(timeout(SAVE_INTERVAL, token_state.changed())).await.is_some();
+        let goes_on = inner
+            .stop
+            .run_until_cancelled(timeout(SAVE_INTERVAL, token_state.changed()))
+            .await
+            .is_some();
         let token = token_state.borrow_and_update().clone();
         let inner = inner.clone();
         let write = move || {
@@ -596,26 +716,48 @@ fn save_copies<C: Topic>(inner: &Inner) {
 
 /// Copies a view to the saved ones if it belongs to another datacenter. `reader`: that of its slot.
 fn save_copy<C: Topic>(inner: &Inner, key: &str, live: &LiveValue<C::Value>, reader: Reader) {
-    if key.split_once('/').is_some_and(|(dc, _)| dc != inner.datacenter) {
+    if key
+        .split_once('/')
+        .is_some_and(|(dc, _)| dc != inner.datacenter)
+    {
         let age = live.age(Instant::now()).unwrap_or_default();
-        inner.saved.insert(C::KIND, key, live.index, age, C::to_snapshot(&live.value), reader);
+        inner.saved.insert(
+            C::KIND,
+            key,
+            live.index,
+            age,
+            C::to_snapshot(&live.value),
+            reader,
+        );
     }
 }
 
 /// Reports the number of views and the age of the oldest one, for each datacenter.
 async fn report_metrics(inner: Arc<Inner>) {
-    let job = jobs::job("views", "keeps live copies of services; queue: how many there are", inner.limits.views as u64);
+    let job = jobs::job(
+        "views",
+        "keeps live copies of services; queue: how many there are",
+        inner.limits.views as u64,
+    );
     let _turn = job.begin();
     let mut by_datacenter: BTreeMap<String, (u32, Duration)> = BTreeMap::new();
-    while inner.stop.run_until_cancelled(sleep(METRICS_INTERVAL)).await.is_some() {
+    while inner
+        .stop
+        .run_until_cancelled(sleep(METRICS_INTERVAL))
+        .await
+        .is_some()
+    {
         let now = Instant::now();
-        by_datacenter.values_mut().for_each(|seen| *seen = (0, Duration::ZERO));
+        by_datacenter
+            .values_mut()
+            .for_each(|seen| *seen = (0, Duration::ZERO));
         count_views(&inner.services, now, &mut by_datacenter);
         count_views(&inner.nodes, now, &mut by_datacenter);
         count_views(&inner.names, now, &mut by_datacenter);
         for (dc, (views, oldest)) in &by_datacenter {
             metrics::gauge!("causeway_views", "datacenter" => dc.clone()).set(f64::from(*views));
-            metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone()).set(oldest.as_secs_f64());
+            metrics::gauge!("causeway_views_oldest_age_seconds", "datacenter" => dc.clone())
+                .set(oldest.as_secs_f64());
         }
         job.set_queue_len(by_datacenter.values().map(|seen| u64::from(seen.0)).sum());
         job.record_success(now);
@@ -625,7 +767,9 @@ async fn report_metrics(inner: Arc<Inner>) {
 /// Counts only views with content, so that made-up datacenters get no metrics.
 fn count_views<T>(table: &Table<T>, now: Instant, into: &mut BTreeMap<String, (u32, Duration)>) {
     table.for_each(|key, slot| {
-        let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else { return };
+        let (Some(live), Some((dc, _))) = (slot.live(), key.split_once('/')) else {
+            return;
+        };
         let age = live.age(now).unwrap_or_default();
         match into.get_mut(dc) {
             Some((views, oldest)) => (*views, *oldest) = (*views + 1, age.max(*oldest)),

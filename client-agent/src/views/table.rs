@@ -1,8 +1,8 @@
 //! Table of views: where the task of each view publishes its state, and where lookups read it.
 //!
 //! A [`Table`] maps the key `datacenter/name` to a [`Slot`]. It starts no tasks and reads no clock;
-//! [`super::subscriptions`] does both. A lookup takes the read lock of one shard to find its slot, and
-//! then reads an immutable state, which the view's task replaces as a whole.
+//! [`super::subscriptions`] does both. A lookup takes the read lock of one shard to find its slot,
+//! and then reads an immutable state, which the view's task replaces as a whole.
 //!
 //! # States of a slot
 //!
@@ -15,10 +15,11 @@
 //! # Versions
 //!
 //! Caches of encoded responses keep a [`ViewVersion`] with the number that it had, and so notice a
-//! change by reading an atomic. The writer stores the state and then increases the version; the reader
-//! takes the version and then the state. So content is at least as new as its version, and a race can
-//! only invalidate a response too early. Heartbeats publish nothing. They only store their time, from
-//! which a reader sees by itself that a stream is silent, even before the task's timer has run.
+//! change by reading an atomic. The writer stores the state and then increases the version; the
+//! reader takes the version and then the state. So content is at least as new as its version, and a
+//! race can only invalidate a response too early. Heartbeats publish nothing. They only store their
+//! time, from which a reader sees by itself that a stream is silent, even before the task's timer
+//! has run.
 //!
 //! # Invariants
 //!
@@ -28,8 +29,8 @@
 //! - No shard exceeds its share of the capacity. A full shard evicts its least recently used view.
 //! - A slot that is `Ready` has content.
 //!
-//! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it never
-//! takes away a newer view with the same key.
+//! Evicting or dropping a slot cancels its task. That task removes only its own slot, so that it
+//! never takes away a newer view with the same key.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -50,15 +51,18 @@ const SHARD_COUNT: usize = 16;
 /// A time that never comes, so that a view without a stream is never silent.
 const NO_STREAM: u64 = u64::MAX;
 
-/// Version of a view. Caches compare it, without a lock, to see whether a response made from the view is still current.
+/// Version of a view. Caches compare it, without a lock, to see whether a response made from the
+/// view is still current.
 #[derive(Debug)]
 pub struct ViewVersion {
     pub(super) version: AtomicU64,
     pub(super) touched: AtomicU32,
-    /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]: it has none.
+    /// When the view's stream last sent something, in milliseconds since `started`; [`NO_STREAM`]:
+    /// it has none.
     last_event_ms: AtomicU64,
     started: Instant,
-    /// How far the clock by which the stream dates the content is ahead of the readers', since it counts suspensions of the machine.
+    /// How far the clock by which the stream dates the content is ahead of the readers', since it
+    /// counts suspensions of the machine.
     suspended: fn() -> Duration,
 }
 
@@ -75,7 +79,8 @@ impl ViewVersion {
         }
     }
 
-    /// A reader's time by the clock of the stream, which is ahead of the reader's own after a suspension.
+    /// A reader's time by the clock of the stream, which is ahead of the reader's own after a
+    /// suspension.
     fn stream_time(&self, now: Instant) -> Instant {
         now + (self.suspended)()
     }
@@ -86,15 +91,18 @@ impl ViewVersion {
 
     /// Records that the stream sent something.
     pub fn record_event(&self, now: Instant) {
-        self.last_event_ms.store(self.millis(now), Ordering::Release);
+        self.last_event_ms
+            .store(self.millis(now), Ordering::Release);
     }
 
-    /// How long the stream has been silent, if that is too long for its content to count as current. After a pause of the process, readers
-    /// may run before the stream's own timer.
+    /// How long the stream has been silent, if that is too long for its content to count as
+    /// current. After a pause of the process, readers may run before the stream's own timer.
     pub fn silence(&self, now: Instant) -> Option<Duration> {
         let now = self.stream_time(now);
-        let silence =
-            Duration::from_millis(self.millis(now).saturating_sub(self.last_event_ms.load(Ordering::Acquire)));
+        let silence = Duration::from_millis(
+            self.millis(now)
+                .saturating_sub(self.last_event_ms.load(Ordering::Acquire)),
+        );
         (silence >= STALE_THRESHOLD).then_some(silence)
     }
 
@@ -111,12 +119,14 @@ impl ViewVersion {
     /// Time since the last use, to the second.
     pub(crate) fn idle_time(&self, now: Instant) -> Duration {
         let touched = Duration::from_secs(self.touched.load(Ordering::Relaxed).into());
-        now.saturating_duration_since(self.started).saturating_sub(touched)
+        now.saturating_duration_since(self.started)
+            .saturating_sub(touched)
     }
 
     /// Marks the view as used, which keeps it from being dropped as idle.
     pub fn touch(&self, now: Instant) {
-        let second = u32::try_from(now.saturating_duration_since(self.started).as_secs()).unwrap_or(u32::MAX);
+        let second = u32::try_from(now.saturating_duration_since(self.started).as_secs())
+            .unwrap_or(u32::MAX);
         if self.touched.load(Ordering::Relaxed) != second {
             self.touched.store(second, Ordering::Relaxed);
         }
@@ -134,7 +144,8 @@ pub struct LiveValue<T> {
     pub up: bool,
     /// Whether the stream is up but silent.
     pub behind: bool,
-    /// When the stream last confirmed the content, by its own clock; updated only while it is down or silent.
+    /// When the stream last confirmed the content, by its own clock; updated only while it is down
+    /// or silent.
     pub(super) confirmed_at: Option<Instant>,
     /// Why the stream is down.
     pub down: Option<Reason>,
@@ -150,13 +161,21 @@ impl<T> LiveValue<T> {
         if self.up && !self.behind {
             return self.view_version.silence(now);
         }
-        Some(view::age(self.view_version.stream_time(now), self.confirmed_at))
+        Some(view::age(
+            self.view_version.stream_time(now),
+            self.confirmed_at,
+        ))
     }
 
     /// The value with its age.
     pub fn with_age(self, now: Instant) -> ViewValue<T> {
         let age = self.age(now);
-        ViewValue { value: self.value, index: self.index, age, down: self.down.filter(|_| age.is_some()) }
+        ViewValue {
+            value: self.value,
+            index: self.index,
+            age,
+            down: self.down.filter(|_| age.is_some()),
+        }
     }
 }
 
@@ -196,7 +215,10 @@ impl<T> Slot<T> {
         token_version: u64,
     ) -> Self {
         Self {
-            view_version: Arc::new(ViewVersion { suspended, ..ViewVersion::new(started) }),
+            view_version: Arc::new(ViewVersion {
+                suspended,
+                ..ViewVersion::new(started)
+            }),
             state: ArcSwap::from_pointee(State {
                 value: None,
                 index: 0,
@@ -213,7 +235,10 @@ impl<T> Slot<T> {
     }
 
     pub(super) fn reader(&self) -> Reader {
-        Reader { token_version: self.token_version, permissions: self.permissions.load(Ordering::Acquire) }
+        Reader {
+            token_version: self.token_version,
+            permissions: self.permissions.load(Ordering::Acquire),
+        }
     }
 
     /// Records that this version of the token's permissions allows the content.
@@ -224,10 +249,26 @@ impl<T> Slot<T> {
     pub(super) fn live(&self) -> Option<LiveValue<T>> {
         let version = self.view_version.version();
         let state = self.state.load();
-        let State { index, up, behind, confirmed_at, down, .. } = **state;
+        let State {
+            index,
+            up,
+            behind,
+            confirmed_at,
+            down,
+            ..
+        } = **state;
         let value = state.value.clone()?;
         let view_version = self.view_version.clone();
-        Some(LiveValue { value, index, up, behind, confirmed_at, down, view_version, version })
+        Some(LiveValue {
+            value,
+            index,
+            up,
+            behind,
+            confirmed_at,
+            down,
+            view_version,
+            version,
+        })
     }
 
     pub(super) fn publish(&self, state: State<T>) {
@@ -253,7 +294,9 @@ impl<T> Slot<T> {
                 return;
             }
             // Read after `borrow_and_update`, so that no change is missed.
-            if self.live().is_some_and(|live| !live.up || live.behind || condition(&live))
+            if self
+                .live()
+                .is_some_and(|live| !live.up || live.behind || condition(&live))
                 || progress.changed().await.is_err()
             {
                 return;
@@ -289,26 +332,38 @@ pub(super) struct Table<T> {
 impl<T> Table<T> {
     pub(super) fn new(capacity: usize) -> Self {
         let shards = (0..SHARD_COUNT).map(|_| RwLock::default()).collect();
-        Self { shards, hasher: RandomState::new(), capacity: capacity.div_ceil(SHARD_COUNT).max(1) }
+        Self {
+            shards,
+            hasher: RandomState::new(),
+            capacity: capacity.div_ceil(SHARD_COUNT).max(1),
+        }
     }
 
     fn shard(&self, key: &str) -> Option<&Shard<T>> {
-        self.shards.get(usize::try_from(self.hasher.hash_one(key)).unwrap_or(0) % SHARD_COUNT)
+        self.shards
+            .get(usize::try_from(self.hasher.hash_one(key)).unwrap_or(0) % SHARD_COUNT)
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Arc<Slot<T>>> {
         self.shard(key)?.read().get(key).cloned()
     }
 
-    /// The slot of a key, created if missing. `true`: it is new, and the caller has to start its stream.
-    pub(super) fn get_or_new(&self, key: &str, new: impl FnOnce() -> Slot<T>) -> Option<(Arc<Slot<T>>, bool)> {
+    /// The slot of a key, created if missing. `true`: it is new, and the caller has to start its
+    /// stream.
+    pub(super) fn get_or_new(
+        &self,
+        key: &str,
+        new: impl FnOnce() -> Slot<T>,
+    ) -> Option<(Arc<Slot<T>>, bool)> {
         let mut shard = self.shard(key)?.write();
         if let Some(slot) = shard.get(key) {
             return Some((slot.clone(), false));
         }
         if shard.len() >= self.capacity
-            && let Some(oldest) =
-                shard.iter().min_by_key(|(_, s)| s.view_version.touched.load(Ordering::Relaxed)).map(|(k, _)| k.clone())
+            && let Some(oldest) = shard
+                .iter()
+                .min_by_key(|(_, s)| s.view_version.touched.load(Ordering::Relaxed))
+                .map(|(k, _)| k.clone())
             && let Some(slot) = shard.remove(&oldest)
         {
             slot.cancel.cancel();
@@ -322,7 +377,10 @@ impl<T> Table<T> {
     pub(super) fn remove(&self, key: &str, slot: &Arc<Slot<T>>) {
         let Some(shard) = self.shard(key) else { return };
         let mut shard = shard.write();
-        if shard.get(key).is_some_and(|current| Arc::ptr_eq(current, slot)) {
+        if shard
+            .get(key)
+            .is_some_and(|current| Arc::ptr_eq(current, slot))
+        {
             shard.remove(key);
         }
     }
@@ -357,12 +415,23 @@ impl<T> Table<T> {
     fn check_invariants(&self) {
         for shard in &self.shards {
             let slots = shard.read();
-            assert!(slots.len() <= self.capacity, "a shard holds {} views, more than {}", slots.len(), self.capacity);
+            assert!(
+                slots.len() <= self.capacity,
+                "a shard holds {} views, more than {}",
+                slots.len(),
+                self.capacity
+            );
 
             for (key, slot) in slots.iter() {
-                assert!(self.shard(key).is_some_and(|own| std::ptr::eq(own, shard)), "{key} is in the wrong shard");
+                assert!(
+                    self.shard(key).is_some_and(|own| std::ptr::eq(own, shard)),
+                    "{key} is in the wrong shard"
+                );
                 let is_ready = matches!(*slot.progress.borrow(), Progress::Ready);
-                assert!(!is_ready || slot.live().is_some(), "{key} is ready without content");
+                assert!(
+                    !is_ready || slot.live().is_some(),
+                    "{key} is ready without content"
+                );
             }
         }
     }
@@ -409,8 +478,14 @@ mod tests {
         let start = *START;
         let at = |seconds| start + Duration::from_secs(seconds);
         let slot = Slot::new(start, || Duration::ZERO, CancellationToken::new(), 0);
-        let view =
-            |up| State { value: Some(Arc::new(1)), index: 1, up, behind: false, confirmed_at: Some(at(1)), down: None };
+        let view = |up| State {
+            value: Some(Arc::new(1)),
+            index: 1,
+            up,
+            behind: false,
+            confirmed_at: Some(at(1)),
+            down: None,
+        };
         slot.view_version.record_event(at(1));
         slot.publish(view(true));
         // Later events change nothing, so they are not published.
@@ -430,7 +505,8 @@ mod tests {
             ..ProptestConfig::default()
         })]
 
-        /// No task is left running for a view that lookups cannot find, and no view is left without its task.
+        /// No task is left running for a view that lookups cannot find, and no view is left without
+        /// its task.
         #[test]
         fn a_view_is_in_the_table_until_it_is_cancelled(
             steps in prop::collection::vec((0..40_usize, 0..8_u8), 0..100),

@@ -26,7 +26,12 @@ pub(super) fn stage() -> Stage {
     let stop = CancellationToken::new();
     fake.put("dc1", instance("n1", "10.0.0.1", "w1", "web", 80));
     fake.put("dc2", instance("n2", "10.2.0.1", "w1", "Web", 80));
-    let views = Views::start(fake.channel(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(
+        fake.channel(),
+        "dc1".into(),
+        Limits::default(),
+        stop.clone(),
+    );
     Stage { fake, views, stop }
 }
 
@@ -41,29 +46,70 @@ async fn first_lookup_then_warm_then_changes() {
     let fresh = s.views.service(None, "web", soon()).await.unwrap();
     assert_eq!((fresh.value.instances.len(), fresh.age), (1, None));
     assert!(s.views.peek_service("dc1", "web").is_some());
-    s.fake.put("dc1", instance("n3", "10.0.0.3", "w1", "web", 81));
-    until("the change arrives", || s.views.peek_service("dc1", "web").is_some_and(|v| v.instances.len() == 2)).await;
+    s.fake
+        .put("dc1", instance("n3", "10.0.0.3", "w1", "web", 81));
+    until("the change arrives", || {
+        s.views
+            .peek_service("dc1", "web")
+            .is_some_and(|v| v.instances.len() == 2)
+    })
+    .await;
     s.fake.remove("dc1", "n1", "w1");
-    until("the removal arrives", || s.views.peek_service("dc1", "web").is_some_and(|v| v.instances.len() == 1)).await;
+    until("the removal arrives", || {
+        s.views
+            .peek_service("dc1", "web")
+            .is_some_and(|v| v.instances.len() == 1)
+    })
+    .await;
 }
 
-/// After [`Views::wait_for_writes`] returns, views include this agent's writes, whatever they held before.
+/// After [`Views::wait_for_writes`] returns, views include this agent's writes, whatever they held
+/// before.
 #[tokio::test]
 async fn views_show_what_was_written_here() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
-    assert!(s.views.service(None, "new", soon()).await.unwrap().value.instances.is_empty());
+    assert!(
+        s.views
+            .service(None, "new", soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .is_empty()
+    );
     for (round, name) in ["web", "new", "web", "new"].into_iter().enumerate() {
-        let before = s.views.service(None, name, soon()).await.unwrap().value.instances.len();
-        s.fake.put("dc1", instance(&format!("n-{round}"), "10.0.0.9", "x", name, 80));
+        let before = s
+            .views
+            .service(None, name, soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .len();
+        s.fake.put(
+            "dc1",
+            instance(&format!("n-{round}"), "10.0.0.9", "x", name, 80),
+        );
         s.views.record_write(name, *s.fake.version.borrow());
         s.views.wait_for_writes([name]).await;
-        let after = s.views.service(None, name, soon()).await.unwrap().value.instances.len();
+        let after = s
+            .views
+            .service(None, name, soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .len();
         assert_eq!(after, before + 1, "round {round}");
     }
     // A stream that is down is not waited for.
     s.fake.refuse("dc1", Some(Reason::Unreachable));
-    until("the stream is down", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
+    until(
+        "the stream is down",
+        || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up),
+    )
+    .await;
     s.views.record_write("web", u64::MAX);
     s.views.wait_for_writes(["web"]).await;
 }
@@ -85,15 +131,32 @@ async fn names_that_do_not_exist_cost_no_streams() {
     s.views.service_names(None, soon()).await.unwrap();
     let before = s.fake.streams.load(Ordering::SeqCst);
     for i in 0..500 {
-        let fresh = s.views.service(None, &format!("nope{i}"), soon()).await.unwrap();
+        let fresh = s
+            .views
+            .service(None, &format!("nope{i}"), soon())
+            .await
+            .unwrap();
         assert!(fresh.value.instances.is_empty());
     }
     assert_eq!(s.fake.streams.load(Ordering::SeqCst), before);
     until("only the names are kept", || s.views.len() == 1).await;
     // A name that comes into being is found.
-    s.fake.put("dc1", instance("n1", "10.0.0.1", "x", "nope7", 1));
-    until("the name arrives", || matches!(s.views.cached_service("dc1", "nope7"), Lookup::Cold)).await;
-    assert_eq!(s.views.service(None, "nope7", soon()).await.unwrap().value.instances.len(), 1);
+    s.fake
+        .put("dc1", instance("n1", "10.0.0.1", "x", "nope7", 1));
+    until("the name arrives", || {
+        matches!(s.views.cached_service("dc1", "nope7"), Lookup::Cold)
+    })
+    .await;
+    assert_eq!(
+        s.views
+            .service(None, "nope7", soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
@@ -101,10 +164,29 @@ async fn nodes_and_their_absence() {
     let s = stage();
     let fresh = s.views.node(None, "N1", soon()).await.unwrap();
     assert_eq!(fresh.value.node.as_ref().unwrap().address, "10.0.0.1");
-    assert!(s.views.node(None, "nope", soon()).await.unwrap().value.node.is_none());
+    assert!(
+        s.views
+            .node(None, "nope", soon())
+            .await
+            .unwrap()
+            .value
+            .node
+            .is_none()
+    );
     let before = s.fake.streams.load(Ordering::SeqCst);
-    until("the absence is remembered", || matches!(s.views.cached_node("dc1", "nope"), Lookup::Warm(_))).await;
-    assert!(s.views.node(None, "nope", soon()).await.unwrap().value.node.is_none());
+    until("the absence is remembered", || {
+        matches!(s.views.cached_node("dc1", "nope"), Lookup::Warm(_))
+    })
+    .await;
+    assert!(
+        s.views
+            .node(None, "nope", soon())
+            .await
+            .unwrap()
+            .value
+            .node
+            .is_none()
+    );
     assert_eq!(s.fake.streams.load(Ordering::SeqCst), before);
     until("no stream stays", || s.views.len() == 1).await;
 }
@@ -114,23 +196,49 @@ async fn a_broken_stream_leaves_the_old_content_and_comes_back() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
     s.fake.refuse("dc1", Some(Reason::Unreachable));
-    until("the stream is down", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up)).await;
+    until(
+        "the stream is down",
+        || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if !l.up),
+    )
+    .await;
     let fresh = s.views.service(None, "web", soon()).await.unwrap();
     assert_eq!(fresh.value.instances.len(), 1);
     assert!(fresh.age.is_some_and(|a| a < TEST_TIMEOUT));
     s.fake.refuse("dc1", None);
-    until("the stream is up again", || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if l.up)).await;
+    until(
+        "the stream is up again",
+        || matches!(s.views.cached_service("dc1", "web"), Lookup::Warm(l) if l.up),
+    )
+    .await;
 }
 
 /// Names of a removed datacenter disappear at once, unlike those of an unreachable one.
 #[tokio::test]
 async fn names_of_a_removed_datacenter_are_gone() {
     let s = stage();
-    assert_eq!(s.views.service(Some("dc2"), "Web", soon()).await.unwrap().value.instances.len(), 1);
+    assert_eq!(
+        s.views
+            .service(Some("dc2"), "Web", soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .len(),
+        1
+    );
     s.fake.world.lock().unwrap().removed = true;
     s.fake.refuse("dc2", Some(Reason::NoPath));
-    until("its names are gone", || s.views.peek_service("dc2", "web").is_none()).await;
-    assert_eq!(s.views.service(Some("dc2"), "Web", soon()).await.unwrap_err(), ViewError::NoPath("dc2".into()));
+    until("its names are gone", || {
+        s.views.peek_service("dc2", "web").is_none()
+    })
+    .await;
+    assert_eq!(
+        s.views
+            .service(Some("dc2"), "Web", soon())
+            .await
+            .unwrap_err(),
+        ViewError::NoPath("dc2".into())
+    );
 }
 
 #[tokio::test]
@@ -143,15 +251,31 @@ async fn failures_are_told_apart_and_remembered() {
     ] {
         s.fake.refuse("dc9", Some(reason));
         tokio::time::sleep(Duration::from_millis(260)).await;
-        assert_eq!(s.views.service(Some("dc9"), "web", soon()).await.unwrap_err(), want);
+        assert_eq!(
+            s.views
+                .service(Some("dc9"), "web", soon())
+                .await
+                .unwrap_err(),
+            want
+        );
         let before = s.fake.streams.load(Ordering::SeqCst);
         let started = Instant::now();
         for _ in 0..200 {
-            assert_eq!(s.views.service(Some("dc9"), "web", soon()).await.unwrap_err(), want);
+            assert_eq!(
+                s.views
+                    .service(Some("dc9"), "web", soon())
+                    .await
+                    .unwrap_err(),
+                want
+            );
         }
         let more = s.fake.streams.load(Ordering::SeqCst) - before;
-        let max_streams = 2 * (1 + usize::try_from(started.elapsed().as_millis()).unwrap() / 250) + 2;
-        assert!(more <= max_streams, "{more} streams for a flood of 200 questions");
+        let max_streams =
+            2 * (1 + usize::try_from(started.elapsed().as_millis()).unwrap() / 250) + 2;
+        assert!(
+            more <= max_streams,
+            "{more} streams for a flood of 200 questions"
+        );
     }
 }
 
@@ -169,8 +293,14 @@ async fn a_token_taken_away_closes_the_view() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
     s.fake.refuse("dc1", Some(Reason::Denied));
-    until("nothing is shown", || s.views.peek_service("dc1", "web").is_none()).await;
-    assert_eq!(s.views.service(None, "web", soon()).await.unwrap_err(), ViewError::Denied);
+    until("nothing is shown", || {
+        s.views.peek_service("dc1", "web").is_none()
+    })
+    .await;
+    assert_eq!(
+        s.views.service(None, "web", soon()).await.unwrap_err(),
+        ViewError::Denied
+    );
 }
 
 #[tokio::test]
@@ -178,17 +308,34 @@ async fn views_are_bounded_and_dropped_when_idle() {
     let fake = Fake::new();
     let stop = CancellationToken::new();
     for i in 0..60 {
-        fake.put("dc1", instance("n1", "10.0.0.1", &format!("s{i}"), &format!("s{i}"), 1));
+        fake.put(
+            "dc1",
+            instance("n1", "10.0.0.1", &format!("s{i}"), &format!("s{i}"), 1),
+        );
     }
-    let limits = Limits { views: 16, idle: Duration::from_secs(1) };
+    let limits = Limits {
+        views: 16,
+        idle: Duration::from_secs(1),
+    };
     let views = Views::start(fake.channel(), "dc1".into(), limits, stop.clone());
     for i in 0..60 {
-        assert_eq!(views.service(None, &format!("s{i}"), soon()).await.unwrap().value.instances.len(), 1);
+        assert_eq!(
+            views
+                .service(None, &format!("s{i}"), soon())
+                .await
+                .unwrap()
+                .value
+                .instances
+                .len(),
+            1
+        );
         assert!(views.len() <= 17);
     }
     until("idle views are dropped", || views.is_empty()).await;
     stop.cancel();
-    tokio::time::timeout(TEST_TIMEOUT, views.stopped()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, views.stopped())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -196,7 +343,9 @@ async fn everything_ends_with_the_stop_token() {
     let s = stage();
     s.views.service(None, "web", soon()).await.unwrap();
     s.stop.cancel();
-    tokio::time::timeout(TEST_TIMEOUT, s.views.stopped()).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, s.views.stopped())
+        .await
+        .unwrap();
     assert!(s.views.service(None, "other", soon()).await.is_err());
 }
 
@@ -206,9 +355,29 @@ async fn addresses_back_to_names() {
     let mut own = instance("n1", "10.0.0.1", "w2", "web", 81);
     own.service.as_mut().unwrap().address = "10.1.0.2".into();
     s.fake.put("dc1", own);
-    assert_eq!(s.views.reverse_lookup([10, 0, 0, 1].into(), soon()).await.unwrap().nodes[0], "n1");
-    assert_eq!(s.views.reverse_lookup([10, 1, 0, 2].into(), soon()).await.unwrap().services, ["web"]);
-    assert!(s.views.reverse_lookup([10, 9, 9, 9].into(), soon()).await.unwrap().is_empty());
+    assert_eq!(
+        s.views
+            .reverse_lookup([10, 0, 0, 1].into(), soon())
+            .await
+            .unwrap()
+            .nodes[0],
+        "n1"
+    );
+    assert_eq!(
+        s.views
+            .reverse_lookup([10, 1, 0, 2].into(), soon())
+            .await
+            .unwrap()
+            .services,
+        ["web"]
+    );
+    assert!(
+        s.views
+            .reverse_lookup([10, 9, 9, 9].into(), soon())
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }
 
 /// Concurrent first lookups of one name get the same answer and share its two streams.
@@ -220,7 +389,12 @@ async fn a_crowd_at_a_cold_name() {
             let mut crowd = tokio::task::JoinSet::new();
             for _ in 0..40 {
                 let views = s.views.clone();
-                crowd.spawn(async move { views.service(None, name, soon()).await.map(|f| f.value.instances.len()) });
+                crowd.spawn(async move {
+                    views
+                        .service(None, name, soon())
+                        .await
+                        .map(|f| f.value.instances.len())
+                });
             }
             while let Some(got) = crowd.join_next().await {
                 assert_eq!(got.unwrap(), Ok(instances), "{name}");
@@ -237,16 +411,30 @@ async fn a_crowd_at_a_cold_name() {
 async fn names_that_other_agents_knew_are_known() {
     let s = stage();
     let age = Duration::from_secs(5);
-    s.fake.put("dc2", instance("n4", "10.2.0.4", "d1", "db", 81));
+    s.fake
+        .put("dc2", instance("n4", "10.2.0.4", "d1", "db", 81));
     s.fake.world.lock().unwrap().last_known = Some(age);
     s.fake.refuse("dc2", Some(Reason::Unreachable));
     let old = s.views.service(Some("dc2"), "db", soon()).await.unwrap();
-    assert!(old.value.instances.len() == 1 && old.age.is_some_and(|reported| reported >= age), "{:?}", old.age);
-    until("the reason", || matches!(s.views.cached_service("dc2", "db"), Lookup::Warm(live) if live.down.is_some()))
-        .await;
-    s.fake.put("dc2", instance("n3", "10.2.0.3", "d1", "db", 80));
+    assert!(
+        old.value.instances.len() == 1 && old.age.is_some_and(|reported| reported >= age),
+        "{:?}",
+        old.age
+    );
+    until(
+        "the reason",
+        || matches!(s.views.cached_service("dc2", "db"), Lookup::Warm(live) if live.down.is_some()),
+    )
+    .await;
+    s.fake
+        .put("dc2", instance("n3", "10.2.0.3", "d1", "db", 80));
     s.fake.refuse("dc2", None);
-    until("the change", || s.views.peek_service("dc2", "db").is_some_and(|v| v.instances.len() == 2)).await;
+    until("the change", || {
+        s.views
+            .peek_service("dc2", "db")
+            .is_some_and(|v| v.instances.len() == 2)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -255,30 +443,61 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_knows_its_names() 
     let file = dir.path().join("views");
     let s = stage();
     s.views.save_in(file.clone()).await;
-    assert_eq!(s.views.service(Some("dc2"), "web", soon()).await.unwrap().value.instances.len(), 1);
+    assert_eq!(
+        s.views
+            .service(Some("dc2"), "web", soon())
+            .await
+            .unwrap()
+            .value
+            .instances
+            .len(),
+        1
+    );
     s.stop.cancel();
     s.views.stopped().await;
 
     s.fake.refuse("dc2", Some(Reason::Unreachable));
     s.fake.refuse("dc3", Some(Reason::Unreachable));
     let stop = CancellationToken::new();
-    let views = Views::start(s.fake.channel(), "dc1".into(), Limits::default(), stop.clone());
+    let views = Views::start(
+        s.fake.channel(),
+        "dc1".into(),
+        Limits::default(),
+        stop.clone(),
+    );
     views.save_in(file.clone()).await;
     let old = views.service(Some("dc2"), "web", soon()).await.unwrap();
-    assert_eq!((old.value.instances.len(), old.down), (1, Some(Reason::Unreachable)));
+    assert_eq!(
+        (old.value.instances.len(), old.down),
+        (1, Some(Reason::Unreachable))
+    );
     assert!(old.age.is_some(), "its age is told");
-    assert!(views.service(Some("dc3"), "web", soon()).await.is_err(), "of that nothing is known");
+    assert!(
+        views.service(Some("dc3"), "web", soon()).await.is_err(),
+        "of that nothing is known"
+    );
 
     // Current content replaces the saved one as soon as the datacenter is reachable.
-    s.fake.put("dc2", instance("n3", "10.2.0.3", "w1", "Web", 80));
+    s.fake
+        .put("dc2", instance("n3", "10.2.0.3", "w1", "Web", 80));
     s.fake.refuse("dc2", None);
-    until("the change", || views.peek_service("dc2", "web").is_some_and(|v| v.instances.len() == 2)).await;
+    until("the change", || {
+        views
+            .peek_service("dc2", "web")
+            .is_some_and(|v| v.instances.len() == 2)
+    })
+    .await;
     stop.cancel();
     views.stopped().await;
 
     // Another token may have other rights.
     s.fake.refuse("dc2", Some(Reason::Unreachable));
-    let views = Views::start(s.fake.channel(), "dc1".into(), Limits::default(), CancellationToken::new());
+    let views = Views::start(
+        s.fake.channel(),
+        "dc1".into(),
+        Limits::default(),
+        CancellationToken::new(),
+    );
     views.set_token(Some("another".into()));
     views.save_in(file.clone()).await;
     assert!(views.service(Some("dc2"), "web", soon()).await.is_err());
@@ -294,14 +513,20 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         let before = SavedFile::default();
         before.open(file.clone(), None);
         let upsert = vec![instance("saved", "10.2.0.9", "w1", "Web", 80)];
-        let content = Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() });
+        let content = Change::ServiceHealth(ServiceHealthChange {
+            upsert,
+            remove: Vec::new(),
+        });
         before.insert(
             TopicKind::ServiceHealth,
             "dc2/web",
             7,
             minutes(60),
             content,
-            Reader { token_version: before.token_version(), permissions: 0 },
+            Reader {
+                token_version: before.token_version(),
+                permissions: 0,
+            },
         );
         before.write(Instant::now(), true);
 
@@ -310,9 +535,18 @@ async fn an_agent_that_restarts_while_a_datacenter_is_cut_off_takes_the_newer_co
         s.fake.world.lock().unwrap().last_known = Some(gateways);
         s.fake.refuse("dc2", Some(Reason::Unreachable));
         let old = s.views.service(Some("dc2"), "web", soon()).await.unwrap();
-        let nodes: Vec<_> = old.value.instances.iter().map(|i| i.node.as_ref().unwrap().name.as_str()).collect();
+        let nodes: Vec<_> = old
+            .value
+            .instances
+            .iter()
+            .map(|i| i.node.as_ref().unwrap().name.as_str())
+            .collect();
         assert_eq!(nodes, [node], "{gateways:?}");
-        assert!(old.age.is_some_and(|age| age >= gateways.min(minutes(60))), "{:?}", old.age);
+        assert!(
+            old.age.is_some_and(|age| age >= gateways.min(minutes(60))),
+            "{:?}",
+            old.age
+        );
         s.stop.cancel();
         s.views.stopped().await;
     }

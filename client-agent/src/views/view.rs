@@ -21,10 +21,10 @@
 //! | behind | a delta or heartbeat, unless the server lags | current |
 //! | current, behind | [`Machine::broken`] | down |
 //!
-//! A machine starts empty, or down if it is [restored](Machine::restored) from a file. A snapshot may
-//! span several events. It is assembled beside the content, which stays in use until the snapshot is
-//! complete, and it is discarded if the stream breaks before that. An old snapshot which says that the
-//! subject does not exist is ignored, since the subject may exist by now.
+//! A machine starts empty, or down if it is [restored](Machine::restored) from a file. A snapshot
+//! may span several events. It is assembled beside the content, which stays in use until the
+//! snapshot is complete, and it is discarded if the stream breaks before that. An old snapshot
+//! which says that the subject does not exist is ignored, since the subject may exist by now.
 //!
 //! A server that lags behind its leader says so in its response and its heartbeats. The content is
 //! then as old as that server's data, and deltas change it without making it younger.
@@ -33,17 +33,19 @@
 //!
 //! [`Machine::check_invariants`] asserts them.
 //!
-//! - Only a stream that has delivered a complete snapshot is up, and then it has no reason to be down.
+//! - Only a stream that has delivered a complete snapshot is up, and then it has no reason to be
+//!   down.
 //! - Only a stream that is up can be behind.
-//! - Current content has a time of confirmation; without content there is no such time, and no absence.
+//! - Current content has a time of confirmation; without content there is no such time, and no
+//!   absence.
 //! - A partial snapshot belongs to an open stream.
 //!
 //! # Timeouts
 //!
 //! Servers send a heartbeat at least once a second. After [`STALE_THRESHOLD`] (2 s) one has been
-//! missed, so the content no longer counts as current. After [`STREAM_TIMEOUT`] (4 s) the stream counts
-//! as broken. The machine checks the latter for every event as well, because a process that was paused
-//! reads old events before its timers run.
+//! missed, so the content no longer counts as current. After [`STREAM_TIMEOUT`] (4 s) the stream
+//! counts as broken. The machine checks the latter for every event as well, because a process that
+//! was paused reads old events before its timers run.
 //!
 //! # Failures
 //!
@@ -59,11 +61,14 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{NamesChange, NodeChange, ServiceHealthChange, TopicKind, ViewEvent};
 
-/// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a second.
+/// A stream that is silent for this long counts as broken. Servers send a heartbeat at least once a
+/// second.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(4);
-/// A stream that is silent for this long is not broken yet, but its content no longer counts as current.
+/// A stream that is silent for this long is not broken yet, but its content no longer counts as
+/// current.
 pub const STALE_THRESHOLD: Duration = Duration::from_secs(2);
-/// Heartbeats of a server without a leader all imply the same time of last contact, give or take their time in flight.
+/// Heartbeats of a server without a leader all imply the same time of last contact, give or take
+/// their time in flight.
 const HEARTBEAT_TRANSIT_TOLERANCE: Duration = Duration::from_millis(500);
 /// A server that does not know the age of its data sends a larger value.
 const UNKNOWN_AGE_THRESHOLD: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -135,20 +140,32 @@ impl Content for ServiceContent {
     const KIND: TopicKind = TopicKind::ServiceHealth;
 
     fn apply(&mut self, change: Change) -> bool {
-        let Change::ServiceHealth(change) = change else { return false };
+        let Change::ServiceHealth(change) = change else {
+            return false;
+        };
         for gone in change.remove {
             self.0.remove(&(gone.node, gone.service_id));
         }
         for instance in change.upsert {
-            let node = instance.node.as_ref().map(|n| n.name.clone()).unwrap_or_default();
-            let id = instance.service.as_ref().map(|s| s.id.clone()).unwrap_or_default();
+            let node = instance
+                .node
+                .as_ref()
+                .map(|n| n.name.clone())
+                .unwrap_or_default();
+            let id = instance
+                .service
+                .as_ref()
+                .map(|s| s.id.clone())
+                .unwrap_or_default();
             self.0.insert((node, id), Arc::new(instance));
         }
         true
     }
 
     fn value(&self) -> ServiceView {
-        ServiceView { instances: self.0.values().cloned().collect() }
+        ServiceView {
+            instances: self.0.values().cloned().collect(),
+        }
     }
 
     fn is_absent(&self) -> bool {
@@ -156,8 +173,15 @@ impl Content for ServiceContent {
     }
 
     fn to_snapshot(value: &ServiceView) -> Change {
-        let upsert = value.instances.iter().map(|instance| ServiceHealth::clone(instance)).collect();
-        Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() })
+        let upsert = value
+            .instances
+            .iter()
+            .map(|instance| ServiceHealth::clone(instance))
+            .collect();
+        Change::ServiceHealth(ServiceHealthChange {
+            upsert,
+            remove: Vec::new(),
+        })
     }
 }
 
@@ -170,13 +194,17 @@ impl Content for NodeContent {
     const KIND: TopicKind = TopicKind::Node;
 
     fn apply(&mut self, change: Change) -> bool {
-        let Change::Node(change) = change else { return false };
+        let Change::Node(change) = change else {
+            return false;
+        };
         self.0 = change.node.map(Arc::new);
         true
     }
 
     fn value(&self) -> NodeView {
-        NodeView { node: self.0.clone() }
+        NodeView {
+            node: self.0.clone(),
+        }
     }
 
     fn is_absent(&self) -> bool {
@@ -184,7 +212,9 @@ impl Content for NodeContent {
     }
 
     fn to_snapshot(value: &NodeView) -> Change {
-        Change::Node(NodeChange { node: value.node.as_deref().cloned() })
+        Change::Node(NodeChange {
+            node: value.node.as_deref().cloned(),
+        })
     }
 }
 
@@ -197,10 +227,16 @@ impl Content for NamesContent {
     const KIND: TopicKind = TopicKind::ServiceNames;
 
     fn apply(&mut self, change: Change) -> bool {
-        let Change::Names(change) = change else { return false };
+        let Change::Names(change) = change else {
+            return false;
+        };
         for gone in change.remove {
             let lower = gone.to_lowercase();
-            if self.0.get(lower.as_str()).is_some_and(|registered| **registered == *gone) {
+            if self
+                .0
+                .get(lower.as_str())
+                .is_some_and(|registered| **registered == *gone)
+            {
                 self.0.remove(lower.as_str());
             }
         }
@@ -211,7 +247,9 @@ impl Content for NamesContent {
     }
 
     fn value(&self) -> NamesView {
-        NamesView { by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect() }
+        NamesView {
+            by_lower: self.0.iter().map(|(k, v)| (k.clone(), v.clone())).collect(),
+        }
     }
 
     fn is_absent(&self) -> bool {
@@ -219,14 +257,18 @@ impl Content for NamesContent {
     }
 
     fn to_snapshot(value: &NamesView) -> Change {
-        Change::Names(NamesChange { upsert: value.iter().map(|name| name.to_string()).collect(), remove: Vec::new() })
+        Change::Names(NamesChange {
+            upsert: value.iter().map(|name| name.to_string()).collect(),
+            remove: Vec::new(),
+        })
     }
 }
 
 /// Why an event cannot be used. The stream must be opened again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// It was read [`STREAM_TIMEOUT`] after the previous one. A process that was paused reads such events before its timers run.
+    /// It was read [`STREAM_TIMEOUT`] after the previous one. A process that was paused reads such
+    /// events before its timers run.
     #[error("the stream fell silent")]
     Late,
     /// A change of another topic.
@@ -266,8 +308,22 @@ pub struct State<T> {
 
 impl<T> Clone for State<T> {
     fn clone(&self) -> Self {
-        let Self { index, up, behind, confirmed_at: heard, down, .. } = *self;
-        Self { value: self.value.clone(), index, up, behind, confirmed_at: heard, down }
+        let Self {
+            index,
+            up,
+            behind,
+            confirmed_at: heard,
+            down,
+            ..
+        } = *self;
+        Self {
+            value: self.value.clone(),
+            index,
+            up,
+            behind,
+            confirmed_at: heard,
+            down,
+        }
     }
 }
 
@@ -299,15 +355,20 @@ pub struct Machine<C> {
     snapshot_age: Duration,
     /// When the stream was opened or last sent an event.
     last_event: Option<Instant>,
-    /// While the server of the stream says that it lags behind its leader: the time as of which its data is complete.
+    /// While the server of the stream says that it lags behind its leader: the time as of which its
+    /// data is complete.
     lags_since: Option<Instant>,
 }
 
-/// The time as of which the data of a server is complete, if it reported a staleness of `contact` at `now` and that is too much to count as
-/// current. `unknown`: in its place, if the server cannot tell.
+/// The time as of which the data of a server is complete, if it reported a staleness of `contact`
+/// at `now` and that is too much to count as current. `unknown`: in its place, if the server cannot
+/// tell.
 fn lags_since(now: Instant, contact: Duration, unknown: Instant) -> Option<Instant> {
-    (contact > STALE_THRESHOLD)
-        .then(|| now.checked_sub(contact).filter(|_| contact < UNKNOWN_AGE_THRESHOLD).unwrap_or(unknown))
+    (contact > STALE_THRESHOLD).then(|| {
+        now.checked_sub(contact)
+            .filter(|_| contact < UNKNOWN_AGE_THRESHOLD)
+            .unwrap_or(unknown)
+    })
 }
 
 /// Whether to publish a new state.
@@ -340,7 +401,10 @@ impl<C: Content> Machine<C> {
     /// A view with saved content, which was last confirmed at `confirmed_at`.
     pub fn restored(event: ViewEvent, confirmed_at: Instant) -> Self {
         let mut content = C::default();
-        let whole = event.change.is_some_and(|change| content.apply(change)).then_some(content);
+        let whole = event
+            .change
+            .is_some_and(|change| content.apply(change))
+            .then_some(content);
         Self {
             index: event.index,
             confirmed_at: whole.is_some().then_some(confirmed_at),
@@ -349,7 +413,8 @@ impl<C: Content> Machine<C> {
         }
     }
 
-    /// A stream was opened. It starts with a snapshot of this age, from a server that reported a staleness of `contact` then.
+    /// A stream was opened. It starts with a snapshot of this age, from a server that reported a
+    /// staleness of `contact` then.
     pub fn opened(&mut self, now: Instant, age: Duration, contact: Duration) {
         let then = now.checked_sub(age).unwrap_or(now);
         self.snapshot_age = age;
@@ -359,8 +424,12 @@ impl<C: Content> Machine<C> {
 
     /// Handles one event of the stream.
     pub fn handle(&mut self, now: Instant, event: ViewEvent) -> Result<Effect, Violation> {
-        // The event may have arrived at any time since the previous one, so it does not prove that the content is current.
-        if self.last_event.is_some_and(|last| now.saturating_duration_since(last) >= STREAM_TIMEOUT) {
+        // The event may have arrived at any time since the previous one, so it does not prove that
+        // the content is current.
+        if self
+            .last_event
+            .is_some_and(|last| now.saturating_duration_since(last) >= STREAM_TIMEOUT)
+        {
             return Err(Violation::Late);
         }
         self.last_event = Some(now);
@@ -411,29 +480,47 @@ impl<C: Content> Machine<C> {
         }
 
         self.index = self.index.max(event.index);
-        // A server that catches up sends changes of long ago. Only a heartbeat says that it is current again.
+        // A server that catches up sends changes of long ago. Only a heartbeat says that it is
+        // current again.
         if let Some(then) = self.lags_since {
             let age_changed = self.mark_lagging(then);
-            return Ok(if changed || age_changed { Effect::Publish } else { Effect::Quiet });
+            return Ok(if changed || age_changed {
+                Effect::Publish
+            } else {
+                Effect::Quiet
+            });
         }
 
-        // Only complete content gets here: a partial snapshot does not confirm what is served meanwhile.
+        // Only complete content gets here: a partial snapshot does not confirm what is served
+        // meanwhile.
         self.confirmed_at = Some(now);
         let was_behind = std::mem::take(&mut self.behind);
-        Ok(if changed || was_behind { Effect::Publish } else { Effect::Quiet })
+        Ok(if changed || was_behind {
+            Effect::Publish
+        } else {
+            Effect::Quiet
+        })
     }
 
     /// The stream was silent for [`STALE_THRESHOLD`].
     pub fn silent(&mut self) -> Effect {
         let was_current = self.up && !self.behind;
         self.behind |= self.up;
-        if was_current { Effect::Publish } else { Effect::Quiet }
+        if was_current {
+            Effect::Publish
+        } else {
+            Effect::Quiet
+        }
     }
 
-    /// The content is complete only as of this time, like the data of its server. Returns whether that changes its age for readers.
+    /// The content is complete only as of this time, like the data of its server. Returns whether
+    /// that changes its age for readers.
     fn mark_lagging(&mut self, then: Instant) -> bool {
         let is_known = self.confirmed_at.is_some_and(|confirmed_at| {
-            confirmed_at.max(then).duration_since(confirmed_at.min(then)) < HEARTBEAT_TRANSIT_TOLERANCE
+            confirmed_at
+                .max(then)
+                .duration_since(confirmed_at.min(then))
+                < HEARTBEAT_TRANSIT_TOLERANCE
         });
         if self.behind && is_known {
             return false;
@@ -450,10 +537,15 @@ impl<C: Content> Machine<C> {
         let was_up = std::mem::take(&mut self.up);
         self.behind = false;
         let before = self.down.replace(reason);
-        if was_up || (self.has_content() && before != Some(reason)) { Effect::Publish } else { Effect::Quiet }
+        if was_up || (self.has_content() && before != Some(reason)) {
+            Effect::Publish
+        } else {
+            Effect::Quiet
+        }
     }
 
-    /// Whether the last snapshot said that the subject does not exist, so that the stream can be closed.
+    /// Whether the last snapshot said that the subject does not exist, so that the stream can be
+    /// closed.
     pub fn is_absent(&self) -> bool {
         self.is_absent
     }
@@ -463,19 +555,23 @@ impl<C: Content> Machine<C> {
         self.content.is_some()
     }
 
-    /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one stream differ by less than
-    /// [`STALE_THRESHOLD`].
+    /// Maximum age of content that may replace the current one; `None`: nothing may. Copies of one
+    /// stream differ by less than [`STALE_THRESHOLD`].
     pub fn max_replacement_age(&self, now: Instant) -> Option<Duration> {
         if !self.has_content() {
             return Some(Duration::MAX);
         }
-        now.saturating_duration_since(self.confirmed_at?).checked_sub(STALE_THRESHOLD)
+        now.saturating_duration_since(self.confirmed_at?)
+            .checked_sub(STALE_THRESHOLD)
     }
 
     /// The state to publish.
     pub fn state(&self) -> State<C::Value> {
         State {
-            value: self.content.as_ref().map(|content| Arc::new(content.value())),
+            value: self
+                .content
+                .as_ref()
+                .map(|content| Arc::new(content.value())),
             index: self.index,
             up: self.up,
             behind: self.behind,
@@ -484,27 +580,52 @@ impl<C: Content> Machine<C> {
         }
     }
 
-    /// Panics if an invariant of this module does not hold. For simulations and tests; the product never calls it.
+    /// Panics if an invariant of this module does not hold. For simulations and tests; the product
+    /// never calls it.
     pub fn check_invariants(&self) {
         if self.up {
-            assert!(self.has_content(), "the stream is up without a complete snapshot");
-            assert_eq!(self.down, None, "the stream is up, but has a reason to be down");
-            assert!(self.behind || self.confirmed_at.is_some(), "the content is current, but was never confirmed");
+            assert!(
+                self.has_content(),
+                "the stream is up without a complete snapshot"
+            );
+            assert_eq!(
+                self.down, None,
+                "the stream is up, but has a reason to be down"
+            );
+            assert!(
+                self.behind || self.confirmed_at.is_some(),
+                "the content is current, but was never confirmed"
+            );
         } else {
             assert!(!self.behind, "a stream that is down counts as behind");
         }
 
         if !self.has_content() {
-            assert_eq!(self.confirmed_at, None, "a view without content has a time of confirmation");
-            assert!(!self.is_absent, "the subject counts as absent without a snapshot");
+            assert_eq!(
+                self.confirmed_at, None,
+                "a view without content has a time of confirmation"
+            );
+            assert!(
+                !self.is_absent,
+                "the subject counts as absent without a snapshot"
+            );
         }
-        assert!(self.partial_snapshot.is_none() || self.last_event.is_some(), "a partial snapshot outlived its stream");
+        assert!(
+            self.partial_snapshot.is_none() || self.last_event.is_some(),
+            "a partial snapshot outlived its stream"
+        );
     }
 }
 
-/// Delay before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it (`jitter` in 0..=1).
+/// Delay before retry `attempt` (from 1): doubles from 50 ms to 5 s, with jitter down to half of it
+/// (`jitter` in 0..=1).
 pub fn backoff(attempt: u32, jitter: f64) -> Duration {
-    causeway_util::backoff::delay(Duration::from_millis(50), Duration::from_secs(5), attempt, jitter)
+    causeway_util::backoff::delay(
+        Duration::from_millis(50),
+        Duration::from_secs(5),
+        attempt,
+        jitter,
+    )
 }
 
 #[cfg(test)]

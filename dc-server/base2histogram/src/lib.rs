@@ -1,4 +1,5 @@
-//! The names that openraft needs in order to compile. Nothing can read its histograms, so nothing is recorded.
+//! The names that openraft needs in order to compile. Nothing can read its histograms, so nothing
+//! is recorded.
 
 use std::fmt;
 use std::marker::PhantomData;

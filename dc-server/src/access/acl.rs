@@ -1,8 +1,9 @@
 //! Access control of a server: resolves tokens and checks their permissions.
 //!
-//! [`authorize`] has the permission of each method. [`resolver`] checks it for every call that is answered here, from this process,
-//! agents, other servers and other datacenters alike. Tokens are looked up in this server's own store; a secondary datacenter
-//! asks the primary about unknown ones. While the primary is unreachable, tokens never seen before are refused (Consul 1.8.7
+//! [`authorize`] has the permission of each method. [`resolver`] checks it for every call that is
+//! answered here, from this process, agents, other servers and other datacenters alike. Tokens are
+//! looked up in this server's own store; a secondary datacenter asks the primary about unknown
+//! ones. While the primary is unreachable, tokens never seen before are refused (Consul 1.8.7
 //! accepts them), and `acl.down_policy` decides about cached ones.
 
 pub mod authorize;
@@ -21,7 +22,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use causeway_proto::access::{Authorizer, DefaultPolicy, RuleError, Secret, Tokens, compile};
-use causeway_proto::acl::{NodeIdentity, Policy, ResolveReply, ServiceIdentity, TemplatedPolicy, Token};
+use causeway_proto::acl::{
+    NodeIdentity, Policy, ResolveReply, ServiceIdentity, TemplatedPolicy, Token,
+};
 pub use credential::Credential;
 pub use resolver::Acls;
 
@@ -31,7 +34,8 @@ use crate::store::State;
 /// How cached tokens are treated while the primary datacenter is unreachable (`acl.down_policy`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DownPolicy {
-    /// They stay valid (`extend-cache`, `async-cache`, and `allow`, which does not allow unknown tokens here).
+    /// They stay valid (`extend-cache`, `async-cache`, and `allow`, which does not allow unknown
+    /// tokens here).
     Extend,
     /// They are refused once their TTL has expired.
     Deny,
@@ -73,7 +77,8 @@ pub struct Settings {
     pub proxy: Proxy,
 }
 
-/// The secret of the first token in the current configuration. Reloads update it, so that a replaced token is not created again.
+/// The secret of the first token in the current configuration. Reloads update it, so that a
+/// replaced token is not created again.
 #[derive(Clone, Debug, Default)]
 pub struct InitialManagement(Arc<ArcSwapOption<Secret>>);
 
@@ -124,7 +129,10 @@ pub struct Holdings {
 
 /// Collects the policies and identities of a token. Deleted items grant nothing.
 pub fn holdings(state: &State, token: &Token) -> Holdings {
-    let roles = token.roles.iter().filter_map(|link| state.acl_role(&link.id));
+    let roles = token
+        .roles
+        .iter()
+        .filter_map(|link| state.acl_role(&link.id));
     let mut out = Holdings {
         services: token.service_identities.clone(),
         nodes: token.node_identities.clone(),
@@ -140,22 +148,45 @@ pub fn holdings(state: &State, token: &Token) -> Holdings {
     }
     links.sort_unstable();
     links.dedup();
-    out.policies = links.into_iter().filter_map(|id| state.acl_policy(id)).cloned().collect();
-    out.policies.extend(templated.into_iter().filter_map(|of| of.policy().ok()).map(Arc::new));
+    out.policies = links
+        .into_iter()
+        .filter_map(|id| state.acl_policy(id))
+        .cloned()
+        .collect();
+    out.policies.extend(
+        templated
+            .into_iter()
+            .filter_map(|of| of.policy().ok())
+            .map(Arc::new),
+    );
     out
 }
 
 /// The token for a credential, if this store has it and it has not expired.
-pub fn find<'a>(state: &'a State, credential: Credential<'_>, now_ms: u64) -> Option<&'a Arc<Token>> {
+pub fn find<'a>(
+    state: &'a State,
+    credential: Credential<'_>,
+    now_ms: u64,
+) -> Option<&'a Arc<Token>> {
     let found = credential.find(state)?;
     (found.expiration_time_ms == 0 || found.expiration_time_ms > now_ms).then_some(found)
 }
 
 /// The identity of a token in this store.
-pub fn identify(state: &State, token: &Token, datacenter: &str, default: DefaultPolicy) -> Result<Identity, RuleError> {
+pub fn identify(
+    state: &State,
+    token: &Token,
+    datacenter: &str,
+    default: DefaultPolicy,
+) -> Result<Identity, RuleError> {
     let grants = holdings(state, token);
-    let authorizer =
-        compile(datacenter, grants.policies.iter().map(AsRef::as_ref), &grants.services, &grants.nodes, default)?;
+    let authorizer = compile(
+        datacenter,
+        grants.policies.iter().map(AsRef::as_ref),
+        &grants.services,
+        &grants.nodes,
+        default,
+    )?;
     Ok(Identity {
         accessor: token.accessor_id.clone(),
         local: token.local,
@@ -172,8 +203,18 @@ pub fn identify_remote(
     datacenter: &str,
     default: DefaultPolicy,
 ) -> Result<Identity, RuleError> {
-    let authorizer = compile(datacenter, &reply.policies, &reply.service_identities, &reply.node_identities, default)?;
-    let expires_ms = if reply.expires_in_ms == 0 { 0 } else { now_ms.saturating_add(reply.expires_in_ms) };
+    let authorizer = compile(
+        datacenter,
+        &reply.policies,
+        &reply.service_identities,
+        &reply.node_identities,
+        default,
+    )?;
+    let expires_ms = if reply.expires_in_ms == 0 {
+        0
+    } else {
+        now_ms.saturating_add(reply.expires_in_ms)
+    };
     Ok(Identity {
         accessor: reply.accessor_id.clone(),
         local: reply.local,

@@ -1,8 +1,11 @@
-//! Access control for a datacenter that runs Consul, and so has no servers that would apply tokens and `exports`.
+//! Access control for a datacenter that runs Consul, and so has no servers that would apply tokens
+//! and `exports`.
 //!
-//! Its gateway applies both with the rules of the servers. It has no copy of the tokens, and asks the primary datacenter about each.
+//! Its gateway applies both with the rules of the servers. It has no copy of the tokens, and asks
+//! the primary datacenter about each.
 //!
-//! Applies tokens and `exports` to the calls that other datacenters send to the gateway of a Consul datacenter.
+//! Applies tokens and `exports` to the calls that other datacenters send to the gateway of a Consul
+//! datacenter.
 
 mod tokens;
 
@@ -31,7 +34,8 @@ use crate::store::Store;
 
 /// Settings of a [`Bridge`].
 pub struct Settings {
-    /// The name of the Consul datacenter in the federation. Policies that are limited to other datacenters grant nothing here.
+    /// The name of the Consul datacenter in the federation. Policies that are limited to other
+    /// datacenters grant nothing here.
     pub datacenter: String,
     /// The datacenter that is asked about tokens; `None`: the calling one.
     pub primary: Option<String>,
@@ -46,7 +50,8 @@ pub struct Bridge {
     datacenter: String,
     tokens: Tokens,
     exports: Exports,
-    /// An empty store. Rules that look a node up in it hide that node, unless all services are exported.
+    /// An empty store. Rules that look a node up in it hide that node, unless all services are
+    /// exported.
     store: Arc<Store>,
 }
 
@@ -54,15 +59,23 @@ impl Bridge {
     /// Wraps the channel that answers for Consul. Calls of this process pass unchanged.
     pub fn guard(settings: Settings, exports: Exports, consul: Channel) -> Channel {
         let datacenter = settings.datacenter.clone();
-        let bridge =
-            Arc::new(Self { datacenter, tokens: Tokens::new(settings), exports, store: Arc::new(Store::new()) });
+        let bridge = Arc::new(Self {
+            datacenter,
+            tokens: Tokens::new(settings),
+            exports,
+            store: Arc::new(Store::new()),
+        });
         Channel::from_fn(move |request: Request| {
             let bridge = Arc::clone(&bridge);
             let consul = consul.clone();
             async move {
                 let meta = Meta::read(request.headers());
-                let Some(from) = meta.from.clone() else { return consul.call(request).await };
-                Ok(Box::pin(bridge.answer(&consul, request, meta, &from)).await.unwrap_or_else(Status::into_http))
+                let Some(from) = meta.from.clone() else {
+                    return consul.call(request).await;
+                };
+                Ok(Box::pin(bridge.answer(&consul, request, meta, &from))
+                    .await
+                    .unwrap_or_else(Status::into_http))
             }
         })
     }
@@ -74,7 +87,8 @@ impl Bridge {
         meta: Meta,
         from: &str,
     ) -> Result<Response, Status> {
-        let method = method::find(request.uri().path()).ok_or_else(|| Reason::Denied.status(DENIED))?;
+        let method =
+            method::find(request.uri().path()).ok_or_else(|| Reason::Denied.status(DENIED))?;
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         self.exports.count(from)?;
@@ -82,7 +96,8 @@ impl Bridge {
         loop {
             let mut changes = self.exports.watch();
             let rights: Rights = changes.borrow_and_update().rights(from, &self.datacenter);
-            let admitted = exports::authorize::authorize(method.path, &rights, &body, &self.store.state())?;
+            let admitted =
+                exports::authorize::authorize(method.path, &rights, &body, &self.store.state())?;
             let (identity, filter) = self.authorize(method.path, &meta, &admitted.body).await?;
             let sent = match filter {
                 Some(ReplyFilter::Inventory) => exports::authorize::itemized(&admitted.body)?,
@@ -90,8 +105,13 @@ impl Bridge {
             };
 
             let request = Request::from_parts(parts.clone(), Body::new(Full::new(sent)));
-            let response = consul.call(request).await.map_err(|error| Reason::Unreachable.status(error.to_string()))?;
-            if Status::from_header_map(response.headers()).is_some_and(|status| status.code() != tonic::Code::Ok) {
+            let response = consul
+                .call(request)
+                .await
+                .map_err(|error| Reason::Unreachable.status(error.to_string()))?;
+            if Status::from_header_map(response.headers())
+                .is_some_and(|status| status.code() != tonic::Code::Ok)
+            {
                 return Ok(response);
             }
             if method.kind == Kind::Stream {
@@ -100,7 +120,9 @@ impl Bridge {
                     Some(identity) => response.map(|body| self.follow(body, meta, identity)),
                     None => response,
                 };
-                return Ok(exports::enforcer::follow(response, admitted, rights, changes, store));
+                return Ok(exports::enforcer::follow(
+                    response, admitted, rights, changes, store,
+                ));
             }
 
             // A blocking query may have waited for minutes, so the permissions of now decide.
@@ -118,17 +140,31 @@ impl Bridge {
     }
 
     /// Checks the token of a call. Returns its identity, and the filter for the response.
-    async fn authorize(&self, path: &str, meta: &Meta, body: &Bytes) -> Result<(Caller, Option<ReplyFilter>), Status> {
-        let need = acl::authorize::need_of(path, body).ok_or_else(|| Reason::Denied.status(DENIED))?;
+    async fn authorize(
+        &self,
+        path: &str,
+        meta: &Meta,
+        body: &Bytes,
+    ) -> Result<(Caller, Option<ReplyFilter>), Status> {
+        let need =
+            acl::authorize::need_of(path, body).ok_or_else(|| Reason::Denied.status(DENIED))?;
         if need == Need::Open {
             return Ok((None, None));
         }
-        let Some(identity) = self.tokens.resolve(meta).await? else { return Ok((None, None)) };
+        let Some(identity) = self.tokens.resolve(meta).await? else {
+            return Ok((None, None));
+        };
         if identity.authorizer.allows_everything() {
             return Ok((Some(identity), None));
         }
 
-        let decision = acl::authorize::authorize(need, &identity.authorizer, body, &self.store.state(), false)?;
+        let decision = acl::authorize::authorize(
+            need,
+            &identity.authorizer,
+            body,
+            &self.store.state(),
+            false,
+        )?;
         match acl::authorize::refine(path, decision) {
             AccessDecision::Whole => Ok((Some(identity), None)),
             AccessDecision::Part(filter) => Ok((Some(identity), Some(filter))),
@@ -136,13 +172,19 @@ impl Bridge {
         }
     }
 
-    /// Filters a view by a token. The view ends when the token's permissions change, so that its client subscribes again.
+    /// Filters a view by a token. The view ends when the token's permissions change, so that its
+    /// client subscribes again.
     fn follow(self: Arc<Self>, body: Body, meta: Meta, identity: Arc<Identity>) -> Body {
         let was = Arc::clone(&identity);
         let changed = async move {
             loop {
                 tokio::time::sleep(CACHE_TTL).await;
-                if !self.tokens.resolve(&meta).await.is_ok_and(|now| now.is_some_and(|now| now.is(&was))) {
+                if !self
+                    .tokens
+                    .resolve(&meta)
+                    .await
+                    .is_ok_and(|now| now.is_some_and(|now| now.is(&was)))
+                {
                     return;
                 }
             }
@@ -162,15 +204,20 @@ impl Bridge {
             Ok(Frame::data(out.freeze()))
         };
 
-        let frames = BodyStream::new(body).map(filter).take_until(Box::pin(changed));
-        Body::new(StreamBody::new(futures::stream::unfold(Some(frames), |frames| async move {
-            let mut frames = frames?;
-            match frames.next().await {
-                Some(frame) => Some((frame, Some(frames))),
-                None if frames.take_result().is_some() => Some((Ok(retry_trailers()), None)),
-                None => None,
-            }
-        })))
+        let frames = BodyStream::new(body)
+            .map(filter)
+            .take_until(Box::pin(changed));
+        Body::new(StreamBody::new(futures::stream::unfold(
+            Some(frames),
+            |frames| async move {
+                let mut frames = frames?;
+                match frames.next().await {
+                    Some(frame) => Some((frame, Some(frames))),
+                    None if frames.take_result().is_some() => Some((Ok(retry_trailers()), None)),
+                    None => None,
+                }
+            },
+        )))
     }
 }
 
@@ -178,6 +225,8 @@ impl Bridge {
 fn retry_trailers() -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     // This fails only for text that is invalid in a header.
-    let _ = Reason::Draining.status("the permissions of the token changed; retry").add_header(&mut trailers);
+    let _ = Reason::Draining
+        .status("the permissions of the token changed; retry")
+        .add_header(&mut trailers);
     Frame::trailers(trailers)
 }

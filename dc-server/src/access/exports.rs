@@ -1,7 +1,7 @@
 //! Exports: what each other datacenter may call here, by service, key and method.
 //!
-//! [`policy`] has the grants, [`authorize`] applies them to each method, [`enforcer`] wraps the calls that the router answers here.
-//! Calls from this datacenter are not affected.
+//! [`policy`] has the grants, [`authorize`] applies them to each method, [`enforcer`] wraps the
+//! calls that the router answers here. Calls from this datacenter are not affected.
 
 pub mod authorize;
 #[cfg(test)]

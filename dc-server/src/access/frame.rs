@@ -30,7 +30,9 @@ pub(crate) fn body(message: &impl Message) -> Bytes {
 
 /// Takes a complete message from the front, without its prefix; `None`: more bytes are needed.
 pub(crate) fn take(buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
-    let Some(prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
+    let Some(prefix) = buffer.get(..PREFIX_BYTES) else {
+        return Ok(None);
+    };
     let mut head = prefix;
     let compressed = prefix.first() != Some(&0);
     head.advance(1);

@@ -1,9 +1,11 @@
-//! Login: exchanges a JWT (RFC 7519) of another authority for one of our tokens, by an auth method and its binding rules. Tokens
-//! of a Kubernetes cluster can be reviewed by its API instead ([`kubernetes`]).
+//! Login: exchanges a JWT (RFC 7519) of another authority for one of our tokens, by an auth method
+//! and its binding rules. Tokens of a Kubernetes cluster can be reviewed by its API instead
+//! ([`kubernetes`]).
 //!
-//! Untrusted input is validated in this order, and refused at the first error: length and form ([`jws`]), signature ([`key`]),
-//! times, issuer and audience ([`claims`]). Only then are the binding rules applied ([`bind`]). All of this is pure, with time
-//! and keys as arguments; [`remote_keys`] fetches remote keys. JWTs and their content are never logged.
+//! Untrusted input is validated in this order, and refused at the first error: length and form
+//! ([`jws`]), signature ([`key`]), times, issuer and audience ([`claims`]). Only then are the
+//! binding rules applied ([`bind`]). All of this is pure, with time and keys as arguments;
+//! [`remote_keys`] fetches remote keys. JWTs and their content are never logged.
 
 pub mod bind;
 pub mod claims;
@@ -58,7 +60,12 @@ pub enum LoginError {
 }
 
 /// Verifies a JWT's signature and claims. `now`: Unix time in seconds.
-pub fn verify(config: &Config, jws: &Jws<'_>, keys: &[Key], now: i64) -> Result<Claims, LoginError> {
+pub fn verify(
+    config: &Config,
+    jws: &Jws<'_>,
+    keys: &[Key],
+    now: i64,
+) -> Result<Claims, LoginError> {
     let payload = jws.signed_by(&config.algs, keys)?;
     let claims = claims::check(config, payload, now)?;
     Ok(claims::mapped(config, &claims)?)
@@ -70,8 +77,15 @@ fn description(meta: &BTreeMap<String, String>) -> Result<String, LoginError> {
         return Ok("token created via login".to_owned());
     }
     let text = serde_json::to_string(meta).unwrap_or_default();
-    let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
-    if text.len() > MAX_META_BYTES { Err(LoginError::Meta) } else { Ok(format!("token created via login: {text}")) }
+    let text = text
+        .replace('<', "\\u003c")
+        .replace('>', "\\u003e")
+        .replace('&', "\\u0026");
+    if text.len() > MAX_META_BYTES {
+        Err(LoginError::Meta)
+    } else {
+        Ok(format!("token created via login: {text}"))
+    }
 }
 
 /// The token that a login creates, with everything that the binding rules grant.
@@ -85,14 +99,30 @@ pub fn token(
 ) -> Result<Token, LoginError> {
     let rules = state.acl_rules_of(&method.name);
     let rules = rules.iter().map(|rule| -> &BindingRule { rule });
-    let LoginGrants { services, nodes, roles, policies, templated } = bind::bind(rules, claims, config, datacenter)?;
+    let LoginGrants {
+        services,
+        nodes,
+        roles,
+        policies,
+        templated,
+    } = bind::bind(rules, claims, config, datacenter)?;
     let links = |kind, names: &[String]| -> Vec<Link> {
         let items = names.iter().filter_map(|name| state.acl(kind, "", name).0);
-        items.map(|item| Link { id: crate::store::acl_reference(&item).id, name: String::new() }).collect()
+        items
+            .map(|item| Link {
+                id: crate::store::acl_reference(&item).id,
+                name: String::new(),
+            })
+            .collect()
     };
     let roles = links(Kind::Role, &roles);
     let policies = links(Kind::Policy, &policies);
-    if services.is_empty() && nodes.is_empty() && roles.is_empty() && policies.is_empty() && templated.is_empty() {
+    if services.is_empty()
+        && nodes.is_empty()
+        && roles.is_empty()
+        && policies.is_empty()
+        && templated.is_empty()
+    {
         return Err(LoginError::Nothing);
     }
 

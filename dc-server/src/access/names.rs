@@ -2,10 +2,14 @@
 
 /// Letters, digits, dashes and underscores, up to `max_bytes` bytes.
 pub fn is_name(name: &str, max_bytes: usize) -> bool {
-    (1..=max_bytes).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+    (1..=max_bytes).contains(&name.len())
+        && name
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
-/// The name of a policy, which may contain one `/` after its first character. The prefix `builtin/` is reserved.
+/// The name of a policy, which may contain one `/` after its first character. The prefix `builtin/`
+/// is reserved.
 pub fn is_policy_name(name: &str) -> bool {
     let is_reserved = name.to_ascii_lowercase().starts_with("builtin/");
     !is_reserved && !name.starts_with('/') && is_name(&name.replacen('/', "-", 1), 128)

@@ -1,5 +1,6 @@
-//! Certificates for agents that have none (`auto_encrypt`). Any server signs them, with an authority that the leader created and
-//! the store replicates. They only authenticate agents: see [`causeway_certs::agents`].
+//! Certificates for agents that have none (`auto_encrypt`). Any server signs them, with an
+//! authority that the leader created and the store replicates. They only authenticate agents: see
+//! [`causeway_certs::agents`].
 
 pub mod signer;
 
@@ -7,11 +8,15 @@ use std::sync::Arc;
 
 use causeway_util::rate::Rate;
 
-/// Checks whether the second argument proves, for the first, that the sender knows a gossip key. Always true without gossip encryption.
+/// Checks whether the second argument proves, for the first, that the sender knows a gossip key.
+/// Always true without gossip encryption.
 pub type ProofCheck = Arc<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
 /// Rate limit for certificates, as Consul's `csr_max_per_second`.
-const ISSUE_RATE: Rate = Rate { per_second: 50.0, burst: 50 };
+const ISSUE_RATE: Rate = Rate {
+    per_second: 50.0,
+    burst: 50,
+};
 
 #[cfg(test)]
 mod tests {
@@ -27,7 +32,17 @@ mod tests {
         let mut bucket = Bucket::new(ISSUE_RATE);
         let now = Instant::now();
         assert_eq!((0..200).filter(|_| bucket.try_acquire(now)).count(), 50);
-        assert_eq!((0..200).filter(|_| bucket.try_acquire(now + Duration::from_millis(500))).count(), 25);
-        assert_eq!((0..200).filter(|_| bucket.try_acquire(now + Duration::from_secs(60))).count(), 50);
+        assert_eq!(
+            (0..200)
+                .filter(|_| bucket.try_acquire(now + Duration::from_millis(500)))
+                .count(),
+            25
+        );
+        assert_eq!(
+            (0..200)
+                .filter(|_| bucket.try_acquire(now + Duration::from_secs(60)))
+                .count(),
+            50
+        );
     }
 }

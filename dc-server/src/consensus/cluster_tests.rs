@@ -46,7 +46,8 @@ struct Seen {
     candidates: BTreeSet<u64>,
 }
 
-/// Stands in front of a member: requests always arrive, responses on the AppendEntries stream leave when the test releases them.
+/// Stands in front of a member: requests always arrive, responses on the AppendEntries stream leave
+/// when the test releases them.
 #[derive(Clone)]
 struct Gate {
     service: Arc<RaftService>,
@@ -94,7 +95,10 @@ impl Gate {
 impl Raft for Gate {
     type AppendsStream = BoxStream<'static, Result<wire::AppendReply, Status>>;
 
-    async fn append(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendReply>, Status> {
+    async fn append(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> Result<Response<wire::AppendReply>, Status> {
         let answer = self.service.append(request).await;
         let _ = self.calls.subscribe().wait_for(|open| *open).await;
         answer
@@ -109,7 +113,11 @@ impl Raft for Gate {
             let (gate, number) = (gate.clone(), gate.messages.fetch_add(1, Ordering::SeqCst));
             async move {
                 let message = message?;
-                let entry = message.entries.last().and_then(|entry| entry.log_id.as_ref()).map(|id| id.index);
+                let entry = message
+                    .entries
+                    .last()
+                    .and_then(|entry| entry.log_id.as_ref())
+                    .map(|id| id.index);
                 let commit = message.commit.as_ref().map(|id| id.index);
                 gate.seen.send_modify(|seen| {
                     seen.entries = seen.entries.max(entry.unwrap_or_default());
@@ -123,9 +131,18 @@ impl Raft for Gate {
         Ok(Response::new(answers.buffered(8).boxed()))
     }
 
-    async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteReply>, Status> {
-        let candidate = request.get_ref().vote.as_ref().and_then(|vote| vote.leader).map(|leader| leader.node);
-        self.seen.send_modify(|seen| seen.candidates.extend(candidate));
+    async fn vote(
+        &self,
+        request: Request<wire::VoteRequest>,
+    ) -> Result<Response<wire::VoteReply>, Status> {
+        let candidate = request
+            .get_ref()
+            .vote
+            .as_ref()
+            .and_then(|vote| vote.leader)
+            .map(|leader| leader.node);
+        self.seen
+            .send_modify(|seen| seen.candidates.extend(candidate));
         self.service.vote(request).await
     }
 
@@ -136,7 +153,10 @@ impl Raft for Gate {
         self.service.snapshot(request).await
     }
 
-    async fn transfer(&self, request: Request<wire::TransferRequest>) -> Result<Response<wire::TransferReply>, Status> {
+    async fn transfer(
+        &self,
+        request: Request<wire::TransferRequest>,
+    ) -> Result<Response<wire::TransferReply>, Status> {
         self.service.transfer(request).await
     }
 }
@@ -149,12 +169,25 @@ struct Member {
 
 impl Member {
     async fn write(&self, key: &str) -> Result<Outcome, Status> {
-        let request = ApplyRequest { verb: Verb::Set.into(), key: key.into(), ..ApplyRequest::default() };
-        self.consensus.propose(&command::Command { call: None, command: Some(Command::Kv(request)) }).await
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            ..ApplyRequest::default()
+        };
+        self.consensus
+            .propose(&command::Command {
+                call: None,
+                command: Some(Command::Kv(request)),
+            })
+            .await
     }
 
     fn last_log(&self) -> u64 {
-        self.consensus.metrics().borrow_watched().last_log_index.unwrap_or_default()
+        self.consensus
+            .metrics()
+            .borrow_watched()
+            .last_log_index
+            .unwrap_or_default()
     }
 }
 
@@ -176,7 +209,10 @@ impl Lan {
             snapshot_threshold: 10_000,
             snapshot_interval: Duration::from_secs(600),
             trailing_logs: 10_000,
-            log: Options { segment_bytes: 64 << 10, memory_bytes: 1 << 20 },
+            log: Options {
+                segment_bytes: 64 << 10,
+                memory_bytes: 1 << 20,
+            },
         };
         let lan = self.clone();
         let others: Channels = Arc::new(move |to| {
@@ -184,10 +220,24 @@ impl Lan {
             channel.unwrap_or_else(|| Channel::closed(Status::unavailable("it is not there")))
         });
         let store = Arc::new(Store::new());
-        let consensus = Consensus::open(settings, store, others, Addresses::default(), Arc::new(|_| {})).await.unwrap();
+        let consensus = Consensus::open(
+            settings,
+            store,
+            others,
+            Addresses::default(),
+            Arc::new(|_| {}),
+        )
+        .await
+        .unwrap();
         let gate = Gate::new(consensus.service());
-        self.0.lock().insert(address(i), Channel::new(RaftServer::new(gate.clone())));
-        Member { consensus, gate, dir }
+        self.0
+            .lock()
+            .insert(address(i), Channel::new(RaftServer::new(gate.clone())));
+        Member {
+            consensus,
+            gate,
+            dir,
+        }
     }
 
     /// A leader and two followers that are up to date.
@@ -196,15 +246,30 @@ impl Lan {
         for i in 0..3 {
             members.push(self.open(i, TempDir::new().unwrap(), multiplier).await);
         }
-        let peer = |i: u16| Peer { node: format!("s{i}"), uuid: String::new(), address: address(i).to_string() };
-        let voters: BTreeMap<u64, Peer> = (0..3).zip(&members).map(|(i, m)| (m.consensus.id(), peer(i))).collect();
+        let peer = |i: u16| Peer {
+            node: format!("s{i}"),
+            uuid: String::new(),
+            address: address(i).to_string(),
+        };
+        let voters: BTreeMap<u64, Peer> = (0..3)
+            .zip(&members)
+            .map(|(i, m)| (m.consensus.id(), peer(i)))
+            .collect();
         members[0].consensus.initialize(voters).await.unwrap();
-        soon("a leader", async { while members[0].write("first").await.is_err() {} }).await;
+        soon("a leader", async {
+            while members[0].write("first").await.is_err() {}
+        })
+        .await;
         let last = members[0].last_log();
         for member in &members[1..] {
-            member.gate.has("the first write", |seen| seen.committed >= last).await;
+            member
+                .gate
+                .has("the first write", |seen| seen.committed >= last)
+                .await;
         }
-        members.try_into().unwrap_or_else(|_| panic!("three members"))
+        members
+            .try_into()
+            .unwrap_or_else(|_| panic!("three members"))
     }
 }
 
@@ -212,11 +277,14 @@ impl Lan {
 const SLOW_MULTIPLIER: u32 = 10;
 
 async fn soon<T>(what: &str, done: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, done).await.unwrap_or_else(|_| panic!("{what}: not in {TEST_TIMEOUT:?}"))
+    tokio::time::timeout(TEST_TIMEOUT, done)
+        .await
+        .unwrap_or_else(|_| panic!("{what}: not in {TEST_TIMEOUT:?}"))
 }
 
-/// The response to an entry must not count for the message after it, which carries its commit. Otherwise a leader that no longer
-/// reaches its followers would trust late responses, and serve overwritten data.
+/// The response to an entry must not count for the message after it, which carries its commit.
+/// Otherwise a leader that no longer reaches its followers would trust late responses, and serve
+/// overwritten data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_vouches_for_its_own_message_alone() {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
@@ -226,29 +294,44 @@ async fn an_answer_vouches_for_its_own_message_alone() {
     let write = async { leader.write("second").await };
     let waited = async {
         for follower in [&a, &b] {
-            follower.gate.has("the entry", |seen| seen.entries >= next).await;
+            follower
+                .gate
+                .has("the entry", |seen| seen.entries >= next)
+                .await;
         }
-        // Requested after the entry was sent. Raft has received the request once it answers a later one.
+        // Requested after the entry was sent. Raft has received the request once it answers a later
+        // one.
         let raft = leader.consensus.raft();
-        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(Duration::from_secs(3));
+        let option =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(Duration::from_secs(3));
         let mut proof = Box::pin(raft.ensure_linearizable(option));
         assert!(futures::poll!(&mut proof).is_pending());
         raft.with_raft_state(|_| ()).await.unwrap();
-        // One follower responds, which commits the entry, and the other learns of it. That one responds to the entry only.
+        // One follower responds, which commits the entry, and the other learns of it. That one
+        // responds to the entry only.
         b.gate.let_one_go();
-        a.gate.has("the commit position", |seen| seen.committed >= next).await;
+        a.gate
+            .has("the commit position", |seen| seen.committed >= next)
+            .await;
         a.gate.let_one_go();
-        assert!(proof.await.is_err(), "nobody has answered what was sent after the question");
+        assert!(
+            proof.await.is_err(),
+            "nobody has answered what was sent after the question"
+        );
         a.gate.let_all_go();
         b.gate.let_all_go();
     };
 
     let (written, ()) = futures::join!(write, waited);
     written.unwrap();
-    soon("a proof once all answers come", async { while leader.consensus.make_current(true).await.is_err() {} }).await;
+    soon("a proof once all answers come", async {
+        while leader.consensus.make_current(true).await.is_err() {}
+    })
+    .await;
 }
 
-/// openraft sends a heartbeat as a stream of one message, which is undocumented. The network relies on it to recognise heartbeats.
+/// openraft sends a heartbeat as a stream of one message, which is undocumented. The network relies
+/// on it to recognise heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_heartbeat_does_not_wait_behind_entries() {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
@@ -258,10 +341,17 @@ async fn a_heartbeat_does_not_wait_behind_entries() {
     let write = async { leader.write("second").await };
     let proven = async {
         for follower in [&a, &b] {
-            follower.gate.has("the entry", |seen| seen.entries >= next).await;
+            follower
+                .gate
+                .has("the entry", |seen| seen.entries >= next)
+                .await;
         }
         let proof = async { while leader.consensus.make_current(true).await.is_err() {} };
-        soon("a proof by heartbeats while entries are not answered", proof).await;
+        soon(
+            "a proof by heartbeats while entries are not answered",
+            proof,
+        )
+        .await;
         a.gate.let_all_go();
         b.gate.let_all_go();
     };
@@ -269,7 +359,8 @@ async fn a_heartbeat_does_not_wait_behind_entries() {
     written.unwrap();
 }
 
-/// The clock of a lease stops while the machine is suspended, and another leader may be elected meanwhile.
+/// The clock of a lease stops while the machine is suspended, and another leader may be elected
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_machine_was_suspended_has_no_lease() {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
@@ -298,12 +389,17 @@ async fn a_leader_whose_machine_was_suspended_has_no_lease() {
     .await;
 }
 
-/// It has forgotten its promise not to vote for a new leader, and its own candidacy would break that promise.
+/// It has forgotten its promise not to vote for a new leader, and its own candidacy would break
+/// that promise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
     let lan = Lan::default();
     let [_leader, a, b] = lan.cluster(1).await;
-    let Member { consensus, gate, dir } = b;
+    let Member {
+        consensus,
+        gate,
+        dir,
+    } = b;
     consensus.stop().await;
     drop((consensus, gate));
     // On a busy machine it may have asked before it stopped.
@@ -314,11 +410,19 @@ async fn a_server_that_was_started_again_does_not_stand_for_election_at_once() {
     let id = b.consensus.id();
     let mut seen = a.gate.seen.subscribe();
     let many = b.consensus.lease() * 5;
-    let waited = tokio::time::timeout(many, seen.wait_for(|seen| seen.candidates.contains(&id))).await;
-    assert!(waited.is_err(), "it asked for a vote before its promises were over");
+    let waited =
+        tokio::time::timeout(many, seen.wait_for(|seen| seen.candidates.contains(&id))).await;
+    assert!(
+        waited.is_err(),
+        "it asked for a vote before its promises were over"
+    );
     drop(waited);
     b.consensus.settle().await;
-    a.gate.has("its request for a vote after that", |seen| seen.candidates.contains(&id)).await;
+    a.gate
+        .has("its request for a vote after that", |seen| {
+            seen.candidates.contains(&id)
+        })
+        .await;
 }
 
 /// openraft reports how much of the log a server had even after that server died.
@@ -333,10 +437,21 @@ async fn leadership_is_handed_to_a_server_that_answers() {
         }
     };
     soon("the leader's notice of its silence", known).await;
-    let refused = leader.consensus.transfer_leadership(Some(silent), TEST_TIMEOUT).await.unwrap_err();
+    let refused = leader
+        .consensus
+        .transfer_leadership(Some(silent), TEST_TIMEOUT)
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("does not answer"), "{refused}");
-    leader.consensus.transfer_leadership(None, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(leader.consensus.leadership(), Leadership::There(b.consensus.id()));
+    leader
+        .consensus
+        .transfer_leadership(None, TEST_TIMEOUT)
+        .await
+        .unwrap();
+    assert_eq!(
+        leader.consensus.leadership(),
+        Leadership::There(b.consensus.id())
+    );
 }
 
 /// Otherwise both servers of the smaller set stay indispensable, while three are listed as voters.
@@ -347,16 +462,25 @@ async fn a_change_of_the_voters_that_was_given_up_halfway_is_finished() {
     assert_eq!(voters, [leader.consensus.id(), stays.consensus.id()].into());
 }
 
-/// The server that was to be removed may have been elected since. It must not remove itself without handing over.
+/// The server that was to be removed may have been elected since. It must not remove itself without
+/// handing over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_a_removal_of_the_leader_is_taken_back() {
     let all = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let voters = voters_after_half_a_removal(&all[0], &all[1], all[0].consensus.id()).await;
-    assert_eq!(voters, all.iter().map(|member| member.consensus.id()).collect());
+    assert_eq!(
+        voters,
+        all.iter().map(|member| member.consensus.id()).collect()
+    );
 }
 
-/// Gives up the removal of a voter while `stays` holds it up, and lets the leader's rules mend that.
-async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u64) -> BTreeSet<u64> {
+/// Gives up the removal of a voter while `stays` holds it up, and lets the leader's rules mend
+/// that.
+async fn voters_after_half_a_removal(
+    leader: &Member,
+    stays: &Member,
+    leaves: u64,
+) -> BTreeSet<u64> {
     let consensus = &leader.consensus;
     let mut metrics = leader.consensus.metrics();
     stays.gate.hold(false);
@@ -370,11 +494,22 @@ async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u6
         () = soon("a joint configuration", joint(true)) => {}
     }
     stays.gate.let_all_go();
-    soon("a write", async { while leader.write("after it").await.is_err() {} }).await;
+    soon("a write", async {
+        while leader.write("after it").await.is_err() {}
+    })
+    .await;
 
     let mut tracker = Tracker::default();
     let now = std::time::Instant::now();
-    let mut next = |now| tracker.next(now, consensus.id(), &[], &configuration(consensus), &Rules::default());
+    let mut next = |now| {
+        tracker.next(
+            now,
+            consensus.id(),
+            &[],
+            &configuration(consensus),
+            &Rules::default(),
+        )
+    };
     assert_eq!(next(now), None, "it may still be in progress");
     assert_eq!(next(now + TEST_TIMEOUT), Some(Change::Finish));
     change(consensus, Change::Finish).await.unwrap();
@@ -388,27 +523,51 @@ async fn voters_after_half_a_removal(leader: &Member, stays: &Member, leaves: u6
 async fn the_feature_level_does_not_rise_while_an_earlier_release_is_taken_in() {
     let members = Lan::default().cluster(SLOW_MULTIPLIER).await;
     let leader = &members[0].consensus;
-    let mut levels: HashMap<u64, u32> = members.iter().map(|m| (m.consensus.id(), feature::KNOWN)).collect();
+    let mut levels: HashMap<u64, u32> = members
+        .iter()
+        .map(|m| (m.consensus.id(), feature::KNOWN))
+        .collect();
     levels.extend([(8, 1), (9, 2)]);
     leader.levels().store(Arc::new(levels));
-    let peer = |i: u16| Peer { node: format!("s{i}"), uuid: String::new(), address: address(i).to_string() };
+    let peer = |i: u16| Peer {
+        node: format!("s{i}"),
+        uuid: String::new(),
+        address: address(i).to_string(),
+    };
     // Both start at once; the second sees the effect of the first.
-    let (raised, added) = futures::join!(leader.raise_feature_level(2), leader.add_learner(8, peer(8)));
+    let (raised, added) = futures::join!(
+        leader.raise_feature_level(2),
+        leader.add_learner(8, peer(8))
+    );
     raised.unwrap();
-    assert_eq!(added.unwrap_err().to_string(), "s8 knows feature level 1, and needs 2: upgrade it");
-    let (added, raised) = futures::join!(leader.add_learner(9, peer(9)), leader.raise_feature_level(feature::KNOWN));
+    assert_eq!(
+        added.unwrap_err().to_string(),
+        "s8 knows feature level 1, and needs 2: upgrade it"
+    );
+    let (added, raised) = futures::join!(
+        leader.add_learner(9, peer(9)),
+        leader.raise_feature_level(feature::KNOWN)
+    );
     added.unwrap();
     let refused = raised.unwrap_err();
-    assert!(refused.message().contains("s9 knows 2: upgrade it"), "{refused}");
+    assert!(
+        refused.message().contains("s9 knows 2: upgrade it"),
+        "{refused}"
+    );
 }
 
-/// It sends no more heartbeats, and the chosen successor may fail to take over: waiting for it would be in vain.
+/// It sends no more heartbeats, and the chosen successor may fail to take over: waiting for it
+/// would be in vain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_hands_over_is_not_awaited() {
     let [leader, a, b] = Lan::default().cluster(SLOW_MULTIPLIER).await;
     assert!(!a.consensus.is_leader_leaving());
     let from = Some(vote_out(&leader.consensus.metrics().borrow_watched().vote));
-    let request = wire::TransferRequest { from, to: b.consensus.id(), last_log: None };
+    let request = wire::TransferRequest {
+        from,
+        to: b.consensus.id(),
+        last_log: None,
+    };
     a.gate.transfer(Request::new(request)).await.unwrap();
     assert!(a.consensus.is_leader_leaving());
 }
@@ -418,13 +577,29 @@ async fn a_leader_that_hands_over_is_not_awaited() {
 async fn raft_ticks_only_while_there_are_other_servers() {
     let lan = Lan::default();
     let alone = lan.open(0, TempDir::new().unwrap(), 1).await;
-    let peer = |i: u16| Peer { node: format!("s{i}"), uuid: String::new(), address: address(i).to_string() };
-    alone.consensus.initialize(BTreeMap::from([(alone.consensus.id(), peer(0))])).await.unwrap();
+    let peer = |i: u16| Peer {
+        node: format!("s{i}"),
+        uuid: String::new(),
+        address: address(i).to_string(),
+    };
+    alone
+        .consensus
+        .initialize(BTreeMap::from([(alone.consensus.id(), peer(0))]))
+        .await
+        .unwrap();
     // They change with each tick.
     let mut metrics = alone.consensus.metrics();
     let grows = async {
-        soon("a leader", async { while alone.write("first").await.is_err() {} }).await;
-        let rests = async { while tokio::time::timeout(Duration::from_secs(1), metrics.changed()).await.is_ok() {} };
+        soon("a leader", async {
+            while alone.write("first").await.is_err() {}
+        })
+        .await;
+        let rests = async {
+            while tokio::time::timeout(Duration::from_secs(1), metrics.changed())
+                .await
+                .is_ok()
+            {}
+        };
         soon("a second without a tick", rests).await;
         // That is longer than a lease. Nothing has aged.
         let leadership = alone.consensus.leadership();
@@ -436,9 +611,15 @@ async fn raft_ticks_only_while_there_are_other_servers() {
 
         let other = lan.open(1, TempDir::new().unwrap(), 1).await;
         let id = other.consensus.id();
-        alone.consensus.levels().store(Arc::new(HashMap::from([(id, feature::KNOWN)])));
+        alone
+            .consensus
+            .levels()
+            .store(Arc::new(HashMap::from([(id, feature::KNOWN)])));
         alone.consensus.add_learner(id, peer(1)).await.unwrap();
-        other.gate.has("the writes", |seen| seen.committed >= alone.last_log()).await;
+        other
+            .gate
+            .has("the writes", |seen| seen.committed >= alone.last_log())
+            .await;
         let ticks = async {
             for _ in 0..100 {
                 metrics.changed().await.unwrap();

@@ -1,10 +1,11 @@
 //! Adapts the election timeout to a busy machine. Pure.
 //!
-//! On a busy machine timers and messages are late: a heartbeat is sent, read and answered by tasks that all wait for a processor.
-//! A server that runs late itself would declare its leader dead too early, and so would the next one: no leader would last.
+//! On a busy machine timers and messages are late: a heartbeat is sent, read and answered by tasks
+//! that all wait for a processor. A server that runs late itself would declare its leader dead too
+//! early, and so would the next one: no leader would last.
 //!
-//! A process that paused once runs in time again: it only needs a moment to read what its leader sent meanwhile. A leader that
-//! dies after that is replaced as fast as ever.
+//! A process that paused once runs in time again: it only needs a moment to read what its leader
+//! sent meanwhile. A leader that dies after that is replaced as fast as ever.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ pub(super) const LATENESS_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const NORMAL_LATENESS: Duration = Duration::from_millis(50);
 /// Tasks through which a heartbeat passes; each may be as late as this one.
 const HEARTBEAT_TASKS: u32 = 10;
-/// Upper bound on the extension. Calls that need a leader are held for 7 s (`rpc_hold_timeout`), which must also cover the election.
+/// Upper bound on the extension. Calls that need a leader are held for 7 s (`rpc_hold_timeout`),
+/// which must also cover the election.
 const MAX_EXTENSION: Duration = Duration::from_secs(5);
 /// How long repeated lateness is remembered, at least.
 const REPEATED_LATENESS_WINDOW: Duration = Duration::from_secs(15);
@@ -35,7 +37,8 @@ pub(super) struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// Records that a task that slept for [`LATENESS_PROBE_INTERVAL`] woke `late`. `now`: since the start.
+    /// Records that a task that slept for [`LATENESS_PROBE_INTERVAL`] woke `late`. `now`: since the
+    /// start.
     pub(super) fn record(&mut self, now: Duration, late: Duration) {
         if now.saturating_sub(self.turned) > REPEATED_LATENESS_WINDOW {
             (self.before, self.now, self.turned) = (self.now, Default::default(), now);
@@ -52,7 +55,8 @@ impl ElectionTimeout {
     /// Extension of the election timeout beyond the lease.
     pub(super) fn extension(&self) -> Duration {
         let [_, repeated] = two_largest([self.now, self.before]);
-        (self.last.max(repeated).saturating_sub(NORMAL_LATENESS) * HEARTBEAT_TASKS).min(MAX_EXTENSION)
+        (self.last.max(repeated).saturating_sub(NORMAL_LATENESS) * HEARTBEAT_TASKS)
+            .min(MAX_EXTENSION)
     }
 }
 
@@ -84,7 +88,11 @@ mod tests {
         timeout.record(ms(100), ms(150));
         assert_eq!(timeout.extension(), ms(1000));
         timeout.record(ms(200), ms(0));
-        assert_eq!(timeout.extension(), ms(1000), "what the leader sent meanwhile is still to be read");
+        assert_eq!(
+            timeout.extension(),
+            ms(1000),
+            "what the leader sent meanwhile is still to be read"
+        );
         timeout.record(ms(300), ms(60_000));
         assert_eq!(timeout.extension(), MAX_EXTENSION);
     }
@@ -102,7 +110,11 @@ mod tests {
         assert_eq!(timeout.extension(), Duration::ZERO);
         timeout.record(ms(5_000), ms(150));
         in_time(&mut timeout, ms(5_000), 100);
-        assert_eq!(timeout.extension(), ms(1_000), "there were two, and the lesser one is to be expected again");
+        assert_eq!(
+            timeout.extension(),
+            ms(1_000),
+            "there were two, and the lesser one is to be expected again"
+        );
         in_time(&mut timeout, ms(15_000), 320);
         assert_eq!(timeout.extension(), Duration::ZERO);
     }

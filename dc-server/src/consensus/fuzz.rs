@@ -1,12 +1,20 @@
-//! Entry point of `fuzz/` to the log: raw segments, records built from the input, and modified records.
+//! Entry point of `fuzz/` to the log: raw segments, records built from the input, and modified
+//! records.
 
 use super::log::format::{self, HEADER_BYTES, Header, Kind, RecordScan, TailState};
 use super::log::memory::{EntryLocation, Memory};
 use super::machine::file;
 
 const SEQUENCE: u64 = 7;
-const KINDS: [Kind; 7] =
-    [Kind::State, Kind::Entry, Kind::Vote, Kind::Committed, Kind::Purge, Kind::Truncate, Kind::Seal];
+const KINDS: [Kind; 7] = [
+    Kind::State,
+    Kind::Entry,
+    Kind::Vote,
+    Kind::Committed,
+    Kind::Purge,
+    Kind::Truncate,
+    Kind::Seal,
+];
 
 /// Splits the input into records: a byte for the kind, a byte for the length, then the payload.
 fn records(mut data: &[u8]) -> Vec<(Kind, &[u8])> {
@@ -29,9 +37,16 @@ fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
     loop {
         match format::read(segment, at, SEQUENCE) {
             RecordScan::Record(record) => {
-                assert!(record.next > at && record.next <= segment.len(), "it goes on and stays within the file");
+                assert!(
+                    record.next > at && record.next <= segment.len(),
+                    "it goes on and stays within the file"
+                );
                 let len = u32::try_from(record.payload.len()).unwrap_or(u32::MAX);
-                let place = EntryLocation { segment: SEQUENCE, offset: at as u64, len };
+                let place = EntryLocation {
+                    segment: SEQUENCE,
+                    offset: at as u64,
+                    len,
+                };
                 // An invalid record makes the start fail.
                 if memory.replay(record.kind, record.payload, place).is_err() {
                     break;
@@ -56,9 +71,12 @@ fn read(segment: &[u8]) -> Vec<(Kind, Vec<u8>)> {
     out
 }
 
-/// First byte: a raw file (0), records written and read back (1), the same with a modified byte (2), a snapshot's head (3).
+/// First byte: a raw file (0), records written and read back (1), the same with a modified byte
+/// (2), a snapshot's head (3).
 pub fn log(data: &[u8]) {
-    let Some(([kind, a, b], rest)) = data.split_first_chunk::<3>() else { return };
+    let Some(([kind, a, b], rest)) = data.split_first_chunk::<3>() else {
+        return;
+    };
     let place = usize::from(u16::from_be_bytes([*a, *b]));
     match kind % 4 {
         0 => {
@@ -94,8 +112,14 @@ pub fn log(data: &[u8]) {
                 segment[at] ^= 1 << (place % 8);
             }
             let found = read(&segment);
-            let same = found.iter().zip(&input).all(|((k, p), (kind, payload))| k == kind && p == payload);
-            assert!(same && found.len() <= input.len(), "a record was read that was not written");
+            let same = found
+                .iter()
+                .zip(&input)
+                .all(|((k, p), (kind, payload))| k == kind && p == payload);
+            assert!(
+                same && found.len() <= input.len(),
+                "a record was read that was not written"
+            );
         }
     }
 }

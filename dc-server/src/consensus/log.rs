@@ -1,9 +1,9 @@
 //! Write-ahead log of Raft: entries, votes, commit and purge positions, in segment files of one
 //! directory.
 //!
-//! Two parts are sans-I/O: [`mod@format`] encodes records, and [`memory`] indexes them and caches the
-//! newest entries. [`writer`] drives both and owns the files, and openraft calls it. The simulation
-//! drives the same index on a simulated disk.
+//! Two parts are sans-I/O: [`mod@format`] encodes records, and [`memory`] indexes them and caches
+//! the newest entries. [`writer`] drives both and owns the files, and openraft calls it. The
+//! simulation drives the same index on a simulated disk.
 //!
 //! # Writing
 //!
@@ -44,30 +44,31 @@
 //!
 //! # Failures
 //!
-//! After a failed write or sync the content of the disk is unknown. The writer then fails every later
-//! job, until the server is restarted. An evicted entry is verified again whenever it is read.
+//! After a failed write or sync the content of the disk is unknown. The writer then fails every
+//! later job, until the server is restarted. An evicted entry is verified again whenever it is
+//! read.
 //!
 //! ## Torn or damaged
 //!
 //! A write that a crash interrupted is dropped at the start: it was never acknowledged. Any other
-//! difference from what was written is damage. The log is then not opened, since acknowledged writes
-//! may be lost. At the end of the newest segment, where the last write is, the two look alike. That is
-//! taken for a torn write only if part of it was never written (a sector or its end is zero). It is
-//! taken for damage
+//! difference from what was written is damage. The log is then not opened, since acknowledged
+//! writes may be lost. At the end of the newest segment, where the last write is, the two look
+//! alike. That is taken for a torn write only if part of it was never written (a sector or its end
+//! is zero). It is taken for damage
 //! - if a sound record of a later write follows;
 //! - if only one bit is wrong;
 //! - if the zeros belong to a sound record.
 //!
-//! One case cannot be told apart: the last write was synced and acknowledged, and the disk then lost a
-//! whole sector of it (which reads as zeros), or several bits are wrong in a record that contains a
-//! sector of zeros. It is taken for torn, since nothing after it on disk proves otherwise. The other
-//! servers still have the data, unless they lost it too.
+//! One case cannot be told apart: the last write was synced and acknowledged, and the disk then
+//! lost a whole sector of it (which reads as zeros), or several bits are wrong in a record that
+//! contains a sector of zeros. It is taken for torn, since nothing after it on disk proves
+//! otherwise. The other servers still have the data, unless they lost it too.
 //!
 //! ## Rewritten at the start
 //!
 //! What is read may not be on disk. After a failed sync Linux keeps the data in memory and does not
-//! write it again, though later syncs succeed; and a process may end between a write and its sync. So
-//! the segment with the last write is rewritten and synced before the log is used.
+//! write it again, though later syncs succeed; and a process may end between a write and its sync.
+//! So the segment with the last write is rewritten and synced before the log is used.
 
 pub mod format;
 pub mod memory;

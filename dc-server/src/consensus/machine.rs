@@ -1,4 +1,5 @@
-//! State machine of Raft: applies committed entries to the store, and keeps snapshots of it in files.
+//! State machine of Raft: applies committed entries to the store, and keeps snapshots of it in
+//! files.
 
 pub mod file;
 pub mod storage;

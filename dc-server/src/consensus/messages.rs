@@ -1,4 +1,5 @@
-//! Converts AppendEntries messages, their responses and transport errors between openraft and the wire.
+//! Converts AppendEntries messages, their responses and transport errors between openraft and the
+//! wire.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use super::types::{MessageError, Types, entry_out, log_id_opt, log_id_out, vote_
 pub struct Moment {
     /// Milliseconds of the leader's clock, above 0.
     pub ms: u64,
-    /// Index of the last entry that the leader had applied then, which covers all writes it had acknowledged.
+    /// Index of the last entry that the leader had applied then, which covers all writes it had
+    /// acknowledged.
     pub applied: u64,
 }
 
@@ -25,7 +27,9 @@ pub type Clock = Arc<dyn Fn() -> Moment + Send + Sync>;
 pub(super) fn failure(status: &Status) -> RPCError<Types> {
     let text = format!("{:?}: {}", status.code(), status.message());
     match status.code() {
-        Code::Unavailable | Code::PermissionDenied | Code::Unauthenticated => Unreachable::from_string(text).into(),
+        Code::Unavailable | Code::PermissionDenied | Code::Unauthenticated => {
+            Unreachable::from_string(text).into()
+        }
         _ => NetworkError::from_string(text).into(),
     }
 }
@@ -36,7 +40,11 @@ pub(super) fn malformed(error: MessageError) -> RPCError<Types> {
 }
 
 /// Encodes a request. `to`: Raft ID of the follower.
-pub(super) fn append_out(rpc: &AppendEntriesRequest<Types>, to: u64, sent: Moment) -> wire::AppendRequest {
+pub(super) fn append_out(
+    rpc: &AppendEntriesRequest<Types>,
+    to: u64,
+    sent: Moment,
+) -> wire::AppendRequest {
     wire::AppendRequest {
         vote: Some(vote_out(&rpc.vote)),
         prev: rpc.prev_log_id.as_ref().map(log_id_out),
@@ -49,12 +57,14 @@ pub(super) fn append_out(rpc: &AppendEntriesRequest<Types>, to: u64, sent: Momen
 }
 
 /// Decodes a response.
-pub(super) fn append_in(reply: &wire::AppendReply) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+pub(super) fn append_in(
+    reply: &wire::AppendReply,
+) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
     Ok(match reply.outcome() {
         wire::append_reply::Outcome::Success => AppendEntriesResponse::Success,
-        wire::append_reply::Outcome::Partial => {
-            AppendEntriesResponse::PartialSuccess(log_id_opt(reply.matching.as_ref()).map_err(malformed)?)
-        }
+        wire::append_reply::Outcome::Partial => AppendEntriesResponse::PartialSuccess(
+            log_id_opt(reply.matching.as_ref()).map_err(malformed)?,
+        ),
         wire::append_reply::Outcome::Conflict => AppendEntriesResponse::Conflict,
         wire::append_reply::Outcome::HigherVote => {
             AppendEntriesResponse::HigherVote(vote_in(reply.vote.as_ref()).map_err(malformed)?)

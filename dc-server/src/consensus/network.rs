@@ -1,7 +1,8 @@
 //! Sends Raft's calls to the other servers.
 //!
-//! A follower receives entries on a stream that stays open, so messages are pipelined and none costs a call. Heartbeats are
-//! separate calls, so that a follower with a slow disk still hears them.
+//! A follower receives entries on a stream that stays open, so messages are pipelined and none
+//! costs a call. Heartbeats are separate calls, so that a follower with a slow disk still hears
+//! them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,8 +17,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
@@ -36,7 +37,8 @@ use super::types::{Peer, Types, Vote, log_id_opt, log_id_out, vote_in, vote_out}
 pub const MAX_MESSAGE: usize = 72 << 20;
 /// Bytes of a snapshot sent in one message.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-/// Minimum timeout for entries: a follower waits for its disk, which may be slow without being dead.
+/// Minimum timeout for entries: a follower waits for its disk, which may be slow without being
+/// dead.
 const MIN_APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a follower to accept the next chunk of a snapshot.
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,18 +54,27 @@ pub struct Network {
     clock: Clock,
 }
 
-/// Current addresses of servers by Raft ID, from gossip, which is more recent than the Raft configuration.
+/// Current addresses of servers by Raft ID, from gossip, which is more recent than the Raft
+/// configuration.
 pub type Addresses = Arc<arc_swap::ArcSwap<HashMap<u64, SocketAddr>>>;
 
 impl Network {
     /// A network that connects through these channels.
     pub fn new(channels: Channels, addresses: Addresses, clock: Clock) -> Self {
-        Self { channels, addresses, clock }
+        Self {
+            channels,
+            addresses,
+            clock,
+        }
     }
 
     /// A server's address: from gossip, else from the Raft configuration.
     pub fn address(&self, id: u64, peer: Option<&Peer>) -> Option<SocketAddr> {
-        self.addresses.load().get(&id).copied().or_else(|| peer?.address.parse().ok())
+        self.addresses
+            .load()
+            .get(&id)
+            .copied()
+            .or_else(|| peer?.address.parse().ok())
     }
 
     /// The channel to a server.
@@ -81,7 +92,12 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Link;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Link {
-        Link { target, peer: node.clone(), network: self.clone(), streams: true }
+        Link {
+            target,
+            peer: node.clone(),
+            network: self.clone(),
+            streams: true,
+        }
     }
 }
 
@@ -97,13 +113,18 @@ pub struct Link {
 impl Link {
     /// Looks up the channel for each call: dialers share connections, and a server may have moved.
     fn client(&self) -> Result<RaftClient<Channel>, Unreachable<Types>> {
-        let channel = self.network.channel(self.target, Some(&self.peer)).ok_or_else(|| {
-            Unreachable::from_string(format!(
-                "server {} has no usable address ({:?})",
-                self.peer.node, self.peer.address
-            ))
-        })?;
-        Ok(RaftClient::new(channel).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
+        let channel = self
+            .network
+            .channel(self.target, Some(&self.peer))
+            .ok_or_else(|| {
+                Unreachable::from_string(format!(
+                    "server {} has no usable address ({:?})",
+                    self.peer.node, self.peer.address
+                ))
+            })?;
+        Ok(RaftClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE)
+            .max_encoding_message_size(MAX_MESSAGE))
     }
 
     async fn call<T>(
@@ -118,7 +139,8 @@ impl Link {
         }
     }
 
-    /// Sends entries on a stream. Ends with the input, or with the first message that the follower rejects.
+    /// Sends entries on a stream. Ends with the input, or with the first message that the follower
+    /// rejects.
     async fn stream<S>(
         &mut self,
         input: S,
@@ -129,20 +151,32 @@ impl Link {
     {
         let (requests, outgoing) = mpsc::channel(MAX_IN_FLIGHT);
         let mut client = self.client()?;
-        let replies = match tokio::time::timeout(deadline, client.appends(ReceiverStream::new(outgoing))).await {
-            Ok(Ok(replies)) => replies.into_inner(),
-            Ok(Err(status)) => {
-                self.streams = status.code() != Code::Unimplemented;
-                return Err(failure(&status));
-            }
-            Err(_) => return Err(self.silent(deadline)),
-        };
+        let replies =
+            match tokio::time::timeout(deadline, client.appends(ReceiverStream::new(outgoing)))
+                .await
+            {
+                Ok(Ok(replies)) => replies.into_inner(),
+                Ok(Err(status)) => {
+                    self.streams = status.code() != Code::Unimplemented;
+                    return Err(failure(&status));
+                }
+                Err(_) => return Err(self.silent(deadline)),
+            };
         let to = (self.target, self.peer.node.clone());
-        Ok(Pipeline::new(input, requests, replies, to, self.network.clock.clone(), deadline).answers())
+        Ok(Pipeline::new(
+            input,
+            requests,
+            replies,
+            to,
+            self.network.clock.clone(),
+            deadline,
+        )
+        .answers())
     }
 
     fn silent(&self, deadline: Duration) -> RPCError<Types> {
-        NetworkError::from_string(format!("{} did not answer in {deadline:?}", self.peer.node)).into()
+        NetworkError::from_string(format!("{} did not answer in {deadline:?}", self.peer.node))
+            .into()
     }
 
     async fn request_vote(
@@ -168,8 +202,9 @@ impl Link {
     }
 }
 
-/// Completes when a follower accepts no chunk of a snapshot within `chunk_timeout`, or does not confirm the installation within `install`
-/// after the last one. Installing takes as long as the follower's disk needs; a dead follower is detected by its connection.
+/// Completes when a follower accepts no chunk of a snapshot within `chunk_timeout`, or does not
+/// confirm the installation within `install` after the last one. Installing takes as long as the
+/// follower's disk needs; a dead follower is detected by its connection.
 async fn stalled(mut progress: watch::Receiver<()>, chunk_timeout: Duration, install: Duration) {
     while let Ok(moved) = tokio::time::timeout(chunk_timeout, progress.changed()).await {
         if moved.is_err() {
@@ -187,8 +222,11 @@ impl RaftNetworkV2<Types> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
-        let deadline =
-            if rpc.entries.is_empty() { option.hard_ttl() } else { option.hard_ttl().max(MIN_APPEND_TIMEOUT) };
+        let deadline = if rpc.entries.is_empty() {
+            option.hard_ttl()
+        } else {
+            option.hard_ttl().max(MIN_APPEND_TIMEOUT)
+        };
         let request = append_out(&rpc, self.target, (self.network.clock)());
         append_in(&self.call(deadline, client.append(request)).await?)
     }
@@ -205,9 +243,11 @@ impl RaftNetworkV2<Types> for Link {
         if !self.streams || input.size_hint().1 == Some(1) {
             return stream_append_sequential(self, input, option);
         }
-        Box::pin(
-            async move { Ok(self.stream(input, option.hard_ttl().max(MIN_APPEND_TIMEOUT)).await? as BoxStream<'s, _>) },
-        )
+        Box::pin(async move {
+            Ok(self
+                .stream(input, option.hard_ttl().max(MIN_APPEND_TIMEOUT))
+                .await? as BoxStream<'s, _>)
+        })
     }
 
     async fn vote(
@@ -244,7 +284,11 @@ impl RaftNetworkV2<Types> for Link {
             let mut input = Outgoing::begin(file).await?;
             let mut next = Some(Piece::Head(head));
             while let Some(chunk) = next.take() {
-                if chunks.send(wire::SnapshotPiece { piece: Some(chunk) }).await.is_err() {
+                if chunks
+                    .send(wire::SnapshotPiece { piece: Some(chunk) })
+                    .await
+                    .is_err()
+                {
                     break;
                 }
                 let _ = moved.send(());
@@ -283,7 +327,8 @@ impl RaftNetworkV2<Types> for Link {
             last_log: req.last_log_id().map(log_id_out),
         };
         let mut client = self.client()?;
-        self.call(option.hard_ttl(), client.transfer(request)).await?;
+        self.call(option.hard_ttl(), client.transfer(request))
+            .await?;
         Ok(Ok(()))
     }
 

@@ -1,5 +1,8 @@
 //! Starts Raft on its files, reports the leader, proposes writes, and makes reads current.
-#![allow(clippy::disallowed_methods, reason = "this file starts Raft and owns the lock of its directory")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file starts Raft and owns the lock of its directory"
+)]
 
 mod files;
 mod transfer;
@@ -20,8 +23,8 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::storage::RaftLogStorage;
 use openraft::type_config::alias::{AsyncRuntimeOf, WatchReceiverOf};
 use openraft::{
-    AsyncRuntime as _, Config, Instant as _, LinearizerOption, Raft, RaftMetrics, ReadPolicy, ServerState,
-    SnapshotPolicy,
+    AsyncRuntime as _, Config, Instant as _, LinearizerOption, Raft, RaftMetrics, ReadPolicy,
+    ServerState, SnapshotPolicy,
 };
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -47,12 +50,14 @@ use crate::store::Store;
 
 /// Heartbeat interval, milliseconds, before the multiplier.
 const HEARTBEAT_INTERVAL_MS: u64 = 100;
-/// Shortest election timeout, milliseconds, before the multiplier. openraft waits for the lease (the longest election timeout)
-/// plus a random time of this range, so an election begins 600 to 800 ms after the last heartbeat.
+/// Shortest election timeout, milliseconds, before the multiplier. openraft waits for the lease
+/// (the longest election timeout) plus a random time of this range, so an election begins 600 to
+/// 800 ms after the last heartbeat.
 const MIN_ELECTION_TIMEOUT_MS: u64 = 220;
 /// Longest election timeout, milliseconds, before the multiplier; also the leader's lease.
 const MAX_ELECTION_TIMEOUT_MS: u64 = 400;
-/// Shortest silence after which a leader is no longer reported. It is longer than an election, so that a busy machine raises no alert.
+/// Shortest silence after which a leader is no longer reported. It is longer than an election, so
+/// that a busy machine raises no alert.
 const MIN_LEADER_EXPIRY: Duration = Duration::from_secs(2);
 /// Largest `raft_multiplier`, as in Consul.
 const MAX_MULTIPLIER: u32 = 10;
@@ -130,22 +135,34 @@ type ProofWaiter = oneshot::Sender<Result<(), NotLeading>>;
 
 /// Reads that may wait for a proof of leadership.
 const MAX_PROOF_WAITERS: usize = 65_536;
-/// Upper bound on the latency of a leader's fastest message. Followers date all others relative to it, as if it had taken no time.
+/// Upper bound on the latency of a leader's fastest message. Followers date all others relative to
+/// it, as if it had taken no time.
 const MAX_BASE_LATENCY: Duration = Duration::from_millis(10);
 /// Timeout for confirming leadership with a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Confirms leadership with a quorum for all waiting reads (ReadIndex, Raft dissertation section 6.4). Reads that arrive during a
-/// round share the next one: it begins after they arrived, so it proves to each of them that the store has every write
-/// acknowledged before. A thousand readers cost as much as one.
-async fn confirm_leadership(raft: Raft<Types, Machine>, mut proof_requests: mpsc::Receiver<ProofWaiter>) {
+/// Confirms leadership with a quorum for all waiting reads (ReadIndex, Raft dissertation section
+/// 6.4). Reads that arrive during a round share the next one: it begins after they arrived, so it
+/// proves to each of them that the store has every write acknowledged before. A thousand readers
+/// cost as much as one.
+async fn confirm_leadership(
+    raft: Raft<Types, Machine>,
+    mut proof_requests: mpsc::Receiver<ProofWaiter>,
+) {
     let mut proof_waiters = Vec::new();
     let mut rounds = ReadIndexBatch::default();
-    while proof_requests.recv_many(&mut proof_waiters, MAX_PROOF_WAITERS).await > 0 {
+    while proof_requests
+        .recv_many(&mut proof_waiters, MAX_PROOF_WAITERS)
+        .await
+        > 0
+    {
         if let Some(until) = rounds.gather(proof_waiters.len()) {
             let all = async {
                 while rounds.gather(proof_waiters.len()).is_some()
-                    && proof_requests.recv_many(&mut proof_waiters, MAX_PROOF_WAITERS).await > 0
+                    && proof_requests
+                        .recv_many(&mut proof_waiters, MAX_PROOF_WAITERS)
+                        .await
+                        > 0
                 {}
             };
             let _ = tokio::time::timeout_at(until.into(), all).await;
@@ -155,7 +172,11 @@ async fn confirm_leadership(raft: Raft<Types, Machine>, mut proof_requests: mpsc
             READ_INDEX_TIMEOUT,
             raft.ensure_linearizable(LinearizerOption::from(ReadPolicy::ReadIndex)),
         );
-        let proof = if matches!(round.await, Ok(Ok(_))) { Ok(()) } else { Err(NotLeading) };
+        let proof = if matches!(round.await, Ok(Ok(_))) {
+            Ok(())
+        } else {
+            Err(NotLeading)
+        };
         rounds.ended(began.into_std(), proof_waiters.len(), proof_requests.len());
         for waiter in proof_waiters.drain(..) {
             // Fails if the reader gave up.
@@ -174,8 +195,9 @@ pub struct Consensus {
     network: Network,
     store: Arc<Store>,
     levels: Levels,
-    /// The last feature level that was proposed, with its term; its proposer may have given up before it was applied. Locked
-    /// while the level is raised and while a server is added, since each depends on the other.
+    /// The last feature level that was proposed, with its term; its proposer may have given up
+    /// before it was applied. Locked while the level is raised and while a server is added, since
+    /// each depends on the other.
     proposed_level: Mutex<(u64, u32)>,
     metrics: WatchReceiverOf<Types, RaftMetrics<Types>>,
     changes: LeadershipWatch,
@@ -207,7 +229,8 @@ pub(super) struct Parts<L> {
 }
 
 /// Why a change of the Raft configuration failed, where Raft names no other leader.
-pub(crate) const NO_QUORUM: &str = "most servers did not answer in time, or another server leads now";
+pub(crate) const NO_QUORUM: &str =
+    "most servers did not answer in time, or another server leads now";
 /// Error for a write that Raft took for a membership change, which no caller makes here.
 const NO_CHANGE: &str = "write refused: it would change the voting servers";
 
@@ -247,16 +270,37 @@ impl Consensus {
         let log_options = settings.log.clone();
         let interval = settings.snapshot_interval;
         let filled = store.clone();
-        let open_machine = move |dir: &Path, purged| Machine::open(dir, purged, filled, hook, interval);
-        let files = tokio::task::spawn_blocking(move || open_files(&dir, &uuid, log_options, open_machine));
-        let (lock, id, mut log, mut machine) =
-            files.await.map_err(|e| OpenError::Raft { dir: settings.dir.clone(), reason: e.to_string() })??;
-        if let Err(error) = recover(&settings.dir, &mut log, &mut machine, id, &settings.uuid).await {
+        let open_machine =
+            move |dir: &Path, purged| Machine::open(dir, purged, filled, hook, interval);
+        let files =
+            tokio::task::spawn_blocking(move || open_files(&dir, &uuid, log_options, open_machine));
+        let (lock, id, mut log, mut machine) = files.await.map_err(|e| OpenError::Raft {
+            dir: settings.dir.clone(),
+            reason: e.to_string(),
+        })??;
+        if let Err(error) = recover(&settings.dir, &mut log, &mut machine, id, &settings.uuid).await
+        {
             log.close().await;
             return Err(error);
         }
-        let files = Some(Files { log: log.clone(), _lock: lock });
-        Self::start(settings, Parts { id, log, machine, store, files, suspended_ms }, channels, addresses).await
+        let files = Some(Files {
+            log: log.clone(),
+            _lock: lock,
+        });
+        Self::start(
+            settings,
+            Parts {
+                id,
+                log,
+                machine,
+                store,
+                files,
+                suspended_ms,
+            },
+            channels,
+            addresses,
+        )
+        .await
     }
 
     /// Starts Raft on an open log and state machine.
@@ -266,8 +310,18 @@ impl Consensus {
         channels: Channels,
         addresses: Addresses,
     ) -> Result<Self, OpenError> {
-        let Parts { id, log, machine, store, files, suspended_ms } = parts;
-        let raft_error = |reason: String| OpenError::Raft { dir: settings.dir.clone(), reason };
+        let Parts {
+            id,
+            log,
+            machine,
+            store,
+            files,
+            suspended_ms,
+        } = parts;
+        let raft_error = |reason: String| OpenError::Raft {
+            dir: settings.dir.clone(),
+            reason,
+        };
         let applied = machine.last_applied();
         let config = config(&settings).map_err(|error| raft_error(error.to_string()))?;
         let lease = Duration::from_millis(config.election_timeout_max);
@@ -279,30 +333,46 @@ impl Consensus {
         let leader = Arc::clone(&own);
         let acknowledged = Arc::clone(&applied);
 
-        // A leader dates its messages at the time a quorum last heard it. So a follower that is cut off together with it does not
-        // take them for current.
+        // A leader dates its messages at the time a quorum last heard it. So a follower that is cut
+        // off together with it does not take them for current.
         let sent = move || {
-            let silence =
-                leader.get().map_or(Duration::ZERO, |own| quorum_silence(&own.borrow_watched(), lease, &acks));
-            // Read before the applied index: that may rise meanwhile, but must not be lower than at this time.
+            let silence = leader.get().map_or(Duration::ZERO, |own| {
+                quorum_silence(&own.borrow_watched(), lease, &acks)
+            });
+            // Read before the applied index: that may rise meanwhile, but must not be lower than at
+            // this time.
             let ms = now.now().saturating_sub(as_ms(silence)) + 1;
-            Moment { ms, applied: acknowledged.index() }
+            Moment {
+                ms,
+                applied: acknowledged.index(),
+            }
         };
 
         let network = Network::new(channels, addresses, Arc::new(sent));
         let raft = Raft::new(id, Arc::new(config), network.clone(), log, machine)
             .await
-            .map_err(|e| OpenError::Raft { dir: settings.dir.clone(), reason: e.to_string() })?;
+            .map_err(|e| OpenError::Raft {
+                dir: settings.dir.clone(),
+                reason: e.to_string(),
+            })?;
         let _ = own.set(raft.metrics());
         let (proof_waiters, proof_requests) = mpsc::channel(MAX_PROOF_WAITERS);
-        let rounds =
-            AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(raft.clone(), proof_requests)));
+        let rounds = AbortOnDropHandle::new(AsyncRuntimeOf::<Types>::spawn(confirm_leadership(
+            raft.clone(),
+            proof_requests,
+        )));
 
-        // A server that promised a leader its vote for the length of a lease forgets that when it restarts. So a server with a
-        // history neither votes nor stands for election until every promise it can have made has expired: its candidacy is a
-        // vote, too. An only voter has promised nothing.
+        // A server that promised a leader its vote for the length of a lease forgets that when it
+        // restarts. So a server with a history neither votes nor stands for election until every
+        // promise it can have made has expired: its candidacy is a vote, too. An only voter has
+        // promised nothing.
         let (quiet, _) = watch::channel(raft.is_initialized().await.unwrap_or(true));
-        let alone = raft.metrics().borrow_watched().membership_config.voter_ids().all(|voter| voter == id);
+        let alone = raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .voter_ids()
+            .all(|voter| voter == id);
         raft.runtime_config().elect(alone || !*quiet.borrow());
 
         let consensus = Self {
@@ -331,14 +401,16 @@ impl Consensus {
         Ok(consensus)
     }
 
-    /// Ends the period after a start in which this server neither votes nor stands for election. Run it beside the server.
+    /// Ends the period after a start in which this server neither votes nor stands for election.
+    /// Run it beside the server.
     pub async fn settle(&self) {
         AsyncRuntimeOf::<Types>::sleep(self.lease).await;
         let _ = self.quiet.send_replace(false);
         self.raft.runtime_config().elect(true);
     }
 
-    /// Extends the election timeout while this process itself runs late. Run it beside the server, after [`Consensus::settle`].
+    /// Extends the election timeout while this process itself runs late. Run it beside the server,
+    /// after [`Consensus::settle`].
     pub async fn extend_election_timeout(&self) {
         let mut timeout = ElectionTimeout::default();
         let mut led = None;
@@ -357,19 +429,24 @@ impl Consensus {
                     Duration::ZERO
                 }
                 // The chosen successor may fail to take over.
-                Leadership::There(_) | Leadership::Unknown if self.is_leader_leaving() => Duration::MAX,
-                // A deposed leader has not heard from another one for a long time.
-                Leadership::There(_) | Leadership::Unknown => {
-                    self.contact.silence().min(led.map_or(Duration::MAX, |led| now - led))
+                Leadership::There(_) | Leadership::Unknown if self.is_leader_leaving() => {
+                    Duration::MAX
                 }
+                // A deposed leader has not heard from another one for a long time.
+                Leadership::There(_) | Leadership::Unknown => self
+                    .contact
+                    .silence()
+                    .min(led.map_or(Duration::MAX, |led| now - led)),
             };
             let extension = timeout.extension();
-            self.raft.runtime_config().elect(extension.is_zero() || silence > self.lease + extension);
+            self.raft
+                .runtime_config()
+                .elect(extension.is_zero() || silence > self.lease + extension);
         }
     }
 
-    /// Stops Raft's ticks, which serve elections and heartbeats, for as long as this server leads a cluster without other servers.
-    /// Returns whether it did.
+    /// Stops Raft's ticks, which serve elections and heartbeats, for as long as this server leads a
+    /// cluster without other servers. Returns whether it did.
     async fn rest_while_alone(&self) -> bool {
         let mut changes = self.leadership_changes();
         let mut has_rested = false;
@@ -390,8 +467,8 @@ impl Consensus {
         self.contact.is_leader_leaving()
     }
 
-    /// Completes with the reason when Raft cannot continue in this process, usually after a failed disk write. Only a restart can
-    /// then tell what the log contains.
+    /// Completes with the reason when Raft cannot continue in this process, usually after a failed
+    /// disk write. Only a restart can then tell what the log contains.
     pub async fn broken(&self) -> String {
         // They end with Raft, as its metrics do, but do not change with each tick.
         let mut changes = self.leadership_changes();
@@ -438,21 +515,27 @@ impl Consensus {
         self.metrics.clone()
     }
 
-    /// The last elected leader, to which calls are routed. It may be long dead: report [`Consensus::live_leadership`] instead.
+    /// The last elected leader, to which calls are routed. It may be long dead: report
+    /// [`Consensus::live_leadership`] instead.
     pub fn leadership(&self) -> Leadership {
         leadership(&self.changes.borrow_watched(), self.id)
     }
 
     /// The leader, if it was recently in contact with this server and with a quorum.
     ///
-    /// Raft itself never forgets a leader: with pre-vote a follower stays a follower, and a leader without a quorum is not deposed.
+    /// Raft itself never forgets a leader: with pre-vote a follower stays a follower, and a leader
+    /// without a quorum is not deposed.
     pub fn live_leadership(&self) -> Leadership {
         let elected = self.leadership();
         let silence = match elected {
             Leadership::Here(_) => {
                 let metrics = self.metrics.borrow_watched();
-                let is_only_voter =
-                    metrics.membership_config.get_joint_config().iter().flatten().all(|id| *id == self.id);
+                let is_only_voter = metrics
+                    .membership_config
+                    .get_joint_config()
+                    .iter()
+                    .flatten()
+                    .all(|id| *id == self.id);
                 match metrics.last_quorum_acked.as_ref() {
                     _ if is_only_voter => Duration::ZERO,
                     Some(at) => self.clock.since(|| at.elapsed()).0,
@@ -462,7 +545,11 @@ impl Consensus {
             Leadership::There(_) => self.contact.quorum_silence(),
             Leadership::Unknown => Duration::MAX,
         };
-        if silence < MIN_LEADER_EXPIRY.max(2 * self.lease) { elected } else { Leadership::Unknown }
+        if silence < MIN_LEADER_EXPIRY.max(2 * self.lease) {
+            elected
+        } else {
+            Leadership::Unknown
+        }
     }
 
     /// The Raft ID of the [live leader](Consensus::live_leadership).
@@ -477,7 +564,10 @@ impl Consensus {
     /// Completes when this server is not the leader, or no longer.
     pub async fn deposed(&self) {
         let mut changes = self.leadership_changes();
-        while matches!(leadership(&changes.borrow_watched(), self.id), Leadership::Here(_)) {
+        while matches!(
+            leadership(&changes.borrow_watched(), self.id),
+            Leadership::Here(_)
+        ) {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -493,7 +583,8 @@ impl Consensus {
     pub fn leader_address(&self) -> Option<SocketAddr> {
         let leader = self.live_leader()?;
         let metrics = self.metrics.borrow_watched();
-        self.network.address(leader, metrics.membership_config.get_node(&leader))
+        self.network
+            .address(leader, metrics.membership_config.get_node(&leader))
     }
 
     /// Voters and learners in effect now.
@@ -501,25 +592,37 @@ impl Consensus {
         self.metrics.borrow_watched().membership_config.clone()
     }
 
-    /// Time since this server heard from its leader; zero on the leader. `leadership`: from [`Consensus::leadership`].
+    /// Time since this server heard from its leader; zero on the leader. `leadership`: from
+    /// [`Consensus::leadership`].
     pub fn last_contact(&self, leadership: Leadership) -> Duration {
-        if matches!(leadership, Leadership::Here(_)) { Duration::ZERO } else { self.contact.silence() }
+        if matches!(leadership, Leadership::Here(_)) {
+            Duration::ZERO
+        } else {
+            self.contact.silence()
+        }
     }
 
-    /// Staleness: this server has everything that was committed this long ago. [`Duration::MAX`] if unknown, as after a start.
-    /// `leadership`: from [`Consensus::leadership`].
+    /// Staleness: this server has everything that was committed this long ago. [`Duration::MAX`] if
+    /// unknown, as after a start. `leadership`: from [`Consensus::leadership`].
     pub fn age(&self, leadership: Leadership) -> Duration {
         if let Leadership::Here(term) = leadership
             && self.applied.term() == term
         {
             let metrics = self.metrics.borrow_watched();
             // Not `voter_ids`, which builds a set for each read.
-            if metrics.membership_config.get_joint_config().iter().flatten().all(|id| *id == self.id) {
+            if metrics
+                .membership_config
+                .get_joint_config()
+                .iter()
+                .flatten()
+                .all(|id| *id == self.id)
+            {
                 return Duration::ZERO;
             }
             if let Some(acknowledged_at) = metrics.last_quorum_acked.as_ref() {
                 // The new leader does not wait for the lease to expire.
-                let is_transferring = self.transferring.load(Ordering::SeqCst) == metrics.current_term;
+                let is_transferring =
+                    self.transferring.load(Ordering::SeqCst) == metrics.current_term;
                 return if is_transferring {
                     self.clock.since(|| acknowledged_at.elapsed()).0
                 } else {
@@ -537,7 +640,10 @@ impl Consensus {
 
     /// Founds a cluster of these voters. Fails if this server already belongs to one.
     pub async fn initialize(&self, voters: BTreeMap<u64, Peer>) -> Result<(), MembershipError> {
-        self.raft.initialize(voters).await.map_err(|error| MembershipError::Raft(error.into()))
+        self.raft
+            .initialize(voters)
+            .await
+            .map_err(|error| MembershipError::Raft(error.into()))
     }
 
     /// Whether a read of the local store is current by the lease alone.
@@ -545,8 +651,9 @@ impl Consensus {
         !*self.stopping.borrow() && self.lease_holds()
     }
 
-    /// Returns once a read of the local store is current, so that it sees every write acknowledged before the call. `quorum`:
-    /// confirm it with a quorum; otherwise a valid lease suffices. Takes two rounds at most.
+    /// Returns once a read of the local store is current, so that it sees every write acknowledged
+    /// before the call. `quorum`: confirm it with a quorum; otherwise a valid lease suffices. Takes
+    /// two rounds at most.
     pub async fn make_current(&self, quorum: bool) -> Result<(), NotLeading> {
         if !quorum && self.is_current() {
             return Ok(());
@@ -560,8 +667,9 @@ impl Consensus {
         proven.await.unwrap_or(Err(NotLeading))
     }
 
-    /// Whether this leader's lease is valid and its store has every write that earlier leaders acknowledged: it has applied an
-    /// entry of its own term, and applies its own writes before it acknowledges them.
+    /// Whether this leader's lease is valid and its store has every write that earlier leaders
+    /// acknowledged: it has applied an entry of its own term, and applies its own writes before it
+    /// acknowledges them.
     fn lease_holds(&self) -> bool {
         let metrics = self.metrics.borrow_watched();
         if metrics.state != ServerState::Leader || self.applied.term() != metrics.current_term {
@@ -578,7 +686,9 @@ impl Consensus {
         if voters.iter().all(|set| set.len() == 1) {
             return true;
         }
-        let Some(acknowledged_at) = metrics.last_quorum_acked.as_ref() else { return false };
+        let Some(acknowledged_at) = metrics.last_quorum_acked.as_ref() else {
+            return false;
+        };
         let (ago, was_suspended) = self.clock.since(|| acknowledged_at.elapsed());
         // A tenth shorter than the followers' promise, for clocks that run at different speeds.
         !was_suspended && ago < self.lease.mul_f64(0.9)
@@ -587,10 +697,13 @@ impl Consensus {
     /// Simulates that the machine has just resumed.
     #[cfg(test)]
     pub(super) fn pretend_suspension(&self) {
-        self.clock.suspension.resumed(u64::MAX / 2, as_ms(self.clock.started.elapsed()));
+        self.clock
+            .suspension
+            .resumed(u64::MAX / 2, as_ms(self.clock.started.elapsed()));
     }
 
-    /// Milliseconds since this leader's last call of this function, for the time that the log itself carries.
+    /// Milliseconds since this leader's last call of this function, for the time that the log
+    /// itself carries.
     pub fn elapsed_ms(&self) -> u64 {
         let term = self.term();
         let mut time = self.log_time.lock();
@@ -617,35 +730,57 @@ impl Consensus {
         if level <= self.feature_level() {
             return Ok(());
         }
-        let Leadership::Here(term) = self.leadership() else { return Err(Reason::NoLeader.status(NO_LEADER)) };
+        let Leadership::Here(term) = self.leadership() else {
+            return Err(Reason::NoLeader.status(NO_LEADER));
+        };
         let membership = self.membership();
-        let servers = membership.nodes().map(|(id, peer)| (*id, peer.node.as_str()));
+        let servers = membership
+            .nodes()
+            .map(|(id, peer)| (*id, peer.node.as_str()));
         let objections = feature::objections(level, self.id, servers, &self.levels.load());
         if !objections.is_empty() {
             let reason = objections.join("; ");
-            return Err(
-                Reason::Refused.status(format!("this needs feature level {level} of all servers, and {reason}"))
-            );
+            return Err(Reason::Refused.status(format!(
+                "this needs feature level {level} of all servers, and {reason}"
+            )));
         }
-        tracing::info!(level, "raising the feature level; servers of earlier releases can no longer join");
+        tracing::info!(
+            level,
+            "raising the feature level; servers of earlier releases can no longer join"
+        );
         *proposed = (term, level);
         self.write(&feature::raise(level)).await.map(drop)
     }
 
-    /// Adds a server as a learner. Fails if it could not apply the log; the error is for our own log.
+    /// Adds a server as a learner. Fails if it could not apply the log; the error is for our own
+    /// log.
     pub async fn add_learner(&self, id: u64, peer: Peer) -> Result<(), MembershipError> {
         let proposed = self.proposed_level.lock().await;
-        let raising = if proposed.0 == self.term() { proposed.1 } else { feature::FIRST };
+        let raising = if proposed.0 == self.term() {
+            proposed.1
+        } else {
+            feature::FIRST
+        };
         let required = raising.max(self.feature_level());
-        let supported = self.levels.load().get(&id).copied().unwrap_or(feature::FIRST);
+        let supported = self
+            .levels
+            .load()
+            .get(&id)
+            .copied()
+            .unwrap_or(feature::FIRST);
         if supported < required {
-            return Err(MembershipError::FeatureLevel { node: peer.node, supported, required });
+            return Err(MembershipError::FeatureLevel {
+                node: peer.node,
+                supported,
+                required,
+            });
         }
         self.raft.add_learner(id, peer, false).await?;
         Ok(())
     }
 
-    /// Proposes a command and returns once it is applied here. Refused if a server of this datacenter does not support it.
+    /// Proposes a command and returns once it is applied here. Refused if a server of this
+    /// datacenter does not support it.
     pub async fn propose(&self, command: &command::Command) -> Result<command::Outcome, Status> {
         self.raise_feature_level(feature::needed(command)).await?;
         self.write(command).await
@@ -656,13 +791,22 @@ impl Consensus {
             return Err(Reason::Draining.status("this server is shutting down"));
         }
         let began = std::time::Instant::now();
-        let unix = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        let written = self.raft.client_write(Command::new(command, as_ms(unix))).await;
+        let unix = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)
+            .unwrap_or_default();
+        let written = self
+            .raft
+            .client_write(Command::new(command, as_ms(unix)))
+            .await;
         record_write(command, began.elapsed(), written.is_ok());
         match written {
             Ok(written) => Ok(written.data.0),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(Reason::NoLeader.status(NO_LEADER)),
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(Interruption::Deposed.status()),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(Reason::NoLeader.status(NO_LEADER))
+            }
+            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+                Err(Interruption::Deposed.status())
+            }
             Err(RaftError::Fatal(fatal)) => {
                 if fatal != Fatal::Stopped {
                     tracing::error!(error = %fatal, "Raft stopped while a write was in flight");
@@ -670,7 +814,8 @@ impl Consensus {
                 Err(Interruption::Stopped.status())
             }
             Err(RaftError::APIError(
-                ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
+                ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
             )) => Err(Reason::Internal.status(NO_CHANGE)),
         }
     }
@@ -688,9 +833,15 @@ impl Consensus {
             let acknowledged_at = heartbeat
                 .and_then(|all| all.iter().find(|(of, _)| *of == id))
                 .and_then(|(_, acknowledged_at)| acknowledged_at.as_ref());
-            *id != self.id && acknowledged_at.is_some_and(|acknowledged_at| acknowledged_at.elapsed() < self.lease)
+            *id != self.id
+                && acknowledged_at
+                    .is_some_and(|acknowledged_at| acknowledged_at.elapsed() < self.lease)
         };
-        metrics.membership_config.voter_ids().filter(answers).collect()
+        metrics
+            .membership_config
+            .voter_ids()
+            .filter(answers)
+            .collect()
     }
 
     /// The last log index of a server. `None`: only the leader knows that of others.
@@ -698,7 +849,12 @@ impl Consensus {
         let metrics = self.metrics.borrow_watched();
         match id == self.id {
             true => metrics.last_log_index,
-            false => metrics.replication.as_ref()?.get(&id)?.as_ref().map(|at| at.index),
+            false => metrics
+                .replication
+                .as_ref()?
+                .get(&id)?
+                .as_ref()
+                .map(|at| at.index),
         }
     }
 
@@ -727,11 +883,15 @@ struct SuspendedClock {
 
 impl SuspendedClock {
     fn new(suspended_ms: fn() -> u64) -> Self {
-        Self { started: Instant::now(), suspension: Suspension::new(suspended_ms()), suspended_ms }
+        Self {
+            started: Instant::now(),
+            suspension: Suspension::new(suspended_ms()),
+            suspended_ms,
+        }
     }
 
-    /// The time since a moment, of which `elapsed` counts what the machine was not suspended, and whether it was. The time is an upper bound
-    /// then.
+    /// The time since a moment, of which `elapsed` counts what the machine was not suspended, and
+    /// whether it was. The time is an upper bound then.
     fn since(&self, elapsed: impl FnOnce() -> Duration) -> (Duration, bool) {
         // Read before the clock that stops, so that a pause in between counts.
         let total = (self.suspended_ms)();
@@ -739,21 +899,35 @@ impl SuspendedClock {
         let ago = elapsed();
         let at = as_ms(self.started.elapsed().saturating_sub(ago));
         let hidden = self.suspension.hidden_since(at, total, now);
-        (ago.saturating_add(Duration::from_millis(hidden.unwrap_or_default())), hidden.is_some())
+        (
+            ago.saturating_add(Duration::from_millis(hidden.unwrap_or_default())),
+            hidden.is_some(),
+        )
     }
 }
 
-/// Time since a quorum last heard this leader; zero within the lease, when nobody else can lead. A leader that was paused or cut
-/// off is the last to learn that it was deposed.
-fn quorum_silence(metrics: &RaftMetrics<Types>, lease: Duration, clock: &SuspendedClock) -> Duration {
-    let silence = metrics.last_quorum_acked.as_ref().map(|at| clock.since(|| at.elapsed()).0);
-    silence.filter(|silence| *silence >= lease).unwrap_or_default()
+/// Time since a quorum last heard this leader; zero within the lease, when nobody else can lead. A
+/// leader that was paused or cut off is the last to learn that it was deposed.
+fn quorum_silence(
+    metrics: &RaftMetrics<Types>,
+    lease: Duration,
+    clock: &SuspendedClock,
+) -> Duration {
+    let silence = metrics
+        .last_quorum_acked
+        .as_ref()
+        .map(|at| clock.since(|| at.elapsed()).0);
+    silence
+        .filter(|silence| *silence >= lease)
+        .unwrap_or_default()
 }
 
 /// The leader according to these metrics. An elected server leads once its log says so.
 pub fn leadership(turn: &RaftServerMetrics<Types>, own: u64) -> Leadership {
     match turn.current_leader {
-        Some(leader) if leader == own && turn.state == ServerState::Leader && turn.vote.committed => {
+        Some(leader)
+            if leader == own && turn.state == ServerState::Leader && turn.vote.committed =>
+        {
             Leadership::Here(turn.vote.leader_id.term)
         }
         Some(leader) if leader != own => Leadership::There(leader),
@@ -765,7 +939,9 @@ pub fn leadership(turn: &RaftServerMetrics<Types>, own: u64) -> Leadership {
 fn leads_alone(turn: &RaftServerMetrics<Types>, own: u64) -> bool {
     let memberships = [&turn.membership_config, &turn.committed_membership_config];
     matches!(leadership(turn, own), Leadership::Here(_))
-        && memberships.iter().all(|membership| membership.nodes().all(|(id, _)| *id == own))
+        && memberships
+            .iter()
+            .all(|membership| membership.nodes().all(|(id, _)| *id == own))
 }
 
 fn config(settings: &Settings) -> Result<Config, openraft::ConfigError> {
@@ -778,9 +954,13 @@ fn config(settings: &Settings) -> Result<Config, openraft::ConfigError> {
         install_snapshot_timeout: 600_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_threshold.max(1)),
         max_in_snapshot_log_to_keep: settings.trailing_logs,
-        replication_lag_threshold: settings.snapshot_threshold.saturating_add(settings.trailing_logs).max(1),
+        replication_lag_threshold: settings
+            .snapshot_threshold
+            .saturating_add(settings.trailing_logs)
+            .max(1),
         enable_pre_vote: Some(true),
-        // After a restart a leader must be elected like any other server: its lease may have expired.
+        // After a restart a leader must be elected like any other server: its lease may have
+        // expired.
         enable_leader_restore: Some(false),
         // Enabled once it is known whether this server has a history.
         enable_elect: false,

@@ -1,16 +1,18 @@
 //! Pipelines AppendEntries messages to one follower on a stream.
 //!
-//! openraft identifies a message by the log ID at which it ends, and takes a response as one to *every* message in flight that
-//! ends there or before. The time at which openraft issued the last of these messages then counts as the time when the follower
-//! heard this leader; leases and quorum reads depend on it. A message that only carries a new commit index ends where the one
-//! before it ended. So the response to the first would vouch for the second, which may never have arrived, and a leader that was
-//! cut off would go on believing that it leads.
+//! openraft identifies a message by the log ID at which it ends, and takes a response as one to
+//! *every* message in flight that ends there or before. The time at which openraft issued the last
+//! of these messages then counts as the time when the follower heard this leader; leases and quorum
+//! reads depend on it. A message that only carries a new commit index ends where the one before it
+//! ended. So the response to the first would vouch for the second, which may never have arrived,
+//! and a leader that was cut off would go on believing that it leads.
 //!
 //! Two rules tie each response to its own message:
 //!
-//! - Of the messages in flight that end at the same log ID, openraft gets only the response to the last one.
-//! - A single stream both takes messages from openraft and returns responses to it, so no message is taken between the choice of
-//!   a response and its use.
+//! - Of the messages in flight that end at the same log ID, openraft gets only the response to the
+//!   last one.
+//! - A single stream both takes messages from openraft and returns responses to it, so no message
+//!   is taken between the choice of a response and its use.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -27,8 +29,9 @@ use tonic::Streaming;
 use super::messages::{Clock, append_in, append_out, failure, malformed};
 use super::types::{LogId, MessageError, Types};
 
-/// Messages in flight to a follower: one with entries, one with their commit index, and the next one with entries. More would
-/// only split the entries into smaller messages, each at the cost of a large one.
+/// Messages in flight to a follower: one with entries, one with their commit index, and the next
+/// one with entries. More would only split the entries into smaller messages, each at the cost of a
+/// large one.
 pub(super) const MAX_IN_FLIGHT: usize = 3;
 
 /// A response as openraft expects it.
@@ -71,7 +74,16 @@ where
     ) -> Self {
         let overdue = Box::pin(tokio::time::sleep(timeout));
         let in_flight = VecDeque::with_capacity(MAX_IN_FLIGHT);
-        Self { input, requests: Some(requests), replies, in_flight, to, clock, timeout, overdue }
+        Self {
+            input,
+            requests: Some(requests),
+            replies,
+            in_flight,
+            to,
+            clock,
+            timeout,
+            overdue,
+        }
     }
 
     /// The responses for openraft, up to the first rejected message.
@@ -105,7 +117,8 @@ where
                     }
                     Err(status) => return Some(Err(failure(&status))),
                 },
-                // Taken only when there is room, so that the next message contains all entries written meanwhile.
+                // Taken only when there is room, so that the next message contains all entries
+                // written meanwhile.
                 message = self.input.next(), if has_room => match message {
                     Some(message) => self.send(&message).await,
                     None => self.requests = None,
@@ -122,17 +135,29 @@ where
         if self.in_flight.is_empty() {
             self.overdue.set(tokio::time::sleep(self.timeout));
         }
-        let last = message.entries.last().map(|entry| entry.log_id).or(message.prev_log_id);
-        self.in_flight.push_back(InFlight { prev: message.prev_log_id, last });
+        let last = message
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(message.prev_log_id);
+        self.in_flight.push_back(InFlight {
+            prev: message.prev_log_id,
+            last,
+        });
         if let Some(requests) = &self.requests {
             // If the stream is closed, `replies` returns the reason.
-            let _ = requests.send(append_out(message, self.to.0, (self.clock)())).await;
+            let _ = requests
+                .send(append_out(message, self.to.0, (self.clock)()))
+                .await;
         }
     }
 
     /// Matches a response to the oldest message in flight.
     fn answer(&mut self, reply: &wire::AppendReply) -> AppendResult {
-        let message = self.in_flight.pop_front().ok_or_else(|| malformed(MessageError("an answer to nothing")))?;
+        let message = self
+            .in_flight
+            .pop_front()
+            .ok_or_else(|| malformed(MessageError("an answer to nothing")))?;
         self.overdue.set(tokio::time::sleep(self.timeout));
         match append_in(reply)? {
             // A message without a previous entry cannot conflict.
@@ -143,8 +168,11 @@ where
         }
     }
 
-    /// Whether another message in flight ends at or before this log ID: its response will say the same, for itself.
+    /// Whether another message in flight ends at or before this log ID: its response will say the
+    /// same, for itself.
     fn is_answered_again(&self, matching: Option<&LogId>) -> bool {
-        self.in_flight.front().is_some_and(|next| next.last.as_ref() <= matching)
+        self.in_flight
+            .front()
+            .is_some_and(|next| next.last.as_ref() <= matching)
     }
 }

@@ -1,17 +1,21 @@
-//! Batches reads that need a quorum into ReadIndex rounds: decides when the next round begins. Pure.
+//! Batches reads that need a quorum into ReadIndex rounds: decides when the next round begins.
+//! Pure.
 
 use std::time::{Duration, Instant};
 
 /// Fewer reads than this never wait for more: a round costs less than their time.
 const MIN_READS_TO_GATHER: usize = 8;
-/// Minimum interval of rounds under load, unless all expected reads have arrived. A round costs each of three servers about 0.2
-/// ms of a core; at 1 ms intervals that was a quarter of the cost of a consistent read.
+/// Minimum interval of rounds under load, unless all expected reads have arrived. A round costs
+/// each of three servers about 0.2 ms of a core; at 1 ms intervals that was a quarter of the cost
+/// of a consistent read.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Lets reads gather under load so that they share a round; back-to-back rounds would each serve only a few.
+/// Lets reads gather under load so that they share a round; back-to-back rounds would each serve
+/// only a few.
 #[derive(Debug, Default)]
 pub(crate) struct ReadIndexBatch {
-    /// Reads of the last round and those that arrived during it. Clients that read repeatedly are among them.
+    /// Reads of the last round and those that arrived during it. Clients that read repeatedly are
+    /// among them.
     expected: usize,
     /// Until when reads may gather.
     until: Option<Instant>,
@@ -20,7 +24,8 @@ pub(crate) struct ReadIndexBatch {
 impl ReadIndexBatch {
     /// Until when the next round waits for more reads; `None`: it begins now.
     pub(crate) fn gather(&self, waiting: usize) -> Option<Instant> {
-        self.until.filter(|_| self.expected >= MIN_READS_TO_GATHER && waiting < self.expected)
+        self.until
+            .filter(|_| self.expected >= MIN_READS_TO_GATHER && waiting < self.expected)
     }
 
     /// Records the end of a round: its start, its number of reads, and how many arrived since.
@@ -31,7 +36,10 @@ impl ReadIndexBatch {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "tests need some moment to count from")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "tests need some moment to count from"
+)]
 mod tests {
     use super::*;
 
@@ -51,7 +59,11 @@ mod tests {
         let began = Instant::now();
         rounds.ended(began, 40, 24);
         for waiting in [1, 24, 63] {
-            assert_eq!(rounds.gather(waiting), Some(began + MIN_ROUND_INTERVAL), "{waiting}");
+            assert_eq!(
+                rounds.gather(waiting),
+                Some(began + MIN_ROUND_INTERVAL),
+                "{waiting}"
+            );
         }
         assert_eq!(rounds.gather(64), None);
         assert_eq!(rounds.gather(100), None);

@@ -1,12 +1,14 @@
-//! Recovery from a permanent loss of quorum. An operator lists the remaining servers in `raft/peers.json` of a stopped server. At
-//! its next start they become the voters, whatever the log says.
+//! Recovery from a permanent loss of quorum. An operator lists the remaining servers in
+//! `raft/peers.json` of a stopped server. At its next start they become the voters, whatever the
+//! log says.
 //!
-//! Both of Consul's formats are read: a list of objects (`id` is the node ID, `address` that of the RPC, `non_voter`), and the
-//! older list of addresses. The file is deleted once the log contains the change.
+//! Both of Consul's formats are read: a list of objects (`id` is the node ID, `address` that of the
+//! RPC, `non_voter`), and the older list of addresses. The file is deleted once the log contains
+//! the change.
 //!
-//! A voter must have a copy of the log, so only servers of the last configuration may be listed; others join by themselves once
-//! there is a leader. Entries that were in the log and unacknowledged when the quorum was lost count as committed afterwards, as
-//! in Consul.
+//! A voter must have a copy of the log, so only servers of the last configuration may be listed;
+//! others join by themselves once there is a leader. Entries that were in the log and
+//! unacknowledged when the quorum was lost count as committed afterwards, as in Consul.
 //!
 //! This module parses and checks the file; [`peers_file`] reads it and writes the log.
 
@@ -93,19 +95,32 @@ impl std::fmt::Display for PeerEntry {
 /// Parses the file in either format.
 pub fn parse(text: &str) -> Result<Vec<PeerEntry>, Refusal> {
     let bad = |reason: String| Refusal::Malformed(reason);
-    let value: Value = serde_json::from_str(text).map_err(|e| bad(format!("it is not JSON ({e})")))?;
-    let entries = value.as_array().ok_or_else(|| bad("it is not a list".to_owned()))?;
+    let value: Value =
+        serde_json::from_str(text).map_err(|e| bad(format!("it is not JSON ({e})")))?;
+    let entries = value
+        .as_array()
+        .ok_or_else(|| bad("it is not a list".to_owned()))?;
     let mut all: Vec<PeerEntry> = Vec::new();
 
     for (at, entry) in entries.iter().enumerate() {
         let address = |value: &Value| {
-            let text = value.as_str().ok_or_else(|| bad(format!("entry {at} has no address")))?;
-            text.parse().map_err(|_| bad(format!("{text:?} is not an address with a port")))
+            let text = value
+                .as_str()
+                .ok_or_else(|| bad(format!("entry {at} has no address")))?;
+            text.parse()
+                .map_err(|_| bad(format!("{text:?} is not an address with a port")))
         };
         let named = match entry {
-            Value::String(_) => PeerEntry { id: None, address: address(entry)?, votes: true },
+            Value::String(_) => PeerEntry {
+                id: None,
+                address: address(entry)?,
+                votes: true,
+            },
             Value::Object(fields) => {
-                if let Some(other) = fields.keys().find(|k| !["id", "address", "non_voter"].contains(&k.as_str())) {
+                if let Some(other) = fields
+                    .keys()
+                    .find(|k| !["id", "address", "non_voter"].contains(&k.as_str()))
+                {
                     return Err(bad(format!("entry {at} has the key {other:?}")));
                 }
                 let id = entry["id"].as_str().filter(|id| !id.is_empty());
@@ -115,11 +130,18 @@ pub fn parse(text: &str) -> Result<Vec<PeerEntry>, Refusal> {
                     Value::Bool(is) => *is,
                     other => return Err(bad(format!("non_voter of entry {at} is {other}"))),
                 };
-                PeerEntry { id: Some(id.to_owned()), address: address(&entry["address"])?, votes: !non_voter }
+                PeerEntry {
+                    id: Some(id.to_owned()),
+                    address: address(&entry["address"])?,
+                    votes: !non_voter,
+                }
             }
             other => return Err(bad(format!("entry {at} is {other}"))),
         };
-        if all.iter().any(|n| n.address == named.address || (n.id.is_some() && n.id == named.id)) {
+        if all
+            .iter()
+            .any(|n| n.address == named.address || (n.id.is_some() && n.id == named.id))
+        {
             return Err(Refusal::Twice(named.to_string()));
         }
         all.push(named);
@@ -127,8 +149,13 @@ pub fn parse(text: &str) -> Result<Vec<PeerEntry>, Refusal> {
     Ok(all)
 }
 
-/// Builds the configuration that the file asks for. `known`: the last one in this server's data. `own`: its Raft ID and node ID.
-pub fn plan(named: &[PeerEntry], known: &Membership, own: (u64, &str)) -> Result<Membership, Refusal> {
+/// Builds the configuration that the file asks for. `known`: the last one in this server's data.
+/// `own`: its Raft ID and node ID.
+pub fn plan(
+    named: &[PeerEntry],
+    known: &Membership,
+    own: (u64, &str),
+) -> Result<Membership, Refusal> {
     let everyone: BTreeMap<u64, &Peer> = known.nodes().map(|(id, peer)| (*id, peer)).collect();
     if everyone.is_empty() {
         return Err(Refusal::NoData);
@@ -142,25 +169,39 @@ pub fn plan(named: &[PeerEntry], known: &Membership, own: (u64, &str)) -> Result
             Some(id) => peer.uuid.eq_ignore_ascii_case(id),
             None => peer.address.parse() == Ok(one.address),
         };
-        // A server that lost its data has rejoined under another Raft ID, and its old one may still be listed.
+        // A server that lost its data has rejoined under another Raft ID, and its old one may still
+        // be listed.
         let found = everyone
             .iter()
             .filter(|(_, peer)| is(peer))
             .max_by_key(|(id, _)| (**id == own.0, voters.contains(id)))
             .map(|(id, peer)| (*id, *peer));
         let Some((id, peer)) = found else {
-            let all: Vec<String> = everyone.values().map(|p| format!("{} {} {}", p.node, p.uuid, p.address)).collect();
+            let all: Vec<String> = everyone
+                .values()
+                .map(|p| format!("{} {} {}", p.node, p.uuid, p.address))
+                .collect();
             return Err(Refusal::Unknown(one.to_string(), all.join(", ")));
         };
-        peers.insert(id, Peer { address: one.address.to_string(), ..peer.clone() });
+        peers.insert(
+            id,
+            Peer {
+                address: one.address.to_string(),
+                ..peer.clone()
+            },
+        );
         if one.votes {
             votes.insert(id);
         }
     }
 
     if !peers.contains_key(&own.0) {
-        let address = everyone.get(&own.0).map_or("unknown", |peer| peer.address.as_str());
-        return Err(Refusal::NotOurs { own: format!("{} at {address}", own.1) });
+        let address = everyone
+            .get(&own.0)
+            .map_or("unknown", |peer| peer.address.as_str());
+        return Err(Refusal::NotOurs {
+            own: format!("{} at {address}", own.1),
+        });
     }
     if votes.is_empty() {
         return Err(Refusal::NoVoter);
@@ -182,7 +223,11 @@ mod tests {
             uuid: uuid.into(),
             address: format!("10.1.0.{n}:8300"),
         };
-        let peers = BTreeMap::from([(1, peer("a", A, 1)), (2, peer("b", B, 2)), (3, peer("c", "cc", 3))]);
+        let peers = BTreeMap::from([
+            (1, peer("a", A, 1)),
+            (2, peer("b", B, 2)),
+            (3, peer("c", "cc", 3)),
+        ]);
         Membership::new(vec![BTreeSet::from([1, 2, 3])], peers).unwrap()
     }
 
@@ -191,7 +236,10 @@ mod tests {
 
     fn planned(text: &str) -> Result<Planned, Refusal> {
         let membership = plan(&parse(text)?, &known(), (1, A))?;
-        let peers = membership.nodes().map(|(id, p)| (*id, p.address.clone())).collect();
+        let peers = membership
+            .nodes()
+            .map(|(id, p)| (*id, p.address.clone()))
+            .collect();
         Ok((membership.voter_ids().collect(), peers))
     }
 
@@ -199,13 +247,17 @@ mod tests {
     fn both_forms_are_read() {
         let one = vec![(1, "10.1.0.1:8300".to_owned())];
         assert_eq!(planned(r#"["10.1.0.1:8300"]"#), Ok((vec![1], one.clone())));
-        let objects = format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": false}}]"#);
+        let objects =
+            format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": false}}]"#);
         assert_eq!(planned(&objects), Ok((vec![1], one)));
         // With a changed address, and a second server that does not vote.
         let moved = format!(
             r#"[{{"id": "{A}", "address": "10.9.0.1:8300"}}, {{"id": "{B}", "address": "10.1.0.2:8300", "non_voter": true}}]"#
         );
-        let both = vec![(1, "10.9.0.1:8300".to_owned()), (2, "10.1.0.2:8300".to_owned())];
+        let both = vec![
+            (1, "10.9.0.1:8300".to_owned()),
+            (2, "10.1.0.2:8300".to_owned()),
+        ];
         assert_eq!(planned(&moved), Ok((vec![1], both)));
     }
 
@@ -218,15 +270,27 @@ mod tests {
             (r#"["10.1.0.1"]"#, "is not an address with a port"),
             (r#"[{"address": "10.1.0.1:8300"}]"#, "entry 0 has no id"),
             (r#"[{"id": "x"}]"#, "entry 0 has no address"),
-            (r#"[{"id": "x", "address": "10.1.0.1:8300", "non_voter": "no"}]"#, "non_voter of entry 0"),
-            (r#"[{"id": "x", "address": "10.1.0.1:8300", "nonvoter": true}]"#, "the key \"nonvoter\""),
-            (r#"["10.1.0.1:8300", "10.1.0.1:8300"]"#, "it names 10.1.0.1:8300 twice"),
+            (
+                r#"[{"id": "x", "address": "10.1.0.1:8300", "non_voter": "no"}]"#,
+                "non_voter of entry 0",
+            ),
+            (
+                r#"[{"id": "x", "address": "10.1.0.1:8300", "nonvoter": true}]"#,
+                "the key \"nonvoter\"",
+            ),
+            (
+                r#"["10.1.0.1:8300", "10.1.0.1:8300"]"#,
+                "it names 10.1.0.1:8300 twice",
+            ),
             (
                 r#"["10.1.0.2:8300"]"#,
                 "it does not name this server (adf4238a-882b-9ddc-4a9d-5b6758e4159e at 10.1.0.1:8300)",
             ),
             ("[]", "it does not name this server"),
-            (r#"["10.1.0.1:8300", "10.1.0.9:8300"]"#, "it names 10.1.0.9:8300, which is not among the servers"),
+            (
+                r#"["10.1.0.1:8300", "10.1.0.9:8300"]"#,
+                "it names 10.1.0.9:8300, which is not among the servers",
+            ),
         ] {
             let reason = planned(text).unwrap_err().to_string();
             assert!(reason.contains(expected), "{text}: {reason}");
@@ -235,16 +299,38 @@ mod tests {
         let nobody = format!(r#"[{{"id": "{A}", "address": "10.1.0.1:8300", "non_voter": true}}]"#);
         assert_eq!(planned(&nobody), Err(Refusal::NoVoter));
         let here = parse(r#"["10.1.0.1:8300"]"#).unwrap();
-        assert_eq!(plan(&here, &Membership::default(), (1, A)), Err(Refusal::NoData));
+        assert_eq!(
+            plan(&here, &Membership::default(), (1, A)),
+            Err(Refusal::NoData)
+        );
     }
 
     #[test]
     fn of_two_lives_of_a_server_ours_is_meant() {
-        let peer = |n: u8| Peer { node: "a".into(), uuid: A.into(), address: format!("10.1.0.{n}:8300") };
-        let known =
-            Membership::new(vec![BTreeSet::from([1, 2])], BTreeMap::from([(1, peer(1)), (2, peer(1))])).unwrap();
+        let peer = |n: u8| Peer {
+            node: "a".into(),
+            uuid: A.into(),
+            address: format!("10.1.0.{n}:8300"),
+        };
+        let known = Membership::new(
+            vec![BTreeSet::from([1, 2])],
+            BTreeMap::from([(1, peer(1)), (2, peer(1))]),
+        )
+        .unwrap();
         let named = parse(r#"["10.1.0.1:8300"]"#).unwrap();
-        assert_eq!(plan(&named, &known, (1, A)).unwrap().voter_ids().collect::<Vec<_>>(), [1]);
-        assert_eq!(plan(&named, &known, (2, A)).unwrap().voter_ids().collect::<Vec<_>>(), [2]);
+        assert_eq!(
+            plan(&named, &known, (1, A))
+                .unwrap()
+                .voter_ids()
+                .collect::<Vec<_>>(),
+            [1]
+        );
+        assert_eq!(
+            plan(&named, &known, (2, A))
+                .unwrap()
+                .voter_ids()
+                .collect::<Vec<_>>(),
+            [2]
+        );
     }
 }

@@ -9,7 +9,9 @@ use causeway_proto::rejection::Reason;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
+};
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
@@ -18,7 +20,9 @@ use super::machine::storage::{Applied, Incoming};
 use super::machine::{Machine, SnapshotFile, file};
 use super::staleness::Call;
 use super::staleness::tracker::LeaderContact;
-use super::types::{MessageError, SnapshotMeta, Types, entry_in, log_id_opt, log_id_out, vote_in, vote_out};
+use super::types::{
+    MessageError, SnapshotMeta, Types, entry_in, log_id_opt, log_id_out, vote_in, vote_out,
+};
 
 /// The `Raft` service.
 pub struct RaftService {
@@ -47,32 +51,60 @@ impl RaftService {
         contact: Arc<LeaderContact>,
         applied: Arc<Applied>,
     ) -> Self {
-        Self { follower: Arc::new(Follower { raft, contact, applied }), snapshots: Arc::new(snapshots), quiet }
+        Self {
+            follower: Arc::new(Follower {
+                raft,
+                contact,
+                applied,
+            }),
+            snapshots: Arc::new(snapshots),
+            quiet,
+        }
     }
 }
 
 impl Follower {
-    /// Rejects messages for another Raft ID. A server that lost its log has a new ID at the same address, and must neither
-    /// acknowledge nor vote for the old one.
+    /// Rejects messages for another Raft ID. A server that lost its log has a new ID at the same
+    /// address, and must neither acknowledge nor vote for the old one.
     fn check_addressee(&self, to: u64) -> Result<(), Status> {
         let own = *self.raft.node_id();
         if to == 0 || to == own {
             return Ok(());
         }
-        Err(Reason::Denied.status(format!("this is the server with Raft identity {own}, and {to} was meant")))
+        Err(Reason::Denied.status(format!(
+            "this is the server with Raft identity {own}, and {to} was meant"
+        )))
     }
 
-    /// Decodes a message. The returned [`Call`] is to be recorded once Raft has accepted the message.
-    fn read(&self, request: wire::AppendRequest) -> Result<(Call, AppendEntriesRequest<Types>), Status> {
+    /// Decodes a message. The returned [`Call`] is to be recorded once Raft has accepted the
+    /// message.
+    fn read(
+        &self,
+        request: wire::AppendRequest,
+    ) -> Result<(Call, AppendEntriesRequest<Types>), Status> {
         let came = self.contact.now();
         self.check_addressee(request.to)?;
-        let leader = request.vote.as_ref().and_then(|vote| vote.leader).unwrap_or_default();
+        let leader = request
+            .vote
+            .as_ref()
+            .and_then(|vote| vote.leader)
+            .unwrap_or_default();
         let committed = committed(&request, leader.term);
-        let call = Call { leader: (leader.term, leader.node), sent: request.sent_ms, came, committed };
+        let call = Call {
+            leader: (leader.term, leader.node),
+            sent: request.sent_ms,
+            came,
+            committed,
+        };
         let rpc = AppendEntriesRequest {
             vote: vote_in(request.vote.as_ref()).map_err(malformed)?,
             prev_log_id: log_id_opt(request.prev.as_ref()).map_err(malformed)?,
-            entries: request.entries.into_iter().map(entry_in).collect::<Result<_, _>>().map_err(malformed)?,
+            entries: request
+                .entries
+                .into_iter()
+                .map(entry_in)
+                .collect::<Result<_, _>>()
+                .map_err(malformed)?,
             leader_commit: log_id_opt(request.commit.as_ref()).map_err(malformed)?,
         };
         Ok((call, rpc))
@@ -101,29 +133,40 @@ impl Follower {
         Ok(self.reply(call, self.raft.append_entries(rpc).await.map_err(internal)?))
     }
 
-    /// Processes a stream's messages in order, without waiting for the disk in between. Ends with the first rejected one.
-    fn appends<S>(self: Arc<Self>, messages: S) -> BoxStream<'static, Result<wire::AppendReply, Status>>
+    /// Processes a stream's messages in order, without waiting for the disk in between. Ends with
+    /// the first rejected one.
+    fn appends<S>(
+        self: Arc<Self>,
+        messages: S,
+    ) -> BoxStream<'static, Result<wire::AppendReply, Status>>
     where
         S: Stream<Item = Result<wire::AppendRequest, Status>> + Send + Unpin + 'static,
     {
         let (calls, taken) = mpsc::channel(MAX_QUEUED_APPENDS);
         let (broken, error) = oneshot::channel();
         let reader = Arc::clone(&self);
-        let input = futures::stream::unfold((messages, calls, broken), move |(mut messages, calls, broken)| {
-            let reader = Arc::clone(&reader);
-            async move {
-                match messages.next().await?.and_then(|message| reader.read(message)) {
-                    Ok((call, rpc)) => {
-                        calls.send(call).await.ok()?;
-                        Some((rpc, (messages, calls, broken)))
-                    }
-                    Err(status) => {
-                        let _ = broken.send(status);
-                        None
+        let input = futures::stream::unfold(
+            (messages, calls, broken),
+            move |(mut messages, calls, broken)| {
+                let reader = Arc::clone(&reader);
+                async move {
+                    match messages
+                        .next()
+                        .await?
+                        .and_then(|message| reader.read(message))
+                    {
+                        Ok((call, rpc)) => {
+                            calls.send(call).await.ok()?;
+                            Some((rpc, (messages, calls, broken)))
+                        }
+                        Err(status) => {
+                            let _ = broken.send(status);
+                            None
+                        }
                     }
                 }
-            }
-        });
+            },
+        );
 
         let answers = self.raft.stream_append(input).boxed();
         let replies = futures::stream::unfold(Some((answers, taken, error)), move |state| {
@@ -153,10 +196,14 @@ impl RaftService {
     ) -> Result<(wire::SnapshotHead, SnapshotMeta, SnapshotFile), Status> {
         use wire::snapshot_piece::Piece;
         let first = stream.message().await?.and_then(|p| p.piece);
-        let Some(Piece::Head(head)) = first else { return Err(malformed(MessageError("a snapshot without its head"))) };
+        let Some(Piece::Head(head)) = first else {
+            return Err(malformed(MessageError("a snapshot without its head")));
+        };
         self.follower.check_addressee(head.to)?;
         let meta = file::meta(&head).map_err(malformed)?;
-        let mut incoming = Incoming::begin(self.snapshots.clone(), meta.clone(), head.size).await.map_err(internal)?;
+        let mut incoming = Incoming::begin(self.snapshots.clone(), meta.clone(), head.size)
+            .await
+            .map_err(internal)?;
         while let Some(message) = stream.message().await? {
             let Some(Piece::Data(bytes)) = message.piece else {
                 return Err(malformed(MessageError("a snapshot with two heads")));
@@ -178,8 +225,13 @@ fn internal(error: impl std::fmt::Display) -> Status {
 
 #[tonic::async_trait]
 impl Service for RaftService {
-    async fn append(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendReply>, Status> {
-        Ok(Response::new(self.follower.append(request.into_inner()).await?))
+    async fn append(
+        &self,
+        request: Request<wire::AppendRequest>,
+    ) -> Result<Response<wire::AppendReply>, Status> {
+        Ok(Response::new(
+            self.follower.append(request.into_inner()).await?,
+        ))
     }
 
     type AppendsStream = BoxStream<'static, Result<wire::AppendReply, Status>>;
@@ -195,11 +247,16 @@ impl Service for RaftService {
         Ok(Response::new(replies.take_until(stopped).boxed()))
     }
 
-    async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteReply>, Status> {
+    async fn vote(
+        &self,
+        request: Request<wire::VoteRequest>,
+    ) -> Result<Response<wire::VoteReply>, Status> {
         let request = request.into_inner();
         self.follower.check_addressee(request.to)?;
         if *self.quiet.borrow() {
-            return Err(Reason::Draining.status("this server has just started and does not vote yet"));
+            return Err(
+                Reason::Draining.status("this server has just started and does not vote yet")
+            );
         }
         let rpc = VoteRequest {
             vote: vote_in(request.vote.as_ref()).map_err(malformed)?,
@@ -207,7 +264,11 @@ impl Service for RaftService {
             leadership_transfer: request.leader_transfer,
         };
         let raft = &self.follower.raft;
-        let answer = if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
+        let answer = if request.pre_vote {
+            raft.pre_vote(rpc).await
+        } else {
+            raft.vote(rpc).await
+        };
         let answer = answer.map_err(internal)?;
         Ok(Response::new(wire::VoteReply {
             vote: Some(vote_out(&answer.vote)),
@@ -223,27 +284,47 @@ impl Service for RaftService {
         let (head, meta, snapshot) = self.receive(request.into_inner()).await?;
         let vote = vote_in(head.vote.as_ref()).map_err(malformed)?;
         let snapshot = SnapshotOf::<Types, _> { meta, snapshot };
-        let answer = self.follower.raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
-        Ok(Response::new(wire::SnapshotReply { vote: Some(vote_out(&answer.vote)) }))
+        let answer = self
+            .follower
+            .raft
+            .install_full_snapshot(vote, snapshot)
+            .await
+            .map_err(internal)?;
+        Ok(Response::new(wire::SnapshotReply {
+            vote: Some(vote_out(&answer.vote)),
+        }))
     }
 
-    async fn transfer(&self, request: Request<wire::TransferRequest>) -> Result<Response<wire::TransferReply>, Status> {
+    async fn transfer(
+        &self,
+        request: Request<wire::TransferRequest>,
+    ) -> Result<Response<wire::TransferReply>, Status> {
         let request = request.into_inner();
         let from = vote_in(request.from.as_ref()).map_err(malformed)?;
         let last = log_id_opt(request.last_log.as_ref()).map_err(malformed)?;
         self.follower.contact.leader_leaves(from.leader_id.term);
         let rpc = TransferLeaderRequest::new(from, request.to, last);
-        match self.follower.raft.handle_transfer_leader(rpc).await.map_err(internal)? {
+        match self
+            .follower
+            .raft
+            .handle_transfer_leader(rpc)
+            .await
+            .map_err(internal)?
+        {
             Ok(()) => Ok(Response::new(wire::TransferReply {})),
             Err(refused) => Err(Reason::Refused.status(refused.to_string())),
         }
     }
 }
 
-/// The leader's commit index when it sent a message; `None`: it has not committed an entry of its own term yet. The applied index
-/// counts, too: a heartbeat that waited behind another one carries an old commit index.
+/// The leader's commit index when it sent a message; `None`: it has not committed an entry of its
+/// own term yet. The applied index counts, too: a heartbeat that waited behind another one carries
+/// an old commit index.
 fn committed(request: &wire::AppendRequest, term: u64) -> Option<u64> {
-    let own = request.commit.as_ref().filter(|id| id.leader.is_some_and(|of| of.term == term))?;
+    let own = request
+        .commit
+        .as_ref()
+        .filter(|id| id.leader.is_some_and(|of| of.term == term))?;
     Some(own.index.max(request.applied))
 }
 
@@ -254,11 +335,25 @@ mod tests {
     #[test]
     fn heartbeat_with_an_old_commit_index_does_not_make_a_follower_fresh() {
         let request = |term, index, applied| {
-            let commit = Some(wire::LogId { leader: Some(wire::LeaderId { term, node: 1 }), index });
-            wire::AppendRequest { commit, applied, ..wire::AppendRequest::default() }
+            let commit = Some(wire::LogId {
+                leader: Some(wire::LeaderId { term, node: 1 }),
+                index,
+            });
+            wire::AppendRequest {
+                commit,
+                applied,
+                ..wire::AppendRequest::default()
+            }
         };
         assert_eq!(committed(&request(3, 7, 9), 3), Some(9));
-        // From release 0.1.0, which does not send its applied index; and from a leader that has committed nothing in its own term yet.
-        assert_eq!([committed(&request(3, 7, 0), 3), committed(&request(2, 7, 9), 3)], [Some(7), None]);
+        // From release 0.1.0, which does not send its applied index; and from a leader that has
+        // committed nothing in its own term yet.
+        assert_eq!(
+            [
+                committed(&request(3, 7, 0), 3),
+                committed(&request(2, 7, 9), 3)
+            ],
+            [Some(7), None]
+        );
     }
 }

@@ -1,20 +1,23 @@
-//! Simulates whole clusters in virtual time. Each server runs the real openraft, network, service, leases, store, snapshots and
-//! membership rules, over simulated disks, clocks and a simulated LAN. A seed decides all that happens, except for the order in
-//! which tokio wakes tasks that wait for the same value, and the time at which a snapshot file is written. So a failing seed may
-//! need a few runs to fail again.
+//! Simulates whole clusters in virtual time. Each server runs the real openraft, network, service,
+//! leases, store, snapshots and membership rules, over simulated disks, clocks and a simulated LAN.
+//! A seed decides all that happens, except for the order in which tokio wakes tasks that wait for
+//! the same value, and the time at which a snapshot file is written. So a failing seed may need a
+//! few runs to fail again.
 //!
 //! Invariants at every moment:
 //! - no read returns less than what was acknowledged before it began,
 //! - a follower that reports its staleness knows every write acknowledged before that,
-//! - no server lacks an acknowledged write up to its last entry, and servers at the same entry have the same data,
+//! - no server lacks an acknowledged write up to its last entry, and servers at the same entry have
+//!   the same data,
 //! - the entries of its term that a leader has applied are its own.
 //!
-//! Soon after the last fault all servers vote, and no others, and all have every acknowledged write.
+//! Soon after the last fault all servers vote, and no others, and all have every acknowledged
+//! write.
 //!
 //! Jumps of the wall clock are left out: Raft uses it only for the timestamps in the log.
 //!
-//! `SEED=7` runs one seed, `SEEDS=10000` that many from `SEED` on, `SECONDS=60` for that long each. For a failing seed, the test prints the
-//! smallest set of faults that still makes it fail.
+//! `SEED=7` runs one seed, `SEEDS=10000` that many from `SEED` on, `SECONDS=60` for that long each.
+//! For a failing seed, the test prints the smallest set of faults that still makes it fail.
 #![allow(clippy::disallowed_methods, reason = "reads SEED, SEEDS and SECONDS")]
 
 mod clients;
@@ -61,11 +64,17 @@ struct Operations {
 fn run(seed: u64, faults: &[Fault], recorder: Option<&Recorder>) -> Result<Operations, String> {
     runtime::seed(seed);
     let dir = TempDir::new().unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let mut cluster = Cluster::found(dir.path(), recorder).await;
         let history = cluster.history.clone();
-        let clients: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(clients::run(n, history.clone()))).collect();
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|n| tokio::spawn(clients::run(n, history.clone())))
+            .collect();
         cluster.suffer(faults).await;
         let healed = Instant::now();
         let mut last = None;
@@ -137,5 +146,8 @@ fn no_fault_makes_a_read_stale_or_loses_a_write() {
             }
         }
     }
-    println!("{} seeds of {time:?}: {writes} writes, {reads} reads", seeds.end - seeds.start);
+    println!(
+        "{} seeds of {time:?}: {writes} writes, {reads} reads",
+        seeds.end - seeds.start
+    );
 }

@@ -17,10 +17,18 @@ struct Builder;
 impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<Types>> {
         let dir = TempDir::new().unwrap();
-        let log = Log::open(&dir.path().join("wal"), Options { segment_bytes: 8192, memory_bytes: 600 }).unwrap();
+        let log = Log::open(
+            &dir.path().join("wal"),
+            Options {
+                segment_bytes: 8192,
+                memory_bytes: 600,
+            },
+        )
+        .unwrap();
         let snapshots = dir.path().join("snapshots");
         let store = Arc::new(Store::new());
-        let machine = Machine::open(&snapshots, None, store, Arc::new(|_| {}), Duration::ZERO).unwrap();
+        let machine =
+            Machine::open(&snapshots, None, store, Arc::new(|_| {}), Duration::ZERO).unwrap();
         Ok((dir, log, machine))
     }
 }

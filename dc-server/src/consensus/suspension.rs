@@ -1,11 +1,13 @@
 //! Corrects durations for suspensions of the machine. Pure.
 //!
-//! The clock that measures a lease stops while the machine is suspended. So a leader that resumes would trust a lease that
-//! expired long ago, though another server leads, and take its data for current.
+//! The clock that measures a lease stops while the machine is suspended. So a leader that resumes
+//! would trust a lease that expired long ago, though another server leads, and take its data for
+//! current.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Shorter suspensions are covered by the margin between a leader's lease and its followers' promise.
+/// Shorter suspensions are covered by the margin between a leader's lease and its followers'
+/// promise.
 const MIN_SUSPENSION_MS: u64 = 10;
 
 /// When the machine last resumed.
@@ -20,13 +22,22 @@ pub(super) struct Suspension {
 impl Suspension {
     /// `total_ms`: time for which the machine was suspended so far.
     pub(super) fn new(total_ms: u64) -> Self {
-        Self { first_ms: total_ms, total_ms: AtomicU64::new(total_ms), resumed_ms: AtomicU64::new(0) }
+        Self {
+            first_ms: total_ms,
+            total_ms: AtomicU64::new(total_ms),
+            resumed_ms: AtomicU64::new(0),
+        }
     }
 
-    /// The time after which a follower must have been asked for its response to count; 0: any time. `now_ms` and the result are
-    /// of the clock that stops while the machine is suspended.
+    /// The time after which a follower must have been asked for its response to count; 0: any time.
+    /// `now_ms` and the result are of the clock that stops while the machine is suspended.
     pub(super) fn resumed(&self, total_ms: u64, now_ms: u64) -> u64 {
-        if total_ms > self.total_ms.load(Ordering::SeqCst).saturating_add(MIN_SUSPENSION_MS) {
+        if total_ms
+            > self
+                .total_ms
+                .load(Ordering::SeqCst)
+                .saturating_add(MIN_SUSPENSION_MS)
+        {
             // In this order, so that a thread that sees the new total also sees the new time.
             self.resumed_ms.fetch_max(now_ms, Ordering::SeqCst);
             self.total_ms.fetch_max(total_ms, Ordering::SeqCst);
@@ -34,7 +45,8 @@ impl Suspension {
         self.resumed_ms.load(Ordering::SeqCst)
     }
 
-    /// Upper bound of the time for which the machine was suspended since `at_ms` of that clock; `None`: it was not.
+    /// Upper bound of the time for which the machine was suspended since `at_ms` of that clock;
+    /// `None`: it was not.
     pub(super) fn hidden_since(&self, at_ms: u64, total_ms: u64, now_ms: u64) -> Option<u64> {
         let resumed = self.resumed(total_ms, now_ms);
         (resumed > 0 && at_ms <= resumed).then(|| total_ms.saturating_sub(self.first_ms))
@@ -53,7 +65,11 @@ mod tests {
         assert_eq!(suspension.resumed(65_000, 300), 300);
         assert_eq!(suspension.resumed(65_000, 400), 300);
         assert_eq!(suspension.resumed(66_000, 500), 500);
-        assert_eq!(suspension.resumed(65_000, 600), 500, "read a little earlier than another");
+        assert_eq!(
+            suspension.resumed(65_000, 600),
+            500,
+            "read a little earlier than another"
+        );
         assert_eq!(suspension.hidden_since(499, 66_000, 700), Some(61_000));
         assert_eq!(suspension.hidden_since(501, 66_000, 700), None);
     }

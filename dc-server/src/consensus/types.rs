@@ -1,4 +1,5 @@
-//! openraft's types for this project, and their conversion from and to the messages of `causeway.raft.v1`.
+//! openraft's types for this project, and their conversion from and to the messages of
+//! `causeway.raft.v1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -57,7 +58,8 @@ impl Command {
     /// Encodes a command with its Unix time.
     pub fn new(command: &command::Command, time_ms: u64) -> Self {
         let mut bytes = feature::encode(command);
-        // Protobuf merges two concatenated messages into one. Encoding into a vector cannot run out of space.
+        // Protobuf merges two concatenated messages into one. Encoding into a vector cannot run out
+        // of space.
         let _ = Stamp { time_ms }.encode(&mut bytes);
         Self(bytes.into())
     }
@@ -114,7 +116,8 @@ pub struct Peer {
 #[error("invalid Raft message: {0}")]
 pub struct MessageError(pub &'static str);
 
-/// The Raft ID that earlier versions gave the node with this UUID: its first 8 bytes, and never 0. `None`: not a UUID.
+/// The Raft ID that earlier versions gave the node with this UUID: its first 8 bytes, and never 0.
+/// `None`: not a UUID.
 pub fn raft_id(uuid: &str) -> Option<u64> {
     let mut hex = String::with_capacity(32);
     for c in uuid.chars() {
@@ -127,21 +130,30 @@ pub fn raft_id(uuid: &str) -> Option<u64> {
     if hex.len() != 32 {
         return None;
     }
-    u64::from_str_radix(hex.get(..16)?, 16).ok().map(|id| id.max(1))
+    u64::from_str_radix(hex.get(..16)?, 16)
+        .ok()
+        .map(|id| id.max(1))
 }
 
 /// Encodes a log ID.
 pub fn log_id_out(id: &LogId) -> wire::LogId {
     wire::LogId {
-        leader: Some(wire::LeaderId { term: id.leader_id.term, node: id.leader_id.node_id }),
+        leader: Some(wire::LeaderId {
+            term: id.leader_id.term,
+            node: id.leader_id.node_id,
+        }),
         index: id.index,
     }
 }
 
-/// Upper bound on terms and indexes. No real log reaches it, and counting on from a higher one could overflow.
+/// Upper bound on terms and indexes. No real log reaches it, and counting on from a higher one
+/// could overflow.
 const MAX_POSITION: u64 = 1 << 62;
 
-fn leader_in(leader: Option<&wire::LeaderId>, missing: &'static str) -> Result<LeaderId, MessageError> {
+fn leader_in(
+    leader: Option<&wire::LeaderId>,
+    missing: &'static str,
+) -> Result<LeaderId, MessageError> {
     let leader = leader.ok_or(MessageError(missing))?;
     if leader.term > MAX_POSITION {
         return Err(MessageError("a term that no log gets to"));
@@ -155,7 +167,10 @@ pub fn log_id_in(id: &wire::LogId) -> Result<LogId, MessageError> {
     if id.index > MAX_POSITION {
         return Err(MessageError("an index that no log gets to"));
     }
-    Ok(LogId { leader_id, index: id.index })
+    Ok(LogId {
+        leader_id,
+        index: id.index,
+    })
 }
 
 /// Decodes an optional log ID.
@@ -166,7 +181,10 @@ pub fn log_id_opt(id: Option<&wire::LogId>) -> Result<Option<LogId>, MessageErro
 /// Encodes a vote.
 pub fn vote_out(vote: &Vote) -> wire::Vote {
     wire::Vote {
-        leader: Some(wire::LeaderId { term: vote.leader_id.term, node: vote.leader_id.node_id }),
+        leader: Some(wire::LeaderId {
+            term: vote.leader_id.term,
+            node: vote.leader_id.node_id,
+        }),
         committed: vote.committed,
     }
 }
@@ -175,7 +193,10 @@ pub fn vote_out(vote: &Vote) -> wire::Vote {
 pub fn vote_in(vote: Option<&wire::Vote>) -> Result<Vote, MessageError> {
     let vote = vote.ok_or(MessageError("no vote"))?;
     let leader_id = leader_in(vote.leader.as_ref(), "a vote without a candidate")?;
-    Ok(Vote { leader_id, committed: vote.committed })
+    Ok(Vote {
+        leader_id,
+        committed: vote.committed,
+    })
 }
 
 /// Encodes a configuration.
@@ -184,7 +205,9 @@ pub fn membership_out(membership: &Membership) -> wire::Configuration {
         joint: membership
             .get_joint_config()
             .iter()
-            .map(|set| wire::IdSet { ids: set.iter().copied().collect() })
+            .map(|set| wire::IdSet {
+                ids: set.iter().copied().collect(),
+            })
             .collect(),
         peers: membership
             .nodes()
@@ -200,16 +223,30 @@ pub fn membership_out(membership: &Membership) -> wire::Configuration {
 
 /// Decodes a configuration.
 pub fn membership_in(configuration: &wire::Configuration) -> Result<Membership, MessageError> {
-    let joint: Vec<BTreeSet<u64>> = configuration.joint.iter().map(|set| set.ids.iter().copied().collect()).collect();
+    let joint: Vec<BTreeSet<u64>> = configuration
+        .joint
+        .iter()
+        .map(|set| set.ids.iter().copied().collect())
+        .collect();
     let nodes: BTreeMap<u64, Peer> = configuration
         .peers
         .iter()
-        .map(|p| (p.id, Peer { node: p.node.clone(), uuid: p.uuid.clone(), address: p.address.clone() }))
+        .map(|p| {
+            (
+                p.id,
+                Peer {
+                    node: p.node.clone(),
+                    uuid: p.uuid.clone(),
+                    address: p.address.clone(),
+                },
+            )
+        })
         .collect();
     if joint.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(joint, nodes).map_err(|_| MessageError("a configuration with an unknown or no voter"))
+    Membership::new(joint, nodes)
+        .map_err(|_| MessageError("a configuration with an unknown or no voter"))
 }
 
 /// Encodes an entry for the wire or the disk.
@@ -220,14 +257,25 @@ pub fn entry_out(entry: &Entry) -> wire::Entry {
         P::Normal(command) => wire::entry::Payload::Command(command.0.clone()),
         P::Membership(m) => wire::entry::Payload::Configuration(membership_out(m)),
     };
-    wire::Entry { log_id: Some(log_id_out(&entry.log_id)), payload: Some(payload) }
+    wire::Entry {
+        log_id: Some(log_id_out(&entry.log_id)),
+        payload: Some(payload),
+    }
 }
 
 /// Decodes an entry from the wire or the disk.
 pub fn entry_in(entry: wire::Entry) -> Result<Entry, MessageError> {
     use openraft::EntryPayload as P;
-    let log_id = log_id_in(entry.log_id.as_ref().ok_or(MessageError("an entry without a position"))?)?;
-    let payload = match entry.payload.ok_or(MessageError("an entry without a payload"))? {
+    let log_id = log_id_in(
+        entry
+            .log_id
+            .as_ref()
+            .ok_or(MessageError("an entry without a position"))?,
+    )?;
+    let payload = match entry
+        .payload
+        .ok_or(MessageError("an entry without a payload"))?
+    {
         wire::entry::Payload::Blank(_) => P::Blank,
         wire::entry::Payload::Command(bytes) => P::Normal(Command(bytes)),
         wire::entry::Payload::Configuration(c) => P::Membership(membership_in(&c)?),
@@ -248,10 +296,19 @@ mod tests {
     use super::*;
 
     fn membership() -> Membership {
-        let peer = |n: &str| Peer { node: n.into(), uuid: "u".into(), address: "127.0.0.1:8300".into() };
+        let peer = |n: &str| Peer {
+            node: n.into(),
+            uuid: "u".into(),
+            address: "127.0.0.1:8300".into(),
+        };
         Membership::new(
             vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
-            BTreeMap::from([(1, peer("a")), (2, peer("b")), (3, peer("c")), (4, peer("d"))]),
+            BTreeMap::from([
+                (1, peer("a")),
+                (2, peer("b")),
+                (3, peer("c")),
+                (4, peer("d")),
+            ]),
         )
         .unwrap()
     }
@@ -259,33 +316,56 @@ mod tests {
     #[test]
     fn ids_of_uuids() {
         assert_eq!(raft_id("00000000-0000-0001-0000-000000000000"), Some(1));
-        assert_eq!(raft_id("adf4238a-882b-9ddc-4a9d-5b6758e4159e"), Some(0xadf4_238a_882b_9ddc));
+        assert_eq!(
+            raft_id("adf4238a-882b-9ddc-4a9d-5b6758e4159e"),
+            Some(0xadf4_238a_882b_9ddc)
+        );
         assert_eq!(raft_id("00000000-0000-0000-0000-000000000007"), Some(1));
-        for bad in ["", "x", "adf4238a-882b-9ddc-4a9d-5b6758e4159", "adf4238a-882b-9ddc-4a9d-5b6758e4159g"] {
+        for bad in [
+            "",
+            "x",
+            "adf4238a-882b-9ddc-4a9d-5b6758e4159",
+            "adf4238a-882b-9ddc-4a9d-5b6758e4159g",
+        ] {
             assert_eq!(raft_id(bad), None, "{bad}");
         }
     }
 
     #[test]
     fn commands_carry_their_time() {
-        let set = causeway_proto::kv::ApplyRequest { key: "k".into(), ..Default::default() };
-        let command = command::Command { call: None, command: Some(command::command::Command::Kv(set)) };
+        let set = causeway_proto::kv::ApplyRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let command = command::Command {
+            call: None,
+            command: Some(command::command::Command::Kv(set)),
+        };
         let entry = Command::new(&command, 7);
         assert_eq!(entry.decode(), Ok((command.clone(), 7)));
         // As release 0.1.0 reads it, and an entry that it writes.
         assert_eq!(command::Command::decode(entry.0), Ok(command.clone()));
-        assert_eq!(Command(command.encode_to_vec().into()).decode(), Ok((command, 0)));
+        assert_eq!(
+            Command(command.encode_to_vec().into()).decode(),
+            Ok((command, 0))
+        );
     }
 
     #[test]
     fn entries_survive_the_wire() {
-        let id = LogId { leader_id: LeaderId::new(3, 9), index: 12 };
+        let id = LogId {
+            leader_id: LeaderId::new(3, 9),
+            index: 12,
+        };
         for payload in [
             openraft::EntryPayload::Blank,
             openraft::EntryPayload::Normal(Command(Bytes::from_static(b"abc"))),
             openraft::EntryPayload::Membership(membership()),
         ] {
-            let entry = Entry { log_id: id, payload };
+            let entry = Entry {
+                log_id: id,
+                payload,
+            };
             assert_eq!(entry_in(entry_out(&entry)).unwrap(), entry);
         }
     }
@@ -302,7 +382,10 @@ mod tests {
     #[test]
     fn nonsense_is_refused() {
         assert!(entry_in(wire::Entry::default()).is_err());
-        let voter_unknown = wire::Configuration { joint: vec![wire::IdSet { ids: vec![7] }], peers: vec![] };
+        let voter_unknown = wire::Configuration {
+            joint: vec![wire::IdSet { ids: vec![7] }],
+            peers: vec![],
+        };
         assert!(membership_in(&voter_unknown).is_err());
     }
 

@@ -1,5 +1,8 @@
 //! Finds this datacenter's gateways, and calls other datacenters through them.
-#![allow(clippy::disallowed_methods, reason = "draws the gateway to begin with, and waits for answers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "draws the gateway to begin with, and waits for answers"
+)]
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,27 +29,47 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    /// Channels in the order to try: the gateway in this process, then the others, beginning at a random one.
+    /// Channels in the order to try: the gateway in this process, then the others, beginning at a
+    /// random one.
     pub fn channels(&self) -> Vec<Channel> {
-        let mut addresses: Vec<_> =
-            self.members.borrow().iter().filter(|m| m.is_alive()).filter_map(|m| m.gateway_addr()).collect();
+        let mut addresses: Vec<_> = self
+            .members
+            .borrow()
+            .iter()
+            .filter(|m| m.is_alive())
+            .filter_map(|m| m.gateway_addr())
+            .collect();
         if !addresses.is_empty() {
             let turn = rand::random_range(0..addresses.len());
             addresses.rotate_left(turn);
         }
-        self.local.iter().cloned().chain(addresses.into_iter().map(|a| (self.dial)(a))).collect()
+        self.local
+            .iter()
+            .cloned()
+            .chain(addresses.into_iter().map(|a| (self.dial)(a)))
+            .collect()
     }
 
-    /// Channels for a view of another datacenter: first the gateway that follows this topic for the whole datacenter.
+    /// Channels for a view of another datacenter: first the gateway that follows this topic for the
+    /// whole datacenter.
     pub fn channels_for_view(&self, datacenter: &str, subscription: &[u8]) -> Vec<Channel> {
-        let mut addresses: Vec<_> =
-            self.members.borrow().iter().filter(|m| m.is_alive()).filter_map(|m| m.gateway_addr()).collect();
+        let mut addresses: Vec<_> = self
+            .members
+            .borrow()
+            .iter()
+            .filter(|m| m.is_alive())
+            .filter_map(|m| m.gateway_addr())
+            .collect();
         // The gateway in this process is the only one.
         if addresses.len() < 2 && self.local.is_some() {
             return self.channels();
         }
         rendezvous::order(datacenter, subscription, &mut addresses);
-        addresses.into_iter().map(|a| (self.dial)(a)).chain(self.local.clone()).collect()
+        addresses
+            .into_iter()
+            .map(|a| (self.dial)(a))
+            .chain(self.local.clone())
+            .collect()
     }
 
     /// These gateways with each channel wrapped in another.
@@ -67,8 +90,9 @@ impl Gateways {
         self.local.is_some() || self.members.borrow().iter().any(is_gateway)
     }
 
-    /// Calls another datacenter through one gateway after the other, until one returns a response. The call must be a read or a
-    /// write with an idempotency key, since it is repeated if a gateway does not respond. `call`: see [`client!`].
+    /// Calls another datacenter through one gateway after the other, until one returns a response.
+    /// The call must be a read or a write with an idempotency key, since it is repeated if a
+    /// gateway does not respond. `call`: see [`client!`].
     pub(crate) async fn call<Q: Clone, T, F>(
         &self,
         meta: &Meta,
@@ -92,10 +116,9 @@ impl Gateways {
                 match Reason::from_status(&status) {
                     Reason::Draining => {}
                     reason if may_try_another(reason, true) => {
-                        if refused
-                            .as_ref()
-                            .is_none_or(|earlier| priority(reason) >= priority(Reason::from_status(earlier)))
-                        {
+                        if refused.as_ref().is_none_or(|earlier| {
+                            priority(reason) >= priority(Reason::from_status(earlier))
+                        }) {
                             refused = Some(status);
                         }
                     }
@@ -104,7 +127,9 @@ impl Gateways {
             }
             Err(refused.unwrap_or_else(unreachable))
         };
-        tokio::time::timeout(within, tries).await.unwrap_or_else(|_| Err(unreachable()))
+        tokio::time::timeout(within, tries)
+            .await
+            .unwrap_or_else(|_| Err(unreachable()))
     }
 }
 
@@ -112,8 +137,8 @@ impl Gateways {
 macro_rules! client {
     ($client:ident::$method:ident) => {
         |channel, request| async move {
-            let mut client =
-                $client::new(channel).max_decoding_message_size(causeway_proto::channel::MAX_MESSAGE_BYTES);
+            let mut client = $client::new(channel)
+                .max_decoding_message_size(causeway_proto::channel::MAX_MESSAGE_BYTES);
             client.$method(request).await
         }
     };

@@ -10,18 +10,42 @@ use causeway_proto::vivaldi;
 pub(crate) fn by_distance(mut datacenters: Vec<GatewayStatus>, own: &str) -> Vec<String> {
     datacenters.retain(|s| !s.local && s.state() != GatewayState::Left);
     // Unknown round-trip times come last.
-    datacenters.sort_by_key(|s| (s.state() != GatewayState::Linked, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
-    datacenters.into_iter().filter_map(|s| Some(s.record?.datacenter)).filter(|dc| dc != own).collect()
+    datacenters.sort_by_key(|s| {
+        (
+            s.state() != GatewayState::Linked,
+            if s.rtt_us == 0 { u64::MAX } else { s.rtt_us },
+        )
+    });
+    datacenters
+        .into_iter()
+        .filter_map(|s| Some(s.record?.datacenter))
+        .filter(|dc| dc != own)
+        .collect()
 }
 
-/// Network coordinates of all datacenters, computed from the measured round-trip times. `own`: this datacenter, whose servers are passed in.
-pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known: &[GatewayStatus]) -> Vec<Datacenter> {
+/// Network coordinates of all datacenters, computed from the measured round-trip times. `own`: this
+/// datacenter, whose servers are passed in.
+pub(crate) fn datacenter_coordinates(
+    own: &str,
+    own_servers: Vec<String>,
+    known: &[GatewayStatus],
+) -> Vec<Datacenter> {
     let mut names = BTreeMap::from([(own.to_owned(), own_servers)]);
-    for status in known.iter().filter(|s| s.state != i32::from(GatewayState::Left)) {
-        let Some(record) = status.record.as_ref().filter(|record| record.datacenter != own && !record.left) else {
+    for status in known
+        .iter()
+        .filter(|s| s.state != i32::from(GatewayState::Left))
+    {
+        let Some(record) = status
+            .record
+            .as_ref()
+            .filter(|record| record.datacenter != own && !record.left)
+        else {
             continue;
         };
-        names.insert(record.datacenter.clone(), record.servers.iter().map(|s| s.name.clone()).collect());
+        names.insert(
+            record.datacenter.clone(),
+            record.servers.iter().map(|s| s.name.clone()).collect(),
+        );
     }
 
     let at = |dc: &str| names.keys().position(|name| name == dc);
@@ -37,20 +61,35 @@ pub(crate) fn datacenter_coordinates(own: &str, own_servers: Vec<String>, known:
     };
 
     for status in known {
-        let Some(record) = &status.record else { continue };
+        let Some(record) = &status.record else {
+            continue;
+        };
         note(at(own), at(&record.datacenter), status.rtt_us);
         for (neighbour, us) in record.neighbours.iter().zip(&record.neighbour_rtt_us) {
             note(at(&record.datacenter), at(neighbour), u64::from(*us));
         }
     }
 
-    let rtts: Vec<_> = rtts.into_iter().map(|((a, b), us)| (a, b, us as f64 / 1e6)).collect();
+    let rtts: Vec<_> = rtts
+        .into_iter()
+        .map(|((a, b), us)| (a, b, us as f64 / 1e6))
+        .collect();
     let coords = vivaldi::embed(names.len(), &rtts);
-    let datacenters = names.into_iter().zip(coords).map(|((datacenter, mut servers), coord)| {
-        servers.sort();
-        let server = |node| NodeCoordinate { node, segment: String::new(), coord: Some(coord.clone()) };
-        Datacenter { datacenter, servers: servers.into_iter().map(server).collect() }
-    });
+    let datacenters = names
+        .into_iter()
+        .zip(coords)
+        .map(|((datacenter, mut servers), coord)| {
+            servers.sort();
+            let server = |node| NodeCoordinate {
+                node,
+                segment: String::new(),
+                coord: Some(coord.clone()),
+            };
+            Datacenter {
+                datacenter,
+                servers: servers.into_iter().map(server).collect(),
+            }
+        });
     datacenters.collect()
 }
 
@@ -63,7 +102,10 @@ mod tests {
     #[test]
     fn linked_datacenters_come_first_by_round_trip() {
         let record = |dc: &str, rtt_us, state: GatewayState, local| GatewayStatus {
-            record: Some(federation::GatewayRecord { datacenter: dc.into(), ..federation::GatewayRecord::default() }),
+            record: Some(federation::GatewayRecord {
+                datacenter: dc.into(),
+                ..federation::GatewayRecord::default()
+            }),
             rtt_us,
             state: state.into(),
             local,
@@ -86,12 +128,20 @@ mod tests {
     fn status(datacenter: &str, rtt_us: u64, neighbours: &[(&str, u32)]) -> GatewayStatus {
         let record = federation::GatewayRecord {
             datacenter: datacenter.into(),
-            servers: vec![federation::Server { name: format!("{datacenter}-s"), ..Default::default() }],
+            servers: vec![federation::Server {
+                name: format!("{datacenter}-s"),
+                ..Default::default()
+            }],
             neighbours: neighbours.iter().map(|n| n.0.to_owned()).collect(),
             neighbour_rtt_us: neighbours.iter().map(|n| n.1).collect(),
             ..federation::GatewayRecord::default()
         };
-        GatewayStatus { record: Some(record), state: GatewayState::Linked.into(), rtt_us, ..GatewayStatus::default() }
+        GatewayStatus {
+            record: Some(record),
+            state: GatewayState::Linked.into(),
+            rtt_us,
+            ..GatewayStatus::default()
+        }
     }
 
     #[test]
@@ -100,17 +150,39 @@ mod tests {
             status("dc1", 0, &[("dc2", 80_000)]),
             status("dc2", 80_000, &[("dc1", 81_000), ("dc3", 20_000)]),
             status("dc3", 70_000, &[]),
-            GatewayStatus { state: GatewayState::Left.into(), ..status("dc4", 10_000, &[]) },
+            GatewayStatus {
+                state: GatewayState::Left.into(),
+                ..status("dc4", 10_000, &[])
+            },
         ];
         let datacenters = datacenter_coordinates("dc1", vec!["b".into(), "a".into()], &known);
-        assert_eq!(datacenters.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["dc1", "dc2", "dc3"]);
-        assert_eq!(datacenters[0].servers.iter().map(|s| s.node.as_str()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            datacenters
+                .iter()
+                .map(|s| s.datacenter.as_str())
+                .collect::<Vec<_>>(),
+            ["dc1", "dc2", "dc3"]
+        );
+        assert_eq!(
+            datacenters[0]
+                .servers
+                .iter()
+                .map(|s| s.node.as_str())
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
         let coord = |n: usize| datacenters[n].servers[0].coord.clone().unwrap();
         for (a, b, rtt) in [(0, 1, 0.080), (0, 2, 0.070), (1, 2, 0.020)] {
             let found = vivaldi::distance(&coord(a), &coord(b)).unwrap();
-            assert!((found - rtt).abs() < rtt * 0.1, "{a} {b}: {found} instead of {rtt}");
+            assert!(
+                (found - rtt).abs() < rtt * 0.1,
+                "{a} {b}: {found} instead of {rtt}"
+            );
         }
         let alone = datacenter_coordinates("dc1", vec!["a".into()], &[]);
-        assert_eq!((alone.len(), &alone[0].servers[0].coord), (1, &Some(vivaldi::unknown())));
+        assert_eq!(
+            (alone.len(), &alone[0].servers[0].coord),
+            (1, &Some(vivaldi::unknown()))
+        );
     }
 }

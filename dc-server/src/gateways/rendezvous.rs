@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-/// Sorts the gateways for a view, best first. All servers of a datacenter choose the same one, and the loss of a gateway moves
-/// only its own views. `subscription`: the encoded subscription.
+/// Sorts the gateways for a view, best first. All servers of a datacenter choose the same one, and
+/// the loss of a gateway moves only its own views. `subscription`: the encoded subscription.
 pub(crate) fn order(datacenter: &str, subscription: &[u8], gateways: &mut [SocketAddr]) {
     let topic = hash(hash(SEED, datacenter.as_bytes()), subscription);
     gateways.sort_by_cached_key(|gateway| {
@@ -16,7 +16,9 @@ const SEED: u64 = 0xcbf2_9ce4_8422_2325;
 
 /// FNV-1a. Must be the same in all versions, so that their servers agree.
 fn hash(seed: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(seed, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(seed, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// Mixes the bits (finalizer of SplitMix64).
@@ -31,7 +33,9 @@ mod tests {
     use super::*;
 
     fn gateways(n: u8) -> Vec<SocketAddr> {
-        (1..=n).map(|i| SocketAddr::from(([10, 0, 0, i], 8303))).collect()
+        (1..=n)
+            .map(|i| SocketAddr::from(([10, 0, 0, i], 8303)))
+            .collect()
     }
 
     #[test]
@@ -47,7 +51,10 @@ mod tests {
             assert_eq!(all, other);
             let best = all[0];
             load[gateways(3).iter().position(|g| *g == best).unwrap()] += 1;
-            let mut left: Vec<_> = gateways(3).into_iter().filter(|g| *g != gateways(3)[2]).collect();
+            let mut left: Vec<_> = gateways(3)
+                .into_iter()
+                .filter(|g| *g != gateways(3)[2])
+                .collect();
             order("dc2", subscription.as_bytes(), &mut left);
             moved += usize::from(best != gateways(3)[2] && left[0] != best);
         }

@@ -1,4 +1,5 @@
-//! Autopilot, as in Consul: judges the servers' health, which decides who votes and who is removed. Pure; [`monitor`] polls them.
+//! Autopilot, as in Consul: judges the servers' health, which decides who votes and who is removed.
+//! Pure; [`monitor`] polls them.
 
 pub mod monitor;
 
@@ -49,7 +50,8 @@ pub struct LeaderState {
     pub term: u64,
     /// Index of its last log entry.
     pub last: u64,
-    /// Length of its lease. An idle follower hears nothing between heartbeats, so shorter silences never count as unhealthy.
+    /// Length of its lease. An idle follower hears nothing between heartbeats, so shorter silences
+    /// never count as unhealthy.
     pub lease: Duration,
     /// Unix time, milliseconds.
     pub unix_ms: u64,
@@ -81,7 +83,10 @@ impl HealthHistory {
                             && r.term == leader.term
                             && r.last.saturating_add(rules.max_trailing_logs) >= leader.last
                     });
-                let since = self.since.entry(s.id).or_insert((healthy, now, leader.unix_ms));
+                let since = self
+                    .since
+                    .entry(s.id)
+                    .or_insert((healthy, now, leader.unix_ms));
                 if since.0 != healthy {
                     *since = (healthy, now, leader.unix_ms);
                 }
@@ -95,9 +100,9 @@ impl HealthHistory {
                     voter: s.voter,
                     healthy,
                     answered: s.report.is_some(),
-                    last_contact_ns: s
-                        .report
-                        .map_or(0, |r| u64::try_from(r.last_contact.as_nanos()).unwrap_or(u64::MAX)),
+                    last_contact_ns: s.report.map_or(0, |r| {
+                        u64::try_from(r.last_contact.as_nanos()).unwrap_or(u64::MAX)
+                    }),
                     last_term: s.report.map_or(0, |r| r.term),
                     last_index: s.report.map_or(0, |r| r.last),
                     stable_since_ms: since.2,
@@ -110,7 +115,8 @@ impl HealthHistory {
         let well = servers.iter().filter(|s| s.voter && s.healthy).count();
         HealthReply {
             healthy: servers.iter().all(|s| s.healthy),
-            failure_tolerance: u32::try_from(well.saturating_sub(voters / 2 + 1)).unwrap_or(u32::MAX),
+            failure_tolerance: u32::try_from(well.saturating_sub(voters / 2 + 1))
+                .unwrap_or(u32::MAX),
             servers,
             ..HealthReply::default()
         }
@@ -119,36 +125,61 @@ impl HealthHistory {
     /// Servers that have been healthy for at least `time`.
     pub fn stable(&self, now: Instant, time: Duration) -> BTreeSet<u64> {
         let long = |since: &Instant| now.saturating_duration_since(*since) >= time;
-        self.since.iter().filter(|(_, (healthy, since, _))| *healthy && long(since)).map(|(id, _)| *id).collect()
+        self.since
+            .iter()
+            .filter(|(_, (healthy, since, _))| *healthy && long(since))
+            .map(|(id, _)| *id)
+            .collect()
     }
 }
 
-/// How long a server must be healthy before it may vote. A leader that has led for a shorter time cannot know, and does not wait:
-/// so a new cluster does not start with learners.
+/// How long a server must be healthy before it may vote. A leader that has led for a shorter time
+/// cannot know, and does not wait: so a new cluster does not start with learners.
 pub fn stabilization(rules: &Autopilot, led_for: Duration) -> Duration {
     let time = Duration::from_nanos(rules.server_stabilization_time_ns);
-    if led_for < time.saturating_add(time / 10) { Duration::ZERO } else { time }
+    if led_for < time.saturating_add(time / 10) {
+        Duration::ZERO
+    } else {
+        time
+    }
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "a test needs some instant to count from")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test needs some instant to count from"
+)]
 mod tests {
     use super::*;
     use crate::store::autopilot::defaults;
 
     fn leader() -> LeaderState {
-        LeaderState { id: 1, term: 3, last: 1000, lease: Duration::from_millis(400), unix_ms: 7000 }
+        LeaderState {
+            id: 1,
+            term: 3,
+            last: 1000,
+            lease: Duration::from_millis(400),
+            unix_ms: 7000,
+        }
     }
 
     fn seen(id: u64) -> ObservedServer {
         ObservedServer {
             id,
-            peer: Peer { node: format!("s{id}"), uuid: format!("u{id}"), address: format!("10.0.0.{id}:8300") },
+            peer: Peer {
+                node: format!("s{id}"),
+                uuid: format!("u{id}"),
+                address: format!("10.0.0.{id}:8300"),
+            },
             status: Some(MemberStatus::Alive),
             version: "1.0.0".into(),
             feature_level: 2,
             voter: true,
-            report: Some(Report { last_contact: Duration::from_millis(90), term: 3, last: 1000 }),
+            report: Some(Report {
+                last_contact: Duration::from_millis(90),
+                term: 3,
+                last: 1000,
+            }),
         }
     }
 
@@ -174,16 +205,58 @@ mod tests {
         assert_eq!(healthy(report(|r| r.last = 750)), (true, 1));
         assert_eq!(healthy(report(|r| r.last = 749)), (false, 0));
         assert_eq!(healthy(report(|r| r.term = 2)), (false, 0));
-        assert_eq!(healthy(report(|r| r.last_contact = Duration::from_millis(400))), (true, 1));
-        assert_eq!(healthy(report(|r| r.last_contact = Duration::from_millis(401))), (false, 0));
-        assert_eq!(healthy(ObservedServer { report: None, ..seen(3) }), (false, 0));
-        assert_eq!(healthy(ObservedServer { status: Some(MemberStatus::Failed), ..seen(3) }), (false, 0));
-        assert_eq!(healthy(ObservedServer { status: None, ..seen(3) }), (false, 0));
-        // An unhealthy learner does not reduce the fault tolerance.
-        assert_eq!(healthy(ObservedServer { voter: false, report: None, ..seen(3) }), (false, 0));
-        let four = [seen(1), seen(2), seen(4), ObservedServer { voter: false, report: None, ..seen(3) }];
         assert_eq!(
-            HealthHistory::default().record_health(Instant::now(), leader(), &defaults(), &four).failure_tolerance,
+            healthy(report(|r| r.last_contact = Duration::from_millis(400))),
+            (true, 1)
+        );
+        assert_eq!(
+            healthy(report(|r| r.last_contact = Duration::from_millis(401))),
+            (false, 0)
+        );
+        assert_eq!(
+            healthy(ObservedServer {
+                report: None,
+                ..seen(3)
+            }),
+            (false, 0)
+        );
+        assert_eq!(
+            healthy(ObservedServer {
+                status: Some(MemberStatus::Failed),
+                ..seen(3)
+            }),
+            (false, 0)
+        );
+        assert_eq!(
+            healthy(ObservedServer {
+                status: None,
+                ..seen(3)
+            }),
+            (false, 0)
+        );
+        // An unhealthy learner does not reduce the fault tolerance.
+        assert_eq!(
+            healthy(ObservedServer {
+                voter: false,
+                report: None,
+                ..seen(3)
+            }),
+            (false, 0)
+        );
+        let four = [
+            seen(1),
+            seen(2),
+            seen(4),
+            ObservedServer {
+                voter: false,
+                report: None,
+                ..seen(3)
+            },
+        ];
+        assert_eq!(
+            HealthHistory::default()
+                .record_health(Instant::now(), leader(), &defaults(), &four)
+                .failure_tolerance,
             1
         );
     }
@@ -194,17 +267,40 @@ mod tests {
         let mut history = HealthHistory::default();
         let after = |s| now + Duration::from_secs(s);
         let stable = |history: &HealthHistory, s| {
-            history.stable(after(s), Duration::from_secs(10)).into_iter().collect::<Vec<_>>()
+            history
+                .stable(after(s), Duration::from_secs(10))
+                .into_iter()
+                .collect::<Vec<_>>()
         };
         history.record_health(now, leader(), &defaults(), &[seen(1), seen(3)]);
         assert_eq!(stable(&history, 9), [] as [u64; 0]);
         assert_eq!(stable(&history, 10), [1, 3]);
         // After an unhealthy moment the time starts again.
-        history.record_health(after(11), leader(), &defaults(), &[seen(1), ObservedServer { report: None, ..seen(3) }]);
+        history.record_health(
+            after(11),
+            leader(),
+            &defaults(),
+            &[
+                seen(1),
+                ObservedServer {
+                    report: None,
+                    ..seen(3)
+                },
+            ],
+        );
         assert_eq!(stable(&history, 30), [1]);
-        let later = LeaderState { unix_ms: 19_000, ..leader() };
+        let later = LeaderState {
+            unix_ms: 19_000,
+            ..leader()
+        };
         let reply = history.record_health(after(12), later, &defaults(), &[seen(1), seen(3)]);
-        assert_eq!((reply.servers[0].stable_since_ms, reply.servers[1].stable_since_ms), (7000, 19_000));
+        assert_eq!(
+            (
+                reply.servers[0].stable_since_ms,
+                reply.servers[1].stable_since_ms
+            ),
+            (7000, 19_000)
+        );
         assert_eq!(stable(&history, 21), [1]);
         assert_eq!(stable(&history, 22), [1, 3]);
         // Former servers are forgotten.
@@ -215,7 +311,13 @@ mod tests {
     #[test]
     fn a_new_leader_does_not_wait() {
         let rules = defaults();
-        assert_eq!(stabilization(&rules, Duration::from_secs(10)), Duration::ZERO);
-        assert_eq!(stabilization(&rules, Duration::from_secs(11)), Duration::from_secs(10));
+        assert_eq!(
+            stabilization(&rules, Duration::from_secs(10)),
+            Duration::ZERO
+        );
+        assert_eq!(
+            stabilization(&rules, Duration::from_secs(11)),
+            Duration::from_secs(10)
+        );
     }
 }

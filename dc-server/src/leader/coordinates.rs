@@ -1,7 +1,7 @@
 //! Batches the agents' network coordinates for the log.
 //!
-//! Coordinates change all the time, and a write for each update would dominate the log. Agents send them up to four times a
-//! minute. So updates that a leader loses are simply sent again.
+//! Coordinates change all the time, and a write for each update would dominate the log. Agents send
+//! them up to four times a minute. So updates that a leader loses are simply sent again.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 
 /// Coordinates in one command (Consul's `CoordinateUpdateBatchSize`).
 const MAX_BATCH_COORDINATES: usize = 128;
-/// Commands in one round (Consul's `CoordinateUpdateMaxBatches`). Updates beyond that are dropped, and sent again by the agents.
+/// Commands in one round (Consul's `CoordinateUpdateMaxBatches`). Updates beyond that are dropped,
+/// and sent again by the agents.
 const MAX_BATCHES: usize = 5;
 /// Upper bound on the coordinates that wait for a round.
 const MAX_PENDING_COORDINATES: usize = 16_384;
@@ -26,7 +27,8 @@ pub(crate) struct PendingCoordinates {
 #[derive(Debug, Default)]
 struct Pending {
     waiting: BTreeMap<(String, String), Coordinate>,
-    /// The first node and segment that the last round dropped. The next one begins there, so that each gets its turn.
+    /// The first node and segment that the last round dropped. The next one begins there, so that
+    /// each gets its turn.
     next: (String, String),
 }
 
@@ -37,8 +39,14 @@ impl PendingCoordinates {
 
     /// Adds an update, or drops it if there is no room: its agent sends it again.
     pub(crate) fn add_update(&self, update: NodeCoordinate) {
-        let NodeCoordinate { node, segment, coord } = update;
-        let (Some(coord), key) = (coord, (node, segment)) else { return };
+        let NodeCoordinate {
+            node,
+            segment,
+            coord,
+        } = update;
+        let (Some(coord), key) = (coord, (node, segment)) else {
+            return;
+        };
         let mut pending = self.lock();
         let waiting = &mut pending.waiting;
         if waiting.len() < MAX_PENDING_COORDINATES || waiting.contains_key(&key) {
@@ -61,19 +69,30 @@ impl PendingCoordinates {
     pub(crate) fn take(&self) -> (Vec<Batch>, usize) {
         let (mut waiting, next) = {
             let mut pending = self.lock();
-            (std::mem::take(&mut pending.waiting), std::mem::take(&mut pending.next))
+            (
+                std::mem::take(&mut pending.waiting),
+                std::mem::take(&mut pending.next),
+            )
         };
-        let dropped = waiting.len().saturating_sub(MAX_BATCH_COORDINATES * MAX_BATCHES);
+        let dropped = waiting
+            .len()
+            .saturating_sub(MAX_BATCH_COORDINATES * MAX_BATCHES);
         let first = waiting.split_off(&next);
         let mut all = first.into_iter().chain(waiting);
         let mut updates = all
             .by_ref()
-            .map(|((node, segment), coord)| NodeCoordinate { node, segment, coord: Some(coord) })
+            .map(|((node, segment), coord)| NodeCoordinate {
+                node,
+                segment,
+                coord: Some(coord),
+            })
             .take(MAX_BATCH_COORDINATES * MAX_BATCHES)
             .peekable();
         let mut batches = Vec::new();
         while updates.peek().is_some() {
-            batches.push(Batch { updates: updates.by_ref().take(MAX_BATCH_COORDINATES).collect() });
+            batches.push(Batch {
+                updates: updates.by_ref().take(MAX_BATCH_COORDINATES).collect(),
+            });
         }
         if let Some((next, _)) = all.next() {
             self.lock().next = next;
@@ -89,8 +108,15 @@ mod tests {
     use super::*;
 
     fn update(node: &str, height: f64) -> NodeCoordinate {
-        let coord = Some(Coordinate { height, ..vivaldi::unknown() });
-        NodeCoordinate { node: node.into(), segment: String::new(), coord }
+        let coord = Some(Coordinate {
+            height,
+            ..vivaldi::unknown()
+        });
+        NodeCoordinate {
+            node: node.into(),
+            segment: String::new(),
+            coord,
+        }
     }
 
     #[test]
@@ -101,7 +127,12 @@ mod tests {
             (0..1000).for_each(|n| pending.add_update(update(&format!("n{n:03}"), 1.0)));
             let (batches, dropped) = pending.take();
             assert_eq!(dropped, 1000 - MAX_BATCH_COORDINATES * MAX_BATCHES);
-            written.extend(batches.into_iter().flat_map(|batch| batch.updates).map(|update| update.node));
+            written.extend(
+                batches
+                    .into_iter()
+                    .flat_map(|batch| batch.updates)
+                    .map(|update| update.node),
+            );
         }
         assert_eq!(written.len(), 1000);
     }
@@ -116,7 +147,10 @@ mod tests {
         }
         pending.add_update(NodeCoordinate::default());
         let (batches, dropped) = pending.take();
-        assert_eq!(batches.iter().map(|b| b.updates.len()).collect::<Vec<_>>(), [128, 128, 44]);
+        assert_eq!(
+            batches.iter().map(|b| b.updates.len()).collect::<Vec<_>>(),
+            [128, 128, 44]
+        );
         assert_eq!((&batches[0].updates[0], dropped), (&update("n000", 2.0), 0));
         for n in 0..MAX_PENDING_COORDINATES + 10 {
             pending.add_update(update(&n.to_string(), 1.0));
@@ -124,7 +158,10 @@ mod tests {
         let (batches, dropped) = pending.take();
         assert_eq!(
             (batches.len(), dropped),
-            (MAX_BATCHES, MAX_PENDING_COORDINATES - MAX_BATCH_COORDINATES * MAX_BATCHES)
+            (
+                MAX_BATCHES,
+                MAX_PENDING_COORDINATES - MAX_BATCH_COORDINATES * MAX_BATCHES
+            )
         );
         pending.add_update(update("a", 1.0));
         pending.clear();

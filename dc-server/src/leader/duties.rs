@@ -28,14 +28,26 @@ pub struct Duties {
 impl Default for Duties {
     fn default() -> Self {
         Self {
-            members: job("catalog-reconcile", "keeps the catalog as gossip has it (the leader)", 0),
-            servers: job("raft-membership", "takes servers into Raft and out of it (the leader)", 0),
+            members: job(
+                "catalog-reconcile",
+                "keeps the catalog as gossip has it (the leader)",
+                0,
+            ),
+            servers: job(
+                "raft-membership",
+                "takes servers into Raft and out of it (the leader)",
+                0,
+            ),
             sessions: job(
                 "session-expiry",
                 "ends sessions whose time is over; queue: sessions with a time (the leader)",
                 0,
             ),
-            tombstones: job("tombstones", "forgets deletions that all have seen; queue: marks (the leader)", 0),
+            tombstones: job(
+                "tombstones",
+                "forgets deletions that all have seen; queue: marks (the leader)",
+                0,
+            ),
             configs: job(
                 "config-replication",
                 "copies config entries of the primary, or writes those of files (the leader)",
@@ -47,8 +59,16 @@ impl Default for Duties {
                 "copies tokens, policies and roles of the primary, and ends tokens (the leader)",
                 0,
             ),
-            queries: job("query-replication", "copies prepared queries of the primary (the leader)", 0),
-            keys: job("key-replication", "copies keys of other datacenters (the leader)", 0),
+            queries: job(
+                "query-replication",
+                "copies prepared queries of the primary (the leader)",
+                0,
+            ),
+            keys: job(
+                "key-replication",
+                "copies keys of other datacenters (the leader)",
+                0,
+            ),
         }
     }
 }

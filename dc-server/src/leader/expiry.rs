@@ -33,7 +33,8 @@ pub enum Renewal {
     Ending,
 }
 
-/// Timers of sessions (only on the leader) and lock delays (on every server, so that a new leader has them).
+/// Timers of sessions (only on the leader) and lock delays (on every server, so that a new leader
+/// has them).
 #[derive(Debug, Default)]
 pub struct Expiry {
     leading: bool,
@@ -49,7 +50,8 @@ impl Expiry {
         f64::from(u32::try_from(self.sessions.len()).unwrap_or(u32::MAX))
     }
 
-    /// This server became the leader. All TTLs start again, since renewals may have been lost with the previous leader.
+    /// This server became the leader. All TTLs start again, since renewals may have been lost with
+    /// the previous leader.
     pub fn lead(&mut self, now: Instant, sessions: impl IntoIterator<Item = (String, u64)>) {
         self.follow();
         self.leading = true;
@@ -69,7 +71,8 @@ impl Expiry {
     pub fn apply_event(&mut self, now: Instant, event: Event) {
         match event {
             Event::LockDelay { key, delay_ms } => {
-                self.delays.insert(key, now + Duration::from_millis(delay_ms));
+                self.delays
+                    .insert(key, now + Duration::from_millis(delay_ms));
                 if self.delays.len() > self.sweep_at + SWEEP_THRESHOLD {
                     self.delays.retain(|_, until| *until > now);
                     self.sweep_at = self.delays.len();
@@ -88,7 +91,14 @@ impl Expiry {
     fn created(&mut self, now: Instant, id: String, ttl_ms: u64) {
         if ttl_ms > 0 {
             let ttl = Duration::from_millis(ttl_ms);
-            self.set(id, Timer { ttl, at: now + ttl * TTL_MULTIPLIER, ending: false });
+            self.set(
+                id,
+                Timer {
+                    ttl,
+                    at: now + ttl * TTL_MULTIPLIER,
+                    ending: false,
+                },
+            );
         }
     }
 
@@ -99,27 +109,48 @@ impl Expiry {
         self.queue.insert((timer.at, id));
     }
 
-    /// Renews a session. Not if its end was proposed: that may already be in the log, and the client would lose a session that
-    /// was just confirmed.
+    /// Renews a session. Not if its end was proposed: that may already be in the log, and the
+    /// client would lose a session that was just confirmed.
     pub fn renew(&mut self, now: Instant, id: &str) -> Renewal {
         match self.sessions.get(id).copied() {
             None => Renewal::Untimed,
             Some(Timer { ending: true, .. }) => Renewal::Ending,
             Some(timer) => {
-                self.set(id.to_owned(), Timer { at: now + timer.ttl * TTL_MULTIPLIER, ..timer });
+                self.set(
+                    id.to_owned(),
+                    Timer {
+                        at: now + timer.ttl * TTL_MULTIPLIER,
+                        ..timer
+                    },
+                );
                 Renewal::Lives
             }
         }
     }
 
-    /// Expired sessions to destroy, at most `limit`; they can no longer be renewed. Each is returned again after [`DESTROY_RETRY_INTERVAL`],
-    /// unless its end is committed meanwhile.
+    /// Expired sessions to destroy, at most `limit`; they can no longer be renewed. Each is
+    /// returned again after [`DESTROY_RETRY_INTERVAL`], unless its end is committed meanwhile.
     pub fn due(&mut self, now: Instant, limit: usize) -> Vec<String> {
-        let due: Vec<_> =
-            self.queue.iter().take_while(|(at, _)| *at <= now).take(limit).map(|(_, id)| id.clone()).collect();
+        let due: Vec<_> = self
+            .queue
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .take(limit)
+            .map(|(_, id)| id.clone())
+            .collect();
         for id in &due {
-            let ttl = self.sessions.get(id).map_or(Duration::ZERO, |timer| timer.ttl);
-            self.set(id.clone(), Timer { ttl, at: now + DESTROY_RETRY_INTERVAL, ending: true });
+            let ttl = self
+                .sessions
+                .get(id)
+                .map_or(Duration::ZERO, |timer| timer.ttl);
+            self.set(
+                id.clone(),
+                Timer {
+                    ttl,
+                    at: now + DESTROY_RETRY_INTERVAL,
+                    ending: true,
+                },
+            );
         }
         due
     }
@@ -136,12 +167,18 @@ impl Expiry {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "a test needs some instant to count from")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test needs some instant to count from"
+)]
 mod tests {
     use super::*;
 
     fn created(id: &str, ttl_ms: u64) -> Event {
-        Event::SessionCreated { id: id.into(), ttl_ms }
+        Event::SessionCreated {
+            id: id.into(),
+            ttl_ms,
+        }
     }
 
     const S: Duration = Duration::from_secs(1);
@@ -162,10 +199,14 @@ mod tests {
         expiry.apply_event(t0 + 22 * S, Event::SessionDestroyed { id: "b".into() });
         assert_eq!(expiry.due(t0 + 30 * S, 10), Vec::<String>::new());
         assert_eq!(expiry.due(t0 + 39 * S, 10), ["a"]);
-        assert_eq!([expiry.renew(t0, "forever"), expiry.renew(t0, "b")], [Renewal::Untimed; 2]);
+        assert_eq!(
+            [expiry.renew(t0, "forever"), expiry.renew(t0, "b")],
+            [Renewal::Untimed; 2]
+        );
     }
 
-    /// Its end may be in the log already: the client would lose the locks of a session that was just confirmed.
+    /// Its end may be in the log already: the client would lose the locks of a session that was
+    /// just confirmed.
     #[test]
     fn a_session_whose_end_is_proposed_is_not_renewed() {
         let t0 = Instant::now();
@@ -178,7 +219,8 @@ mod tests {
         // That renewed nothing: its end is proposed again.
         assert_eq!(expiry.due(t0 + 41 * S, 10), ["a"]);
         assert_eq!(expiry.renew(t0 + 41 * S, "a"), Renewal::Ending);
-        // A new leader has applied all entries of the previous one, so a session that still exists has not ended.
+        // A new leader has applied all entries of the previous one, so a session that still exists
+        // has not ended.
         expiry.lead(t0 + 42 * S, [("a".to_owned(), 10_000)]);
         assert_eq!(expiry.renew(t0 + 43 * S, "a"), Renewal::Lives);
         expiry.apply_event(t0 + 44 * S, Event::SessionDestroyed { id: "a".into() });
@@ -211,14 +253,28 @@ mod tests {
     fn lock_delays_pass_and_are_swept() {
         let t0 = Instant::now();
         let mut expiry = Expiry::default();
-        expiry.apply_event(t0, Event::LockDelay { key: "k".into(), delay_ms: 15_000 });
+        expiry.apply_event(
+            t0,
+            Event::LockDelay {
+                key: "k".into(),
+                delay_ms: 15_000,
+            },
+        );
         assert!(
-            expiry.is_delayed(t0 + 14 * S, "k") && !expiry.is_delayed(t0 + 15 * S, "k") && !expiry.is_delayed(t0, "l")
+            expiry.is_delayed(t0 + 14 * S, "k")
+                && !expiry.is_delayed(t0 + 15 * S, "k")
+                && !expiry.is_delayed(t0, "l")
         );
         expiry.follow();
         assert!(expiry.is_delayed(t0, "k"));
         for i in 0..5 * SWEEP_THRESHOLD {
-            expiry.apply_event(t0 + 20 * S + S * i as u32, Event::LockDelay { key: i.to_string(), delay_ms: 1 });
+            expiry.apply_event(
+                t0 + 20 * S + S * i as u32,
+                Event::LockDelay {
+                    key: i.to_string(),
+                    delay_ms: 1,
+                },
+            );
         }
         assert!(expiry.delays.len() <= 2 * SWEEP_THRESHOLD + 1);
     }

@@ -1,5 +1,8 @@
 //! Performs the leader's duties. Runs on every server, and acts only on the leader.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock for the leader's timers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock for the leader's timers"
+)]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -46,9 +49,11 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);
 const COALESCE_DELAY: Duration = Duration::from_millis(50);
 /// Writes in flight at a time.
 const MAX_CONCURRENT_WRITES: usize = 64;
-/// Timeout for the leader's own writes, including the time in which they are refused for lack of a lease. The next pass retries them.
+/// Timeout for the leader's own writes, including the time in which they are refused for lack of a
+/// lease. The next pass retries them.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long tombstones are kept, so that watchers of a prefix see the deletion (Consul's `TombstoneTTL`).
+/// How long tombstones are kept, so that watchers of a prefix see the deletion (Consul's
+/// `TombstoneTTL`).
 const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
 /// Resolution of that time (Consul's `TombstoneTTLGranularity`).
 const TOMBSTONE_GRANULARITY: Duration = Duration::from_secs(30);
@@ -156,7 +161,10 @@ impl Leader {
         let mut members = self.members.clone();
         loop {
             let servers = peers::servers(&members.borrow_and_update(), &self.datacenter);
-            let levels = servers.iter().map(|server| (server.id, server.feature_level)).collect();
+            let levels = servers
+                .iter()
+                .map(|server| (server.id, server.feature_level))
+                .collect();
             self.consensus.levels().store(Arc::new(levels));
             let found: HashMap<_, _> = servers
                 .into_iter()
@@ -181,8 +189,13 @@ impl Leader {
             } else {
                 let servers = self.servers();
                 let probes = self.probe(&servers).await;
-                let newer =
-                    probes.values().find_map(|probe| if let Probe::Newer(level) = probe { Some(*level) } else { None });
+                let newer = probes.values().find_map(|probe| {
+                    if let Probe::Newer(level) = probe {
+                        Some(*level)
+                    } else {
+                        None
+                    }
+                });
                 if let Some(level) = newer.filter(|_| !std::mem::replace(&mut outdated, true)) {
                     tracing::error!(
                         level,
@@ -198,7 +211,10 @@ impl Leader {
                 tracing::info!(servers = ?names, "bootstrapping the cluster");
                 match self.consensus.initialize(voters).await {
                     Ok(()) => return,
-                    Err(error) => tracing::warn!(error = error.to_string(), "cannot bootstrap the cluster; retrying"),
+                    Err(error) => tracing::warn!(
+                        error = error.to_string(),
+                        "cannot bootstrap the cluster; retrying"
+                    ),
                 }
             }
             let _ = timeout(Duration::from_secs(1), members.changed()).await;
@@ -206,18 +222,27 @@ impl Leader {
         }
     }
 
-    /// Asks the other servers whether they belong to a cluster. A server whose Raft ID differs from the one in gossip has lost
-    /// its data and was restarted; its answer does not count until gossip has the new ID.
+    /// Asks the other servers whether they belong to a cluster. A server whose Raft ID differs from
+    /// the one in gossip has lost its data and was restarted; its answer does not count until
+    /// gossip has the new ID.
     async fn probe(&self, servers: &[Candidate]) -> HashMap<u64, Probe> {
-        let probes =
-            servers.iter().filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive).map(|s| async {
-                let channel = self.consensus.network().channel_at(s.peer.address.parse().ok()?);
+        let probes = servers
+            .iter()
+            .filter(|s| s.id != self.consensus.id() && s.status == MemberStatus::Alive)
+            .map(|s| async {
+                let channel = self
+                    .consensus
+                    .network()
+                    .channel_at(s.peer.address.parse().ok()?);
                 let mut client = StatusClient::new(channel);
-                let reply = timeout(Duration::from_secs(1), client.raft_configuration(RaftConfigurationRequest {}))
-                    .await
-                    .ok()?
-                    .ok()?
-                    .into_inner();
+                let reply = timeout(
+                    Duration::from_secs(1),
+                    client.raft_configuration(RaftConfigurationRequest {}),
+                )
+                .await
+                .ok()?
+                .ok()?
+                .into_inner();
                 let known = reply.own_id == 0 || reply.own_id == s.id;
                 let probe = match reply.feature_level {
                     level if level > feature::KNOWN => Probe::Newer(level),
@@ -226,7 +251,11 @@ impl Leader {
                 };
                 known.then_some((s.id, probe))
             });
-        futures::future::join_all(probes).await.into_iter().flatten().collect()
+        futures::future::join_all(probes)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Performs the duties whenever this server leads.
@@ -270,10 +299,14 @@ impl Leader {
             tokio::time::sleep(COALESCE_DELAY).await;
         }
         {
-            // Sessions created meanwhile send their event after they are in the store, so each gets its timer either here or there.
+            // Sessions created meanwhile send their event after they are in the store, so each gets
+            // its timer either here or there.
             let mut expiry = self.timers.lock();
             let sessions = self.store.state().sessions(None).0;
-            expiry.lead(Instant::now(), sessions.iter().map(|s| (s.id.clone(), s.ttl_ms)));
+            expiry.lead(
+                Instant::now(),
+                sessions.iter().map(|s| (s.id.clone(), s.ttl_ms)),
+            );
         }
 
         let d = &self.duties;
@@ -295,7 +328,8 @@ impl Leader {
         let queries = d.queries.run(self.keep_queries());
         let all = futures::future::join5(
             own,
-            d.keys.run(self.replicator.run(&d.keys, |command| self.write(command))),
+            d.keys
+                .run(self.replicator.run(&d.keys, |command| self.write(command))),
             queries,
             duties,
             health,
@@ -311,8 +345,9 @@ impl Leader {
         self.consensus.propose(&command).await
     }
 
-    /// Proposes a command, and retries while Raft refuses it for lack of a lease: a leader that was briefly unreachable still
-    /// leads, so no other server writes this. `false`: no lease or no response within [`WRITE_TIMEOUT`].
+    /// Proposes a command, and retries while Raft refuses it for lack of a lease: a leader that was
+    /// briefly unreachable still leads, so no other server writes this. `false`: no lease or no
+    /// response within [`WRITE_TIMEOUT`].
     async fn propose_until_leased(&self, command: &Command) -> bool {
         let retried = async {
             loop {
@@ -330,7 +365,10 @@ impl Leader {
             Ok(Err(status)) => (status.message().to_owned(), true),
             Err(_) => ("it took too long".to_owned(), false),
         };
-        tracing::warn!(error, "a leader task failed to write; retrying in the next round");
+        tracing::warn!(
+            error,
+            "a leader task failed to write; retrying in the next round"
+        );
         taken
     }
 
@@ -350,26 +388,45 @@ impl Leader {
             let list = members.borrow_and_update().clone();
             let state = self.store.state();
             let own = &self.own.node;
-            let commands =
-                list.iter().map(|m| reconcile::member(m, &list, catalog_node(&state, &m.name).as_ref(), own));
+            let commands = list
+                .iter()
+                .map(|m| reconcile::member(m, &list, catalog_node(&state, &m.name).as_ref(), own));
             let mut commands: Vec<_> = commands.filter(|commands| !commands.is_empty()).collect();
 
-            // Members that gossip has just dropped were pruned, or have been gone for longer than the reconnect timeout. If it
-            // dropped all others at once, this server itself was cut off.
+            // Members that gossip has just dropped were pruned, or have been gone for longer than
+            // the reconnect timeout. If it dropped all others at once, this server itself was cut
+            // off.
             if list.len() > 1 || before.len() == 2 {
                 let there: HashSet<&str> = list.iter().map(|m| m.name.as_str()).collect();
                 let gone = before.iter().filter(|m| !there.contains(m.name.as_str()));
                 let gone: Vec<_> = gone.filter_map(|m| catalog_node(&state, &m.name)).collect();
-                commands.extend(reconcile::vanished(&list, &gone, own).into_iter().map(|command| vec![command]));
+                commands.extend(
+                    reconcile::vanished(&list, &gone, own)
+                        .into_iter()
+                        .map(|command| vec![command]),
+                );
             }
 
-            // A server that has just started may not know all members yet, so others are not removed before the second full pass;
-            // nor while gossip lacks any voter, which Raft still reaches by address.
+            // A server that has just started may not know all members yet, so others are not
+            // removed before the second full pass; nor while gossip lacks any voter, which Raft
+            // still reaches by address.
             let servers: HashSet<u64> = self.servers().iter().map(|server| server.id).collect();
-            if passes > 1 && configuration(&self.consensus).voters.iter().all(|id| servers.contains(id)) {
+            if passes > 1
+                && configuration(&self.consensus)
+                    .voters
+                    .iter()
+                    .all(|id| servers.contains(id))
+            {
                 let nodes = state.nodes(&Default::default()).0;
-                let all: Vec<_> = nodes.iter().filter_map(|n| catalog_node(&state, &n.name)).collect();
-                commands.extend(reconcile::vanished(&list, &all, own).into_iter().map(|command| vec![command]));
+                let all: Vec<_> = nodes
+                    .iter()
+                    .filter_map(|n| catalog_node(&state, &n.name))
+                    .collect();
+                commands.extend(
+                    reconcile::vanished(&list, &all, own)
+                        .into_iter()
+                        .map(|command| vec![command]),
+                );
             }
 
             drop(state);
@@ -392,7 +449,10 @@ impl Leader {
             } else {
                 // Retry at once: [`WRITE_TIMEOUT`] has already passed.
                 members.mark_changed();
-                self.duties.members.record_failure(Instant::now(), "the catalog did not take all writes in time");
+                self.duties.members.record_failure(
+                    Instant::now(),
+                    "the catalog did not take all writes in time",
+                );
             }
         }
     }
@@ -404,7 +464,11 @@ impl Leader {
         let mut reported_outdated = BTreeSet::new();
         loop {
             let level = self.consensus.feature_level();
-            for server in self.servers().into_iter().filter(|server| server.feature_level < level) {
+            for server in self
+                .servers()
+                .into_iter()
+                .filter(|server| server.feature_level < level)
+            {
                 if reported_outdated.insert(server.id) {
                     tracing::error!(
                         server = server.peer.node,
@@ -423,7 +487,11 @@ impl Leader {
                 &self.rules(),
             ) {
                 tracing::info!(?change, "changing the Raft configuration");
-                let changed = timeout(WRITE_TIMEOUT, peers::membership::change(&self.consensus, change)).await;
+                let changed = timeout(
+                    WRITE_TIMEOUT,
+                    peers::membership::change(&self.consensus, change),
+                )
+                .await;
                 match changed.unwrap_or(Err(MembershipError::NoQuorum)) {
                     Ok(()) => self.duties.servers.record_success(Instant::now()),
                     Err(error) => {
@@ -441,7 +509,10 @@ impl Leader {
 
     /// The current autopilot configuration.
     fn autopilot(&self) -> Autopilot {
-        self.store.state().autopilot().map_or_else(|| self.autopilot.clone(), |config| Autopilot::clone(config))
+        self.store
+            .state()
+            .autopilot()
+            .map_or_else(|| self.autopilot.clone(), |config| Autopilot::clone(config))
     }
 
     fn rules(&self) -> Rules {
@@ -457,12 +528,20 @@ impl Leader {
         }
     }
 
-    /// Writes this leader's autopilot configuration if there is none: at the first start, or after the restore of a state without one.
+    /// Writes this leader's autopilot configuration if there is none: at the first start, or after
+    /// the restore of a state without one.
     async fn keep_autopilot(&self) {
         loop {
             if self.store.state().autopilot().is_none() {
-                let request = SetAutopilotRequest { config: Some(self.autopilot.clone()), cas_index: Some(0) };
-                self.propose(Command { call: None, command: Some(command::Command::Autopilot(request)) }).await;
+                let request = SetAutopilotRequest {
+                    config: Some(self.autopilot.clone()),
+                    cas_index: Some(0),
+                };
+                self.propose(Command {
+                    call: None,
+                    command: Some(command::Command::Autopilot(request)),
+                })
+                .await;
             }
             tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
@@ -477,7 +556,11 @@ impl Leader {
             match signing::signer::replacement_ca(&self.store.state()) {
                 Ok(Some(set)) => {
                     tracing::info!("creating the CA for agent certificates");
-                    self.propose(Command { call: None, command: Some(command::Command::Authority(set)) }).await;
+                    self.propose(Command {
+                        call: None,
+                        command: Some(command::Command::Authority(set)),
+                    })
+                    .await;
                 }
                 Ok(None) => {}
                 Err(error) => tracing::error!(%error, "cannot use the CA for agent certificates"),
@@ -486,8 +569,8 @@ impl Leader {
         }
     }
 
-    /// Writes the coordinates received since the last round. Without any, there is still a round each minute, which shows operators
-    /// that this duty goes on.
+    /// Writes the coordinates received since the last round. Without any, there is still a round
+    /// each minute, which shows operators that this duty goes on.
     async fn write_coordinates(&self) {
         self.coordinates.clear();
         loop {
@@ -501,7 +584,11 @@ impl Leader {
                 );
             }
             for batch in batches {
-                self.propose(Command { call: None, command: Some(command::Command::Coordinates(batch)) }).await;
+                self.propose(Command {
+                    call: None,
+                    command: Some(command::Command::Coordinates(batch)),
+                })
+                .await;
             }
             self.duties.coordinates.record_success(Instant::now());
         }
@@ -511,11 +598,16 @@ impl Leader {
     async fn expire(&self) {
         loop {
             let next = self.timers.lock().next_wakeup();
-            let delay = next.map_or(Duration::from_secs(60), |at| at.saturating_duration_since(Instant::now()));
+            let delay = next.map_or(Duration::from_secs(60), |at| {
+                at.saturating_duration_since(Instant::now())
+            });
             let _ = timeout(delay, self.timers.changed.notified()).await;
             let (due, timed) = {
                 let mut timers = self.timers.lock();
-                (timers.due(Instant::now(), MAX_CONCURRENT_WRITES), timers.timed())
+                (
+                    timers.due(Instant::now(), MAX_CONCURRENT_WRITES),
+                    timers.timed(),
+                )
             };
             self.duties.sessions.set_queue_len(timed as u64);
             futures::stream::iter(due)
@@ -531,13 +623,18 @@ impl Leader {
         }
     }
 
-    /// Replicates the primary datacenter's config entries or, if this datacenter has its own, writes those of the configuration files.
+    /// Replicates the primary datacenter's config entries or, if this datacenter has its own,
+    /// writes those of the configuration files.
     async fn keep_configs(&self) {
         if let Some(copy) = &self.copy {
             let job = &self.duties.configs;
-            config::replicator::follow(copy, &self.gateways, &self.store, job, |command| self.propose(command)).await;
+            config::replicator::follow(copy, &self.gateways, &self.store, job, |command| {
+                self.propose(command)
+            })
+            .await;
         }
-        for command in config::missing(&self.store.state().configs("", "").0, &self.config_entries) {
+        for command in config::missing(&self.store.state().configs("", "").0, &self.config_entries)
+        {
             self.propose(command).await;
         }
     }
@@ -545,20 +642,34 @@ impl Leader {
     /// Replicates the primary's tokens, policies and roles, and deletes expired tokens.
     async fn keep_acls(&self) {
         let Some(acls) = &self.acls else { return };
-        let copy = acls.copy(&self.gateways, &self.duties.acls, |command| self.propose(command));
+        let copy = acls.copy(&self.gateways, &self.duties.acls, |command| {
+            self.propose(command)
+        });
         futures::future::join(copy, acls.maintain(|command| self.propose(command))).await;
     }
 
-    /// Replicates the primary datacenter's prepared queries or, if replication is off, deletes the copies.
+    /// Replicates the primary datacenter's prepared queries or, if replication is off, deletes the
+    /// copies.
     async fn keep_queries(&self) {
         if let Some(primary) = &self.queries {
             let job = &self.duties.queries;
             let propose = |command| self.propose(command);
-            crate::replicate::queries::replicator::follow(primary, &self.gateways, &self.store, job, propose).await;
+            crate::replicate::queries::replicator::follow(
+                primary,
+                &self.gateways,
+                &self.store,
+                job,
+                propose,
+            )
+            .await;
         }
-        let left_over = crate::replicate::queries::changes("", &self.store.state().queries().0, &[]);
+        let left_over =
+            crate::replicate::queries::changes("", &self.store.state().queries().0, &[]);
         if !left_over.is_empty() {
-            tracing::info!(queries = left_over.len(), "deleted replicated prepared queries: replication is off");
+            tracing::info!(
+                queries = left_over.len(),
+                "deleted replicated prepared queries: replication is off"
+            );
         }
         for command in left_over {
             self.propose(command).await;
@@ -588,7 +699,9 @@ impl Leader {
             if let Some(through_index) = through {
                 self.propose(Command {
                     call: None,
-                    command: Some(command::Command::ReapTombstones(ReapTombstones { through_index })),
+                    command: Some(command::Command::ReapTombstones(ReapTombstones {
+                        through_index,
+                    })),
                 })
                 .await;
             }
@@ -603,7 +716,13 @@ fn catalog_node(state: &State, name: &str) -> Option<CatalogNode> {
     let row = state.node(name)?;
     Some(CatalogNode {
         node: causeway_proto::catalog::Node::clone(row.node()),
-        serf: row.checks().find(|c| c.id == SERF_HEALTH && c.service_id.is_empty()).map(|c| c.status.clone()),
-        server: row.services().find(|s| s.id == "consul").map(|s| causeway_proto::catalog::Service::clone(s)),
+        serf: row
+            .checks()
+            .find(|c| c.id == SERF_HEALTH && c.service_id.is_empty())
+            .map(|c| c.status.clone()),
+        server: row
+            .services()
+            .find(|s| s.id == "consul")
+            .map(|s| causeway_proto::catalog::Service::clone(s)),
     })
 }

@@ -1,4 +1,5 @@
-//! Decides which servers belong to the Raft configuration: bootstrap, joining, leaving, cleanup. Pure; [`membership`] makes the changes.
+//! Decides which servers belong to the Raft configuration: bootstrap, joining, leaving, cleanup.
+//! Pure; [`membership`] makes the changes.
 
 pub mod membership;
 
@@ -10,10 +11,11 @@ use causeway_proto::member::{Member, MemberStatus, tag};
 use crate::consensus::types::Peer;
 use crate::feature;
 
-/// How long a failed server stays in the configuration if it has not been replaced, so that it returns without a change after a
-/// restart or a network failure.
+/// How long a failed server stays in the configuration if it has not been replaced, so that it
+/// returns without a change after a restart or a network failure.
 pub const DEAD_AFTER: Duration = Duration::from_secs(200);
-/// How long it stays if it was replaced, that is if fewer than half of the other voters failed. Consul's autopilot uses this interval.
+/// How long it stays if it was replaced, that is if fewer than half of the other voters failed.
+/// Consul's autopilot uses this interval.
 pub const REPLACED_AFTER: Duration = Duration::from_secs(10);
 /// How long a joint configuration is left to whoever began the change.
 const JOINT_CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +33,8 @@ pub struct Rules {
     pub stable: BTreeSet<u64>,
     /// Servers that an operator removed recently, and that are not added now.
     pub held_out: BTreeSet<u64>,
-    /// Feature level of the datacenter: a server that supports less cannot apply the log and is not added.
+    /// Feature level of the datacenter: a server that supports less cannot apply the log and is not
+    /// added.
     pub feature_level: u32,
 }
 
@@ -58,7 +61,11 @@ pub fn servers(members: &[Member], datacenter: &str) -> Vec<Candidate> {
         .filter_map(|m| {
             Some(Candidate {
                 id: m.tag(tag::RAFT).parse().ok()?,
-                peer: Peer { node: m.name.clone(), uuid: m.id().to_owned(), address: m.rpc_addr()?.to_string() },
+                peer: Peer {
+                    node: m.name.clone(),
+                    uuid: m.id().to_owned(),
+                    address: m.rpc_addr()?.to_string(),
+                },
                 status: m.status,
                 expect: m.tag(tag::EXPECT).parse().unwrap_or(0),
                 feature_level: feature::of_tag(m.tag(tag::FEATURE_LEVEL)),
@@ -81,19 +88,35 @@ pub enum Probe {
 /// Decision of a server without a configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Bootstrap {
-    /// Waits: for more servers or answers, for the server that bootstraps, or to be added by an existing cluster.
+    /// Waits: for more servers or answers, for the server that bootstraps, or to be added by an
+    /// existing cluster.
     Wait,
     /// Bootstraps a cluster with these voters.
     Begin(BTreeMap<u64, Peer>),
 }
 
-/// Decides whether to bootstrap a cluster. `expect`: this server's `bootstrap_expect`; servers with another value do not count.
-/// No server bootstraps while any server of the datacenter belongs to a cluster or has not answered.
-pub fn bootstrap(own: u64, expect: usize, servers: &[Candidate], probes: &HashMap<u64, Probe>) -> Bootstrap {
-    let alive: Vec<_> = servers.iter().filter(|s| s.status == MemberStatus::Alive).collect();
-    let willing: BTreeMap<u64, Peer> =
-        alive.iter().filter(|s| s.expect == expect).map(|s| (s.id, s.peer.clone())).collect();
-    let all_fresh = alive.iter().filter(|s| s.id != own).all(|s| probes.get(&s.id) == Some(&Probe::Fresh));
+/// Decides whether to bootstrap a cluster. `expect`: this server's `bootstrap_expect`; servers with
+/// another value do not count. No server bootstraps while any server of the datacenter belongs to a
+/// cluster or has not answered.
+pub fn bootstrap(
+    own: u64,
+    expect: usize,
+    servers: &[Candidate],
+    probes: &HashMap<u64, Probe>,
+) -> Bootstrap {
+    let alive: Vec<_> = servers
+        .iter()
+        .filter(|s| s.status == MemberStatus::Alive)
+        .collect();
+    let willing: BTreeMap<u64, Peer> = alive
+        .iter()
+        .filter(|s| s.expect == expect)
+        .map(|s| (s.id, s.peer.clone()))
+        .collect();
+    let all_fresh = alive
+        .iter()
+        .filter(|s| s.id != own)
+        .all(|s| probes.get(&s.id) == Some(&Probe::Fresh));
     if expect == 0 || willing.len() < expect || !all_fresh || willing.keys().next() != Some(&own) {
         return Bootstrap::Wait;
     }
@@ -105,7 +128,8 @@ pub fn bootstrap(own: u64, expect: usize, servers: &[Candidate], probes: &HashMa
 pub struct Configuration {
     /// Raft IDs of the voters.
     pub voters: BTreeSet<u64>,
-    /// Whether a change of the voters is half done: a quorum then takes a majority of the old ones and one of the new ones.
+    /// Whether a change of the voters is half done: a quorum then takes a majority of the old ones
+    /// and one of the new ones.
     pub is_joint: bool,
     /// Voters and learners.
     pub peers: BTreeMap<u64, Peer>,
@@ -126,7 +150,8 @@ pub enum Change {
     Remove(u64),
     /// Updates a server's address or name.
     Update(u64, Peer),
-    /// Leaves a joint configuration, which openraft does not do when the leader changes or its caller gives up halfway.
+    /// Leaves a joint configuration, which openraft does not do when the leader changes or its
+    /// caller gives up halfway.
     Finish,
 }
 
@@ -148,14 +173,22 @@ impl Tracker {
         rules: &Rules,
     ) -> Option<Change> {
         let by_id: HashMap<u64, &Candidate> = servers.iter().map(|s| (s.id, s)).collect();
-        let alive = |id: &u64| *id == own || by_id.get(id).is_some_and(|s| s.status == MemberStatus::Alive);
-        self.gone.retain(|id, _| now_is.peers.contains_key(id) && !alive(id));
+        let alive = |id: &u64| {
+            *id == own
+                || by_id
+                    .get(id)
+                    .is_some_and(|s| s.status == MemberStatus::Alive)
+        };
+        self.gone
+            .retain(|id, _| now_is.peers.contains_key(id) && !alive(id));
         for id in now_is.peers.keys().filter(|id| !alive(id)) {
             self.gone.entry(*id).or_insert(now);
         }
 
         self.joint = now_is.is_joint.then(|| self.joint.unwrap_or(now));
-        if self.joint.is_some_and(|since| now.saturating_duration_since(since) >= JOINT_CONFIGURATION_TIMEOUT) {
+        if self.joint.is_some_and(|since| {
+            now.saturating_duration_since(since) >= JOINT_CONFIGURATION_TIMEOUT
+        }) {
             return Some(Change::Finish);
         }
 
@@ -174,7 +207,10 @@ impl Tracker {
             !now_is.voters.contains(id)
                 && alive(id)
                 && rules.stable.contains(id)
-                && now_is.matched.get(id).is_some_and(|at| at.saturating_add(rules.max_trailing) >= now_is.last)
+                && now_is
+                    .matched
+                    .get(id)
+                    .is_some_and(|at| at.saturating_add(rules.max_trailing) >= now_is.last)
         });
         if let Some(id) = caught_up {
             return Some(Change::Promote(*id));
@@ -185,13 +221,17 @@ impl Tracker {
                 && !rules.held_out.contains(&s.id)
                 && s.feature_level >= rules.feature_level
         };
-        let new = servers.iter().filter(|s| s.status == MemberStatus::Alive).find(missing);
+        let new = servers
+            .iter()
+            .filter(|s| s.status == MemberStatus::Alive)
+            .find(missing);
         new.map(|s| Change::AddLearner(s.id, s.peer.clone()))
     }
 
-    /// Finds a server to remove. One that left is removed at once. A failed one is removed if the rules allow it: after
-    /// [`REPLACED_AFTER`] if it was replaced, else after [`DEAD_AFTER`] while more than half of the voters are alive. A voter is
-    /// never removed if the live ones would not be a quorum of the rest.
+    /// Finds a server to remove. One that left is removed at once. A failed one is removed if the
+    /// rules allow it: after [`REPLACED_AFTER`] if it was replaced, else after [`DEAD_AFTER`] while
+    /// more than half of the voters are alive. A voter is never removed if the live ones would not
+    /// be a quorum of the rest.
     fn removable(
         &self,
         now: Instant,
@@ -206,36 +246,68 @@ impl Tracker {
         let safe = |id: &u64| !now_is.voters.contains(id) || living * 2 > voters - 1;
         let failed = voters - living;
         let enough = living >= rules.min_quorum;
-        now_is.peers.keys().copied().filter(|id| *id != own && safe(id)).find(|id| {
-            let left = by_id.get(id).is_some_and(|s| s.status == MemberStatus::Left);
-            let gone_for = self.gone.get(id).map(|since| now.saturating_duration_since(*since));
-            let dead = gone_for.is_some_and(|gone| {
-                (gone >= REPLACED_AFTER && failed < voters / 2) || (gone >= DEAD_AFTER && living * 2 > voters)
-            });
-            left || (dead && rules.cleanup && enough)
-        })
+        now_is
+            .peers
+            .keys()
+            .copied()
+            .filter(|id| *id != own && safe(id))
+            .find(|id| {
+                let left = by_id
+                    .get(id)
+                    .is_some_and(|s| s.status == MemberStatus::Left);
+                let gone_for = self
+                    .gone
+                    .get(id)
+                    .map(|since| now.saturating_duration_since(*since));
+                let dead = gone_for.is_some_and(|gone| {
+                    (gone >= REPLACED_AFTER && failed < voters / 2)
+                        || (gone >= DEAD_AFTER && living * 2 > voters)
+                });
+                left || (dead && rules.cleanup && enough)
+            })
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "a test needs some instant to count from")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test needs some instant to count from"
+)]
 mod tests {
     use super::*;
 
     fn server(id: u64, status: MemberStatus) -> Candidate {
-        Candidate { id, peer: peer(id), status, expect: 3, feature_level: 1 }
+        Candidate {
+            id,
+            peer: peer(id),
+            status,
+            expect: 3,
+            feature_level: 1,
+        }
     }
 
     fn peer(id: u64) -> Peer {
-        Peer { node: format!("s{id}"), uuid: format!("u{id}"), address: format!("10.0.0.{id}:8300") }
+        Peer {
+            node: format!("s{id}"),
+            uuid: format!("u{id}"),
+            address: format!("10.0.0.{id}:8300"),
+        }
     }
 
     fn of(voters: &[u64], learners: &[u64]) -> Configuration {
         Configuration {
             voters: voters.iter().copied().collect(),
             is_joint: false,
-            peers: voters.iter().chain(learners).map(|id| (*id, peer(*id))).collect(),
-            matched: voters.iter().chain(learners).map(|id| (*id, 1000)).collect(),
+            peers: voters
+                .iter()
+                .chain(learners)
+                .map(|id| (*id, peer(*id)))
+                .collect(),
+            matched: voters
+                .iter()
+                .chain(learners)
+                .map(|id| (*id, 1000))
+                .collect(),
             last: 1000,
         }
     }
@@ -243,7 +315,12 @@ mod tests {
     use MemberStatus::{Alive, Failed, Left};
 
     fn rules() -> Rules {
-        Rules { cleanup: true, max_trailing: 250, stable: (1..10).collect(), ..Rules::default() }
+        Rules {
+            cleanup: true,
+            max_trailing: 250,
+            stable: (1..10).collect(),
+            ..Rules::default()
+        }
     }
 
     #[test]
@@ -264,7 +341,8 @@ mod tests {
         probes.remove(&3);
         assert_eq!(bootstrap(1, 3, &three, &probes), Bootstrap::Wait);
 
-        // A fourth server with another `expect` must have no configuration either, and does not count.
+        // A fourth server with another `expect` must have no configuration either, and does not
+        // count.
         let mut other = server(4, Alive);
         other.expect = 0;
         let four = [server(1, Alive), server(2, Alive), server(3, Alive), other];
@@ -281,21 +359,40 @@ mod tests {
         let now = Instant::now();
         let mut tracker = Tracker::default();
         let all = [server(1, Alive), server(2, Alive)];
-        assert_eq!(tracker.next(now, 1, &all, &of(&[1], &[]), &rules()), Some(Change::AddLearner(2, peer(2))));
+        assert_eq!(
+            tracker.next(now, 1, &all, &of(&[1], &[]), &rules()),
+            Some(Change::AddLearner(2, peer(2)))
+        );
         let mut late = of(&[1], &[2]);
         late.matched.insert(2, 100);
         assert_eq!(tracker.next(now, 1, &all, &late, &rules()), None);
         late.matched.remove(&2);
         assert_eq!(tracker.next(now, 1, &all, &late, &rules()), None);
-        assert_eq!(tracker.next(now, 1, &all, &of(&[1], &[2]), &rules()), Some(Change::Promote(2)));
-        assert_eq!(tracker.next(now, 1, &all, &of(&[1, 2], &[]), &rules()), None);
+        assert_eq!(
+            tracker.next(now, 1, &all, &of(&[1], &[2]), &rules()),
+            Some(Change::Promote(2))
+        );
+        assert_eq!(
+            tracker.next(now, 1, &all, &of(&[1, 2], &[]), &rules()),
+            None
+        );
     }
 
     #[test]
     fn server_of_an_earlier_release_is_not_taken_in() {
-        let all = [server(1, Alive), server(2, Alive), Candidate { feature_level: 2, ..server(3, Alive) }];
+        let all = [
+            server(1, Alive),
+            server(2, Alive),
+            Candidate {
+                feature_level: 2,
+                ..server(3, Alive)
+            },
+        ];
         let next = |feature_level| {
-            let rules = Rules { feature_level, ..rules() };
+            let rules = Rules {
+                feature_level,
+                ..rules()
+            };
             Tracker::default().next(Instant::now(), 1, &all, &of(&[1], &[]), &rules)
         };
         assert_eq!(next(1), Some(Change::AddLearner(2, peer(2))));
@@ -309,15 +406,30 @@ mod tests {
         let mut tracker = Tracker::default();
         let three = of(&[1, 2, 3], &[]);
         let left = [server(1, Alive), server(2, Alive), server(3, Left)];
-        assert_eq!(tracker.next(now, 1, &left, &three, &rules()), Some(Change::Remove(3)));
+        assert_eq!(
+            tracker.next(now, 1, &left, &three, &rules()),
+            Some(Change::Remove(3))
+        );
         let failed = [server(1, Alive), server(2, Alive), server(3, Failed)];
         assert_eq!(tracker.next(now, 1, &failed, &three, &rules()), None);
-        assert_eq!(tracker.next(now + DEAD_AFTER / 2, 1, &failed, &three, &rules()), None);
-        assert_eq!(tracker.next(now + DEAD_AFTER, 1, &failed, &three, &rules()), Some(Change::Remove(3)));
+        assert_eq!(
+            tracker.next(now + DEAD_AFTER / 2, 1, &failed, &three, &rules()),
+            None
+        );
+        assert_eq!(
+            tracker.next(now + DEAD_AFTER, 1, &failed, &three, &rules()),
+            Some(Change::Remove(3))
+        );
         // It returned meanwhile: the time starts again.
         let alive = [server(1, Alive), server(2, Alive), server(3, Alive)];
-        assert_eq!(tracker.next(now + DEAD_AFTER, 1, &alive, &three, &rules()), None);
-        assert_eq!(tracker.next(now + DEAD_AFTER, 1, &failed, &three, &rules()), None);
+        assert_eq!(
+            tracker.next(now + DEAD_AFTER, 1, &alive, &three, &rules()),
+            None
+        );
+        assert_eq!(
+            tracker.next(now + DEAD_AFTER, 1, &failed, &three, &rules()),
+            None
+        );
     }
 
     #[test]
@@ -327,22 +439,39 @@ mod tests {
         let three = of(&[1, 2, 3], &[]);
         let two_failed = [server(1, Alive), server(2, Failed), server(3, Failed)];
         tracker.next(now, 1, &two_failed, &three, &rules());
-        assert_eq!(tracker.next(now + 2 * DEAD_AFTER, 1, &two_failed, &three, &rules()), None);
+        assert_eq!(
+            tracker.next(now + 2 * DEAD_AFTER, 1, &two_failed, &three, &rules()),
+            None
+        );
         // Two voters, one of them gone: removing it leaves a quorum of one.
         let both = of(&[1, 2], &[]);
         assert_eq!(
-            tracker.next(now, 1, &[server(1, Alive), server(2, Left)], &both, &rules()),
+            tracker.next(
+                now,
+                1,
+                &[server(1, Alive), server(2, Left)],
+                &both,
+                &rules()
+            ),
             Some(Change::Remove(2))
         );
-        assert_eq!(tracker.next(now, 1, &[server(1, Left)], &of(&[1], &[]), &rules()), None);
+        assert_eq!(
+            tracker.next(now, 1, &[server(1, Left)], &of(&[1], &[]), &rules()),
+            None
+        );
     }
 
     #[test]
     fn a_server_that_moved_gets_its_address() {
         let mut moved = server(2, Alive);
         moved.peer.address = "10.9.9.9:8300".into();
-        let change =
-            Tracker::default().next(Instant::now(), 1, &[server(1, Alive), moved.clone()], &of(&[1, 2], &[]), &rules());
+        let change = Tracker::default().next(
+            Instant::now(),
+            1,
+            &[server(1, Alive), moved.clone()],
+            &of(&[1, 2], &[]),
+            &rules(),
+        );
         assert_eq!(change, Some(Change::Update(2, moved.peer)));
     }
 }

@@ -29,17 +29,27 @@ pub struct CatalogNode {
 /// Commands, in order, after which the catalog agrees with gossip about this member.
 ///
 /// `own`: name of this node, which never leaves the catalog.
-pub fn member(member: &Member, members: &[Member], known: Option<&CatalogNode>, own: &str) -> Vec<Command> {
+pub fn member(
+    member: &Member,
+    members: &[Member],
+    known: Option<&CatalogNode>,
+    own: &str,
+) -> Vec<Command> {
     match known {
-        // Another machine has taken over the name. The old machine's services are gone, and its entry would keep the name reserved.
-        // That may be this server, if it lost its data and restored a snapshot.
+        // Another machine has taken over the name. The old machine's services are gone, and its
+        // entry would keep the name reserved. That may be this server, if it lost its data and
+        // restored a snapshot.
         Some(last) if member.is_alive() && replaced(member, members, last) => {
             let new = follow_status(member, None, own);
-            std::iter::once(deregister(&last.node.name)).chain(new).collect()
+            std::iter::once(deregister(&last.node.name))
+                .chain(new)
+                .collect()
         }
         // If one name exists in two spellings, the live member counts.
         _ if !member.is_alive()
-            && members.iter().any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(&member.name)) =>
+            && members
+                .iter()
+                .any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(&member.name)) =>
         {
             Vec::new()
         }
@@ -47,10 +57,12 @@ pub fn member(member: &Member, members: &[Member], known: Option<&CatalogNode>, 
     }
 }
 
-/// Whether the catalog's node is a different machine than the member with its name, and no longer a live member.
+/// Whether the catalog's node is a different machine than the member with its name, and no longer a
+/// live member.
 fn replaced(member: &Member, members: &[Member], last: &CatalogNode) -> bool {
     let id = last.node.id.as_str();
-    let is_another = !id.is_empty() && !member.id().is_empty() && id != member.id() && last.serf.is_some();
+    let is_another =
+        !id.is_empty() && !member.id().is_empty() && id != member.id() && last.serf.is_some();
     is_another && !members.iter().any(|m| m.is_alive() && m.id() == id)
 }
 
@@ -63,13 +75,21 @@ fn follow_status(member: &Member, known: Option<&CatalogNode>, own: &str) -> Opt
     }
 }
 
-/// Deregisters nodes that were members and are unknown to gossip now. Nodes that were only registered through the catalog API
-/// have no [`SERF_HEALTH`] check and stay.
-pub fn vanished<'a>(members: &[Member], known: impl IntoIterator<Item = &'a CatalogNode>, own: &str) -> Vec<Command> {
+/// Deregisters nodes that were members and are unknown to gossip now. Nodes that were only
+/// registered through the catalog API have no [`SERF_HEALTH`] check and stay.
+pub fn vanished<'a>(
+    members: &[Member],
+    known: impl IntoIterator<Item = &'a CatalogNode>,
+    own: &str,
+) -> Vec<Command> {
     known
         .into_iter()
         .filter(|k| k.serf.is_some() && k.node.name != own)
-        .filter(|k| !members.iter().any(|m| m.name.eq_ignore_ascii_case(&k.node.name)))
+        .filter(|k| {
+            !members
+                .iter()
+                .any(|m| m.name.eq_ignore_ascii_case(&k.node.name))
+        })
         .map(|k| deregister(&k.node.name))
         .collect()
 }
@@ -88,11 +108,15 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
 
     // Keep what the node's own agent registered; only a new node gets values from gossip.
     let (tagged_addresses, meta) = match known {
-        Some(known) if known.node.address == address => (known.node.tagged_addresses.clone(), known.node.meta.clone()),
+        Some(known) if known.node.address == address => {
+            (known.node.tagged_addresses.clone(), known.node.meta.clone())
+        }
         Some(known) => (tagged_addresses(member.ip()), known.node.meta.clone()),
         None => (
             tagged_addresses(member.ip()),
-            BTreeMap::from([("consul-network-segment".to_owned(), String::new())]).into_iter().collect(),
+            BTreeMap::from([("consul-network-segment".to_owned(), String::new())])
+                .into_iter()
+                .collect(),
         ),
     };
 
@@ -106,17 +130,28 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
         ..Node::default()
     };
 
-    // The agent may register itself before this write is applied. Overwrite its data only if gossip has a newer address or ID;
-    // otherwise the agent would not notice until its next sync, a minute later.
+    // The agent may register itself before this write is applied. Overwrite its data only if gossip
+    // has a newer address or ID; otherwise the agent would not notice until its next sync, a minute
+    // later.
     let moved = known.is_some_and(|k| k.node.address != node.address || k.node.id != node.id);
-    Some(register(node, server, serf_check(&member.name, "passing", ALIVE), !moved))
+    Some(register(
+        node,
+        server,
+        serf_check(&member.name, "passing", ALIVE),
+        !moved,
+    ))
 }
 
 fn failed(member: &Member, known: &CatalogNode) -> Option<Command> {
     if known.serf.as_deref() == Some("critical") {
         return None;
     }
-    Some(register(known.node.clone(), None, serf_check(&member.name, "critical", FAILED), true))
+    Some(register(
+        known.node.clone(),
+        None,
+        serf_check(&member.name, "critical", FAILED),
+        true,
+    ))
 }
 
 fn server(member: &Member) -> Option<Service> {
@@ -129,7 +164,10 @@ fn server(member: &Member) -> Option<Service> {
             .into_iter()
             .filter(|(_, v)| !v.is_empty())
             .collect(),
-        weights: Some(Weights { passing: 1, warning: 1 }),
+        weights: Some(Weights {
+            passing: 1,
+            warning: 1,
+        }),
         ..Service::default()
     })
 }
@@ -144,10 +182,15 @@ fn same_server(known: Option<&Service>, desired: Option<&Service>) -> bool {
 
 fn tagged_addresses<M: FromIterator<(String, String)>>(ip: IpAddr) -> M {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-    ["lan".to_owned(), format!("lan_{family}"), "wan".to_owned(), format!("wan_{family}")]
-        .into_iter()
-        .map(|name| (name, ip.to_string()))
-        .collect()
+    [
+        "lan".to_owned(),
+        format!("lan_{family}"),
+        "wan".to_owned(),
+        format!("wan_{family}"),
+    ]
+    .into_iter()
+    .map(|name| (name, ip.to_string()))
+    .collect()
 }
 
 fn serf_check(node: &str, status: &str, output: &str) -> Check {
@@ -162,13 +205,27 @@ fn serf_check(node: &str, status: &str, output: &str) -> Check {
 }
 
 fn register(node: Node, service: Option<Service>, check: Check, skip_node_update: bool) -> Command {
-    let request = RegisterRequest { node: Some(node), service, checks: vec![check], skip_node_update };
-    Command { call: None, command: Some(command::Command::Register(request)) }
+    let request = RegisterRequest {
+        node: Some(node),
+        service,
+        checks: vec![check],
+        skip_node_update,
+    };
+    Command {
+        call: None,
+        command: Some(command::Command::Register(request)),
+    }
 }
 
 fn deregister(node: &str) -> Command {
-    let request = DeregisterRequest { node: node.to_owned(), ..DeregisterRequest::default() };
-    Command { call: None, command: Some(command::Command::Deregister(request)) }
+    let request = DeregisterRequest {
+        node: node.to_owned(),
+        ..DeregisterRequest::default()
+    };
+    Command {
+        call: None,
+        command: Some(command::Command::Deregister(request)),
+    }
 }
 
 #[cfg(test)]
@@ -178,9 +235,17 @@ mod tests {
     fn node(name: &str, status: MemberStatus, server: bool) -> Member {
         let mut tags = BTreeMap::from([(tag::ID.to_owned(), format!("id-{name}"))]);
         if server {
-            tags.extend([(tag::ROLE.to_owned(), "consul".to_owned()), (tag::PORT.to_owned(), "8300".to_owned())]);
+            tags.extend([
+                (tag::ROLE.to_owned(), "consul".to_owned()),
+                (tag::PORT.to_owned(), "8300".to_owned()),
+            ]);
         }
-        Member { name: name.into(), addr: "10.0.0.1:8301".parse().unwrap(), tags, status }
+        Member {
+            name: name.into(),
+            addr: "10.0.0.1:8301".parse().unwrap(),
+            tags,
+            status,
+        }
     }
 
     /// The catalog's entry after a command.
@@ -217,17 +282,35 @@ mod tests {
         let commands = super::member(&new, std::slice::from_ref(&new), Some(&known), "own");
         assert_eq!(commands[0], deregister("a"));
         let now = after(commands[1].clone(), None).unwrap();
-        assert_eq!((now.node.id.as_str(), now.node.address.as_str()), ("id-new", "10.0.0.2"));
+        assert_eq!(
+            (now.node.id.as_str(), now.node.address.as_str()),
+            ("id-new", "10.0.0.2")
+        );
         assert_eq!(member(&new, Some(&now), "own"), None);
-        assert_eq!(super::member(&new, std::slice::from_ref(&new), Some(&known), "a"), commands, "the leader itself");
+        assert_eq!(
+            super::member(&new, std::slice::from_ref(&new), Some(&known), "a"),
+            commands,
+            "the leader itself"
+        );
 
-        // The same name in capitals, while the first machine is still alive: that one keeps its entry.
+        // The same name in capitals, while the first machine is still alive: that one keeps its
+        // entry.
         new.name = "A".to_owned();
         let both = [new.clone(), last.clone()];
         assert!(!super::member(&new, &both, Some(&known), "own").contains(&deregister("a")));
-        // Once that fails, the new machine gets the name, and the old one's failure does not affect it.
-        let both = [new.clone(), Member { status: MemberStatus::Failed, ..last.clone() }];
-        assert_eq!(super::member(&new, &both, Some(&known), "own")[0], deregister("a"));
+        // Once that fails, the new machine gets the name, and the old one's failure does not affect
+        // it.
+        let both = [
+            new.clone(),
+            Member {
+                status: MemberStatus::Failed,
+                ..last.clone()
+            },
+        ];
+        assert_eq!(
+            super::member(&new, &both, Some(&known), "own")[0],
+            deregister("a")
+        );
         assert_eq!(super::member(&both[1], &both, Some(&now), "own"), []);
     }
 
@@ -242,13 +325,19 @@ mod tests {
                         let m = node("a", status, server);
                         if let Some(command) = member(&m, known.as_ref(), "own") {
                             known = after(command, known);
-                            assert_eq!(member(&m, known.as_ref(), "own"), None, "{first:?} {second:?} at {status:?}");
+                            assert_eq!(
+                                member(&m, known.as_ref(), "own"),
+                                None,
+                                "{first:?} {second:?} at {status:?}"
+                            );
                         }
                     }
                     match second {
                         Alive => assert_eq!(known.unwrap().serf.as_deref(), Some("passing")),
                         Left => assert!(known.is_none()),
-                        Failed => assert!(known.is_none_or(|k| k.serf.as_deref() == Some("critical"))),
+                        Failed => {
+                            assert!(known.is_none_or(|k| k.serf.as_deref() == Some("critical")))
+                        }
                         Leaving => {}
                     }
                 }
@@ -274,17 +363,25 @@ mod tests {
     fn what_the_agent_registers_meanwhile_stays() {
         let a = node("a", MemberStatus::Alive, false);
         let meant = member(&a, None, "own").unwrap();
-        // The node was new when the leader looked; its own registration was applied before the leader's write.
+        // The node was new when the leader looked; its own registration was applied before the
+        // leader's write.
         let mut own = after(member(&a, None, "own").unwrap(), None).unwrap();
         own.node.meta.insert("env".into(), "prod".into());
         own.serf = None;
         let known = after(meant, Some(own)).unwrap();
-        assert_eq!((known.node.meta["env"].as_str(), known.serf.as_deref()), ("prod", Some("passing")));
-        // Gossip has another address than the catalog: it is newer, and the agent's other data stays.
+        assert_eq!(
+            (known.node.meta["env"].as_str(), known.serf.as_deref()),
+            ("prod", Some("passing"))
+        );
+        // Gossip has another address than the catalog: it is newer, and the agent's other data
+        // stays.
         let mut moved = a;
         moved.addr = "10.0.0.2:8301".parse().unwrap();
         let known = after(member(&moved, Some(&known), "own").unwrap(), Some(known)).unwrap();
-        assert_eq!((known.node.address.as_str(), known.node.meta["env"].as_str()), ("10.0.0.2", "prod"));
+        assert_eq!(
+            (known.node.address.as_str(), known.node.meta["env"].as_str()),
+            ("10.0.0.2", "prod")
+        );
     }
 
     #[test]
@@ -300,18 +397,38 @@ mod tests {
     #[test]
     fn own_node_and_nodes_of_the_catalog_api_are_left_alone() {
         let own = CatalogNode {
-            node: Node { name: "own".into(), ..Node::default() },
+            node: Node {
+                name: "own".into(),
+                ..Node::default()
+            },
             serf: Some("passing".into()),
             server: None,
         };
-        let external = CatalogNode { node: Node { name: "ext".into(), ..Node::default() }, serf: None, server: None };
+        let external = CatalogNode {
+            node: Node {
+                name: "ext".into(),
+                ..Node::default()
+            },
+            serf: None,
+            server: None,
+        };
         let gone = CatalogNode {
-            node: Node { name: "gone".into(), ..Node::default() },
+            node: Node {
+                name: "gone".into(),
+                ..Node::default()
+            },
             serf: Some("critical".into()),
             server: None,
         };
-        let commands = vanished(&[node("a", MemberStatus::Alive, false)], [&own, &external, &gone], "own");
+        let commands = vanished(
+            &[node("a", MemberStatus::Alive, false)],
+            [&own, &external, &gone],
+            "own",
+        );
         assert_eq!(commands, [deregister("gone")]);
-        assert_eq!(member(&node("own", MemberStatus::Left, true), Some(&own), "own"), None);
+        assert_eq!(
+            member(&node("own", MemberStatus::Left, true), Some(&own), "own"),
+            None
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! Replicates config entries from the primary datacenter.
 //!
-//! `primary_datacenter` is authoritative. Writes are forwarded to it. The leaders of the other datacenters follow it, and keep
-//! their replica while it is unreachable. Without that setting each datacenter has its own entries.
+//! `primary_datacenter` is authoritative. Writes are forwarded to it. The leaders of the other
+//! datacenters follow it, and keep their replica while it is unreachable. Without that setting each
+//! datacenter has its own entries.
 
 pub(crate) mod replicator;
 
@@ -13,39 +14,76 @@ use causeway_proto::config::{ApplyRequest, Entry, Verb};
 use crate::store::same_config;
 
 fn command(verb: Verb, entry: Entry) -> Command {
-    let request = ApplyRequest { verb: verb.into(), entry: Some(entry), ..ApplyRequest::default() };
-    Command { call: None, command: Some(command::Command::Config(request)) }
+    let request = ApplyRequest {
+        verb: verb.into(),
+        entry: Some(entry),
+        ..ApplyRequest::default()
+    };
+    Command {
+        call: None,
+        command: Some(command::Command::Config(request)),
+    }
 }
 
 fn same_name(a: &Entry, b: &Entry) -> bool {
     a.kind == b.kind && a.name.to_lowercase() == b.name.to_lowercase()
 }
 
-/// Commands that make the replica equal to the primary. Entries written here before there was a primary stay while the primary
-/// has none with the same name.
+/// Commands that make the replica equal to the primary. Entries written here before there was a
+/// primary stay while the primary has none with the same name.
 pub(crate) fn changes(primary: &str, ours: &[Arc<Entry>], theirs: &[Entry]) -> Vec<Command> {
-    let gone = ours.iter().filter(|our| !our.origin.is_empty() && !theirs.iter().any(|their| same_name(our, their)));
+    let gone = ours
+        .iter()
+        .filter(|our| !our.origin.is_empty() && !theirs.iter().any(|their| same_name(our, their)));
     let gone = gone.map(|our| command(Verb::Delete, Entry::clone(our)));
-    let there = |their: &Entry| ours.iter().any(|our| our.origin == primary && same_config(our, their));
+    let there = |their: &Entry| {
+        ours.iter()
+            .any(|our| our.origin == primary && same_config(our, their))
+    };
     let new = theirs.iter().filter(|their| !there(their));
-    let copy = |their: &Entry| Entry { origin: primary.to_owned(), ..their.clone() };
-    gone.chain(new.map(|their| command(Verb::Set, copy(their)))).collect()
+    let copy = |their: &Entry| Entry {
+        origin: primary.to_owned(),
+        ..their.clone()
+    };
+    gone.chain(new.map(|their| command(Verb::Set, copy(their))))
+        .collect()
 }
 
-/// Entries written here: those that differ from the primary's and are replaced, and those that stay.
-pub(crate) fn local_entries<'a>(ours: &'a [Arc<Entry>], theirs: &[Entry]) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
-    let own = || ours.iter().map(AsRef::as_ref).filter(|our: &&Entry| our.origin.is_empty());
+/// Entries written here: those that differ from the primary's and are replaced, and those that
+/// stay.
+pub(crate) fn local_entries<'a>(
+    ours: &'a [Arc<Entry>],
+    theirs: &[Entry],
+) -> (Vec<&'a Entry>, Vec<&'a Entry>) {
+    let own = || {
+        ours.iter()
+            .map(AsRef::as_ref)
+            .filter(|our: &&Entry| our.origin.is_empty())
+    };
     let named = |our: &Entry| theirs.iter().find(|their| same_name(our, their));
     let replaced = own().filter(|our| named(our).is_some_and(|their| !same_config(our, their)));
-    (replaced.collect(), own().filter(|our| named(our).is_none()).collect())
+    (
+        replaced.collect(),
+        own().filter(|our| named(our).is_none()).collect(),
+    )
 }
 
-/// Commands for entries of the configuration files that do not exist yet. They never replace a later write.
+/// Commands for entries of the configuration files that do not exist yet. They never replace a
+/// later write.
 pub(crate) fn missing(ours: &[Arc<Entry>], desired: &[Entry]) -> Vec<Command> {
-    let new = desired.iter().filter(|entry| !ours.iter().any(|our| same_name(our, entry)));
+    let new = desired
+        .iter()
+        .filter(|entry| !ours.iter().any(|our| same_name(our, entry)));
     new.map(|entry| {
-        let request = ApplyRequest { verb: Verb::Cas.into(), entry: Some(entry.clone()), ..ApplyRequest::default() };
-        Command { call: None, command: Some(command::Command::Config(request)) }
+        let request = ApplyRequest {
+            verb: Verb::Cas.into(),
+            entry: Some(entry.clone()),
+            ..ApplyRequest::default()
+        };
+        Command {
+            call: None,
+            command: Some(command::Command::Config(request)),
+        }
     })
     .collect()
 }
@@ -59,8 +97,13 @@ mod tests {
 
     fn entry(name: &str, dcs: &[&str], nearest: bool) -> Entry {
         let datacenters = dcs.iter().map(|dc| (*dc).to_owned()).collect();
-        let resolver =
-            ServiceResolver { failover: Some(Failover { datacenters, nearest }), ..ServiceResolver::default() };
+        let resolver = ServiceResolver {
+            failover: Some(Failover {
+                datacenters,
+                nearest,
+            }),
+            ..ServiceResolver::default()
+        };
         Entry {
             kind: kinds::SERVICE_RESOLVER.into(),
             name: name.into(),
@@ -71,7 +114,8 @@ mod tests {
         }
     }
 
-    /// Whatever two datacenters contain, the changes make their entries equal; after that there are no changes.
+    /// Whatever two datacenters contain, the changes make their entries equal; after that there are
+    /// no changes.
     #[test]
     fn copies_become_the_same() {
         use rand::{RngExt, SeedableRng};
@@ -103,22 +147,35 @@ mod tests {
         }
     }
 
-    /// A datacenter that gets a primary for the first time: its own entries are not deleted, and replaced ones are reported before.
+    /// A datacenter that gets a primary for the first time: its own entries are not deleted, and
+    /// replaced ones are reported before.
     #[test]
     fn own_entries_stay_where_the_primary_has_none() {
         let store = crate::store::Store::new();
-        for (index, own) in
-            [entry("web", &["dc3"], false), entry("db", &[], true), entry("same", &[], true)].iter().enumerate()
+        for (index, own) in [
+            entry("web", &["dc3"], false),
+            entry("db", &[], true),
+            entry("same", &[], true),
+        ]
+        .iter()
+        .enumerate()
         {
             store.apply(index as u64 + 1, &command(Verb::Set, own.clone()));
         }
 
         let names = |all: Vec<&Entry>| all.iter().map(|e| e.name.clone()).collect::<Vec<_>>();
         let ours = || store.state().configs("", "").0;
-        let theirs = [entry("web", &["dc2"], false), entry("api", &[], true), entry("Same", &[], true)];
+        let theirs = [
+            entry("web", &["dc2"], false),
+            entry("api", &[], true),
+            entry("Same", &[], true),
+        ];
         let before = ours();
         let (replaced, stay) = local_entries(&before, &theirs);
-        assert_eq!((names(replaced), names(stay)), (vec!["same".into(), "web".into()], vec!["db".into()]));
+        assert_eq!(
+            (names(replaced), names(stay)),
+            (vec!["same".into(), "web".into()], vec!["db".into()])
+        );
 
         let mut index = 9;
         let mut follow = |theirs: &[Entry]| {
@@ -127,11 +184,22 @@ mod tests {
                 assert!(store.apply(index, &command).outcome.done);
             }
             assert_eq!(changes("dc1", &ours(), theirs), []);
-            ours().iter().map(|e| (e.name.clone(), e.origin.clone())).collect::<Vec<_>>()
+            ours()
+                .iter()
+                .map(|e| (e.name.clone(), e.origin.clone()))
+                .collect::<Vec<_>>()
         };
 
         let pair = |name: &str, origin: &str| (name.to_owned(), origin.to_owned());
-        assert_eq!(follow(&theirs), [pair("api", "dc1"), pair("db", ""), pair("Same", "dc1"), pair("web", "dc1")]);
+        assert_eq!(
+            follow(&theirs),
+            [
+                pair("api", "dc1"),
+                pair("db", ""),
+                pair("Same", "dc1"),
+                pair("web", "dc1")
+            ]
+        );
         // A copy is deleted with its original.
         assert_eq!(follow(&theirs[..1]), [pair("db", ""), pair("web", "dc1")]);
         assert_eq!(follow(&[]), [pair("db", "")]);

@@ -1,5 +1,5 @@
-//! Replicates key prefixes from other datacenters, one way, on the leader: [`changes`] computes the writes, [`loops`] detects
-//! loops, [`replicator`] runs it.
+//! Replicates key prefixes from other datacenters, one way, on the leader: [`changes`] computes the
+//! writes, [`loops`] detects loops, [`replicator`] runs it.
 
 pub mod changes;
 pub mod loops;

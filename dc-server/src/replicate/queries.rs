@@ -1,7 +1,8 @@
 //! Replicates the prepared queries of the primary datacenter. Pure.
 //!
-//! A copy keeps its ID and has no session; it is deleted with its original. Queries written here take precedence: a query whose
-//! name is taken is not copied, and a copy is replaced by a query that is written here.
+//! A copy keeps its ID and has no session; it is deleted with its original. Queries written here
+//! take precedence: a query whose name is taken is not copied, and a copy is replaced by a query
+//! that is written here.
 
 pub(crate) mod replicator;
 
@@ -16,8 +17,14 @@ use crate::store::fold;
 use crate::store::query::is_template;
 
 fn command(verb: Verb, query: PreparedQuery) -> Command {
-    let request = ApplyRequest { verb: verb.into(), query: Some(query) };
-    Command { call: None, command: Some(command::Command::Query(request)) }
+    let request = ApplyRequest {
+        verb: verb.into(),
+        query: Some(query),
+    };
+    Command {
+        call: None,
+        command: Some(command::Command::Query(request)),
+    }
 }
 
 fn is_copy(query: &PreparedQuery) -> bool {
@@ -36,36 +43,58 @@ pub(crate) fn derive(query: &mut PreparedQuery, own: &str) {
     }
 }
 
-/// Adds to a copy for the datacenter `to` the secrets that it may present to other datacenters on failover, derived from the
-/// query's token. `known`: all datacenters. Call it before [`derive`].
+/// Adds to a copy for the datacenter `to` the secrets that it may present to other datacenters on
+/// failover, derived from the query's token. `known`: all datacenters. Call it before [`derive`].
 pub(crate) fn lend(query: &mut PreparedQuery, to: &str, known: &[String]) {
     query.lent.clear();
     if query.token.is_empty() || DerivedToken::parse(&query.token).is_some() {
         return;
     }
-    let Some(failover) = query.service.as_ref().and_then(|service| service.failover.as_ref()) else { return };
+    let Some(failover) = query
+        .service
+        .as_ref()
+        .and_then(|service| service.failover.as_ref())
+    else {
+        return;
+    };
     let named = failover.datacenters.iter().flat_map(|list| &list.values);
     let targets = failover.targets.iter().map(|target| &target.datacenter);
     let nearest = known.iter().filter(|_| failover.nearest_n > 0);
-    let others = named.chain(targets).chain(nearest).map(|datacenter| datacenter.to_ascii_lowercase());
-    let lent = others.filter(|datacenter| !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(to));
+    let others = named
+        .chain(targets)
+        .chain(nearest)
+        .map(|datacenter| datacenter.to_ascii_lowercase());
+    let lent =
+        others.filter(|datacenter| !datacenter.is_empty() && !datacenter.eq_ignore_ascii_case(to));
     query.lent = lent
         .map(|datacenter| {
-            let lent = DerivedToken::new(&query.token, &datacenter).for_prepared_queries_of(to).as_bytes().to_vec();
+            let lent = DerivedToken::new(&query.token, &datacenter)
+                .for_prepared_queries_of(to)
+                .as_bytes()
+                .to_vec();
             (datacenter, lent)
         })
         .collect();
 }
 
 /// Commands that update the copies. Deletions come first, to free their names.
-pub(crate) fn changes(primary: &str, ours: &[Arc<PreparedQuery>], theirs: &[PreparedQuery]) -> Vec<Command> {
+pub(crate) fn changes(
+    primary: &str,
+    ours: &[Arc<PreparedQuery>],
+    theirs: &[PreparedQuery],
+) -> Vec<Command> {
     let own = || ours.iter().filter(|query| !is_copy(query));
-    let (ids, names): (BTreeSet<&str>, BTreeSet<_>) =
-        (own().map(|q| q.id.as_str()).collect(), own().filter_map(|q| name(q)).collect());
+    let (ids, names): (BTreeSet<&str>, BTreeSet<_>) = (
+        own().map(|q| q.id.as_str()).collect(),
+        own().filter_map(|q| name(q)).collect(),
+    );
     // Copies of copies are not replicated: in a loop they would outlive their original.
-    let theirs = theirs.iter().filter(|their| !is_copy(their) && !their.id.is_empty());
-    let free =
-        theirs.filter(|their| !ids.contains(their.id.as_str()) && name(their).is_none_or(|n| !names.contains(&n)));
+    let theirs = theirs
+        .iter()
+        .filter(|their| !is_copy(their) && !their.id.is_empty());
+    let free = theirs.filter(|their| {
+        !ids.contains(their.id.as_str()) && name(their).is_none_or(|n| !names.contains(&n))
+    });
     let desired: Vec<PreparedQuery> = free
         .map(|their| PreparedQuery {
             origin: primary.to_owned(),
@@ -77,14 +106,28 @@ pub(crate) fn changes(primary: &str, ours: &[Arc<PreparedQuery>], theirs: &[Prep
         .collect();
 
     let same = |our: &PreparedQuery, want: &PreparedQuery| {
-        *want == PreparedQuery { create_index: 0, modify_index: 0, ..our.clone() }
+        *want
+            == PreparedQuery {
+                create_index: 0,
+                modify_index: 0,
+                ..our.clone()
+            }
     };
     let copies = || ours.iter().filter(|query| is_copy(query));
     // A copy that changes its name is deleted first, since two copies may swap their names.
-    let stays = |our: &PreparedQuery| desired.iter().any(|want| want.id == our.id && name(want) == name(our));
-    let gone = copies().filter(|our| !stays(our)).map(|our| command(Verb::Delete, PreparedQuery::clone(our)));
-    let new = desired.iter().filter(|want| !copies().any(|our| same(our, want)));
-    gone.chain(new.map(|want| command(Verb::Create, want.clone()))).collect()
+    let stays = |our: &PreparedQuery| {
+        desired
+            .iter()
+            .any(|want| want.id == our.id && name(want) == name(our))
+    };
+    let gone = copies()
+        .filter(|our| !stays(our))
+        .map(|our| command(Verb::Delete, PreparedQuery::clone(our)));
+    let new = desired
+        .iter()
+        .filter(|want| !copies().any(|our| same(our, want)));
+    gone.chain(new.map(|want| command(Verb::Create, want.clone())))
+        .collect()
 }
 
 #[cfg(test)]
@@ -98,11 +141,16 @@ mod tests {
 
     fn query(id: u32, name: &str, ttl: &str) -> PreparedQuery {
         let id = format!("{id:08}-0000-0000-0000-000000000000");
-        PreparedQuery { id, name: name.into(), dns_ttl: ttl.into(), ..PreparedQuery::default() }
+        PreparedQuery {
+            id,
+            name: name.into(),
+            dns_ttl: ttl.into(),
+            ..PreparedQuery::default()
+        }
     }
 
-    /// Whatever is written at both ends, the copies equal the primary's queries, except for names that are taken here. Queries
-    /// written here are never changed.
+    /// Whatever is written at both ends, the copies equal the primary's queries, except for names
+    /// that are taken here. Queries written here are never changed.
     #[test]
     fn copies_become_the_same_and_own_ones_win() {
         for seed in 0..200_u64 {
@@ -113,23 +161,59 @@ mod tests {
 
             for _ in 0..30 {
                 let name = ["a", "A", "b", "c", "", "d"][rng.random_range(0..6)];
-                let (store, id) = if rng.random_bool(0.3) { (&here, 100) } else { (&there, 0) };
-                let query = query(id + rng.random_range(0..6), name, ["1s", "2s"][rng.random_range(0..2)]);
-                let verb = if rng.random_bool(0.3) { Verb::Delete } else { Verb::Create };
+                let (store, id) = if rng.random_bool(0.3) {
+                    (&here, 100)
+                } else {
+                    (&there, 0)
+                };
+                let query = query(
+                    id + rng.random_range(0..6),
+                    name,
+                    ["1s", "2s"][rng.random_range(0..2)],
+                );
+                let verb = if rng.random_bool(0.3) {
+                    Verb::Delete
+                } else {
+                    Verb::Create
+                };
                 index += 1;
 
                 // Some writes are refused.
-                let refused = !store.apply(index, &command(verb, query.clone())).outcome.error.is_empty();
+                let refused = !store
+                    .apply(index, &command(verb, query.clone()))
+                    .outcome
+                    .error
+                    .is_empty();
                 let own = |q: &PreparedQuery| !is_copy(q);
                 if !refused && verb == Verb::Create {
-                    assert!(store.state().queries().0.iter().any(|q| own(q) && q.id == query.id), "seed {seed}");
+                    assert!(
+                        store
+                            .state()
+                            .queries()
+                            .0
+                            .iter()
+                            .any(|q| own(q) && q.id == query.id),
+                        "seed {seed}"
+                    );
                 }
                 if rng.random_bool(0.6) {
                     continue;
                 }
 
-                let theirs: Vec<_> = there.state().queries().0.iter().map(|q| PreparedQuery::clone(q)).collect();
-                let before: Vec<_> = here.state().queries().0.into_iter().filter(|q| own(q)).collect();
+                let theirs: Vec<_> = there
+                    .state()
+                    .queries()
+                    .0
+                    .iter()
+                    .map(|q| PreparedQuery::clone(q))
+                    .collect();
+                let before: Vec<_> = here
+                    .state()
+                    .queries()
+                    .0
+                    .into_iter()
+                    .filter(|q| own(q))
+                    .collect();
                 for command in changes("dc1", &here.state().queries().0, &theirs) {
                     index += 1;
                     let outcome = here.apply(index, &command).outcome;
@@ -141,8 +225,13 @@ mod tests {
                 let after: Vec<_> = all.iter().filter(|q| own(q)).cloned().collect();
                 assert_eq!(after, before, "seed {seed}");
                 for their in &theirs {
-                    let found = here.state().resolve_query(if their.name.is_empty() { &their.id } else { &their.name });
-                    let found = found.unwrap_or_else(|| panic!("seed {seed}: {their:?} is not found"));
+                    let found = here.state().resolve_query(if their.name.is_empty() {
+                        &their.id
+                    } else {
+                        &their.name
+                    });
+                    let found =
+                        found.unwrap_or_else(|| panic!("seed {seed}: {their:?} is not found"));
                     assert!(own(&found) || found.dns_ttl == their.dns_ttl, "seed {seed}");
                 }
             }
@@ -151,17 +240,38 @@ mod tests {
 
     #[test]
     fn a_copy_has_nothing_that_is_worth_anything_elsewhere() {
-        let datacenters = causeway_proto::catalog::StringList { values: vec!["dc3".into(), "DC2".into()] };
-        let failover = Failover { datacenters: Some(datacenters), ..Failover::default() };
-        let of = |failover| ServiceQuery { failover: Some(failover), ..ServiceQuery::default() };
-        let mut copy = PreparedQuery { token: "secret".into(), service: Some(of(failover)), ..query(1, "a", "") };
+        let datacenters = causeway_proto::catalog::StringList {
+            values: vec!["dc3".into(), "DC2".into()],
+        };
+        let failover = Failover {
+            datacenters: Some(datacenters),
+            ..Failover::default()
+        };
+        let of = |failover| ServiceQuery {
+            failover: Some(failover),
+            ..ServiceQuery::default()
+        };
+        let mut copy = PreparedQuery {
+            token: "secret".into(),
+            service: Some(of(failover)),
+            ..query(1, "a", "")
+        };
         let known = ["dc2", "dc3", "dc4"].map(str::to_owned);
         lend(&mut copy, "dc2", &known);
         let lent = |dc: &str| {
-            (dc.to_owned(), DerivedToken::new("secret", dc).for_prepared_queries_of("dc2").as_bytes().to_vec())
+            (
+                dc.to_owned(),
+                DerivedToken::new("secret", dc)
+                    .for_prepared_queries_of("dc2")
+                    .as_bytes()
+                    .to_vec(),
+            )
         };
         assert_eq!(copy.lent, [lent("dc3")].into());
-        copy.service = Some(of(Failover { nearest_n: 1, ..Failover::default() }));
+        copy.service = Some(of(Failover {
+            nearest_n: 1,
+            ..Failover::default()
+        }));
         lend(&mut copy, "dc2", &known);
         assert_eq!(copy.lent, [lent("dc3"), lent("dc4")].into());
         derive(&mut copy, "dc2");
@@ -179,12 +289,27 @@ mod tests {
                 index += 1;
                 assert_eq!(store.apply(index, &command).outcome.error, "");
             }
-            store.state().queries().0.iter().map(|q| (q.name.clone(), q.dns_ttl.clone())).collect::<Vec<_>>()
+            store
+                .state()
+                .queries()
+                .0
+                .iter()
+                .map(|q| (q.name.clone(), q.dns_ttl.clone()))
+                .collect::<Vec<_>>()
         };
         let pair = |name: &str, ttl: &str| (name.to_owned(), ttl.to_owned());
         follow(&[query(1, "a", "1s"), query(2, "b", "2s")]);
-        assert_eq!(follow(&[query(1, "b", "1s"), query(2, "a", "2s")]), [pair("b", "1s"), pair("a", "2s")]);
+        assert_eq!(
+            follow(&[query(1, "b", "1s"), query(2, "a", "2s")]),
+            [pair("b", "1s"), pair("a", "2s")]
+        );
         // Copies of another datacenter are not copied again.
-        assert_eq!(follow(&[PreparedQuery { origin: "dc3".into(), ..query(3, "c", "") }]), []);
+        assert_eq!(
+            follow(&[PreparedQuery {
+                origin: "dc3".into(),
+                ..query(3, "c", "")
+            }]),
+            []
+        );
     }
 }

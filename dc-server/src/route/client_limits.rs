@@ -1,5 +1,6 @@
-//! Limits for each client address and each other datacenter, so that a flood from one leaves enough for the others. Servers and
-//! gateways of this datacenter are exempt: their certificates prove them, and each calls for many clients.
+//! Limits for each client address and each other datacenter, so that a flood from one leaves enough
+//! for the others. Servers and gateways of this datacenter are exempt: their certificates prove
+//! them, and each calls for many clients.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -78,7 +79,11 @@ pub(super) enum CallSlot {
 
 /// Client address to which a call is counted; `None`: exempt.
 pub(super) fn client_address(peer: Option<&Peer>, caller: Caller) -> Option<IpAddr> {
-    if caller == Caller::Other { Some(peer?.addr?.ip().to_canonical()) } else { None }
+    if caller == Caller::Other {
+        Some(peer?.addr?.ip().to_canonical())
+    } else {
+        None
+    }
 }
 
 /// Counts a refusal of another datacenter, and makes the error for it.
@@ -89,24 +94,37 @@ fn refused(datacenter: &str, limit: &'static str) -> Status {
 }
 
 fn overloaded(what: &str) -> Status {
-    Reason::Overloaded.status(format!("this client address has {what}; wait for responses, or use another server"))
+    Reason::Overloaded.status(format!(
+        "this client address has {what}; wait for responses, or use another server"
+    ))
 }
 
 impl ClientLimits {
     /// Takes a call slot. `max_calls`: slots for all senders in this class.
-    pub(super) fn enter(&self, from: &Sender, class: CallClass, max_calls: usize) -> Result<CallSlot, Status> {
+    pub(super) fn enter(
+        &self,
+        from: &Sender,
+        class: CallClass,
+        max_calls: usize,
+    ) -> Result<CallSlot, Status> {
         let what = "too many calls in flight on this server";
         let part = (max_calls / SENDER_SHARE).max(1);
         match from {
             Sender::Own => Ok(CallSlot::Own),
             Sender::Address(from, _) => {
                 let reservation = self.calls.try_reserve((*from, class), 1, part, usize::MAX);
-                reservation.map(|_held| CallSlot::Address { _held }).ok_or_else(|| overloaded(what))
+                reservation
+                    .map(|_held| CallSlot::Address { _held })
+                    .ok_or_else(|| overloaded(what))
             }
             Sender::Datacenter(from, _) => {
-                let reservation = self.foreign_calls.try_reserve((from.clone(), class), 1, part, usize::MAX);
+                let reservation =
+                    self.foreign_calls
+                        .try_reserve((from.clone(), class), 1, part, usize::MAX);
                 let limit = if class.long { "waits" } else { "calls" };
-                reservation.map(|_held| CallSlot::Datacenter { _held }).ok_or_else(|| refused(from, limit))
+                reservation
+                    .map(|_held| CallSlot::Datacenter { _held })
+                    .ok_or_else(|| refused(from, limit))
             }
         }
     }
@@ -126,7 +144,8 @@ impl ClientLimits {
         }
     }
 
-    /// Reserves a response's bytes for its receiver until they are read: a slow reader gets no further responses.
+    /// Reserves a response's bytes for its receiver until they are read: a slow reader gets no
+    /// further responses.
     pub(super) fn reserve_response(&self, to: &Sender, answer: Bytes) -> Result<Bytes, Status> {
         match to {
             Sender::Own => Ok(answer),
@@ -149,33 +168,65 @@ mod tests {
     #[test]
     fn an_address_has_its_part_of_calls_and_bytes() {
         let limits = ClientLimits::default();
-        let class = CallClass { long: false, remote: false };
+        let class = CallClass {
+            long: false,
+            remote: false,
+        };
         let a = IpAddr::from([10, 0, 0, 1]);
         let b = IpAddr::from([10, 0, 0, 2]);
         let of = |from| Sender::Address(from, None);
         let datacenter = |name: &str| Sender::Datacenter(name.to_owned(), None);
         for (one, other) in [(of(a), of(b)), (datacenter("dc3"), datacenter("dc2"))] {
-            let reservation: Vec<_> = (0..2).map(|_| limits.enter(&one, class, 8).unwrap()).collect();
+            let reservation: Vec<_> = (0..2)
+                .map(|_| limits.enter(&one, class, 8).unwrap())
+                .collect();
             assert_eq!(
-                limits.enter(&one, class, 8).map_err(|s| Reason::from_status(&s)).err(),
+                limits
+                    .enter(&one, class, 8)
+                    .map_err(|s| Reason::from_status(&s))
+                    .err(),
                 Some(Reason::Overloaded)
             );
-            assert!(limits.enter(&one, CallClass { long: true, ..class }, 8).is_ok());
-            assert!(limits.enter(&other, class, 8).is_ok() && limits.enter(&Sender::Own, class, 1).is_ok());
+            assert!(
+                limits
+                    .enter(
+                        &one,
+                        CallClass {
+                            long: true,
+                            ..class
+                        },
+                        8
+                    )
+                    .is_ok()
+            );
+            assert!(
+                limits.enter(&other, class, 8).is_ok()
+                    && limits.enter(&Sender::Own, class, 1).is_ok()
+            );
             drop(reservation);
             assert!(limits.enter(&one, class, 8).is_ok());
         }
 
         let mut one = of(a);
         let mut two = of(a);
-        for size in [MAX_SENDER_REQUEST_BYTES / 4, MAX_SENDER_REQUEST_BYTES / 2, MAX_SENDER_REQUEST_BYTES / 2] {
+        for size in [
+            MAX_SENDER_REQUEST_BYTES / 4,
+            MAX_SENDER_REQUEST_BYTES / 2,
+            MAX_SENDER_REQUEST_BYTES / 2,
+        ] {
             limits.grow(&mut one, size).unwrap();
         }
         assert!(
-            limits.grow(&mut two, MAX_SENDER_REQUEST_BYTES / 2 + 1).is_err()
+            limits
+                .grow(&mut two, MAX_SENDER_REQUEST_BYTES / 2 + 1)
+                .is_err()
                 && limits.grow(&mut two, MAX_SENDER_REQUEST_BYTES / 2).is_ok()
         );
-        assert!(limits.grow(&mut one, MAX_SENDER_REQUEST_BYTES / 2 + 1).is_err());
+        assert!(
+            limits
+                .grow(&mut one, MAX_SENDER_REQUEST_BYTES / 2 + 1)
+                .is_err()
+        );
         assert!(limits.grow(&mut of(b), MAX_SENDER_REQUEST_BYTES).is_ok());
         drop(two);
         assert!(limits.grow(&mut one, MAX_SENDER_REQUEST_BYTES).is_ok());
@@ -184,13 +235,21 @@ mod tests {
     #[test]
     fn a_datacenter_that_takes_no_answers_gets_no_more_and_others_do() {
         let foreign_answers = ResponseBudget::new(1 << 20, 8 << 20);
-        let limits = ClientLimits { foreign_answers, ..ClientLimits::default() };
+        let limits = ClientLimits {
+            foreign_answers,
+            ..ClientLimits::default()
+        };
         let [two, three] = ["dc2", "dc3"].map(|dc| Sender::Datacenter(dc.to_owned(), None));
         let much = Bytes::from(vec![7; 900 << 10]);
         let first = limits.reserve_response(&two, much.clone()).unwrap();
         let refusal = limits.reserve_response(&two, much.clone()).unwrap_err();
         assert_eq!(Reason::from_status(&refusal), Reason::Overloaded);
-        assert!(refusal.message().starts_with("dc2 has reached the limit \"answer_bytes\""), "{refusal}");
+        assert!(
+            refusal
+                .message()
+                .starts_with("dc2 has reached the limit \"answer_bytes\""),
+            "{refusal}"
+        );
         assert!(
             limits.reserve_response(&three, much.clone()).is_ok()
                 && limits.reserve_response(&Sender::Own, much.clone()).is_ok()

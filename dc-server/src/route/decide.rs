@@ -14,8 +14,8 @@
 //!    gateway. Our own gateways are refused the list, since they serve it themselves.
 //! 7. Local methods, streams and `stale` reads are answered here without a proof. The exception is
 //!    a consistent read of the Raft configuration.
-//! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded if
-//!    another one does, and held if no leader is known.
+//! 8. Everything else needs the leader. The call is answered here if this server leads, forwarded
+//!    if another one does, and held if no leader is known.
 //!
 //! | Call at the leader | [`Proof`] |
 //! |---|---|
@@ -41,8 +41,9 @@ pub enum Caller {
     Inside,
     /// A server of this datacenter, proven by its certificate.
     Server,
-    /// A gateway of this datacenter, which may forward a call of another one. Proven by its certificate. A gateway in this
-    /// process instead presents the certificate of the calling gateway; no listener of this datacenter accepts that.
+    /// A gateway of this datacenter, which may forward a call of another one. Proven by its
+    /// certificate. A gateway in this process instead presents the certificate of the calling
+    /// gateway; no listener of this datacenter accepts that.
     Gateway,
     /// Anyone else.
     Other,
@@ -54,7 +55,11 @@ impl Caller {
         match peer {
             Some(peer) if peer.addr.is_none() && peer.verified => Self::Inside,
             Some(peer) if peer.verified && peer.has_role(Role::Server, datacenter) => Self::Server,
-            Some(peer) if peer.verified && peer.identities.iter().any(|i| i.role == Role::Gateway) => Self::Gateway,
+            Some(peer)
+                if peer.verified && peer.identities.iter().any(|i| i.role == Role::Gateway) =>
+            {
+                Self::Gateway
+            }
             _ => Self::Other,
         }
     }
@@ -112,14 +117,24 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
         Kind::Servers if !here.tls || matches!(caller, Caller::Server | Caller::Inside) => {
             return Route::Here(Proof::None);
         }
-        Kind::Servers => return Route::Refuse(Reason::Denied, "only servers of this datacenter may call this"),
-        Kind::Gateways if method.path == EXAMINE && caller != Caller::Gateway => return Route::Gateway,
+        Kind::Servers => {
+            return Route::Refuse(
+                Reason::Denied,
+                "only servers of this datacenter may call this",
+            );
+        }
+        Kind::Gateways if method.path == EXAMINE && caller != Caller::Gateway => {
+            return Route::Gateway;
+        }
         Kind::Gateways => return Route::Refuse(Reason::Invalid, "only gateways serve this call"),
         Kind::Read | Kind::Write | Kind::Stream | Kind::Local => {}
     }
 
     if here.draining {
-        return Route::Refuse(Reason::Draining, "this server is shutting down; use another server");
+        return Route::Refuse(
+            Reason::Draining,
+            "this server is shutting down; use another server",
+        );
     }
 
     if let Some(target) = meta.datacenter.as_deref()
@@ -145,9 +160,14 @@ pub fn decide(method: &Method, meta: &Meta, caller: Caller, here: &ServerState<'
     }
 
     let proof = match (method.kind, meta.consistency) {
-        // Servers probe each other with this method, and need each one's own answer. Clients ask for the leader's.
-        (Kind::Local, Consistency::Consistent) if method.path == RAFT_CONFIGURATION => Proof::Quorum,
-        (Kind::Local | Kind::Stream, _) | (Kind::Read, Consistency::Stale) => return Route::Here(Proof::None),
+        // Servers probe each other with this method, and need each one's own answer. Clients ask
+        // for the leader's.
+        (Kind::Local, Consistency::Consistent) if method.path == RAFT_CONFIGURATION => {
+            Proof::Quorum
+        }
+        (Kind::Local | Kind::Stream, _) | (Kind::Read, Consistency::Stale) => {
+            return Route::Here(Proof::None);
+        }
         // Committing the write proves leadership.
         (Kind::Write, _) => Proof::None,
         (_, Consistency::Consistent) => Proof::Quorum,
@@ -178,9 +198,14 @@ pub const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout until the response begins: the one that the caller requested, up to a limit.
 ///
-/// The limit of a blocking query is its longest wait plus [`DEFAULT_CALL_TIMEOUT`]. That of `doctor`'s call is 30 s, and that of any
-/// other call is `max_call_timeout`.
-pub fn deadline(method: &Method, meta: &Meta, requested: Option<Duration>, max_call_timeout: Duration) -> Duration {
+/// The limit of a blocking query is its longest wait plus [`DEFAULT_CALL_TIMEOUT`]. That of
+/// `doctor`'s call is 30 s, and that of any other call is `max_call_timeout`.
+pub fn deadline(
+    method: &Method,
+    meta: &Meta,
+    requested: Option<Duration>,
+    max_call_timeout: Duration,
+) -> Duration {
     let limit = match method.path {
         EXAMINE => EXAMINE_TIMEOUT,
         _ if is_blocking_query(method, meta) => meta.wait_time(1.0) + DEFAULT_CALL_TIMEOUT,
@@ -189,7 +214,8 @@ pub fn deadline(method: &Method, meta: &Meta, requested: Option<Duration>, max_c
     requested.map_or(limit, |requested| requested.min(limit))
 }
 
-/// Whether a call without a response may be retried: a write only with an idempotency key, since it may have been applied.
+/// Whether a call without a response may be retried: a write only with an idempotency key, since it
+/// may have been applied.
 pub fn may_repeat(method: &Method, meta: &Meta) -> bool {
     method.kind != Kind::Write || meta.idempotency_key.is_some()
 }
@@ -201,8 +227,12 @@ mod tests {
 
     use super::*;
 
-    const HERE: ServerState<'static> =
-        ServerState { datacenter: "dc1", leadership: Leadership::Here(3), draining: false, tls: true };
+    const HERE: ServerState<'static> = ServerState {
+        datacenter: "dc1",
+        leadership: Leadership::Here(3),
+        draining: false,
+        tls: true,
+    };
 
     fn route_of(path: &str, meta: &Meta, caller: Caller, here: &ServerState<'_>) -> Route {
         decide(find(path).unwrap(), meta, caller, here)
@@ -215,17 +245,44 @@ mod tests {
     const LEADER: &str = "/causeway.status.v1.Status/Leader";
 
     fn with(consistency: Consistency) -> Meta {
-        Meta { consistency, ..Meta::default() }
+        Meta {
+            consistency,
+            ..Meta::default()
+        }
     }
 
     #[test]
     fn who_leads_answers() {
-        let there = ServerState { leadership: Leadership::There(7), ..HERE };
-        let nobody = ServerState { leadership: Leadership::Unknown, ..HERE };
+        let there = ServerState {
+            leadership: Leadership::There(7),
+            ..HERE
+        };
+        let nobody = ServerState {
+            leadership: Leadership::Unknown,
+            ..HERE
+        };
         let table = [
-            (GET, Consistency::Default, Route::Here(Proof::Lease), Route::Leader(7), Route::Hold),
-            (GET, Consistency::Consistent, Route::Here(Proof::Quorum), Route::Leader(7), Route::Hold),
-            (RAFT_CONFIGURATION, Consistency::Consistent, Route::Here(Proof::Quorum), Route::Leader(7), Route::Hold),
+            (
+                GET,
+                Consistency::Default,
+                Route::Here(Proof::Lease),
+                Route::Leader(7),
+                Route::Hold,
+            ),
+            (
+                GET,
+                Consistency::Consistent,
+                Route::Here(Proof::Quorum),
+                Route::Leader(7),
+                Route::Hold,
+            ),
+            (
+                RAFT_CONFIGURATION,
+                Consistency::Consistent,
+                Route::Here(Proof::Quorum),
+                Route::Leader(7),
+                Route::Hold,
+            ),
             (
                 RAFT_CONFIGURATION,
                 Consistency::Default,
@@ -233,15 +290,39 @@ mod tests {
                 Route::Here(Proof::None),
                 Route::Here(Proof::None),
             ),
-            (PUT, Consistency::Default, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
-            (PUT, Consistency::Stale, Route::Here(Proof::None), Route::Leader(7), Route::Hold),
+            (
+                PUT,
+                Consistency::Default,
+                Route::Here(Proof::None),
+                Route::Leader(7),
+                Route::Hold,
+            ),
+            (
+                PUT,
+                Consistency::Stale,
+                Route::Here(Proof::None),
+                Route::Leader(7),
+                Route::Hold,
+            ),
         ];
 
         for (path, consistency, leading, following, leaderless) in table {
             let meta = with(consistency);
-            assert_eq!(route_of(path, &meta, Caller::Other, &HERE), leading, "{path} {consistency:?}");
-            assert_eq!(route_of(path, &meta, Caller::Other, &there), following, "{path} {consistency:?}");
-            assert_eq!(route_of(path, &meta, Caller::Other, &nobody), leaderless, "{path} {consistency:?}");
+            assert_eq!(
+                route_of(path, &meta, Caller::Other, &HERE),
+                leading,
+                "{path} {consistency:?}"
+            );
+            assert_eq!(
+                route_of(path, &meta, Caller::Other, &there),
+                following,
+                "{path} {consistency:?}"
+            );
+            assert_eq!(
+                route_of(path, &meta, Caller::Other, &nobody),
+                leaderless,
+                "{path} {consistency:?}"
+            );
         }
 
         for (path, consistency) in [
@@ -264,8 +345,17 @@ mod tests {
     fn a_default_read_is_never_answered_without_proof() {
         for row in TABLE.iter().filter(|row| row.kind == Kind::Read) {
             for consistency in [Consistency::Default, Consistency::Consistent] {
-                for leadership in [Leadership::Here(1), Leadership::There(2), Leadership::Unknown] {
-                    let route = decide(row, &with(consistency), Caller::Other, &ServerState { leadership, ..HERE });
+                for leadership in [
+                    Leadership::Here(1),
+                    Leadership::There(2),
+                    Leadership::Unknown,
+                ] {
+                    let route = decide(
+                        row,
+                        &with(consistency),
+                        Caller::Other,
+                        &ServerState { leadership, ..HERE },
+                    );
                     assert_ne!(route, Route::Here(Proof::None), "{}", row.path);
                 }
             }
@@ -274,28 +364,69 @@ mod tests {
 
     #[test]
     fn other_datacenters() {
-        let away = Meta { datacenter: Some("dc2".into()), ..Meta::default() };
-        let own = Meta { datacenter: Some("dc1".into()), ..Meta::default() };
-        assert_eq!(route_of(GET, &away, Caller::Other, &HERE), Route::Away("dc2".into()));
-        assert_eq!(route_of(GET, &own, Caller::Other, &HERE), Route::Here(Proof::Lease));
-        assert!(matches!(route_of(GET, &away, Caller::Gateway, &HERE), Route::Refuse(Reason::NoPath, _)));
-        assert_eq!(route_of(GET, &own, Caller::Gateway, &HERE), Route::Here(Proof::Lease));
-        assert!(matches!(route_of("/causeway.status.v1.Status/Stats", &away, Caller::Other, &HERE), Route::Refuse(..)));
+        let away = Meta {
+            datacenter: Some("dc2".into()),
+            ..Meta::default()
+        };
+        let own = Meta {
+            datacenter: Some("dc1".into()),
+            ..Meta::default()
+        };
+        assert_eq!(
+            route_of(GET, &away, Caller::Other, &HERE),
+            Route::Away("dc2".into())
+        );
+        assert_eq!(
+            route_of(GET, &own, Caller::Other, &HERE),
+            Route::Here(Proof::Lease)
+        );
+        assert!(matches!(
+            route_of(GET, &away, Caller::Gateway, &HERE),
+            Route::Refuse(Reason::NoPath, _)
+        ));
+        assert_eq!(
+            route_of(GET, &own, Caller::Gateway, &HERE),
+            Route::Here(Proof::Lease)
+        );
+        assert!(matches!(
+            route_of(
+                "/causeway.status.v1.Status/Stats",
+                &away,
+                Caller::Other,
+                &HERE
+            ),
+            Route::Refuse(..)
+        ));
         for row in TABLE {
             let route = decide(row, &away, Caller::Other, &HERE);
-            assert_eq!(matches!(route, Route::Away(_)), row.is_cross_datacenter, "{}", row.path);
+            assert_eq!(
+                matches!(route, Route::Away(_)),
+                row.is_cross_datacenter,
+                "{}",
+                row.path
+            );
         }
     }
 
     #[test]
     fn the_directory_is_a_gateways() {
         let meta = Meta::default();
-        assert_eq!(route_of(LIST_DATACENTERS, &meta, Caller::Other, &HERE), Route::Gateway);
+        assert_eq!(
+            route_of(LIST_DATACENTERS, &meta, Caller::Other, &HERE),
+            Route::Gateway
+        );
         assert!(
-            matches!(route_of(LIST_DATACENTERS, &meta, Caller::Gateway, &HERE), Route::Refuse(..)),
+            matches!(
+                route_of(LIST_DATACENTERS, &meta, Caller::Gateway, &HERE),
+                Route::Refuse(..)
+            ),
             "or it would go in circles"
         );
-        let theirs = Meta { datacenter: Some("dc1".into()), from: Some("dc2".into()), ..Meta::default() };
+        let theirs = Meta {
+            datacenter: Some("dc1".into()),
+            from: Some("dc2".into()),
+            ..Meta::default()
+        };
         assert_eq!(
             route_of(LIST_DATACENTERS, &theirs, Caller::Gateway, &HERE),
             Route::Gateway,
@@ -311,32 +442,79 @@ mod tests {
     fn raft_is_for_servers() {
         let meta = Meta::default();
         for caller in [Caller::Gateway, Caller::Other] {
-            assert!(matches!(route_of(APPEND, &meta, caller, &HERE), Route::Refuse(Reason::Denied, _)), "{caller:?}");
+            assert!(
+                matches!(
+                    route_of(APPEND, &meta, caller, &HERE),
+                    Route::Refuse(Reason::Denied, _)
+                ),
+                "{caller:?}"
+            );
         }
         let clear = ServerState { tls: false, ..HERE };
-        let draining = ServerState { draining: true, ..HERE };
-        assert_eq!(route_of(APPEND, &meta, Caller::Server, &HERE), Route::Here(Proof::None));
-        assert_eq!(route_of(APPEND, &meta, Caller::Other, &clear), Route::Here(Proof::None));
-        assert_eq!(route_of(APPEND, &meta, Caller::Server, &draining), Route::Here(Proof::None));
-        assert!(matches!(route_of(GET, &meta, Caller::Server, &draining), Route::Refuse(Reason::Draining, _)));
+        let draining = ServerState {
+            draining: true,
+            ..HERE
+        };
+        assert_eq!(
+            route_of(APPEND, &meta, Caller::Server, &HERE),
+            Route::Here(Proof::None)
+        );
+        assert_eq!(
+            route_of(APPEND, &meta, Caller::Other, &clear),
+            Route::Here(Proof::None)
+        );
+        assert_eq!(
+            route_of(APPEND, &meta, Caller::Server, &draining),
+            Route::Here(Proof::None)
+        );
+        assert!(matches!(
+            route_of(GET, &meta, Caller::Server, &draining),
+            Route::Refuse(Reason::Draining, _)
+        ));
     }
 
     #[test]
     fn circles_end() {
-        let meta = Meta { hops: MAX_HOPS + 1, ..Meta::default() };
-        assert!(matches!(route_of(GET, &meta, Caller::Other, &HERE), Route::Refuse(..)));
+        let meta = Meta {
+            hops: MAX_HOPS + 1,
+            ..Meta::default()
+        };
+        assert!(matches!(
+            route_of(GET, &meta, Caller::Other, &HERE),
+            Route::Refuse(..)
+        ));
     }
 
     #[test]
     fn callers() {
-        let id = |role, dc: &str| Identity { role, datacenter: dc.into(), domain: "consul".into() };
-        let peer = |identities, verified| Peer { addr: Some("10.0.0.1:1".parse().unwrap()), identities, verified };
+        let id = |role, dc: &str| Identity {
+            role,
+            datacenter: dc.into(),
+            domain: "consul".into(),
+        };
+        let peer = |identities, verified| Peer {
+            addr: Some("10.0.0.1:1".parse().unwrap()),
+            identities,
+            verified,
+        };
         let of = |p: &Peer| Caller::of(Some(p), "dc1");
-        assert_eq!(of(&peer(vec![id(Role::Server, "dc1")], true)), Caller::Server);
-        assert_eq!(of(&peer(vec![id(Role::Server, "dc2")], true)), Caller::Other);
-        assert_eq!(of(&peer(vec![id(Role::Server, "dc1")], false)), Caller::Other);
+        assert_eq!(
+            of(&peer(vec![id(Role::Server, "dc1")], true)),
+            Caller::Server
+        );
+        assert_eq!(
+            of(&peer(vec![id(Role::Server, "dc2")], true)),
+            Caller::Other
+        );
+        assert_eq!(
+            of(&peer(vec![id(Role::Server, "dc1")], false)),
+            Caller::Other
+        );
         for dc in ["dc1", "dc2"] {
-            assert_eq!(of(&peer(vec![id(Role::Gateway, dc)], true)), Caller::Gateway);
+            assert_eq!(
+                of(&peer(vec![id(Role::Gateway, dc)], true)),
+                Caller::Gateway
+            );
             assert_eq!(of(&peer(vec![id(Role::Gateway, dc)], false)), Caller::Other);
         }
         assert_eq!(of(&peer(vec![id(Role::Agent, "dc1")], true)), Caller::Other);
@@ -348,14 +526,35 @@ mod tests {
     fn deadlines() {
         let get = find(GET).unwrap();
         let s = Duration::from_secs;
-        assert_eq!(deadline(get, &Meta::default(), None, DEFAULT_CALL_TIMEOUT), s(10));
-        assert_eq!(deadline(get, &Meta::default(), Some(s(3)), DEFAULT_CALL_TIMEOUT), s(3));
-        assert_eq!(deadline(get, &Meta::default(), Some(s(30)), DEFAULT_CALL_TIMEOUT), s(10));
+        assert_eq!(
+            deadline(get, &Meta::default(), None, DEFAULT_CALL_TIMEOUT),
+            s(10)
+        );
+        assert_eq!(
+            deadline(get, &Meta::default(), Some(s(3)), DEFAULT_CALL_TIMEOUT),
+            s(3)
+        );
+        assert_eq!(
+            deadline(get, &Meta::default(), Some(s(30)), DEFAULT_CALL_TIMEOUT),
+            s(10)
+        );
         assert_eq!(deadline(get, &Meta::default(), Some(s(30)), s(60)), s(30));
-        let blocking = Meta { min_index: 5, wait: Some(s(16)), ..Meta::default() };
+        let blocking = Meta {
+            min_index: 5,
+            wait: Some(s(16)),
+            ..Meta::default()
+        };
         assert_eq!(deadline(get, &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
         // The list of datacenters supports blocking queries, too.
-        assert_eq!(deadline(find(LIST_DATACENTERS).unwrap(), &blocking, None, DEFAULT_CALL_TIMEOUT), s(27));
+        assert_eq!(
+            deadline(
+                find(LIST_DATACENTERS).unwrap(),
+                &blocking,
+                None,
+                DEFAULT_CALL_TIMEOUT
+            ),
+            s(27)
+        );
         assert!(
             is_long(find(LIST_DATACENTERS).unwrap(), &blocking)
                 && !is_long(find(LIST_DATACENTERS).unwrap(), &Meta::default())

@@ -1,5 +1,5 @@
-//! Concurrency limit for each remote datacenter (bulkhead): one that accepts calls and never answers must not exhaust the slots
-//! for local calls.
+//! Concurrency limit for each remote datacenter (bulkhead): one that accepts calls and never
+//! answers must not exhaust the slots for local calls.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,11 @@ pub(super) struct RemoteLimits {
 impl RemoteLimits {
     /// Limits each datacenter to `calls` short calls and `waits` long ones.
     pub(super) fn new(calls: usize, waits: usize) -> Self {
-        Self { calls: calls.max(1), waits: waits.max(1), slots: Mutex::default() }
+        Self {
+            calls: calls.max(1),
+            waits: waits.max(1),
+            slots: Mutex::default(),
+        }
     }
 
     /// Takes a slot for a call; `None`: the datacenter has reached its limit.
@@ -37,7 +41,9 @@ impl RemoteLimits {
             if slots.len() >= MAX_DATACENTERS {
                 let calls = self.calls;
                 let waits = self.waits;
-                slots.retain(|_, r| r.calls.available_permits() < calls || r.waits.available_permits() < waits);
+                slots.retain(|_, r| {
+                    r.calls.available_permits() < calls || r.waits.available_permits() < waits
+                });
                 if slots.len() >= MAX_DATACENTERS {
                     return None;
                 }
@@ -49,7 +55,9 @@ impl RemoteLimits {
             slots.insert(datacenter.to_owned(), new);
         }
         let slots = slots.get(datacenter)?;
-        Arc::clone(if long { &slots.waits } else { &slots.calls }).try_acquire_owned().ok()
+        Arc::clone(if long { &slots.waits } else { &slots.calls })
+            .try_acquire_owned()
+            .ok()
     }
 }
 
@@ -60,7 +68,9 @@ mod tests {
     #[test]
     fn a_full_room_leaves_the_others_alone() {
         let limits = RemoteLimits::new(2, 1);
-        let slots: Vec<_> = (0..2).map(|_| limits.enter("dc2", false).unwrap()).collect();
+        let slots: Vec<_> = (0..2)
+            .map(|_| limits.enter("dc2", false).unwrap())
+            .collect();
         assert!(limits.enter("dc2", false).is_none());
         assert!(limits.enter("dc2", true).is_some() && limits.enter("dc3", false).is_some());
         drop(slots);

@@ -9,11 +9,14 @@
 //! * `forward` sends a call to the leader or through a gateway.
 //! * `call` has the data of a call, and classifies the result of an attempt.
 //!
-//! An attempt ends in one of three ways. `Attempt::Answer` ends the call, even if the response is an
-//! error. `Attempt::Retry` means that nothing was changed. `Attempt::InDoubt` means that a write may
-//! have been applied. The router keeps that status and returns it if the retries end for lack of a
-//! leader, of time or of capacity, since those errors would suggest that nothing was written.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock for deadlines and draws jitter")]
+//! An attempt ends in one of three ways. `Attempt::Answer` ends the call, even if the response is
+//! an error. `Attempt::Retry` means that nothing was changed. `Attempt::InDoubt` means that a write
+//! may have been applied. The router keeps that status and returns it if the retries end for lack
+//! of a leader, of time or of capacity, since those errors would suggest that nothing was written.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock for deadlines and draws jitter"
+)]
 
 mod admission;
 mod authorize;
@@ -60,9 +63,11 @@ use crate::store::{KeyedWrite, RequestDigest, Store};
 
 /// Interval at which [`Router::idle`] checks for calls in flight.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Range of the time for which a held call waits for a change of leadership before it is retried anyway, in milliseconds.
+/// Range of the time for which a held call waits for a change of leadership before it is retried
+/// anyway, in milliseconds.
 const HOLD_INTERVAL_MS: Range<u64> = 80..160;
-/// Range of the delay after that wait, in milliseconds, so that held calls do not retry all at once.
+/// Range of the delay after that wait, in milliseconds, so that held calls do not retry all at
+/// once.
 const RETRY_JITTER_MS: Range<u64> = 5..25;
 
 /// The layer in front of a server's services.
@@ -96,7 +101,10 @@ pub(crate) enum WriteOutcome<T> {
 
 impl Router {
     /// A router in front of `services`.
-    #[allow(clippy::too_many_arguments, reason = "built in one place, from parts that have nothing else in common")]
+    #[allow(
+        clippy::too_many_arguments,
+        reason = "built in one place, from parts that have nothing else in common"
+    )]
     pub fn new(
         consensus: Arc<Consensus>,
         services: Channel,
@@ -137,7 +145,8 @@ impl Router {
         self.retry_channel(None)
     }
 
-    /// A channel for the retry of a write whose outcome is unknown. `doubt`: the error to return if the retry does not settle it.
+    /// A channel for the retry of a write whose outcome is unknown. `doubt`: the error to return if
+    /// the retry does not settle it.
     pub(crate) fn retry_channel(self: Arc<Self>, doubt: Option<Status>) -> Channel {
         let router = self;
         Channel::from_fn(move |request| {
@@ -162,8 +171,8 @@ impl Router {
         decide(method, meta, caller, &here)
     }
 
-    /// Whether this process may answer its own read from the local store now. Decides and proves as [`Router::channel`] does. Takes
-    /// no slot of [`Limits::calls`], since it holds nothing.
+    /// Whether this process may answer its own read from the local store now. Decides and proves as
+    /// [`Router::channel`] does. Takes no slot of [`Limits::calls`], since it holds nothing.
     pub async fn admits(&self, method: &Method, meta: &Meta) -> bool {
         if is_long(method, meta) {
             return false;
@@ -173,12 +182,16 @@ impl Router {
             Route::Here(proof) => proof,
             _ => return false,
         };
-        // No deadline: a caller waits for two ReadIndex rounds at most, which end earlier than any call's deadline.
-        self.consensus.make_current(proof == Proof::Quorum).await.is_ok()
+        // No deadline: a caller waits for two ReadIndex rounds at most, which end earlier than any
+        // call's deadline.
+        self.consensus
+            .make_current(proof == Proof::Quorum)
+            .await
+            .is_ok()
     }
 
-    /// Applies a write of this process without the channel, if this server leads. `None`: nothing was done; use the channel. The caller
-    /// has authorised the write.
+    /// Applies a write of this process without the channel, if this server leads. `None`: nothing
+    /// was done; use the channel. The caller has authorised the write.
     pub(crate) async fn write<Q: prost::Message, T, F: Future<Output = Result<T, Status>>>(
         &self,
         method: &Method,
@@ -193,25 +206,34 @@ impl Router {
         let _slot = self.calls.try_acquire().ok()?;
         let start = Instant::now();
         let call = IdempotencyKey::new(rand::random());
-        // The digest of the encoded request, since a retry with this key may come through the channel.
+        // The digest of the encoded request, since a retry with this key may come through the
+        // channel.
         let digest = RequestDigest::of(method.path, &frame::body(request));
         match write(KeyedWrite::new(call, digest)).await {
             Err(status) if is_retryable(&status) => None,
-            Err(status) if is_in_doubt(&status, true) => Some(WriteOutcome::Lost(call.aged(start.elapsed()), status)),
+            Err(status) if is_in_doubt(&status, true) => {
+                Some(WriteOutcome::Lost(call.aged(start.elapsed()), status))
+            }
             done => Some(WriteOutcome::Done(done)),
         }
     }
 
-    /// Completes when no short call is in flight. Blocking queries and streams are not awaited: their clients retry them elsewhere.
+    /// Completes when no short call is in flight. Blocking queries and streams are not awaited:
+    /// their clients retry them elsewhere.
     pub async fn idle(&self) {
-        // Polled: waiting to acquire all slots would refuse new calls as overloaded instead of as draining.
+        // Polled: waiting to acquire all slots would refuse new calls as overloaded instead of as
+        // draining.
         while self.calls.available_permits() < self.limits.calls {
             tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 
     /// Handles a call, in a tracing span if debug logs are on.
-    async fn handle_traced(self: &Arc<Self>, mut request: Request, doubt: Option<Status>) -> Result<Response, Status> {
+    async fn handle_traced(
+        self: &Arc<Self>,
+        mut request: Request,
+        doubt: Option<Status>,
+    ) -> Result<Response, Status> {
         // Calls among servers (Raft) are too frequent to be traced.
         if !tracing::enabled!(tracing::Level::DEBUG)
             || find(request.uri().path()).is_none_or(|m| m.kind == Kind::Servers)
@@ -226,26 +248,37 @@ impl Router {
         let method = request.uri().path();
         let trace_id = trace.id();
         let span_id = trace.span();
-        let span = tracing::debug_span!("call", trace = %trace_id, span = %span_id, method, ?caller);
+        let span =
+            tracing::debug_span!("call", trace = %trace_id, span = %span_id, method, ?caller);
 
         let result = self.handle(request, doubt).instrument(span.clone()).await;
 
         let refused = match &result {
-            Ok(response) => Status::from_header_map(response.headers()).filter(|s| s.code() != tonic::Code::Ok),
+            Ok(response) => {
+                Status::from_header_map(response.headers()).filter(|s| s.code() != tonic::Code::Ok)
+            }
             Err(status) => Some(status.clone()),
         };
         let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
         span.in_scope(|| match refused {
             None => tracing::debug!(ms, "call answered"),
-            Some(status) => tracing::debug!(ms, code = ?status.code(), why = status.message(), "call refused"),
+            Some(status) => {
+                tracing::debug!(ms, code = ?status.code(), why = status.message(), "call refused")
+            }
         });
         result
     }
 
     /// Admits a call, routes it, and ties its slots to the response.
-    async fn handle(self: &Arc<Self>, request: Request, doubt: Option<Status>) -> Result<Response, Status> {
+    async fn handle(
+        self: &Arc<Self>,
+        request: Request,
+        doubt: Option<Status>,
+    ) -> Result<Response, Status> {
         // The services answer unknown methods.
-        let Some(method) = find(request.uri().path()) else { return self.call_services(request).await };
+        let Some(method) = find(request.uri().path()) else {
+            return self.call_services(request).await;
+        };
         let mut meta = Meta::read(request.headers());
         // The first party that sends a write gives it an idempotency key.
         if method.kind == Kind::Write && meta.idempotency_key.is_none() {
@@ -257,14 +290,24 @@ impl Router {
             return match self.decide(method, &meta, caller) {
                 Route::Here(_) => self.call_services(request).await,
                 Route::Refuse(reason, text) => Err(reason.status(text)),
-                _ => Err(Reason::Invalid.status("only the addressed server itself answers this call")),
+                _ => {
+                    Err(Reason::Invalid
+                        .status("only the addressed server itself answers this call"))
+                }
             };
         }
 
         // A derived token counts only if a trusted caller names the datacenter that presents it.
-        let proven = !self.tls || matches!(caller, Caller::Gateway | Caller::Server | Caller::Inside);
+        let proven =
+            !self.tls || matches!(caller, Caller::Gateway | Caller::Server | Caller::Inside);
         let remote_caller = Neighbour::of(request.headers()).filter(|_| proven);
-        if remote_caller.is_none() && meta.token.as_deref().and_then(DerivedToken::parse).is_some() {
+        if remote_caller.is_none()
+            && meta
+                .token
+                .as_deref()
+                .and_then(DerivedToken::parse)
+                .is_some()
+        {
             return Err(Reason::Denied.status(NOT_FOUND));
         }
 
@@ -289,35 +332,63 @@ impl Router {
         if let Some(neighbour) = remote_caller {
             parts.extensions.insert(neighbour);
         }
-        let arrival = timeout_at(end.min(start + BODY_TIMEOUT), self.read_body(body, &mut sender));
+        let arrival = timeout_at(
+            end.min(start + BODY_TIMEOUT),
+            self.read_body(body, &mut sender),
+        );
         let body = compact(arrival.await.map_err(|_| timed_out())??);
 
         let hold_until = end.min(start + self.limits.hold);
         let digest = (method.kind == Kind::Write).then(|| RequestDigest::of(method.path, &body));
-        let call = Call { method, meta, caller, parts, body, digest, identity: None, start, deadline: end, hold_until };
+        let call = Call {
+            method,
+            meta,
+            caller,
+            parts,
+            body,
+            digest,
+            identity: None,
+            start,
+            deadline: end,
+            hold_until,
+        };
         self.check_reserved(&call)?;
 
         let mut response = self.route(&call, doubt).await?;
         if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
-            response = timeout_at(end, self.reserve_response(&sender, response)).await.map_err(|_| timed_out())??;
+            response = timeout_at(end, self.reserve_response(&sender, response))
+                .await
+                .map_err(|_| timed_out())??;
         }
         Ok(response.map(|body| hold_until_sent(body, slots)))
     }
 
     /// Routes a call. If a write is still in doubt when the retries end, the error says so.
-    async fn route(self: &Arc<Self>, call: &Call, mut doubt: Option<Status>) -> Result<Response, Status> {
+    async fn route(
+        self: &Arc<Self>,
+        call: &Call,
+        mut doubt: Option<Status>,
+    ) -> Result<Response, Status> {
         let done = self.retry(call, &mut doubt).await;
         // The error that ended the retries says nothing of the first attempt.
         done.map_err(|status| match (doubt, Reason::from_status(&status)) {
-            (Some(doubt), Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded) => doubt,
+            (
+                Some(doubt),
+                Reason::NoLeader | Reason::Deadline | Reason::Draining | Reason::Overloaded,
+            ) => doubt,
             _ => status,
         })
     }
 
     /// Makes attempts until one has a response or fails for good.
     ///
-    /// Each route is boxed, so that a blocking query holds the state of its own alone, and not room for the largest.
-    async fn retry(self: &Arc<Self>, call: &Call, doubt: &mut Option<Status>) -> Result<Response, Status> {
+    /// Each route is boxed, so that a blocking query holds the state of its own alone, and not room
+    /// for the largest.
+    async fn retry(
+        self: &Arc<Self>,
+        call: &Call,
+        doubt: &mut Option<Status>,
+    ) -> Result<Response, Status> {
         loop {
             let route = self.decide(call.method, &call.meta, call.caller);
             tracing::debug!(verdict = ?route, "call routed");
@@ -383,7 +454,9 @@ impl Router {
         let mut owned_call = call.clone();
         if !long {
             // Resolved before the read takes a thread, since the primary datacenter may be slow.
-            owned_call.identity = timeout_at(call.deadline, self.identity(call)).await.map_err(|_| timed_out())?;
+            owned_call.identity = timeout_at(call.deadline, self.identity(call))
+                .await
+                .map_err(|_| timed_out())?;
         }
 
         // Boxed, so that the futures of all other calls stay small.
@@ -397,10 +470,18 @@ impl Router {
         if long {
             return self.large.spawn(read).await;
         }
-        self.large.run(call.deadline.saturating_duration_since(Instant::now()), read).await
+        self.large
+            .run(
+                call.deadline.saturating_duration_since(Instant::now()),
+                read,
+            )
+            .await
     }
 
     async fn call_services(&self, request: Request) -> Result<Response, Status> {
-        self.services.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
+        self.services
+            .call(request)
+            .await
+            .map_err(|broken| Reason::Internal.status(broken.to_string()))
     }
 }

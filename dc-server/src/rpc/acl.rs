@@ -1,14 +1,16 @@
 //! Service `Acl`. The router has authorised the caller ([`crate::access::acl::authorize`]).
 
 use causeway_proto::access::{
-    ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken, TokenKind,
+    ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken,
+    TokenKind,
 };
 use causeway_proto::acl::acl_server::Acl;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    AuthMethod, Bootstrap, BootstrapRequest, Change, DeleteReply, DeleteRequest, GetRequest, Item, ItemReply,
-    ItemsReply, Kind, ListRequest, LoginRequest, LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest,
-    PrimaryRecord, Ref, ReplicationReply, ReplicationRequest, ResolveReply, ResolveRequest, SetRequest,
+    AuthMethod, Bootstrap, BootstrapRequest, Change, DeleteReply, DeleteRequest, GetRequest, Item,
+    ItemReply, ItemsReply, Kind, ListRequest, LoginRequest, LogoutReply, LogoutRequest, MoveReply,
+    MoveRequest, OwnRequest, PrimaryRecord, Ref, ReplicationReply, ReplicationRequest,
+    ResolveReply, ResolveRequest, SetRequest,
 };
 use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
@@ -42,8 +44,15 @@ impl<L: Log> Service<L> {
     }
 
     /// Where to forward a write: to the primary datacenter for global items; `None`: written here.
-    fn meta_for_primary(&self, local: bool, handed_on: bool, meta: &Meta) -> Result<Option<Meta>, Status> {
-        let Some(primary) = self.acls()?.primary().filter(|_| !local) else { return Ok(None) };
+    fn meta_for_primary(
+        &self,
+        local: bool,
+        handed_on: bool,
+        meta: &Meta,
+    ) -> Result<Option<Meta>, Status> {
+        let Some(primary) = self.acls()?.primary().filter(|_| !local) else {
+            return Ok(None);
+        };
         if let Credential::Derived(_) = Credential::of(meta) {
             return Err(Reason::Refused.status(format!(
                 "this is written in the primary datacenter {primary}: send the request there; {} cannot forward your token",
@@ -56,32 +65,56 @@ impl<L: Log> Service<L> {
                 self.datacenter
             )));
         }
-        Ok(Some(Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() }))
+        Ok(Some(Meta {
+            datacenter: Some(primary),
+            hops: meta.hops + 1,
+            ..meta.clone()
+        }))
     }
 
-    /// Validates what depends on the environment: whether an auth method may create global tokens, and whether its keys can be fetched.
+    /// Validates what depends on the environment: whether an auth method may create global tokens,
+    /// and whether its keys can be fetched.
     async fn check_method(&self, method: &AuthMethod) -> Result<(), Status> {
         let acls = self.acls()?;
-        let refused = |reason: &str| Reason::Refused.status(format!("Invalid Auth Method: {reason}"));
+        let refused =
+            |reason: &str| Reason::Refused.status(format!("Invalid Auth Method: {reason}"));
         if method.token_locality == "global" && acls.primary().is_some() {
-            return Err(refused("TokenLocality 'global' can only be used in the primary datacenter"));
+            return Err(refused(
+                "TokenLocality 'global' can only be used in the primary datacenter",
+            ));
         }
         let config = Config::of(method).map_err(|e| refused(&e.to_string()))?;
-        acls.keys().check(&config).await.map_err(|error| refused(&error.to_string()))
+        acls.keys()
+            .check(&config)
+            .await
+            .map_err(|error| refused(&error.to_string()))
     }
 
     /// Whether an item is a token that is valid only in this datacenter.
     fn is_local(&self, kind: Kind, id: &str) -> bool {
-        let item = if kind == Kind::Token { self.store.state().acl(kind, id, "").0 } else { None };
+        let item = if kind == Kind::Token {
+            self.store.state().acl(kind, id, "").0
+        } else {
+            None
+        };
         matches!(item.and_then(|item| item.item), Some(Of::Token(token)) if token.local)
     }
 
-    /// Adds the secret to a copied token, which has none, by asking the primary on behalf of the caller.
+    /// Adds the secret to a copied token, which has none, by asking the primary on behalf of the
+    /// caller.
     async fn add_secret(&self, meta: &Meta, item: &mut Item) {
-        let Some(Of::Token(token)) = &mut item.item else { return };
-        let (Some(acls), "") = (&self.acls, token.secret_id.as_str()) else { return };
+        let Some(Of::Token(token)) = &mut item.item else {
+            return;
+        };
+        let (Some(acls), "") = (&self.acls, token.secret_id.as_str()) else {
+            return;
+        };
         let needs_primary = matches!(Credential::of(meta), Credential::Secret(_));
-        let secret = if needs_primary { acls.secret_of(meta, &token.accessor_id).await } else { None };
+        let secret = if needs_primary {
+            acls.secret_of(meta, &token.accessor_id).await
+        } else {
+            None
+        };
         token.secret_id = secret.unwrap_or_else(|| HIDDEN.to_owned());
     }
 
@@ -95,28 +128,47 @@ impl<L: Log> Service<L> {
         let identity = match request.get_ref().derived.as_slice() {
             [] => acls.resolve(Credential::of(meta)).await?,
             derived => {
-                let remote_caller = request.extensions().get::<Neighbour>().ok_or_else(not_found)?;
+                let remote_caller = request
+                    .extensions()
+                    .get::<Neighbour>()
+                    .ok_or_else(not_found)?;
                 let derived = DerivedToken::from_bytes(derived).ok_or_else(not_found)?;
-                acls.derived_for(&remote_caller.datacenter, &derived).ok_or_else(not_found)?
+                acls.derived_for(&remote_caller.datacenter, &derived)
+                    .ok_or_else(not_found)?
             }
         };
         if identity.local && meta.from.is_some() {
             return Err(not_found());
         }
 
-        let expires_in_ms =
-            if identity.expires_ms == 0 { 0 } else { identity.expires_ms.saturating_sub(now_ms()).max(1) };
+        let expires_in_ms = if identity.expires_ms == 0 {
+            0
+        } else {
+            identity.expires_ms.saturating_sub(now_ms()).max(1)
+        };
         let default_allow = acls.settings().default == DefaultPolicy::Allow;
         if let Some(reply) = &identity.primary_reply {
-            return Ok(ResolveReply { expires_in_ms, default_allow, enabled: true, ..ResolveReply::clone(reply) });
+            return Ok(ResolveReply {
+                expires_in_ms,
+                default_allow,
+                enabled: true,
+                ..ResolveReply::clone(reply)
+            });
         }
 
         let state = self.store.state();
         let token = state.acl_token(&identity.accessor);
-        let grants = token.map(|token| holdings(&state, token)).unwrap_or_default();
+        let grants = token
+            .map(|token| holdings(&state, token))
+            .unwrap_or_default();
         let modify_index = token.map_or(0, |token| {
-            let roles = token.roles.iter().filter_map(|link| state.acl_role(&link.id));
-            roles.map(|role| role.modify_index).fold(token.modify_index, u64::max)
+            let roles = token
+                .roles
+                .iter()
+                .filter_map(|link| state.acl_role(&link.id));
+            roles
+                .map(|role| role.modify_index)
+                .fold(token.modify_index, u64::max)
         });
         Ok(ResolveReply {
             accessor_id: identity.accessor.clone(),
@@ -126,7 +178,11 @@ impl<L: Log> Service<L> {
             expires_in_ms,
             default_allow,
             enabled: true,
-            policies: grants.policies.iter().map(|it| causeway_proto::acl::Policy::clone(it)).collect(),
+            policies: grants
+                .policies
+                .iter()
+                .map(|it| causeway_proto::acl::Policy::clone(it))
+                .collect(),
             modify_index,
         })
     }
@@ -142,8 +198,8 @@ impl<L: Log> Service<L> {
     }
 }
 
-/// A token as returned to its holder, with the secret that was presented. A datacenter that presented a derived key does not
-/// learn the secret.
+/// A token as returned to its holder, with the secret that was presented. A datacenter that
+/// presented a derived key does not learn the secret.
 fn for_holder(mut item: Item, credential: Credential<'_>) -> Item {
     if let Some(Of::Token(token)) = &mut item.item {
         token.secret_id = match credential {
@@ -155,7 +211,8 @@ fn for_holder(mut item: Item, credential: Credential<'_>) -> Item {
     item
 }
 
-/// Refuses copies with secrets to a datacenter that may not have them, and if some tokens have none here: it would take those for deleted.
+/// Refuses copies with secrets to a datacenter that may not have them, and if some tokens have none
+/// here: it would take those for deleted.
 fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Result<(), Status> {
     let to = &remote_caller.datacenter;
     if !remote_caller.secrets {
@@ -164,7 +221,10 @@ fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Resu
              gateway.send_tokens_to at the gateways of {own}"
         )));
     }
-    if state.acl_tokens().any(|token| !token.local && token.secret_id.is_empty()) {
+    if state
+        .acl_tokens()
+        .any(|token| !token.local && token.secret_id.is_empty())
+    {
         return Err(Reason::Denied.status(format!(
             "{own} became the primary datacenter by force and has no secrets of older tokens, and a server of {to} knows no other copies: \
              upgrade all servers of {to}"
@@ -175,16 +235,21 @@ fn may_have_secrets(remote_caller: &Neighbour, state: &State, own: &str) -> Resu
 
 fn digest(of: &str) -> u128 {
     let digest = ring::digest::digest(&ring::digest::SHA256, of.as_bytes());
-    digest.as_ref().iter().take(16).fold(0, |all, byte| all << 8 | u128::from(*byte))
+    digest
+        .as_ref()
+        .iter()
+        .take(16)
+        .fold(0, |all, byte| all << 8 | u128::from(*byte))
 }
 
-/// Accessor ID for a bootstrap with this idempotency key, so that a retry returns the same token. Hashed: otherwise a call whose
-/// key is an existing token's accessor ID would return that token.
+/// Accessor ID for a bootstrap with this idempotency key, so that a retry returns the same token.
+/// Hashed: otherwise a call whose key is an existing token's accessor ID would return that token.
 fn bootstrap_accessor(call: u128) -> u128 {
     digest(&format!("bootstrap {call}"))
 }
 
-/// Accessor ID for a login with this idempotency key. Includes the JWT, so that only its holder can get the token.
+/// Accessor ID for a login with this idempotency key. Includes the JWT, so that only its holder can
+/// get the token.
 fn login_accessor(call: u128, method: &str, jwt: &str) -> u128 {
     digest(&format!("login {call} {method} {jwt}"))
 }
@@ -198,10 +263,15 @@ fn no_login(error: &LoginError) -> Status {
 
 #[tonic::async_trait]
 impl<L: Log> Acl for Service<L> {
-    async fn bootstrap(&self, mut request: Request<BootstrapRequest>) -> Result<Response<ItemReply>, Status> {
+    async fn bootstrap(
+        &self,
+        mut request: Request<BootstrapRequest>,
+    ) -> Result<Response<ItemReply>, Status> {
         let acls = self.acls()?;
         if let Some(primary) = acls.primary() {
-            return Err(Reason::Refused.status(format!("the bootstrap is done in the primary datacenter {primary:?}")));
+            return Err(Reason::Refused.status(format!(
+                "the bootstrap is done in the primary datacenter {primary:?}"
+            )));
         }
 
         let meta = Meta::read(request.metadata().as_ref());
@@ -209,26 +279,40 @@ impl<L: Log> Acl for Service<L> {
         if meta.from.is_some() {
             return Err(not_found());
         }
-        if acls.settings().initial_management.get().is_some() && self.store.state().acl_bootstrap() == 0 {
+        if acls.settings().initial_management.get().is_some()
+            && self.store.state().acl_bootstrap() == 0
+        {
             // The leader is about to create the configured token.
-            return Err(Reason::Denied.status("Permission denied: ACL bootstrap no longer allowed (reset index: 0)"));
+            return Err(Reason::Denied
+                .status("Permission denied: ACL bootstrap no longer allowed (reset index: 0)"));
         }
 
         let reset_file = acls.settings().reset_file.as_deref();
         let reset_index = read_reset_index(reset_file).await;
-        let accessor = v4_from_bits(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
+        let accessor =
+            v4_from_bits(call.map_or_else(|| (self.random)(), |call| bootstrap_accessor(call.id)));
         let secret = match std::mem::take(&mut request.get_mut().secret) {
             none if none.is_empty() => v4_from_bits((self.random)()),
             provided => {
-                // The store checks whether it is in use: so an installer that runs again learns first that the bootstrap was done.
-                write::may_be_secret(&self.store.state(), &provided, true).map_err(|e| refused(&e))?;
+                // The store checks whether it is in use: so an installer that runs again learns
+                // first that the bootstrap was done.
+                write::may_be_secret(&self.store.state(), &provided, true)
+                    .map_err(|e| refused(&e))?;
                 provided
             }
         };
 
-        let token = write::management(accessor, secret, "Bootstrap Token (Global Management)", now_ns());
-        let change =
-            Change { bootstrap: Some(Bootstrap { reset_index }), set: vec![token.clone()], ..Change::default() };
+        let token = write::management(
+            accessor,
+            secret,
+            "Bootstrap Token (Global Management)",
+            now_ns(),
+        );
+        let change = Change {
+            bootstrap: Some(Bootstrap { reset_index }),
+            set: vec![token.clone()],
+            ..Change::default()
+        };
         self.write(call, Command::Acl(change)).await.map_err(|status| match Reason::from_status(&status) {
             Reason::Refused => {
                 tracing::warn!(
@@ -248,7 +332,10 @@ impl<L: Log> Acl for Service<L> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
         let request = request.into_inner();
-        let item = request.item.clone().ok_or_else(|| Reason::Invalid.status("an item is missing"))?;
+        let item = request
+            .item
+            .clone()
+            .ok_or_else(|| Reason::Invalid.status("an item is missing"))?;
         let of = acl_reference(&item);
         let local = match &item.item {
             Some(Of::Token(token)) if request.create => token.local,
@@ -258,37 +345,74 @@ impl<L: Log> Acl for Service<L> {
         };
         if let Some(meta) = self.meta_for_primary(local, request.handed_on, &meta)? {
             let acls = self.acls()?;
-            return acls.forward_set(&meta, SetRequest { handed_on: true, ..request }).await.map(Response::new);
+            return acls
+                .forward_set(
+                    &meta,
+                    SetRequest {
+                        handed_on: true,
+                        ..request
+                    },
+                )
+                .await
+                .map(Response::new);
         }
 
         let state = self.store.state();
         let id = v4_from_bits(call.map_or_else(|| (self.random)(), |call| call.id));
-        let drawn = ItemSeed { id, secret: v4_from_bits((self.random)()), now_ns: now_ns() };
+        let drawn = ItemSeed {
+            id,
+            secret: v4_from_bits((self.random)()),
+            now_ns: now_ns(),
+        };
         let again = self.is_retry(call);
-        let item = write::prepare(&state, item, request.create, drawn, again).map_err(|e| refused(&e))?;
+        let item =
+            write::prepare(&state, item, request.create, drawn, again).map_err(|e| refused(&e))?;
         drop(state);
         if let Some(Of::AuthMethod(method)) = &item.item {
             self.check_method(method).await?;
         }
 
-        let change = Change { set: vec![item.clone()], ..Change::default() };
+        let change = Change {
+            set: vec![item.clone()],
+            ..Change::default()
+        };
         self.write(call, Command::Acl(change)).await?;
         self.read_back(&item)
     }
 
-    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteReply>, Status> {
+    async fn delete(
+        &self,
+        request: Request<DeleteRequest>,
+    ) -> Result<Response<DeleteReply>, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
         let request = request.into_inner();
         let of = request.r#ref.clone().unwrap_or_default();
         let caller = self.acls()?.resolve(Credential::of(&meta)).await?;
         write::may_delete(of.kind(), &of.id, &caller.accessor).map_err(|e| refused(&e))?;
-        let local = matches!(of.kind(), Kind::AuthMethod | Kind::BindingRule) || self.is_local(of.kind(), &of.id);
+        let local = matches!(of.kind(), Kind::AuthMethod | Kind::BindingRule)
+            || self.is_local(of.kind(), &of.id);
         if let Some(meta) = self.meta_for_primary(local, request.handed_on, &meta)? {
             let acls = self.acls()?;
-            return acls.forward_delete(&meta, DeleteRequest { handed_on: true, ..request }).await.map(Response::new);
+            return acls
+                .forward_delete(
+                    &meta,
+                    DeleteRequest {
+                        handed_on: true,
+                        ..request
+                    },
+                )
+                .await
+                .map(Response::new);
         }
-        self.write(call, Command::Acl(Change { delete: vec![of], ..Change::default() })).await?;
+        self.write(
+            call,
+            Command::Acl(Change {
+                delete: vec![of],
+                ..Change::default()
+            }),
+        )
+        .await?;
         Ok(Response::new(DeleteReply {}))
     }
 
@@ -314,7 +438,8 @@ impl<L: Log> Acl for Service<L> {
             })
             .await?;
         if let Some(item) = &mut reply.get_mut().item {
-            self.add_secret(&Meta::read(request.metadata().as_ref()), item).await;
+            self.add_secret(&Meta::read(request.metadata().as_ref()), item)
+                .await;
         }
         Ok(reply)
     }
@@ -334,13 +459,22 @@ impl<L: Log> Acl for Service<L> {
                 return Err(not_found());
             }
             let (item, index) = state.acl(Kind::Token, &token.accessor_id, "");
-            return Ok(self.answer(index).response(ItemReply { item: item.map(|item| for_holder(item, credential)) }));
+            return Ok(self.answer(index).response(ItemReply {
+                item: item.map(|item| for_holder(item, credential)),
+            }));
         }
 
         match acls.primary().filter(|_| !from_elsewhere) {
             Some(primary) if credential.find(&state).is_none() => {
-                let forwarded = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
-                let reply = acls.forward_own(&forwarded).await.map_err(|_| not_found())?;
+                let forwarded = Meta {
+                    datacenter: Some(primary),
+                    hops: meta.hops + 1,
+                    ..meta.clone()
+                };
+                let reply = acls
+                    .forward_own(&forwarded)
+                    .await
+                    .map_err(|_| not_found())?;
                 let item = reply.item.map(|item| for_holder(item, credential));
                 Ok(self.answer(1).response(ItemReply { item }))
             }
@@ -351,7 +485,15 @@ impl<L: Log> Acl for Service<L> {
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ItemsReply>, Status> {
         let _ = self.acls()?;
-        let ListRequest { policy, role, copies, auth_method, derived, unless_same, .. } = request.get_ref();
+        let ListRequest {
+            policy,
+            role,
+            copies,
+            auth_method,
+            derived,
+            unless_same,
+            ..
+        } = request.get_ref();
         let known = Meta::read(request.metadata().as_ref()).min_index;
         let kind = request.get_ref().kind();
         let remote_caller = request.extensions().get::<Neighbour>();
@@ -363,24 +505,51 @@ impl<L: Log> Acl for Service<L> {
             if *copies {
                 let index = state.acl_index(Kind::Unspecified);
                 if *unless_same && index == known {
-                    let primary_record = state.acl_primary().map(|primary_record| PrimaryRecord::clone(primary_record));
-                    return (ItemsReply { primary_record, same: true, ..ItemsReply::default() }, index);
+                    let primary_record = state
+                        .acl_primary()
+                        .map(|primary_record| PrimaryRecord::clone(primary_record));
+                    return (
+                        ItemsReply {
+                            primary_record,
+                            same: true,
+                            ..ItemsReply::default()
+                        },
+                        index,
+                    );
                 }
-                let mut items = [Kind::Policy, Kind::Role, Kind::Token].map(|kind| state.acls(kind).0).concat();
+                let mut items = [Kind::Policy, Kind::Role, Kind::Token]
+                    .map(|kind| state.acls(kind).0)
+                    .concat();
                 items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
-                let primary_record = state.acl_primary().map(|primary_record| PrimaryRecord::clone(primary_record));
+                let primary_record = state
+                    .acl_primary()
+                    .map(|primary_record| PrimaryRecord::clone(primary_record));
                 if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
-                    // An operator chose this datacenter as the next primary, which needs the secrets.
+                    // An operator chose this datacenter as the next primary, which needs the
+                    // secrets.
                     let next = primary_record.as_ref().is_some_and(|primary_record| {
-                        primary_record.datacenter.eq_ignore_ascii_case(&remote_caller.datacenter)
+                        primary_record
+                            .datacenter
+                            .eq_ignore_ascii_case(&remote_caller.datacenter)
                     });
                     for item in &mut items {
                         if let Some(Of::Token(token)) = &mut item.item {
-                            *token = copy_for_datacenter(std::mem::take(token), &remote_caller.datacenter, next);
+                            *token = copy_for_datacenter(
+                                std::mem::take(token),
+                                &remote_caller.datacenter,
+                                next,
+                            );
                         }
                     }
                 }
-                return (ItemsReply { items, primary_record, ..ItemsReply::default() }, index);
+                return (
+                    ItemsReply {
+                        items,
+                        primary_record,
+                        ..ItemsReply::default()
+                    },
+                    index,
+                );
             }
             let (mut items, index) = state.acls(kind);
             if remote_caller.is_some() {
@@ -391,26 +560,44 @@ impl<L: Log> Acl for Service<L> {
                     }
                 }
             }
-            let names =
-                |links: &[causeway_proto::acl::Link], id: &str| id.is_empty() || links.iter().any(|link| link.id == id);
-            let by = |method: &str| auth_method.is_empty() || method.eq_ignore_ascii_case(auth_method);
+            let names = |links: &[causeway_proto::acl::Link], id: &str| {
+                id.is_empty() || links.iter().any(|link| link.id == id)
+            };
+            let by =
+                |method: &str| auth_method.is_empty() || method.eq_ignore_ascii_case(auth_method);
             items.retain(|item| match &item.item {
-                Some(Of::Token(it)) => names(&it.policies, policy) && names(&it.roles, role) && by(&it.auth_method),
+                Some(Of::Token(it)) => {
+                    names(&it.policies, policy) && names(&it.roles, role) && by(&it.auth_method)
+                }
                 Some(Of::BindingRule(it)) => by(&it.auth_method),
                 Some(Of::Role(it)) => names(&it.policies, policy),
                 _ => true,
             });
-            (ItemsReply { items, ..ItemsReply::default() }, index)
+            (
+                ItemsReply {
+                    items,
+                    ..ItemsReply::default()
+                },
+                index,
+            )
         })
         .await
     }
 
-    async fn resolve(&self, request: Request<ResolveRequest>) -> Result<Response<ResolveReply>, Status> {
-        let Some(acls) = &self.acls else { return Ok(Response::new(ResolveReply::default())) };
+    async fn resolve(
+        &self,
+        request: Request<ResolveRequest>,
+    ) -> Result<Response<ResolveReply>, Status> {
+        let Some(acls) = &self.acls else {
+            return Ok(Response::new(ResolveReply::default()));
+        };
         let meta = Meta::read(request.metadata().as_ref());
         let known = request.get_ref().known_version;
         if meta.min_index == 0 || known == 0 {
-            return self.permissions(acls, &meta, &request).await.map(Response::new);
+            return self
+                .permissions(acls, &meta, &request)
+                .await
+                .map(Response::new);
         }
 
         let wait = meta.wait_time(0.0);
@@ -433,9 +620,15 @@ impl<L: Log> Acl for Service<L> {
     async fn login(&self, request: Request<LoginRequest>) -> Result<Response<ItemReply>, Status> {
         let acls = self.acls()?;
         let call = call_id(&request);
-        let LoginRequest { auth_method, bearer_token, meta } = request.into_inner();
+        let LoginRequest {
+            auth_method,
+            bearer_token,
+            meta,
+        } = request.into_inner();
         let method = self.store.state().acl_method(&auth_method).cloned();
-        let method = method.ok_or(LoginError::NoMethod).map_err(|e| no_login(&e))?;
+        let method = method
+            .ok_or(LoginError::NoMethod)
+            .map_err(|e| no_login(&e))?;
         let config = Config::of(&method).map_err(|e| no_login(&e.into()))?;
         let now = now_ns();
         let seconds = i64::try_from(now / 1_000_000_000).unwrap_or(i64::MAX);
@@ -448,21 +641,41 @@ impl<L: Log> Acl for Service<L> {
             return Err(Reason::Refused.status(text));
         }
 
-        let claims = acls.keys().login(&config, &bearer_token, seconds).await.map_err(|e| no_login(&e))?;
+        let claims = acls
+            .keys()
+            .login(&config, &bearer_token, seconds)
+            .await
+            .map_err(|e| no_login(&e))?;
         let state = self.store.state();
-        let token =
-            login::token(&state, &method, &config, &claims, &meta, &self.datacenter).map_err(|e| no_login(&e))?;
+        let token = login::token(&state, &method, &config, &claims, &meta, &self.datacenter)
+            .map_err(|e| no_login(&e))?;
         let accessor = call.map(|call| login_accessor(call.id, &method.name, &bearer_token));
         let id = v4_from_bits(accessor.unwrap_or_else(|| (self.random)()));
-        let drawn = ItemSeed { id, secret: v4_from_bits((self.random)()), now_ns: now };
+        let drawn = ItemSeed {
+            id,
+            secret: v4_from_bits((self.random)()),
+            now_ns: now,
+        };
         let token = write::prepare_login(&state, token, drawn).map_err(|e| refused(&e))?;
         drop(state);
-        let item = Item { item: Some(Of::Token(token)) };
-        self.write(call, Command::Acl(Change { set: vec![item.clone()], ..Change::default() })).await?;
+        let item = Item {
+            item: Some(Of::Token(token)),
+        };
+        self.write(
+            call,
+            Command::Acl(Change {
+                set: vec![item.clone()],
+                ..Change::default()
+            }),
+        )
+        .await?;
         self.read_back(&item)
     }
 
-    async fn logout(&self, request: Request<LogoutRequest>) -> Result<Response<LogoutReply>, Status> {
+    async fn logout(
+        &self,
+        request: Request<LogoutRequest>,
+    ) -> Result<Response<LogoutReply>, Status> {
         let acls = self.acls()?;
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
@@ -474,12 +687,19 @@ impl<L: Log> Acl for Service<L> {
 
         let from_elsewhere = meta.from.is_some();
         let state = self.store.state();
-        let Some(token) =
-            crate::access::acl::find(&state, credential, now_ms()).filter(|it| !(it.local && from_elsewhere))
+        let Some(token) = crate::access::acl::find(&state, credential, now_ms())
+            .filter(|it| !(it.local && from_elsewhere))
         else {
-            return match acls.primary().filter(|_| !from_elsewhere && credential.find(&state).is_none()) {
+            return match acls
+                .primary()
+                .filter(|_| !from_elsewhere && credential.find(&state).is_none())
+            {
                 Some(primary) => {
-                    let meta = Meta { datacenter: Some(primary), hops: meta.hops + 1, ..meta.clone() };
+                    let meta = Meta {
+                        datacenter: Some(primary),
+                        hops: meta.hops + 1,
+                        ..meta.clone()
+                    };
                     acls.forward_logout(&meta, request).await.map(Response::new)
                 }
                 // A retry: the token is already deleted.
@@ -494,13 +714,26 @@ impl<L: Log> Acl for Service<L> {
             return acls.forward_logout(&meta, request).await.map(Response::new);
         }
 
-        let of = Ref { kind: Kind::Token.into(), id: token.accessor_id.clone() };
+        let of = Ref {
+            kind: Kind::Token.into(),
+            id: token.accessor_id.clone(),
+        };
         drop(state);
-        self.write(call, Command::Acl(Change { delete: vec![of], ..Change::default() })).await?;
+        self.write(
+            call,
+            Command::Acl(Change {
+                delete: vec![of],
+                ..Change::default()
+            }),
+        )
+        .await?;
         Ok(Response::new(LogoutReply {}))
     }
 
-    async fn move_primary(&self, request: Request<MoveRequest>) -> Result<Response<MoveReply>, Status> {
+    async fn move_primary(
+        &self,
+        request: Request<MoveRequest>,
+    ) -> Result<Response<MoveReply>, Status> {
         let acls = self.acls()?;
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
@@ -511,47 +744,96 @@ impl<L: Log> Acl for Service<L> {
 
         let own = &self.datacenter;
         let state = self.store.state();
-        let term = state.acl_primary().map_or(0, |primary_record| primary_record.term);
+        let term = state
+            .acl_primary()
+            .map_or(0, |primary_record| primary_record.term);
         let primary = acls.primary_of(&state);
-        let next = PrimaryRecord { term: term + 1, datacenter: to.clone() };
+        let next = PrimaryRecord {
+            term: term + 1,
+            datacenter: to.clone(),
+        };
         drop(state);
 
-        // For the loss of the primary: sets it in this datacenter only, so the others need the same command.
+        // For the loss of the primary: sets it in this datacenter only, so the others need the same
+        // command.
         if force {
             let taken = to.eq_ignore_ascii_case(own);
-            let change = Change { primary_record: Some(next.clone()), taken, ..Change::default() };
+            let change = Change {
+                primary_record: Some(next.clone()),
+                taken,
+                ..Change::default()
+            };
             self.write(call, Command::Acl(change)).await?;
-            tracing::warn!(primary = to, term = next.term, "primary datacenter moved by force");
-            return Ok(Response::new(MoveReply { primary_record: Some(next), done: true }));
+            tracing::warn!(
+                primary = to,
+                term = next.term,
+                "primary datacenter moved by force"
+            );
+            return Ok(Response::new(MoveReply {
+                primary_record: Some(next),
+                done: true,
+            }));
         }
 
         let now = primary.clone().unwrap_or_else(|| own.clone());
-        let primary_record = PrimaryRecord { term, datacenter: now.clone() };
+        let primary_record = PrimaryRecord {
+            term,
+            datacenter: now.clone(),
+        };
         if now.eq_ignore_ascii_case(&to) {
             let done = primary.is_none() || acls.wait_for_takeover(&primary_record, &meta).await;
-            return Ok(Response::new(MoveReply { primary_record: Some(primary_record), done }));
+            return Ok(Response::new(MoveReply {
+                primary_record: Some(primary_record),
+                done,
+            }));
         }
         if let Some(meta) = self.meta_for_primary(false, request.get_ref().handed_on, &meta)? {
-            let request = MoveRequest { handed_on: true, to, force };
+            let request = MoveRequest {
+                handed_on: true,
+                to,
+                force,
+            };
             return acls.forward_move(&meta, request).await.map(Response::new);
         }
         if acls.settings().tokens.get(TokenKind::Replication).is_none() {
-            let error = MoveError::NoToken { to, own: own.clone() };
+            let error = MoveError::NoToken {
+                to,
+                own: own.clone(),
+            };
             return Err(Reason::Refused.status(error.to_string()));
         }
 
         let says = acls.replication_of(&to, &meta).await.map_err(|status| {
-            Reason::from_status(&status)
-                .status(format!("{to} cannot be asked how its copy stands: {}", status.message()))
+            Reason::from_status(&status).status(format!(
+                "{to} cannot be asked how its copy stands: {}",
+                status.message()
+            ))
         })?;
         ready(&to, own, &says).map_err(|error| Reason::Refused.status(error.to_string()))?;
-        self.write(call, Command::Acl(Change { primary_record: Some(next.clone()), ..Change::default() })).await?;
-        tracing::info!(primary = to, term = next.term, "moving the primary datacenter");
+        self.write(
+            call,
+            Command::Acl(Change {
+                primary_record: Some(next.clone()),
+                ..Change::default()
+            }),
+        )
+        .await?;
+        tracing::info!(
+            primary = to,
+            term = next.term,
+            "moving the primary datacenter"
+        );
         let done = acls.wait_for_takeover(&next, &meta).await;
-        Ok(Response::new(MoveReply { primary_record: Some(next), done }))
+        Ok(Response::new(MoveReply {
+            primary_record: Some(next),
+            done,
+        }))
     }
 
-    async fn replication(&self, _: Request<ReplicationRequest>) -> Result<Response<ReplicationReply>, Status> {
+    async fn replication(
+        &self,
+        _: Request<ReplicationRequest>,
+    ) -> Result<Response<ReplicationReply>, Status> {
         Ok(self.answer(1).response(self.acls()?.replication()))
     }
 }
@@ -563,7 +845,14 @@ mod tests {
     #[test]
     fn a_bootstrap_of_a_tokens_name_does_not_give_that_token() {
         let accessor = 0x1234_5678_9abc_4def_8123_4567_89ab_cdef;
-        assert_ne!(v4_from_bits(bootstrap_accessor(accessor)), v4_from_bits(accessor));
-        assert_eq!(bootstrap_accessor(accessor), bootstrap_accessor(accessor), "the same call again gives the same");
+        assert_ne!(
+            v4_from_bits(bootstrap_accessor(accessor)),
+            v4_from_bits(accessor)
+        );
+        assert_eq!(
+            bootstrap_accessor(accessor),
+            bootstrap_accessor(accessor),
+            "the same call again gives the same"
+        );
     }
 }

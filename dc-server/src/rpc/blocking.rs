@@ -9,32 +9,40 @@ use tokio_util::sync::CancellationToken;
 
 use crate::store::{State, Store, Topic, Watch};
 
-/// Upper bound on the blocking queries a second that a change to a neighbouring key wakes. Otherwise ten thousand queries for
-/// missing keys would all respond to one write at once.
+/// Upper bound on the blocking queries a second that a change to a neighbouring key wakes.
+/// Otherwise ten thousand queries for missing keys would all respond to one write at once.
 const WAKEUPS_PER_SECOND: f64 = 2000.0;
 
-/// Returns an additional topic that wakes a query in the given state; for queries of data that does not exist yet.
+/// Returns an additional topic that wakes a query in the given state; for queries of data that does
+/// not exist yet.
 pub type WakeTopic<'a> = &'a (dyn Fn(&State) -> Option<Topic> + Send + Sync);
 
 async fn changed_beside(neighbour: Option<&mut Watch>, jitter: f64) {
-    let Some(neighbour) = neighbour else { return std::future::pending().await };
+    let Some(neighbour) = neighbour else {
+        return std::future::pending().await;
+    };
     neighbour.changed().await;
     let waiting = u32::try_from(neighbour.waiting()).unwrap_or(u32::MAX);
-    tokio::time::sleep(Duration::from_secs_f64(jitter * f64::from(waiting) / WAKEUPS_PER_SECOND)).await;
+    tokio::time::sleep(Duration::from_secs_f64(
+        jitter * f64::from(waiting) / WAKEUPS_PER_SECOND,
+    ))
+    .await;
 }
 
-/// Time for which a server must stay behind a client's index before that index counts as one of another history.
+/// Time for which a server must stay behind a client's index before that index counts as one of
+/// another history.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The index with which a blocking query responds now; `None`: it waits. `index`: of the current result. `first`: of the result when the
-/// query arrived. `restored`: the index at which a snapshot was last restored, or 0.
+/// The index with which a blocking query responds now; `None`: it waits. `index`: of the current
+/// result. `first`: of the result when the query arrived. `restored`: the index at which a snapshot
+/// was last restored, or 0.
 fn due(meta: &Meta, index: u64, first: Sighting, restored: u64) -> Option<u64> {
     let min_index = meta.min_index;
     if !meta.await_higher {
         return (index != min_index).then_some(index);
     }
-    // A restore lowers the indexes of results. Its own index is above all earlier ones, so a client that keeps its highest index is woken
-    // once by it, and then waits again.
+    // A restore lowers the indexes of results. Its own index is above all earlier ones, so a client
+    // that keeps its highest index is woken once by it, and then waits again.
     let missed_restore = restored != first.restored || index < min_index;
     if missed_restore && min_index < restored {
         return Some(index.max(restored));
@@ -51,10 +59,12 @@ struct Sighting {
     restored: u64,
 }
 
-/// Reads, and for a blocking query (`meta.min_index` above 0) waits until the result is [`due`] or the wait time ends.
+/// Reads, and for a blocking query (`meta.min_index` above 0) waits until the result is [`due`] or
+/// the wait time ends.
 ///
-/// `jitter` (0 to 1): jitter of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the wait, from the call's deadline. `stop`:
-/// ends the wait with the current data when the server shuts down. Dropping the future ends the registration.
+/// `jitter` (0 to 1): jitter of the wait time, see [`Meta::wait_time`]. `limit`: upper bound on the
+/// wait, from the call's deadline. `stop`: ends the wait with the current data when the server
+/// shuts down. Dropping the future ends the registration.
 #[allow(clippy::too_many_arguments, reason = "each is of another origin")]
 pub async fn block<T>(
     store: &Store,
@@ -89,8 +99,9 @@ pub async fn block<T>(
             return (value, index);
         }
 
-        // Servers that were rebuilt from a snapshot may be far behind the indexes that clients got before. Those clients must not miss
-        // changes until the log has caught up. A server that only lags behind the leader reaches the client's index in a moment.
+        // Servers that were rebuilt from a snapshot may be far behind the indexes that clients got
+        // before. Those clients must not miss changes until the log has caught up. A server that
+        // only lags behind the leader reaches the client's index in a moment.
         let is_behind = || store.state().index() < meta.min_index;
         let may_be_rebuilt = restored > 0 && index != first.index && is_behind();
         tokio::select! {
@@ -105,12 +116,15 @@ pub async fn block<T>(
     }
 }
 
-/// Completes [`CATCH_UP_TIMEOUT`] after the first call with `running`; never without it. The timer is boxed, since few queries need one.
+/// Completes [`CATCH_UP_TIMEOUT`] after the first call with `running`; never without it. The timer
+/// is boxed, since few queries need one.
 async fn caught_up(timer: &mut Option<Pin<Box<Sleep>>>, running: bool) {
     if !running {
         return std::future::pending().await;
     }
-    timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CATCH_UP_TIMEOUT))).await;
+    timer
+        .get_or_insert_with(|| Box::pin(tokio::time::sleep(CATCH_UP_TIMEOUT)))
+        .await;
 }
 
 #[cfg(test)]
@@ -126,12 +140,27 @@ mod tests {
     use super::*;
 
     fn set(store: &Store, index: u64, key: &str) {
-        let request = ApplyRequest { verb: Verb::Set.into(), key: key.into(), flags: index, ..ApplyRequest::default() };
-        store.apply(index, &Command { call: None, command: Some(command::Command::Kv(request)) });
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            flags: index,
+            ..ApplyRequest::default()
+        };
+        store.apply(
+            index,
+            &Command {
+                call: None,
+                command: Some(command::Command::Kv(request)),
+            },
+        );
     }
 
     fn meta(min_index: u64) -> Meta {
-        Meta { min_index, await_higher: true, ..Meta::default() }
+        Meta {
+            min_index,
+            await_higher: true,
+            ..Meta::default()
+        }
     }
 
     /// Restores a state whose key `k` has index 3, with the log entry `index`.
@@ -140,14 +169,36 @@ mod tests {
         let mut bytes = Vec::new();
         set(&source, 3, "k");
         Store::write_snapshot(&source.state(), &mut bytes).unwrap();
-        let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
-        store.apply(index, &Command { call: None, command: Some(command::Command::Restore(chunk)) });
+        let chunk = RestoreRequest {
+            id: "r".into(),
+            offset: 0,
+            bytes,
+            last: true,
+        };
+        store.apply(
+            index,
+            &Command {
+                call: None,
+                command: Some(command::Command::Restore(chunk)),
+            },
+        );
     }
 
     /// The index that a blocking query of the key `k` responds with.
     async fn query_index(store: &Store, meta: Meta) -> u64 {
         let read = |state: &State| ((), state.kv_get("k").1);
-        block(store, &meta, &[Topic::Key("k".into())], &|_| None, read, None, 0.0, &CancellationToken::new()).await.1
+        block(
+            store,
+            &meta,
+            &[Topic::Key("k".into())],
+            &|_| None,
+            read,
+            None,
+            0.0,
+            &CancellationToken::new(),
+        )
+        .await
+        .1
     }
 
     #[tokio::test]
@@ -161,7 +212,10 @@ mod tests {
         }
         assert_eq!(futures::poll!(&mut blocked), Poll::Ready(8));
 
-        let of_replication = Meta { min_index: 99, ..Meta::default() };
+        let of_replication = Meta {
+            min_index: 99,
+            ..Meta::default()
+        };
         assert_eq!(query_index(&store, of_replication).now_or_never(), Some(8));
     }
 
@@ -173,7 +227,11 @@ mod tests {
         assert!(futures::poll!(&mut waiting).is_pending());
         restore(&store, 9);
         assert_eq!(futures::poll!(&mut waiting), Poll::Ready(9));
-        assert_eq!(query_index(&store, meta(5)).now_or_never(), Some(9), "a client that was between two queries");
+        assert_eq!(
+            query_index(&store, meta(5)).now_or_never(),
+            Some(9),
+            "a client that was between two queries"
+        );
 
         // One client keeps its highest index, and one has read the key again.
         let mut both = [9, 3].map(|index| Box::pin(query_index(&store, meta(index))));
@@ -192,11 +250,19 @@ mod tests {
         restore(&store, 9);
         let mut ahead = Box::pin(query_index(&store, meta(500)));
         let mut lagging = Box::pin(query_index(&store, meta(11)));
-        assert!(futures::poll!(&mut ahead).is_pending() && futures::poll!(&mut lagging).is_pending());
+        assert!(
+            futures::poll!(&mut ahead).is_pending() && futures::poll!(&mut lagging).is_pending()
+        );
         set(&store, 10, "k");
-        assert!(futures::poll!(&mut lagging).is_pending(), "it has newer data than this");
+        assert!(
+            futures::poll!(&mut lagging).is_pending(),
+            "it has newer data than this"
+        );
         set(&store, 11, "k");
-        assert_eq!(tokio::time::timeout(crate::TEST_TIMEOUT, ahead).await, Ok(11));
+        assert_eq!(
+            tokio::time::timeout(crate::TEST_TIMEOUT, ahead).await,
+            Ok(11)
+        );
         assert!(futures::poll!(&mut lagging).is_pending());
     }
 
@@ -218,7 +284,9 @@ mod tests {
         let stop = CancellationToken::new();
         let meta = meta(5);
         let blocked = block(&store, &meta, &topics, &|_| None, read, None, 0.0, &stop);
-        let ((), index) = tokio::time::timeout(crate::TEST_TIMEOUT, blocked).await.expect("not lost");
+        let ((), index) = tokio::time::timeout(crate::TEST_TIMEOUT, blocked)
+            .await
+            .expect("not lost");
         assert_eq!((index, reads.get()), (6, 2));
         assert_eq!(store.watched(), 0);
     }
@@ -231,21 +299,59 @@ mod tests {
         let stop = CancellationToken::new();
         let topics = [Topic::Key("k".into())];
         let meta = meta(5);
-        let blocked = block(&store, &meta, &topics, &|_| None, read, Some(Duration::from_millis(10)), 1.0, &stop);
-        assert_eq!(tokio::time::timeout(crate::TEST_TIMEOUT, blocked).await, Ok(((), 5)));
+        let blocked = block(
+            &store,
+            &meta,
+            &topics,
+            &|_| None,
+            read,
+            Some(Duration::from_millis(10)),
+            1.0,
+            &stop,
+        );
+        assert_eq!(
+            tokio::time::timeout(crate::TEST_TIMEOUT, blocked).await,
+            Ok(((), 5))
+        );
     }
 
-    /// A client that follows several prefixes, most without keys, learns of a change from whichever query it waits on.
+    /// A client that follows several prefixes, most without keys, learns of a change from whichever
+    /// query it waits on.
     #[tokio::test]
     async fn a_read_of_what_is_not_there_is_woken_by_its_neighbours() {
         let stop = CancellationToken::new();
         // Existing keys, the awaited key, the written key, and whether the query responds.
         let cases: &[(&[&str], &str, &str, bool)] = &[
-            (&["config/shop/a"], "config/application/", "config/shop/a", true),
-            (&["config/shop/a"], "config/application/", "config/shop/b", true),
-            (&["config/shop/a"], "config/application/", "config/application/x", true),
-            (&["config/shop/a"], "config/application/", "zzz/other", false),
-            (&["config/shop/a", "config/application"], "config/application/", "config/shop/a", false),
+            (
+                &["config/shop/a"],
+                "config/application/",
+                "config/shop/a",
+                true,
+            ),
+            (
+                &["config/shop/a"],
+                "config/application/",
+                "config/shop/b",
+                true,
+            ),
+            (
+                &["config/shop/a"],
+                "config/application/",
+                "config/application/x",
+                true,
+            ),
+            (
+                &["config/shop/a"],
+                "config/application/",
+                "zzz/other",
+                false,
+            ),
+            (
+                &["config/shop/a", "config/application"],
+                "config/application/",
+                "config/shop/a",
+                false,
+            ),
             (&["zzz/other"], "config/application/", "zzz/other", true),
             (&["config/ü"], "config/ö", "config/ü", true),
             (&["config/shop/a"], "config/shop/", "config/other", false),
@@ -255,21 +361,50 @@ mod tests {
         for (there, awaited, written, answers) in cases {
             for list in [true, false] {
                 let store = Store::new();
-                there.iter().zip(1..).for_each(|(key, index)| set(&store, index, key));
-                let read = |state: &State| ((), if list { state.kv_list(awaited).1 } else { state.kv_get(awaited).1 });
+                there
+                    .iter()
+                    .zip(1..)
+                    .for_each(|(key, index)| set(&store, index, key));
+                let read = |state: &State| {
+                    (
+                        (),
+                        if list {
+                            state.kv_list(awaited).1
+                        } else {
+                            state.kv_get(awaited).1
+                        },
+                    )
+                };
                 let index = read(&store.state()).1;
-                let own = [if list { Topic::Prefix((*awaited).into()) } else { Topic::Key((*awaited).into()) }];
-                let beside =
-                    |state: &State| if list { state.prefix_parent(awaited) } else { state.key_parent(awaited) };
+                let own = [if list {
+                    Topic::Prefix((*awaited).into())
+                } else {
+                    Topic::Key((*awaited).into())
+                }];
+                let beside = |state: &State| {
+                    if list {
+                        state.prefix_parent(awaited)
+                    } else {
+                        state.key_parent(awaited)
+                    }
+                };
                 let meta = meta(index);
-                let mut blocked = Box::pin(block(&store, &meta, &own, &beside, read, None, 1.0, &stop));
+                let mut blocked =
+                    Box::pin(block(&store, &meta, &own, &beside, read, None, 1.0, &stop));
                 assert!(futures::poll!(&mut blocked).is_pending(), "{awaited}");
                 set(&store, 9, written);
                 if *answers {
                     let woken = tokio::time::timeout(crate::TEST_TIMEOUT, &mut blocked).await;
-                    assert_eq!(woken, Ok(((), 9)), "{awaited} after {written}, list: {list}");
+                    assert_eq!(
+                        woken,
+                        Ok(((), 9)),
+                        "{awaited} after {written}, list: {list}"
+                    );
                 } else {
-                    assert!(futures::poll!(&mut blocked).is_pending(), "{awaited} after {written}, list: {list}");
+                    assert!(
+                        futures::poll!(&mut blocked).is_pending(),
+                        "{awaited} after {written}, list: {list}"
+                    );
                 }
             }
         }

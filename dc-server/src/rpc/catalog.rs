@@ -2,9 +2,10 @@
 
 use causeway_proto::catalog::catalog_server::Catalog;
 use causeway_proto::catalog::{
-    Check, DatacentersReply, DatacentersRequest, DeregisterRequest, InventoryReply, InventoryRequest, ListNodesRequest,
-    ListServicesRequest, Node, NodeInventory, NodeServicesReply, NodeServicesRequest, NodesReply, RegisterRequest,
-    Service as Instance, ServiceNodesReply, ServiceNodesRequest, ServicesReply, SummaryReply, SummaryRequest,
+    Check, DatacentersReply, DatacentersRequest, DeregisterRequest, InventoryReply,
+    InventoryRequest, ListNodesRequest, ListServicesRequest, Node, NodeInventory,
+    NodeServicesReply, NodeServicesRequest, NodesReply, RegisterRequest, Service as Instance,
+    ServiceNodesReply, ServiceNodesRequest, ServicesReply, SummaryReply, SummaryRequest,
     WriteReply,
 };
 use causeway_proto::command::command::Command;
@@ -22,7 +23,10 @@ fn check_length(what: &str, name: &str) -> Result<(), Status> {
     if name.len() <= MAX_NAME_BYTES {
         return Ok(());
     }
-    Err(Reason::Refused.status(format!("{what} is {} bytes long; {MAX_NAME_BYTES} are allowed", name.len())))
+    Err(Reason::Refused.status(format!(
+        "{what} is {} bytes long; {MAX_NAME_BYTES} are allowed",
+        name.len()
+    )))
 }
 
 pub(super) fn check_node_id(id: &str) -> Result<(), Status> {
@@ -35,7 +39,9 @@ pub(super) fn check_node_id(id: &str) -> Result<(), Status> {
 /// Consul's validation of a registration, in the same order.
 fn check(request: &RegisterRequest) -> Result<(), Status> {
     let node = request.node.as_ref().filter(|node| !node.name.is_empty());
-    let Some(node) = node else { return Err(Reason::Refused.status("Must provide node")) };
+    let Some(node) = node else {
+        return Err(Reason::Refused.status("Must provide node"));
+    };
     if node.address.is_empty() && !request.skip_node_update {
         return Err(Reason::Refused.status("Must provide address if SkipNodeUpdate is not set"));
     }
@@ -48,7 +54,10 @@ fn check(request: &RegisterRequest) -> Result<(), Status> {
         check_length("service name", &service.name)?;
         check_length("service ID", &service.id)?;
     }
-    request.checks.iter().try_for_each(|check| check_length("check ID", &check.id))
+    request
+        .checks
+        .iter()
+        .try_for_each(|check| check_length("check ID", &check.id))
 }
 
 impl<L: Log> Handlers<L> {
@@ -60,42 +69,72 @@ impl<L: Log> Handlers<L> {
     ) -> Result<WriteReply, Status> {
         check(&request)?;
         let outcome = self.write(call, Command::Register(request)).await?;
-        Ok(WriteReply { index: outcome.index })
+        Ok(WriteReply {
+            index: outcome.index,
+        })
     }
 }
 
 #[tonic::async_trait]
 impl<L: Log> Catalog for Service<L> {
-    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<WriteReply>, Status> {
+    async fn register(
+        &self,
+        request: Request<RegisterRequest>,
+    ) -> Result<Response<WriteReply>, Status> {
         let call = call_id(&request);
-        Ok(Response::new(Handlers::register(self, call, request.into_inner()).await?))
+        Ok(Response::new(
+            Handlers::register(self, call, request.into_inner()).await?,
+        ))
     }
 
-    async fn deregister(&self, request: Request<DeregisterRequest>) -> Result<Response<WriteReply>, Status> {
+    async fn deregister(
+        &self,
+        request: Request<DeregisterRequest>,
+    ) -> Result<Response<WriteReply>, Status> {
         let call = call_id(&request);
         let request = request.into_inner();
         if request.node.is_empty() {
             return Err(Reason::Refused.status("Must provide node"));
         }
         let outcome = self.write(call, Command::Deregister(request)).await?;
-        Ok(Response::new(WriteReply { index: outcome.index }))
+        Ok(Response::new(WriteReply {
+            index: outcome.index,
+        }))
     }
 
-    async fn list_nodes(&self, request: Request<ListNodesRequest>) -> Result<Response<NodesReply>, Status> {
-        let ListNodesRequest { node_meta: meta, near } = request.get_ref();
+    async fn list_nodes(
+        &self,
+        request: Request<ListNodesRequest>,
+    ) -> Result<Response<NodesReply>, Status> {
+        let ListNodesRequest {
+            node_meta: meta,
+            near,
+        } = request.get_ref();
         self.read(&request, &[Topic::Nodes], |state| {
             let (mut nodes, index) = state.nodes(meta);
             state.sort_by_distance(near, &mut nodes, |node| &node.name);
-            (NodesReply { nodes: nodes.iter().map(|node| Node::clone(node)).collect() }, index)
+            (
+                NodesReply {
+                    nodes: nodes.iter().map(|node| Node::clone(node)).collect(),
+                },
+                index,
+            )
         })
         .await
     }
 
-    async fn list_services(&self, request: Request<ListServicesRequest>) -> Result<Response<ServicesReply>, Status> {
+    async fn list_services(
+        &self,
+        request: Request<ListServicesRequest>,
+    ) -> Result<Response<ServicesReply>, Status> {
         let meta = &request.get_ref().node_meta;
         let topics = [Topic::Services, Topic::Nodes];
         // Without a filter no data of nodes is read.
-        let topics = if meta.is_empty() { topics.get(..1) } else { topics.get(..) };
+        let topics = if meta.is_empty() {
+            topics.get(..1)
+        } else {
+            topics.get(..)
+        };
         self.read(&request, topics.unwrap_or_default(), |state| {
             let (services, index) = state.services(meta);
             (ServicesReply { services }, index)
@@ -107,13 +146,20 @@ impl<L: Log> Catalog for Service<L> {
         &self,
         request: Request<ServiceNodesRequest>,
     ) -> Result<Response<ServiceNodesReply>, Status> {
-        let ServiceNodesRequest { service, tags, node_meta, near } = request.get_ref();
+        let ServiceNodesRequest {
+            service,
+            tags,
+            node_meta,
+            near,
+        } = request.get_ref();
         if service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
         self.read(&request, &[Topic::service(service)], |state| {
             let (mut instances, index) = state.service_nodes(service, tags, node_meta);
-            state.sort_by_distance(near, &mut instances, |i| i.node.as_ref().map_or("", |node| &node.name));
+            state.sort_by_distance(near, &mut instances, |i| {
+                i.node.as_ref().map_or("", |node| &node.name)
+            });
             (ServiceNodesReply { instances }, index)
         })
         .await
@@ -127,52 +173,96 @@ impl<L: Log> Catalog for Service<L> {
         if name.is_empty() {
             return Err(Reason::Invalid.status("Missing node name"));
         }
-        // The index is that of the tables, so watch those: a UUID may come to belong to another node.
+        // The index is that of the tables, so watch those: a UUID may come to belong to another
+        // node.
         self.read(&request, &[Topic::Nodes, Topic::Services], |state| {
             let (row, index) = state.node_services(name);
             let reply = row.map_or_else(NodeServicesReply::default, |row| NodeServicesReply {
                 node: Some(Node::clone(row.node())),
-                services: row.services().map(|service| Instance::clone(service)).collect(),
+                services: row
+                    .services()
+                    .map(|service| Instance::clone(service))
+                    .collect(),
             });
             (reply, index)
         })
         .await
     }
 
-    async fn inventory(&self, request: Request<InventoryRequest>) -> Result<Response<InventoryReply>, Status> {
+    async fn inventory(
+        &self,
+        request: Request<InventoryRequest>,
+    ) -> Result<Response<InventoryReply>, Status> {
         let InventoryRequest { node: name, counts } = request.get_ref();
-        self.read(&request, &[Topic::Nodes, Topic::Services, Topic::Checks], |state| {
-            if *counts && name.is_empty() {
-                let (counts, index) = state.service_counts();
-                return (InventoryReply { nodes: Vec::new(), counts: Some(counts) }, index);
-            }
-            let (rows, index) = state.inventory(name);
-            let nodes = rows.iter().map(|row| NodeInventory {
-                node: Some(Node::clone(row.node())),
-                services: row.services().map(|service| Instance::clone(service)).collect(),
-                checks: row.checks().map(|check| Check::clone(check)).collect(),
-            });
-            (InventoryReply { nodes: nodes.collect(), counts: None }, index)
-        })
+        self.read(
+            &request,
+            &[Topic::Nodes, Topic::Services, Topic::Checks],
+            |state| {
+                if *counts && name.is_empty() {
+                    let (counts, index) = state.service_counts();
+                    return (
+                        InventoryReply {
+                            nodes: Vec::new(),
+                            counts: Some(counts),
+                        },
+                        index,
+                    );
+                }
+                let (rows, index) = state.inventory(name);
+                let nodes = rows.iter().map(|row| NodeInventory {
+                    node: Some(Node::clone(row.node())),
+                    services: row
+                        .services()
+                        .map(|service| Instance::clone(service))
+                        .collect(),
+                    checks: row.checks().map(|check| Check::clone(check)).collect(),
+                });
+                (
+                    InventoryReply {
+                        nodes: nodes.collect(),
+                        counts: None,
+                    },
+                    index,
+                )
+            },
+        )
         .await
     }
 
-    async fn changes(&self, request: Request<ChangesRequest>) -> Result<Response<ChangesReply>, Status> {
-        let ChangesRequest { kinds, limit, after } = request.get_ref();
+    async fn changes(
+        &self,
+        request: Request<ChangesRequest>,
+    ) -> Result<Response<ChangesReply>, Status> {
+        let ChangesRequest {
+            kinds,
+            limit,
+            after,
+        } = request.get_ref();
         let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
         self.read(&request, &[Topic::Journal], |state| {
             let (changes, complete_after, index) = state.changes(kinds, *after, limit);
-            (ChangesReply { changes, complete_after }, index)
+            (
+                ChangesReply {
+                    changes,
+                    complete_after,
+                },
+                index,
+            )
         })
         .await
     }
 
-    async fn summary(&self, request: Request<SummaryRequest>) -> Result<Response<SummaryReply>, Status> {
+    async fn summary(
+        &self,
+        request: Request<SummaryRequest>,
+    ) -> Result<Response<SummaryReply>, Status> {
         let mut exports = self.exports.watch();
         loop {
-            // Gateways publish the summary to every datacenter; if denied, they omit the servers' names as well.
+            // Gateways publish the summary to every datacenter; if denied, they omit the servers'
+            // names as well.
             if !exports.borrow_and_update().shows_catalog() {
-                let text = "the catalog is not exported to every datacenter: nothing is told of its size";
+                let text =
+                    "the catalog is not exported to every datacenter: nothing is told of its size";
                 return Err(Reason::Denied.status(text));
             }
             let read = self.read(&request, &[Topic::Services, Topic::Checks], |state| {
@@ -186,10 +276,17 @@ impl<L: Log> Catalog for Service<L> {
         }
     }
 
-    async fn datacenters(&self, _: Request<DatacentersRequest>) -> Result<Response<DatacentersReply>, Status> {
+    async fn datacenters(
+        &self,
+        _: Request<DatacentersRequest>,
+    ) -> Result<Response<DatacentersReply>, Status> {
         let unknown = || {
-            Reason::Unreachable.status("the other datacenters are not known: no gateway of this datacenter responds")
+            Reason::Unreachable.status(
+                "the other datacenters are not known: no gateway of this datacenter responds",
+            )
         };
-        Ok(Response::new(DatacentersReply { datacenters: self.log.datacenters().await.ok_or_else(unknown)? }))
+        Ok(Response::new(DatacentersReply {
+            datacenters: self.log.datacenters().await.ok_or_else(unknown)?,
+        }))
     }
 }

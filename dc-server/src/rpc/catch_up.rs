@@ -7,7 +7,8 @@ use crate::store::{Store, Topic};
 /// Upper bound on that wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits until this server has applied the write with this index, which changed the topic; at most [`CATCH_UP_TIMEOUT`].
+/// Waits until this server has applied the write with this index, which changed the topic; at most
+/// [`CATCH_UP_TIMEOUT`].
 pub(super) async fn wait_for_index(store: &Store, topic: Topic, index: u64) {
     if store.state().index() >= index {
         return;
@@ -29,8 +30,19 @@ mod tests {
     use super::*;
 
     fn set(store: &Store, index: u64, key: &str) {
-        let request = ApplyRequest { verb: Verb::Set.into(), key: key.into(), flags: index, ..ApplyRequest::default() };
-        store.apply(index, &Command { call: None, command: Some(command::Command::Kv(request)) });
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            flags: index,
+            ..ApplyRequest::default()
+        };
+        store.apply(
+            index,
+            &Command {
+                call: None,
+                command: Some(command::Command::Kv(request)),
+            },
+        );
     }
 
     #[tokio::test]

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use causeway_proto::command::command::Command;
 use causeway_proto::config::config_server::Config;
-use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, Imports, ListRequest, Verb};
+use causeway_proto::config::{
+    ApplyReply, ApplyRequest, EntriesReply, Entry, Imports, ListRequest, Verb,
+};
 use causeway_proto::kinds;
 use causeway_proto::meta::{FROM, INDEX, Meta};
 use causeway_proto::rejection::Reason;
@@ -31,21 +33,34 @@ impl<L: Log> Config for Service<L> {
         let call = call_id(&request);
         let left = time_left(headers).map_or(FORWARD_TIMEOUT, |left| left.min(FORWARD_TIMEOUT));
         let mut request = request.into_inner();
-        let Some(entry) = &mut request.entry else { return Err(Reason::Invalid.status("a config entry is missing")) };
+        let Some(entry) = &mut request.entry else {
+            return Err(Reason::Invalid.status("a config entry is missing"));
+        };
         let verb = request.verb.try_into().unwrap_or(Verb::Unspecified);
         match verb {
-            Verb::Unspecified => return Err(Reason::Invalid.status("Unknown config entry operation")),
+            Verb::Unspecified => {
+                return Err(Reason::Invalid.status("Unknown config entry operation"));
+            }
             Verb::Delete | Verb::DeleteCas => check_kind(&entry.kind).map_err(|e| refused(&e))?,
             Verb::Set | Verb::Cas => check(entry).map_err(|e| refused(&e))?,
         }
-        for dc in entry.resolver.iter_mut().filter_map(|r| r.failover.as_mut()).flat_map(|f| &mut f.datacenters) {
+        for dc in entry
+            .resolver
+            .iter_mut()
+            .filter_map(|r| r.failover.as_mut())
+            .flat_map(|f| &mut f.datacenters)
+        {
             *dc = dc.to_lowercase();
         }
 
         entry.origin.clear();
         let deletes = matches!(verb, Verb::Delete | Verb::DeleteCas);
         if !deletes && kinds::WITHOUT_EFFECT.contains(&entry.kind.as_str()) {
-            tracing::info!(kind = entry.kind, name = entry.name, "stored a config entry of a kind that has no effect");
+            tracing::info!(
+                kind = entry.kind,
+                name = entry.name,
+                "stored a config entry of a kind that has no effect"
+            );
         }
 
         let kind = entry.kind.clone();
@@ -59,8 +74,16 @@ impl<L: Log> Config for Service<L> {
                 )));
             }
 
-            let meta = Meta { datacenter: Some(primary.to_owned()), hops: meta.hops + 1, ..meta };
-            let own = ApplyRequest { verb: Verb::Delete.into(), cas_index: 0, ..request.clone() };
+            let meta = Meta {
+                datacenter: Some(primary.to_owned()),
+                hops: meta.hops + 1,
+                ..meta
+            };
+            let own = ApplyRequest {
+                verb: Verb::Delete.into(),
+                cas_index: 0,
+                ..request.clone()
+            };
             request.handed_on = true;
             let reply =
                 self.log.apply_config(&meta, request, left).await.map_err(|status| match Reason::from_status(&status) {
@@ -75,7 +98,11 @@ impl<L: Log> Config for Service<L> {
             let state = self.store.state();
             if deletes
                 && reply.done
-                && state.configs(&kind, &name).0.iter().any(|e| e.origin.is_empty() && !name.is_empty())
+                && state
+                    .configs(&kind, &name)
+                    .0
+                    .iter()
+                    .any(|e| e.origin.is_empty() && !name.is_empty())
             {
                 self.write(call, Command::Config(own)).await?;
             }
@@ -84,10 +111,16 @@ impl<L: Log> Config for Service<L> {
 
         let _turn = self.config_write.lock().await;
         if verb == Verb::DeleteCas {
-            // Servers of version 0.1.0 do not know this command, and all must apply the log alike. So the leader checks the
-            // condition, and writes a plain deletion.
+            // Servers of version 0.1.0 do not know this command, and all must apply the log alike.
+            // So the leader checks the condition, and writes a plain deletion.
             self.log.current().await?;
-            let existing = self.store.state().configs(&kind, &name).0.into_iter().find(|_| !name.is_empty());
+            let existing = self
+                .store
+                .state()
+                .configs(&kind, &name)
+                .0
+                .into_iter()
+                .find(|_| !name.is_empty());
             let holds = existing.is_some_and(|entry| entry.modify_index == request.cas_index);
             if !holds && !self.is_retry(call) {
                 return Ok(Response::new(ApplyReply { done: false }));
@@ -98,16 +131,25 @@ impl<L: Log> Config for Service<L> {
         Ok(Response::new(ApplyReply { done: outcome.done }))
     }
 
-    async fn list(&self, mut request: Request<ListRequest>) -> Result<Response<EntriesReply>, Status> {
+    async fn list(
+        &self,
+        mut request: Request<ListRequest>,
+    ) -> Result<Response<EntriesReply>, Status> {
         // The router checks no token for this form of the request.
         if request.get_ref().known.is_some() && request.metadata().contains_key(FROM.as_str()) {
-            return Err(Reason::Denied.status("only agents of this datacenter may watch its failover rules"));
+            return Err(Reason::Denied
+                .status("only agents of this datacenter may watch its failover rules"));
         }
 
         let mut imports = self.exports.imports();
         loop {
             let current = imports.borrow_and_update().clone();
-            if request.get_ref().known.as_ref().is_some_and(|known| known.imports != current) {
+            if request
+                .get_ref()
+                .known
+                .as_ref()
+                .is_some_and(|known| known.imports != current)
+            {
                 request.metadata_mut().remove(INDEX.as_str());
             }
             tokio::select! {
@@ -146,15 +188,23 @@ impl<L: Log> Service<L> {
             .await?;
 
         if request.get_ref().known.is_some() {
-            response.get_mut().entries.retain(|entry| entry.kind == "service-resolver");
-            response.get_mut().entries.iter_mut().for_each(|entry| entry.other.clear());
+            response
+                .get_mut()
+                .entries
+                .retain(|entry| entry.kind == "service-resolver");
+            response
+                .get_mut()
+                .entries
+                .iter_mut()
+                .for_each(|entry| entry.other.clear());
         }
 
         // Only the leader replicates from the primary.
         let copy = self.copy.as_ref().filter(|_| self.log.contact().is_leader);
         response.get_mut().source = copy.map(|copy| copy.source());
         // They only concern this datacenter.
-        response.get_mut().imports = imports.filter(|_| !request.metadata().contains_key(FROM.as_str()));
+        response.get_mut().imports =
+            imports.filter(|_| !request.metadata().contains_key(FROM.as_str()));
         Ok(response)
     }
 }

@@ -1,4 +1,5 @@
-//! Service `Events`: passes events that another datacenter fires here to the gossip of the agent in this process.
+//! Service `Events`: passes events that another datacenter fires here to the gossip of the agent in
+//! this process.
 
 use causeway_proto::channel::Channel;
 use causeway_proto::event::events_client::EventsClient;
@@ -15,7 +16,8 @@ impl Service for Events {
     async fn fire(&self, request: Request<FireRequest>) -> Result<Response<FireReply>, Status> {
         match &self.0 {
             Some(channel) => EventsClient::new(channel.clone()).fire(request).await,
-            None => Err(Reason::Unreachable.status("this server does not take part in gossip: it cannot fire events")),
+            None => Err(Reason::Unreachable
+                .status("this server does not take part in gossip: it cannot fire events")),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Entry point of `fuzz/` to gRPC: sends messages to any method of a server, through decoding, validation and the log into the
-//! store. Then saves the resulting state and restores it.
+//! Entry point of `fuzz/` to gRPC: sends messages to any method of a server, through decoding,
+//! validation and the log into the store. Then saves the resulting state and restores it.
 #![allow(clippy::disallowed_methods, reason = "a test's clock and tasks")]
 
 use std::sync::Arc;
@@ -32,7 +32,11 @@ impl Log for AtOnce {
     }
 
     fn contact(&self) -> Contact {
-        Contact { is_leader: true, known_leader: true, last_contact: Duration::ZERO }
+        Contact {
+            is_leader: true,
+            known_leader: true,
+            last_contact: Duration::ZERO,
+        }
     }
 
     fn lock_delay(&self, _: &str) -> bool {
@@ -51,7 +55,12 @@ impl Log for AtOnce {
         Some(vec!["dc2".to_owned()])
     }
 
-    async fn execute_remote(&self, _: &Meta, _: ExecuteRemoteRequest, _: Duration) -> Result<ExecuteReply, Status> {
+    async fn execute_remote(
+        &self,
+        _: &Meta,
+        _: ExecuteRemoteRequest,
+        _: Duration,
+    ) -> Result<ExecuteReply, Status> {
         Err(Reason::Unreachable.status("no way"))
     }
 }
@@ -75,7 +84,10 @@ pub fn call(data: &[u8]) {
 async fn calls(mut data: &[u8]) {
     let store = Arc::new(Store::new());
     let stop = CancellationToken::new();
-    let log = Arc::new(AtOnce { store: Arc::clone(&store), index: AtomicU64::new(0) });
+    let log = Arc::new(AtOnce {
+        store: Arc::clone(&store),
+        index: AtomicU64::new(0),
+    });
     let mut handlers = Handlers::new(Arc::clone(&store), log, "dc1".to_owned(), stop.clone());
     let random = AtomicU64::new(1);
     handlers.random = Arc::new(move || u128::from(random.fetch_add(1, Ordering::SeqCst)) << 64);
@@ -85,15 +97,21 @@ async fn calls(mut data: &[u8]) {
         && left > 0
     {
         left -= 1;
-        let (message, rest) = rest.split_at(usize::from(u16::from_be_bytes([*a, *b])).min(rest.len()));
+        let (message, rest) =
+            rest.split_at(usize::from(u16::from_be_bytes([*a, *b])).min(rest.len()));
         data = rest;
         let path = TABLE[usize::from(*method) % TABLE.len()].path;
         one(&channel, path, message).await;
     }
     let bytes = saved(&store);
     let copy = Store::new();
-    copy.restore(&mut bytes.as_slice()).expect("what handlers let in can be put back");
-    assert_eq!(saved(&copy), bytes, "what handlers let in survives being saved");
+    copy.restore(&mut bytes.as_slice())
+        .expect("what handlers let in can be put back");
+    assert_eq!(
+        saved(&copy),
+        bytes,
+        "what handlers let in survives being saved"
+    );
     stop.cancel();
 }
 
@@ -101,18 +119,30 @@ async fn one(channel: &Channel, path: &str, message: &[u8]) {
     let mut body = vec![0];
     body.extend((message.len() as u32).to_be_bytes());
     body.extend(message);
-    let mut request = http::Request::post(path).body(tonic::body::Body::new(http_body_util::Full::from(body))).unwrap();
-    request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/grpc"));
+    let mut request = http::Request::post(path)
+        .body(tonic::body::Body::new(http_body_util::Full::from(body)))
+        .unwrap();
+    request.headers_mut().insert(
+        "content-type",
+        http::HeaderValue::from_static("application/grpc"),
+    );
     let answer = async {
-        let response = channel.call(request).await.expect("a channel within the process answers");
+        let response = channel
+            .call(request)
+            .await
+            .expect("a channel within the process answers");
         let status = Status::from_header_map(response.headers());
         // Streams are endless; read only one frame.
         let frame = response.into_body().frame().await;
-        let trailers = frame.and_then(Result::ok).and_then(|frame| frame.into_trailers().ok());
+        let trailers = frame
+            .and_then(Result::ok)
+            .and_then(|frame| frame.into_trailers().ok());
         status.or_else(|| Status::from_header_map(&trailers?))
     };
 
-    let status = tokio::time::timeout(Duration::from_secs(20), answer).await.expect("an answer in time");
+    let status = tokio::time::timeout(Duration::from_secs(20), answer)
+        .await
+        .expect("an answer in time");
     if let Some(status) = status {
         assert_ne!(status.code(), Code::Unknown, "{path}: {status:?}");
         // Enough for the largest list of names with a reason for each.

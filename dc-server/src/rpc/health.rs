@@ -15,21 +15,43 @@ use super::{Log, Service};
 use crate::store::{CheckStatus, State, Topic};
 
 fn reply((checks, index): (Vec<Arc<Check>>, u64)) -> (ChecksReply, u64) {
-    (ChecksReply { checks: checks.iter().map(|check| Check::clone(check)).collect() }, index)
+    (
+        ChecksReply {
+            checks: checks.iter().map(|check| Check::clone(check)).collect(),
+        },
+        index,
+    )
 }
 
 /// Sorts checks by the distance of their nodes.
-fn sorted(state: &State, near: &str, (mut checks, index): (Vec<Arc<Check>>, u64)) -> (Vec<Arc<Check>>, u64) {
+fn sorted(
+    state: &State,
+    near: &str,
+    (mut checks, index): (Vec<Arc<Check>>, u64),
+) -> (Vec<Arc<Check>>, u64) {
     state.sort_by_distance(near, &mut checks, |check| &check.node);
     (checks, index)
 }
 
 /// The requested instances by distance, and the index of the service.
-pub(crate) fn instances(state: &State, request: &ServiceHealthRequest) -> (ServiceHealthReply, u64) {
-    let ServiceHealthRequest { service, tags, node_meta, near } = request;
+pub(crate) fn instances(
+    state: &State,
+    request: &ServiceHealthRequest,
+) -> (ServiceHealthReply, u64) {
+    let ServiceHealthRequest {
+        service,
+        tags,
+        node_meta,
+        near,
+    } = request;
     let (mut instances, index) = state.service_health(service, tags, node_meta);
     state.sort_by_distance(near, &mut instances, |i| &i.node.name);
-    (ServiceHealthReply { instances: instances.iter().map(|i| i.to_message()).collect() }, index)
+    (
+        ServiceHealthReply {
+            instances: instances.iter().map(|i| i.to_message()).collect(),
+        },
+        index,
+    )
 }
 
 #[tonic::async_trait]
@@ -42,36 +64,71 @@ impl<L: Log> Health for Service<L> {
         if query.service.is_empty() {
             return Err(Reason::Invalid.status("Missing service name"));
         }
-        self.read(&request, &[Topic::service(&query.service)], |state| instances(state, query)).await
+        self.read(&request, &[Topic::service(&query.service)], |state| {
+            instances(state, query)
+        })
+        .await
     }
 
-    async fn node_checks(&self, request: Request<NodeChecksRequest>) -> Result<Response<ChecksReply>, Status> {
+    async fn node_checks(
+        &self,
+        request: Request<NodeChecksRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
         let node = &request.get_ref().node;
         if node.is_empty() {
             return Err(Reason::Invalid.status("Missing node name"));
         }
         // The index is that of the table.
-        self.read(&request, &[Topic::Checks], |state| reply(state.node_checks(node))).await
-    }
-
-    async fn service_checks(&self, request: Request<ServiceChecksRequest>) -> Result<Response<ChecksReply>, Status> {
-        let ServiceChecksRequest { service, node_meta, near } = request.get_ref();
-        if service.is_empty() {
-            return Err(Reason::Invalid.status("Missing service name"));
-        }
-        self.read(&request, &[Topic::service(service)], |state| {
-            reply(sorted(state, near, state.service_checks(service, node_meta)))
+        self.read(&request, &[Topic::Checks], |state| {
+            reply(state.node_checks(node))
         })
         .await
     }
 
-    async fn checks_in_state(&self, request: Request<ChecksInStateRequest>) -> Result<Response<ChecksReply>, Status> {
-        let ChecksInStateRequest { state: status, node_meta, near } = request.get_ref();
+    async fn service_checks(
+        &self,
+        request: Request<ServiceChecksRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
+        let ServiceChecksRequest {
+            service,
+            node_meta,
+            near,
+        } = request.get_ref();
+        if service.is_empty() {
+            return Err(Reason::Invalid.status("Missing service name"));
+        }
+        self.read(&request, &[Topic::service(service)], |state| {
+            reply(sorted(
+                state,
+                near,
+                state.service_checks(service, node_meta),
+            ))
+        })
+        .await
+    }
+
+    async fn checks_in_state(
+        &self,
+        request: Request<ChecksInStateRequest>,
+    ) -> Result<Response<ChecksReply>, Status> {
+        let ChecksInStateRequest {
+            state: status,
+            node_meta,
+            near,
+        } = request.get_ref();
         let status = CheckStatus::parse(status);
         let topics = [Topic::Checks, Topic::Nodes];
-        let topics = if node_meta.is_empty() { topics.get(..1) } else { topics.get(..) };
+        let topics = if node_meta.is_empty() {
+            topics.get(..1)
+        } else {
+            topics.get(..)
+        };
         self.read(&request, topics.unwrap_or_default(), |state| {
-            reply(sorted(state, near, state.checks_in_state(&status, node_meta)))
+            reply(sorted(
+                state,
+                near,
+                state.checks_in_state(&status, node_meta),
+            ))
         })
         .await
     }

@@ -6,7 +6,8 @@ use causeway_proto::channel::MAX_MESSAGE_BYTES;
 use causeway_proto::command::command::Command;
 use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::kv::{
-    ApplyReply, ApplyRequest, Entry, GetReply, GetRequest, KeysReply, KeysRequest, ListReply, ListRequest, Verb,
+    ApplyReply, ApplyRequest, Entry, GetReply, GetRequest, KeysReply, KeysRequest, ListReply,
+    ListRequest, Verb,
 };
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
@@ -20,11 +21,18 @@ use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
 /// Checks the size of a key and its value.
 pub(super) fn check(limits: &Limits, key: &str, value: &[u8]) -> Result<(), Status> {
     if key.len() > MAX_KEY_BYTES {
-        let text = format!("Key is too large ({} > {MAX_KEY_BYTES} bytes); shorten it", key.len());
+        let text = format!(
+            "Key is too large ({} > {MAX_KEY_BYTES} bytes); shorten it",
+            key.len()
+        );
         return Err(Reason::TooLarge.status(text));
     }
     if value.len() > limits.max_value {
-        let text = format!("Value for key {key:?} is too large ({} > {} bytes)", value.len(), limits.max_value);
+        let text = format!(
+            "Value for key {key:?} is too large ({} > {} bytes)",
+            value.len(),
+            limits.max_value
+        );
         return Err(Reason::TooLarge.status(text));
     }
     Ok(())
@@ -41,12 +49,18 @@ fn copy_entries(prefix: &str, entries: &[Arc<Entry>], room: usize) -> Result<Lis
             room >> 20
         )));
     }
-    Ok(ListReply { entries: entries.iter().map(|entry| Entry::clone(entry)).collect() })
+    Ok(ListReply {
+        entries: entries.iter().map(|entry| Entry::clone(entry)).collect(),
+    })
 }
 
 impl<L: Log> Handlers<L> {
     /// Writes a key, or deletes a tree.
-    pub(crate) async fn kv_apply(&self, call: Option<KeyedWrite>, request: ApplyRequest) -> Result<ApplyReply, Status> {
+    pub(crate) async fn kv_apply(
+        &self,
+        call: Option<KeyedWrite>,
+        request: ApplyRequest,
+    ) -> Result<ApplyReply, Status> {
         let verb = Verb::try_from(request.verb).unwrap_or(Verb::Unspecified);
         if request.key.is_empty() && verb != Verb::DeleteTree {
             return Err(Reason::Refused.status("Must provide key"));
@@ -59,17 +73,27 @@ impl<L: Log> Handlers<L> {
             return Err(Reason::Denied.status(ReservedKey(request.key).to_string()));
         }
         if verb == Verb::Lock && self.log.lock_delay(&request.key) && !self.is_retry(call) {
-            return Ok(ApplyReply { done: false, index: self.store.state().index() });
+            return Ok(ApplyReply {
+                done: false,
+                index: self.store.state().index(),
+            });
         }
 
         let mut rewritten = None;
         if verb == Verb::DeleteTree && reserved::covers(&request.key) {
-            let deletion = TxnRequest { ops: vec![reserved::delete_tree(request.key.clone())] };
+            let deletion = TxnRequest {
+                ops: vec![reserved::delete_tree(request.key.clone())],
+            };
             rewritten = Box::pin(self.spare_federation(&deletion)).await?;
         }
-        let command = rewritten.map_or(Command::Kv(request), |rewritten| Command::Txn(rewritten.request));
+        let command = rewritten.map_or(Command::Kv(request), |rewritten| {
+            Command::Txn(rewritten.request)
+        });
         let outcome = self.write(call, command).await?;
-        Ok(ApplyReply { done: outcome.done, index: outcome.index })
+        Ok(ApplyReply {
+            done: outcome.done,
+            index: outcome.index,
+        })
     }
 }
 
@@ -77,15 +101,31 @@ impl<L: Log> Handlers<L> {
 impl<L: Log> Kv for Service<L> {
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyReply>, Status> {
         let call = call_id(&request);
-        Ok(Response::new(self.kv_apply(call, request.into_inner()).await?))
+        Ok(Response::new(
+            self.kv_apply(call, request.into_inner()).await?,
+        ))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
         let key = &request.get_ref().key;
-        self.read_beside(&request, &[Topic::Key(key.as_str().into())], &|state| state.key_parent(key), |state| {
-            let (entry, index) = if is_reserved_key(key) { state.federation_get(key) } else { state.kv_get(key) };
-            (GetReply { entry: entry.map(|entry| Entry::clone(&entry)) }, index)
-        })
+        self.read_beside(
+            &request,
+            &[Topic::Key(key.as_str().into())],
+            &|state| state.key_parent(key),
+            |state| {
+                let (entry, index) = if is_reserved_key(key) {
+                    state.federation_get(key)
+                } else {
+                    state.kv_get(key)
+                };
+                (
+                    GetReply {
+                        entry: entry.map(|entry| Entry::clone(&entry)),
+                    },
+                    index,
+                )
+            },
+        )
         .await
     }
 
@@ -97,8 +137,11 @@ impl<L: Log> Kv for Service<L> {
                 &[Topic::Prefix(prefix.as_str().into())],
                 &|state| state.prefix_parent(prefix),
                 |state| {
-                    let (entries, index) =
-                        if is_reserved_key(prefix) { state.federation_list(prefix) } else { state.kv_list(prefix) };
+                    let (entries, index) = if is_reserved_key(prefix) {
+                        state.federation_list(prefix)
+                    } else {
+                        state.kv_list(prefix)
+                    };
                     (copy_entries(prefix, &entries, MAX_MESSAGE_BYTES), index)
                 },
             )
@@ -128,7 +171,13 @@ mod tests {
 
     #[test]
     fn a_list_that_no_answer_holds_is_refused_before_it_is_copied() {
-        let entry = |n: usize| Arc::new(Entry { key: format!("a/{n}"), value: vec![7; 1 << 20], ..Entry::default() });
+        let entry = |n: usize| {
+            Arc::new(Entry {
+                key: format!("a/{n}"),
+                value: vec![7; 1 << 20],
+                ..Entry::default()
+            })
+        };
         let entries: Vec<_> = (0..3).map(entry).collect();
         let reply = copy_entries("a/", &entries, 4 << 20).unwrap();
         assert!(reply.entries.len() == 3 && reply.encoded_len() <= 4 << 20);

@@ -3,9 +3,9 @@
 use causeway_proto::command::command::Command;
 use causeway_proto::operator::operator_server::Operator;
 use causeway_proto::operator::{
-    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelReply, RaiseFeatureLevelRequest,
-    RemovePeerReply, RemovePeerRequest, SetAutopilotReply, SetAutopilotRequest, TransferLeaderReply,
-    TransferLeaderRequest, UsageReply, UsageRequest,
+    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelReply,
+    RaiseFeatureLevelRequest, RemovePeerReply, RemovePeerRequest, SetAutopilotReply,
+    SetAutopilotRequest, TransferLeaderReply, TransferLeaderRequest, UsageReply, UsageRequest,
 };
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
@@ -18,7 +18,10 @@ const CONSUL: &str = "consul";
 
 #[tonic::async_trait]
 impl<L: Log> Operator for Service<L> {
-    async fn get_autopilot(&self, _: Request<GetAutopilotRequest>) -> Result<Response<Autopilot>, Status> {
+    async fn get_autopilot(
+        &self,
+        _: Request<GetAutopilotRequest>,
+    ) -> Result<Response<Autopilot>, Status> {
         let state = self.store.state();
         let config = Autopilot::clone(state.autopilot().map_or(&self.autopilot, |config| config));
         Ok(self.answer(state.index()).response(config))
@@ -40,7 +43,10 @@ impl<L: Log> Operator for Service<L> {
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthReply>, Status> {
         // The health is from the last poll; the feature level is current.
         let feature_level = self.store.state().feature_level();
-        Ok(Response::new(HealthReply { feature_level, ..self.log.health() }))
+        Ok(Response::new(HealthReply {
+            feature_level,
+            ..self.log.health()
+        }))
     }
 
     async fn raise_feature_level(
@@ -52,13 +58,19 @@ impl<L: Log> Operator for Service<L> {
             level => level,
         };
         self.log.raise_feature_level(level).await?;
-        Ok(Response::new(RaiseFeatureLevelReply { level: self.store.state().feature_level() }))
+        Ok(Response::new(RaiseFeatureLevelReply {
+            level: self.store.state().feature_level(),
+        }))
     }
 
-    async fn remove_peer(&self, request: Request<RemovePeerRequest>) -> Result<Response<RemovePeerReply>, Status> {
+    async fn remove_peer(
+        &self,
+        request: Request<RemovePeerRequest>,
+    ) -> Result<Response<RemovePeerReply>, Status> {
         let request = request.get_ref();
         if request.id.is_empty() == request.address.is_empty() {
-            return Err(Reason::Invalid.status("Must specify either the ID or the address of the peer to remove"));
+            return Err(Reason::Invalid
+                .status("Must specify either the ID or the address of the peer to remove"));
         }
         self.log.remove_peer(request).await?;
         Ok(Response::new(RemovePeerReply {}))
@@ -83,7 +95,11 @@ impl<L: Log> Operator for Service<L> {
                 servers += u64::from(service.name == CONSUL);
             }
         }
-        let names = state.counts().into_iter().find(|(name, _)| *name == "service_names").map_or(0, |(_, n)| n);
+        let names = state
+            .counts()
+            .into_iter()
+            .find(|(name, _)| *name == "service_names")
+            .map_or(0, |(_, n)| n);
         let reply = UsageReply {
             datacenter: self.datacenter.clone(),
             nodes: nodes.len() as u64,

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "this file draws random numbers and owns tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file draws random numbers and owns tasks"
+)]
 //! Random numbers, and the tasks behind views: subscribers of a subject share one publisher.
 
 use std::collections::BTreeMap;
@@ -26,7 +29,8 @@ use crate::store::{State, Store, Watch};
 const MAX_BACKLOG_DELTAS: usize = 64;
 /// Interval of heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Heartbeats fall on multiples of this time, so that those of many views share their wake-ups and packets.
+/// Heartbeats fall on multiples of this time, so that those of many views share their wake-ups and
+/// packets.
 const HEARTBEAT_GRID: Duration = Duration::from_millis(50);
 /// Timeout for the tasks to end when stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,18 +40,29 @@ pub fn random() -> Random {
     Arc::new(rand::random::<u128>)
 }
 
-/// A state's snapshot as a stream of chunks up to `size` bytes, created on a separate thread as fast as they are consumed.
+/// A state's snapshot as a stream of chunks up to `size` bytes, created on a separate thread as
+/// fast as they are consumed.
 pub(super) fn chunks(state: Arc<State>, size: usize) -> impl Stream<Item = Piece> + Send {
     let (chunks, taken) = mpsc::channel(4);
     tokio::task::spawn_blocking(move || {
-        let mut out = ChunkWriter { chunks, chunk: Vec::with_capacity(size), size };
-        let written = Store::write_snapshot(&state, &mut out).and_then(|size| out.send().map(|()| size));
+        let mut out = ChunkWriter {
+            chunks,
+            chunk: Vec::with_capacity(size),
+            size,
+        };
+        let written =
+            Store::write_snapshot(&state, &mut out).and_then(|size| out.send().map(|()| size));
         // Fails if the stream was dropped.
         if let Ok(size) = written {
-            let _ = out.chunks.blocking_send(Piece { size, ..Piece::default() });
+            let _ = out.chunks.blocking_send(Piece {
+                size,
+                ..Piece::default()
+            });
         }
     });
-    futures::stream::unfold(taken, |mut taken| async move { Some((taken.recv().await?, taken)) })
+    futures::stream::unfold(taken, |mut taken| async move {
+        Some((taken.recv().await?, taken))
+    })
 }
 
 struct ChunkWriter {
@@ -62,14 +77,20 @@ impl ChunkWriter {
         if chunk.is_empty() {
             return Ok(());
         }
-        self.chunks.blocking_send(Piece { bytes: chunk, ..Piece::default() }).map_err(io::Error::other)
+        self.chunks
+            .blocking_send(Piece {
+                bytes: chunk,
+                ..Piece::default()
+            })
+            .map_err(io::Error::other)
     }
 }
 
 impl io::Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(self.size - self.chunk.len());
-        self.chunk.extend_from_slice(bytes.get(..taken).unwrap_or_default());
+        self.chunk
+            .extend_from_slice(bytes.get(..taken).unwrap_or_default());
         if self.chunk.len() >= self.size {
             self.send()?;
         }
@@ -85,8 +106,8 @@ impl io::Write for ChunkWriter {
 #[derive(Debug)]
 struct Channel {
     subject: Subject,
-    /// The state to which the deltas sent so far lead. Locked while sending and subscribing, so that a subscriber's snapshot and
-    /// its deltas fit without a gap.
+    /// The state to which the deltas sent so far lead. Locked while sending and subscribing, so
+    /// that a subscriber's snapshot and its deltas fit without a gap.
     state: Mutex<SubjectState>,
     deltas: broadcast::Sender<Arc<ViewEvent>>,
     /// Stops the publisher.
@@ -117,7 +138,13 @@ pub struct ViewPublishers {
 impl ViewPublishers {
     /// Without subscribers yet. `stop` ends all tasks.
     pub fn new(store: Arc<Store>, stop: CancellationToken) -> Self {
-        Self { store, channels: Mutex::default(), began: Instant::now(), tasks: TaskTracker::new(), stop }
+        Self {
+            store,
+            channels: Mutex::default(),
+            began: Instant::now(),
+            tasks: TaskTracker::new(),
+            stop,
+        }
     }
 
     /// Ends every view and waits for the tasks, at most [`STOP_TIMEOUT`].
@@ -133,7 +160,11 @@ impl ViewPublishers {
         self.channels.lock().len()
     }
 
-    pub(super) fn follow(self: &Arc<Self>, subject: Subject, max: usize) -> Result<Subscriber, Status> {
+    pub(super) fn follow(
+        self: &Arc<Self>,
+        subject: Subject,
+        max: usize,
+    ) -> Result<Subscriber, Status> {
         if self.stop.is_cancelled() {
             return Err(draining());
         }
@@ -145,8 +176,9 @@ impl ViewPublishers {
                 Arc::clone(channel)
             }
             None if followed >= max => {
-                let text =
-                    format!("this server has reached its limit of {max} views; use another server, or retry later");
+                let text = format!(
+                    "this server has reached its limit of {max} views; use another server, or retry later"
+                );
                 return Err(Reason::Overloaded.status(text));
             }
             None => {
@@ -155,8 +187,17 @@ impl ViewPublishers {
                 let state = Mutex::new(SubjectState::at(&self.store.state(), &subject));
                 let deltas = broadcast::Sender::new(MAX_BACKLOG_DELTAS);
                 let stop = self.stop.child_token();
-                let channel = Arc::new(Channel { subject: subject.clone(), state, deltas, stop });
-                self.tasks.spawn(publish(Arc::clone(&self.store), Arc::clone(&channel), watch));
+                let channel = Arc::new(Channel {
+                    subject: subject.clone(),
+                    state,
+                    deltas,
+                    stop,
+                });
+                self.tasks.spawn(publish(
+                    Arc::clone(&self.store),
+                    Arc::clone(&channel),
+                    watch,
+                ));
                 channels.insert(subject, (Arc::clone(&channel), 1));
                 channel
             }
@@ -165,9 +206,12 @@ impl ViewPublishers {
         drop(channels);
         let (state, deltas) = channel.join();
         let now = Instant::now();
-        let beyond = u64::try_from((now - self.began).as_nanos() % HEARTBEAT_GRID.as_nanos()).unwrap_or_default();
-        let mut beat =
-            tokio::time::interval_at(now + HEARTBEAT_INTERVAL - Duration::from_nanos(beyond), HEARTBEAT_INTERVAL);
+        let beyond = u64::try_from((now - self.began).as_nanos() % HEARTBEAT_GRID.as_nanos())
+            .unwrap_or_default();
+        let mut beat = tokio::time::interval_at(
+            now + HEARTBEAT_INTERVAL - Duration::from_nanos(beyond),
+            HEARTBEAT_INTERVAL,
+        );
         beat.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Ok(Subscriber {
             publishers: Arc::clone(self),
@@ -226,10 +270,13 @@ impl Subscriber {
         self,
         last_contact: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> impl Stream<Item = Result<ViewEvent, Status>> + Send + 'static {
-        futures::stream::unfold((self, last_contact), |(mut follower, last_contact)| async move {
-            let event = follower.next(&last_contact).await?;
-            Some((event, (follower, last_contact)))
-        })
+        futures::stream::unfold(
+            (self, last_contact),
+            |(mut follower, last_contact)| async move {
+                let event = follower.next(&last_contact).await?;
+                Some((event, (follower, last_contact)))
+            },
+        )
     }
 
     async fn next(
@@ -243,7 +290,8 @@ impl Subscriber {
             if let Some(event) = self.snapshot.next() {
                 return Some(Ok(event));
             }
-            // A server without contact to its leader reports that at once; until then the subscriber takes the snapshot for current.
+            // A server without contact to its leader reports that at once; until then the
+            // subscriber takes the snapshot for current.
             if std::mem::take(&mut self.begins) && last_contact() > HEARTBEAT_INTERVAL {
                 return Some(Ok(heartbeat(self.index, last_contact())));
             }
@@ -259,7 +307,8 @@ impl Subscriber {
                         self.index = event.index;
                         return Some(Ok(ViewEvent::clone(&event)));
                     }
-                    // Too slow for the deltas: start again with a snapshot instead of buffering without limit.
+                    // Too slow for the deltas: start again with a snapshot instead of buffering
+                    // without limit.
                     Err(RecvError::Lagged(_)) => {
                         let (state, deltas) = self.channel.join();
                         self.index = state.index;
@@ -314,10 +363,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn heartbeats_of_many_views_come_together_and_in_time() {
-        let publishers = Arc::new(ViewPublishers::new(Arc::new(Store::new()), CancellationToken::new()));
+        let publishers = Arc::new(ViewPublishers::new(
+            Arc::new(Store::new()),
+            CancellationToken::new(),
+        ));
         let mut views = Vec::new();
         for _ in 0..200 {
-            views.push((Instant::now(), publishers.follow(Subject::Names, 1).unwrap()));
+            views.push((
+                Instant::now(),
+                publishers.follow(Subject::Names, 1).unwrap(),
+            ));
             tokio::time::advance(Duration::from_millis(1)).await;
         }
         let mut moments = BTreeSet::new();

@@ -16,8 +16,8 @@ use causeway_proto::imports::is_imported;
 use causeway_proto::meta::Meta;
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::query::{
-    ApplyReply, ApplyRequest, ExecuteRemoteRequest, ExecuteReply, ExecuteRequest, ExplainReply, GetRequest,
-    ListRequest, PreparedQuery, QueriesReply, Verb,
+    ApplyReply, ApplyRequest, ExecuteRemoteRequest, ExecuteReply, ExecuteRequest, ExplainReply,
+    GetRequest, ListRequest, PreparedQuery, QueriesReply, Verb,
 };
 use causeway_proto::rejection::Reason;
 use causeway_util::uuid::v4_from_bits;
@@ -48,9 +48,11 @@ impl<L: Log> Service<L> {
         let query = self.store.state().resolve_query(id_or_name);
         let query = query.ok_or_else(|| Reason::NotFound.status(NOT_FOUND))?;
         if is_template(&query) && query.id == id_or_name {
-            return Err(Reason::Refused.status("prepared query templates can only be resolved up by name, not by ID"));
+            return Err(Reason::Refused
+                .status("prepared query templates can only be resolved up by name, not by ID"));
         }
-        template::render(&query, id_or_name).map_err(|error| Reason::Refused.status(error.to_string()))
+        template::render(&query, id_or_name)
+            .map_err(|error| Reason::Refused.status(error.to_string()))
     }
 
     /// Name of the node with this address; empty: none.
@@ -59,7 +61,11 @@ impl<L: Log> Service<L> {
             return String::new();
         }
         let nodes = self.store.state().nodes(&Default::default()).0;
-        nodes.iter().find(|node| node.address == ip).map(|node| node.name.clone()).unwrap_or_default()
+        nodes
+            .iter()
+            .find(|node| node.address == ip)
+            .map(|node| node.name.clone())
+            .unwrap_or_default()
     }
 
     /// Executes a query in this datacenter. Instances near the given node come first.
@@ -74,7 +80,10 @@ impl<L: Log> Service<L> {
         select::prefer_local_instance(&mut instances, near);
         select::limit(&mut instances, limit);
         ExecuteReply {
-            instances: instances.iter().map(|instance| instance.to_message()).collect(),
+            instances: instances
+                .iter()
+                .map(|instance| instance.to_message())
+                .collect(),
             service: service.service,
             dns_ttl: query.dns_ttl.clone(),
             datacenter: self.datacenter.clone(),
@@ -91,7 +100,11 @@ impl<L: Log> Service<L> {
         limit: i64,
         empty: ExecuteReply,
     ) -> ExecuteReply {
-        let failover = query.service.as_ref().and_then(|s| s.failover.clone()).unwrap_or_default();
+        let failover = query
+            .service
+            .as_ref()
+            .and_then(|s| s.failover.clone())
+            .unwrap_or_default();
         if failover == Default::default() {
             return empty;
         }
@@ -108,14 +121,20 @@ impl<L: Log> Service<L> {
         // Without the gateways' list the nearest datacenters are unknown.
         let mut failed = known.is_none();
         let mut failovers = 0;
-        // The token is only sent with the call. That of a copied query was derived for this datacenter and is invalid elsewhere:
-        // the others get the secrets that the original's datacenter derived for them.
-        let own = Some(&query.token).filter(|token| !token.is_empty() && DerivedToken::parse(token).is_none());
+        // The token is only sent with the call. That of a copied query was derived for this
+        // datacenter and is invalid elsewhere: the others get the secrets that the original's
+        // datacenter derived for them.
+        let own = Some(&query.token)
+            .filter(|token| !token.is_empty() && DerivedToken::parse(token).is_none());
         let lent = |dc: &str| {
             let lent = query.lent.get(&dc.to_ascii_lowercase())?;
             DerivedToken::from_bytes(lent).map(|lent| lent.to_text())
         };
-        let sent = PreparedQuery { token: String::new(), lent: BTreeMap::new(), ..query.clone() };
+        let sent = PreparedQuery {
+            token: String::new(),
+            lent: BTreeMap::new(),
+            ..query.clone()
+        };
 
         for (at, dc) in order.iter().enumerate() {
             let time = time_for(clock.left(), at + 1 == order.len());
@@ -136,19 +155,37 @@ impl<L: Log> Service<L> {
                     trace: meta.trace,
                     ..Meta::default()
                 };
-                let request = ExecuteRemoteRequest { query: Some(sent.clone()), limit };
+                let request = ExecuteRemoteRequest {
+                    query: Some(sent.clone()),
+                    limit,
+                };
                 async move { self.log.execute_remote(&meta, request, time).await }
             };
 
             let lent = lent(dc);
-            let mut reply = execute_remotely(lent.clone().or_else(|| own.or(meta.token.as_ref()).cloned()), time).await;
-            if lent.is_some() && reply.as_ref().is_err_and(|status| Reason::from_status(status) == Reason::Denied) {
+            let mut reply = execute_remotely(
+                lent.clone()
+                    .or_else(|| own.or(meta.token.as_ref()).cloned()),
+                time,
+            )
+            .await;
+            if lent.is_some()
+                && reply
+                    .as_ref()
+                    .is_err_and(|status| Reason::from_status(status) == Reason::Denied)
+            {
                 // It has no copies of tokens, or runs an older release. Try the caller's own token.
-                reply = execute_remotely(meta.token.clone(), time_for(clock.left(), at + 1 == order.len())).await;
+                reply = execute_remotely(
+                    meta.token.clone(),
+                    time_for(clock.left(), at + 1 == order.len()),
+                )
+                .await;
             }
 
             match reply {
-                Ok(reply) if !reply.instances.is_empty() => return ExecuteReply { failovers, ..reply },
+                Ok(reply) if !reply.instances.is_empty() => {
+                    return ExecuteReply { failovers, ..reply };
+                }
                 Ok(_) => {}
                 Err(status) => {
                     failed = true;
@@ -156,13 +193,20 @@ impl<L: Log> Service<L> {
                 }
             }
         }
-        ExecuteReply { failovers, unreachable: failed, ..empty }
+        ExecuteReply {
+            failovers,
+            unreachable: failed,
+            ..empty
+        }
     }
 }
 
 /// A query for clients, without the secrets for its failover.
 fn for_clients(query: &PreparedQuery) -> PreparedQuery {
-    PreparedQuery { lent: BTreeMap::new(), ..query.clone() }
+    PreparedQuery {
+        lent: BTreeMap::new(),
+        ..query.clone()
+    }
 }
 
 #[tonic::async_trait]
@@ -176,7 +220,10 @@ impl<L: Log> Queries for Service<L> {
         query.origin.clear();
         query.lent.clear();
 
-        let copied = state.query(&query.id).0.filter(|old| !old.origin.is_empty());
+        let copied = state
+            .query(&query.id)
+            .0
+            .filter(|old| !old.origin.is_empty());
         if let (Verb::Update | Verb::Delete, Some(old)) = (verb, copied) {
             return Err(Reason::Refused.status(format!(
                 "prepared query {:?} is copied from {} (replicate_prepared_queries): change it there, with ?dc={}",
@@ -186,26 +233,36 @@ impl<L: Log> Queries for Service<L> {
 
         match verb {
             Verb::Create if !query.id.is_empty() => {
-                return Err(Reason::Refused.status("ID must be empty when creating a new prepared query"));
+                return Err(
+                    Reason::Refused.status("ID must be empty when creating a new prepared query")
+                );
             }
             Verb::Create => {
                 let id = match call {
                     // A chosen idempotency key must not replace an existing query with that ID.
-                    Some(named) => {
-                        Some(v4_from_bits(named.id)).filter(|id| state.query(id).0.is_none() || self.is_retry(call))
-                    }
-                    None => (0..4).map(|_| v4_from_bits((self.random)())).find(|id| state.query(id).0.is_none()),
+                    Some(named) => Some(v4_from_bits(named.id))
+                        .filter(|id| state.query(id).0.is_none() || self.is_retry(call)),
+                    None => (0..4)
+                        .map(|_| v4_from_bits((self.random)()))
+                        .find(|id| state.query(id).0.is_none()),
                 };
-                query.id = id.ok_or_else(|| Reason::Internal.status("no free query ID found; try again"))?;
+                query.id =
+                    id.ok_or_else(|| Reason::Internal.status("no free query ID found; try again"))?;
             }
             Verb::Update | Verb::Delete if query.id.len() != 36 => {
-                return Err(Reason::Refused.status(format!("Prepared Query lookup failed: {BAD_ID}")));
+                return Err(
+                    Reason::Refused.status(format!("Prepared Query lookup failed: {BAD_ID}"))
+                );
             }
-            Verb::Update | Verb::Delete if state.query(&query.id).0.is_none() && !self.is_retry(call) => {
+            Verb::Update | Verb::Delete
+                if state.query(&query.id).0.is_none() && !self.is_retry(call) =>
+            {
                 return Err(not_there(&query.id));
             }
             Verb::Update | Verb::Delete => {}
-            Verb::Unspecified => return Err(Reason::Invalid.status("Unknown prepared query operation")),
+            Verb::Unspecified => {
+                return Err(Reason::Invalid.status("Unknown prepared query operation"));
+            }
         }
 
         if DerivedToken::parse(&query.token).is_some() {
@@ -229,14 +286,26 @@ impl<L: Log> Queries for Service<L> {
         }
         self.read(&request, &[Topic::Queries], |state| {
             let (query, index) = state.query(id);
-            (QueriesReply { queries: query.iter().map(|query| for_clients(query)).collect() }, index)
+            (
+                QueriesReply {
+                    queries: query.iter().map(|query| for_clients(query)).collect(),
+                },
+                index,
+            )
         })
         .await
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<QueriesReply>, Status> {
-        let remote_caller = request.extensions().get::<Neighbour>().filter(|_| request.get_ref().copies);
-        let known = if remote_caller.is_some() { self.log.others().await.unwrap_or_default() } else { Vec::new() };
+        let remote_caller = request
+            .extensions()
+            .get::<Neighbour>()
+            .filter(|_| request.get_ref().copies);
+        let known = if remote_caller.is_some() {
+            self.log.others().await.unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         self.read(&request, &[Topic::Queries], |state| {
             let (queries, index) = state.queries();
             let mut queries: Vec<_> = queries.iter().map(|query| for_clients(query)).collect();
@@ -251,13 +320,25 @@ impl<L: Log> Queries for Service<L> {
         .await
     }
 
-    async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteReply>, Status> {
+    async fn execute(
+        &self,
+        request: Request<ExecuteRequest>,
+    ) -> Result<Response<ExecuteReply>, Status> {
         let headers = request.metadata().as_ref();
         let meta = Meta::read(headers);
         let left = time_left(headers).map_or(EXECUTION_TIMEOUT, |left| left.min(EXECUTION_TIMEOUT));
-        let ExecuteRequest { id_or_name, limit, near, agent, ip } = request.get_ref();
+        let ExecuteRequest {
+            id_or_name,
+            limit,
+            near,
+            agent,
+            ip,
+        } = request.get_ref();
         let query = self.resolved(id_or_name)?;
-        let near = match (near.as_str(), query.service.as_ref().map_or("", |service| &service.near)) {
+        let near = match (
+            near.as_str(),
+            query.service.as_ref().map_or("", |service| &service.near),
+        ) {
             ("", own) => own,
             (requested, _) => requested,
         };
@@ -273,13 +354,23 @@ impl<L: Log> Queries for Service<L> {
         Ok(self.answer(1).response(reply))
     }
 
-    async fn execute_remote(&self, request: Request<ExecuteRemoteRequest>) -> Result<Response<ExecuteReply>, Status> {
+    async fn execute_remote(
+        &self,
+        request: Request<ExecuteRemoteRequest>,
+    ) -> Result<Response<ExecuteReply>, Status> {
         let ExecuteRemoteRequest { query, limit } = request.into_inner();
-        Ok(self.answer(1).response(self.execute_here(&query.unwrap_or_default(), limit, "")))
+        Ok(self
+            .answer(1)
+            .response(self.execute_here(&query.unwrap_or_default(), limit, "")))
     }
 
-    async fn explain(&self, request: Request<ExecuteRequest>) -> Result<Response<ExplainReply>, Status> {
+    async fn explain(
+        &self,
+        request: Request<ExecuteRequest>,
+    ) -> Result<Response<ExplainReply>, Status> {
         let query = self.resolved(&request.get_ref().id_or_name)?;
-        Ok(self.answer(1).response(ExplainReply { query: Some(for_clients(&query)) }))
+        Ok(self.answer(1).response(ExplainReply {
+            query: Some(for_clients(&query)),
+        }))
     }
 }

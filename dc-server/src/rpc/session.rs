@@ -6,8 +6,8 @@ use causeway_proto::command::command::Command;
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::sessions_server::Sessions;
 use causeway_proto::session::{
-    CreateReply, CreateRequest, DestroyReply, DestroyRequest, GetRequest, ListRequest, RenewRequest, Session,
-    SessionsReply,
+    CreateReply, CreateRequest, DestroyReply, DestroyRequest, GetRequest, ListRequest,
+    RenewRequest, Session, SessionsReply,
 };
 use causeway_util::duration;
 use causeway_util::uuid::v4_from_bits;
@@ -25,7 +25,8 @@ fn check_id(id: &str) -> Result<(), Status> {
     match id.len() {
         36 => Ok(()),
         // Consul's text.
-        _ => Err(Reason::Refused.status("failed session lookup: index error: UUID must be 36 characters")),
+        _ => Err(Reason::Refused
+            .status("failed session lookup: index error: UUID must be 36 characters")),
     }
 }
 
@@ -35,7 +36,9 @@ impl<L: Log> Service<L> {
             return Err(Reason::Refused.status("Must provide Node"));
         }
         if !matches!(session.behavior.as_str(), "" | "release" | "delete") {
-            return Err(Reason::Refused.status(format!("Invalid Behavior setting '{}'", session.behavior)));
+            return Err(
+                Reason::Refused.status(format!("Invalid Behavior setting '{}'", session.behavior))
+            );
         }
         let least = self.limits.session_ttl_min_ms;
         if session.ttl_ms != 0 && !(least..=MAX_TTL_MS).contains(&session.ttl_ms) {
@@ -43,11 +46,15 @@ impl<L: Log> Service<L> {
             let ns = u128::from(session.ttl_ms) * 1_000_000;
             let least = shown(least);
             let max = shown(MAX_TTL_MS);
-            return Err(Reason::Refused.status(format!("Invalid Session TTL '{ns}', must be between [{least}={max}]")));
+            return Err(Reason::Refused.status(format!(
+                "Invalid Session TTL '{ns}', must be between [{least}={max}]"
+            )));
         }
         let checks = session.node_checks.len() + session.service_checks.len();
         if checks > MAX_CHECKS {
-            return Err(Reason::Refused.status(format!("a session may have {MAX_CHECKS} checks, not {checks}")));
+            return Err(Reason::Refused.status(format!(
+                "a session may have {MAX_CHECKS} checks, not {checks}"
+            )));
         }
         Ok(())
     }
@@ -55,7 +62,10 @@ impl<L: Log> Service<L> {
 
 #[tonic::async_trait]
 impl<L: Log> Sessions for Service<L> {
-    async fn create(&self, request: Request<CreateRequest>) -> Result<Response<CreateReply>, Status> {
+    async fn create(
+        &self,
+        request: Request<CreateRequest>,
+    ) -> Result<Response<CreateReply>, Status> {
         let call = call_id(&request);
         let mut session = request.into_inner().session.unwrap_or_default();
         self.check_session(&session)?;
@@ -64,15 +74,21 @@ impl<L: Log> Sessions for Service<L> {
         let id = match call {
             // A retry gets the same ID, and so the same response.
             Some(call) => Some(v4_from_bits(call.id)),
-            None => (0..4).map(|_| v4_from_bits((self.random)())).find(|id| state.session(id).0.is_none()),
+            None => (0..4)
+                .map(|_| v4_from_bits((self.random)()))
+                .find(|id| state.session(id).0.is_none()),
         };
-        let id = id.ok_or_else(|| Reason::Internal.status("no free session ID found; try again"))?;
+        let id =
+            id.ok_or_else(|| Reason::Internal.status("no free session ID found; try again"))?;
         id.clone_into(&mut session.id);
         self.write(call, Command::SessionCreate(session)).await?;
         Ok(Response::new(CreateReply { id }))
     }
 
-    async fn destroy(&self, request: Request<DestroyRequest>) -> Result<Response<DestroyReply>, Status> {
+    async fn destroy(
+        &self,
+        request: Request<DestroyRequest>,
+    ) -> Result<Response<DestroyReply>, Status> {
         let call = call_id(&request);
         let request = request.into_inner();
         check_id(&request.id)?;
@@ -80,14 +96,20 @@ impl<L: Log> Sessions for Service<L> {
         Ok(Response::new(DestroyReply {}))
     }
 
-    async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn renew(
+        &self,
+        request: Request<RenewRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
         let id = &request.get_ref().id;
         check_id(id)?;
-        // Read afterwards: the session may have ended while the lease was confirmed, or the previous leader's last writes may
-        // only be applied now.
+        // Read afterwards: the session may have ended while the lease was confirmed, or the
+        // previous leader's last writes may only be applied now.
         self.log.renew_session(id).await?;
         let (session, index) = self.store.state().session(id);
-        let sessions = session.iter().map(|session| Session::clone(session)).collect();
+        let sessions = session
+            .iter()
+            .map(|session| Session::clone(session))
+            .collect();
         Ok(self.answer(index).response(SessionsReply { sessions }))
     }
 
@@ -97,7 +119,15 @@ impl<L: Log> Sessions for Service<L> {
         // The index is that of the table.
         self.read(&request, &[Topic::Sessions], |state| {
             let (session, index) = state.session(id);
-            (SessionsReply { sessions: session.iter().map(|session| Session::clone(session)).collect() }, index)
+            (
+                SessionsReply {
+                    sessions: session
+                        .iter()
+                        .map(|session| Session::clone(session))
+                        .collect(),
+                },
+                index,
+            )
         })
         .await
     }
@@ -106,7 +136,15 @@ impl<L: Log> Sessions for Service<L> {
         let node = Some(request.get_ref().node.as_str()).filter(|node| !node.is_empty());
         self.read(&request, &[Topic::Sessions], |state| {
             let (sessions, index) = state.sessions(node);
-            (SessionsReply { sessions: sessions.iter().map(|session| Session::clone(session)).collect() }, index)
+            (
+                SessionsReply {
+                    sessions: sessions
+                        .iter()
+                        .map(|session| Session::clone(session))
+                        .collect(),
+                },
+                index,
+            )
         })
         .await
     }

@@ -19,22 +19,36 @@ impl<L: Log> Snapshots for Service<L> {
         // An immutable state: later writes do not affect it.
         let state = self.store.state();
         let index = state.index();
-        let first = Piece { at: Some(SavedAt { index, term: self.log.term() }), ..Piece::default() };
-        let chunks = futures::stream::iter([first]).chain(publishers::chunks(state, MAX_CHUNK_BYTES));
+        let first = Piece {
+            at: Some(SavedAt {
+                index,
+                term: self.log.term(),
+            }),
+            ..Piece::default()
+        };
+        let chunks =
+            futures::stream::iter([first]).chain(publishers::chunks(state, MAX_CHUNK_BYTES));
         let stream: Self::SaveStream = Box::pin(chunks.map(Ok));
         Ok(self.answer(index).response(stream))
     }
 
-    async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<RestoreReply>, Status> {
+    async fn restore(
+        &self,
+        request: Request<RestoreRequest>,
+    ) -> Result<Response<RestoreReply>, Status> {
         let call = call_id(&request);
         let request = request.into_inner();
         if request.id.is_empty() {
             return Err(Reason::Invalid.status("a restore needs an id"));
         }
         if request.bytes.len() > MAX_CHUNK_BYTES {
-            return Err(Reason::TooLarge.status(format!("a piece of a snapshot has {MAX_CHUNK_BYTES} bytes at most")));
+            return Err(Reason::TooLarge.status(format!(
+                "a piece of a snapshot has {MAX_CHUNK_BYTES} bytes at most"
+            )));
         }
         let outcome = self.write(call, Command::Restore(request)).await?;
-        Ok(Response::new(RestoreReply { index: outcome.index }))
+        Ok(Response::new(RestoreReply {
+            index: outcome.index,
+        }))
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "tests start tasks to wait beside them")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests start tasks to wait beside them"
+)]
 //! Calls the services in process, with a log that applies commands at once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,14 +9,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
-    Check, DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest, Node,
-    NodeServicesRequest, RegisterRequest, Service as Instance, ServiceNodesRequest, SummaryRequest,
+    Check, DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest,
+    ListServicesRequest, Node, NodeServicesRequest, RegisterRequest, Service as Instance,
+    ServiceNodesRequest, SummaryRequest,
 };
 use causeway_proto::channel::Channel;
 use causeway_proto::config;
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::health::health_client::HealthClient;
-use causeway_proto::health::{ChecksInStateRequest, NodeChecksRequest, ServiceChecksRequest, ServiceHealthRequest};
+use causeway_proto::health::{
+    ChecksInStateRequest, NodeChecksRequest, ServiceChecksRequest, ServiceHealthRequest,
+};
 use causeway_proto::kv::kv_client::KvClient;
 use causeway_proto::kv::{ApplyRequest, Entry, GetRequest, KeysRequest, ListRequest, Verb};
 use causeway_proto::session::sessions_client::SessionsClient;
@@ -66,8 +72,13 @@ impl Log for AtOnce {
     async fn renew_session(&self, id: &str) -> Result<(), Status> {
         self.renewed.lock().push(id.to_owned());
         if self.ends.swap(false, Ordering::SeqCst) {
-            let end = command::command::Command::SessionDestroy(DestroyRequest { id: id.to_owned() });
-            self.propose(command::Command { command: Some(end), ..command::Command::default() }).await?;
+            let end =
+                command::command::Command::SessionDestroy(DestroyRequest { id: id.to_owned() });
+            self.propose(command::Command {
+                command: Some(end),
+                ..command::Command::default()
+            })
+            .await?;
         }
         Ok(())
     }
@@ -89,7 +100,9 @@ impl Log for AtOnce {
     ) -> Result<ExecuteReply, Status> {
         assert!(within <= Duration::from_secs(2));
         let datacenter = meta.datacenter.clone().unwrap_or_default();
-        self.shown.lock().push((datacenter.clone(), meta.token.clone().unwrap_or_default()));
+        self.shown
+            .lock()
+            .push((datacenter.clone(), meta.token.clone().unwrap_or_default()));
         let found = causeway_proto::catalog::ServiceHealth::default();
         match datacenter.as_str() {
             "dc2" => Ok(ExecuteReply::default()),
@@ -121,48 +134,103 @@ fn bench() -> Bench {
         contact_ms: AtomicU64::new(3),
         shown: Mutex::default(),
     });
-    let handlers = Handlers::new(store, Arc::clone(&log), "dc1".to_owned(), CancellationToken::new());
+    let handlers = Handlers::new(
+        store,
+        Arc::clone(&log),
+        "dc1".to_owned(),
+        CancellationToken::new(),
+    );
     let publishers = Arc::clone(&handlers.publishers);
-    Bench { log, publishers, channel: Channel::new(services(Arc::new(handlers))) }
+    Bench {
+        log,
+        publishers,
+        channel: Channel::new(services(Arc::new(handlers))),
+    }
 }
 
 impl Bench {
     async fn register(&self, node: &str, service: &str, checks: &[(&str, &str)]) {
         let request = RegisterRequest {
-            node: Some(Node { name: node.into(), address: "10.0.0.1".into(), ..Node::default() }),
-            service: (!service.is_empty()).then(|| Instance { name: service.into(), ..Instance::default() }),
+            node: Some(Node {
+                name: node.into(),
+                address: "10.0.0.1".into(),
+                ..Node::default()
+            }),
+            service: (!service.is_empty()).then(|| Instance {
+                name: service.into(),
+                ..Instance::default()
+            }),
             checks: checks
                 .iter()
-                .map(|(id, status)| Check { id: (*id).into(), status: (*status).into(), ..Check::default() })
+                .map(|(id, status)| Check {
+                    id: (*id).into(),
+                    status: (*status).into(),
+                    ..Check::default()
+                })
                 .collect(),
             skip_node_update: false,
         };
-        CatalogClient::new(self.channel.clone()).register(request).await.unwrap();
+        CatalogClient::new(self.channel.clone())
+            .register(request)
+            .await
+            .unwrap();
     }
 
     async fn deregister(&self, node: &str, service: &str) {
-        let request = DeregisterRequest { node: node.into(), service_id: service.into(), check_id: String::new() };
-        CatalogClient::new(self.channel.clone()).deregister(request).await.unwrap();
+        let request = DeregisterRequest {
+            node: node.into(),
+            service_id: service.into(),
+            check_id: String::new(),
+        };
+        CatalogClient::new(self.channel.clone())
+            .deregister(request)
+            .await
+            .unwrap();
     }
 
     async fn set(&self, key: &str, value: &str) {
-        let request =
-            ApplyRequest { verb: Verb::Set.into(), key: key.into(), value: value.into(), ..ApplyRequest::default() };
-        assert!(KvClient::new(self.channel.clone()).apply(request).await.unwrap().into_inner().done);
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            value: value.into(),
+            ..ApplyRequest::default()
+        };
+        assert!(
+            KvClient::new(self.channel.clone())
+                .apply(request)
+                .await
+                .unwrap()
+                .into_inner()
+                .done
+        );
     }
 
     async fn view(&self, kind: TopicKind, key: &str) -> Streaming<ViewEvent> {
-        let request = SubscribeRequest { kind: kind.into(), key: key.into() };
-        ViewsClient::new(self.channel.clone()).subscribe(request).await.unwrap().into_inner()
+        let request = SubscribeRequest {
+            kind: kind.into(),
+            key: key.into(),
+        };
+        ViewsClient::new(self.channel.clone())
+            .subscribe(request)
+            .await
+            .unwrap()
+            .into_inner()
     }
 }
 
 async fn next(stream: &mut Streaming<ViewEvent>) -> Result<ViewEvent, Status> {
-    tokio::time::timeout(crate::TEST_TIMEOUT, stream.next()).await.expect("an event").expect("no end")
+    tokio::time::timeout(crate::TEST_TIMEOUT, stream.next())
+        .await
+        .expect("an event")
+        .expect("no end")
 }
 
-/// Follows a view as an agent does, until it is complete: collects the keys of instances, and returns whether it was reset, and its index.
-async fn follow(stream: &mut Streaming<ViewEvent>, seen: &mut BTreeMap<String, usize>) -> (bool, u64) {
+/// Follows a view as an agent does, until it is complete: collects the keys of instances, and
+/// returns whether it was reset, and its index.
+async fn follow(
+    stream: &mut Streaming<ViewEvent>,
+    seen: &mut BTreeMap<String, usize>,
+) -> (bool, u64) {
     let mut reset = false;
     loop {
         let event = next(stream).await.unwrap();
@@ -176,7 +244,10 @@ async fn follow(stream: &mut Streaming<ViewEvent>, seen: &mut BTreeMap<String, u
                     seen.remove(&key.node);
                 }
                 for instance in change.upsert {
-                    seen.insert(instance.node.unwrap_or_default().name, instance.checks.len());
+                    seen.insert(
+                        instance.node.unwrap_or_default().name,
+                        instance.checks.len(),
+                    );
                 }
             }
             Some(Change::Heartbeat(_)) => continue,
@@ -198,43 +269,121 @@ async fn catalog_and_health() {
     bench.register("a", "web", &[("n", "passing")]).await;
     let mut catalog = CatalogClient::new(bench.channel.clone());
     let mut health = HealthClient::new(bench.channel.clone());
-    let nodes = catalog.list_nodes(ListNodesRequest::default()).await.unwrap();
+    let nodes = catalog
+        .list_nodes(ListNodesRequest::default())
+        .await
+        .unwrap();
     assert_eq!(
         ResponseMeta::from_response(&nodes),
-        ResponseMeta { index: 1, known_leader: true, last_contact: Duration::from_millis(3), filtered: false }
+        ResponseMeta {
+            index: 1,
+            known_leader: true,
+            last_contact: Duration::from_millis(3),
+            filtered: false
+        }
     );
     assert_eq!(nodes.into_inner().nodes.len(), 1);
 
-    let services = catalog.list_services(ListServicesRequest::default()).await.unwrap().into_inner().services;
+    let services = catalog
+        .list_services(ListServicesRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .services;
     assert!(services.contains_key("web"));
-    let instances = catalog.service_nodes(ServiceNodesRequest { service: "WEB".into(), ..Default::default() }).await;
+    let instances = catalog
+        .service_nodes(ServiceNodesRequest {
+            service: "WEB".into(),
+            ..Default::default()
+        })
+        .await;
     assert_eq!(instances.unwrap().into_inner().instances.len(), 1);
-    let node = catalog.node_services(NodeServicesRequest { node: "a".into() }).await.unwrap().into_inner();
+    let node = catalog
+        .node_services(NodeServicesRequest { node: "a".into() })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((node.node.is_some(), node.services.len()), (true, 1));
 
-    let node = catalog.node_services(NodeServicesRequest { node: "none".into() }).await.unwrap().into_inner();
+    let node = catalog
+        .node_services(NodeServicesRequest {
+            node: "none".into(),
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(node, causeway_proto::catalog::NodeServicesReply::default());
     for (name, found) in [("", 1), ("A", 1), ("none", 0)] {
-        let all = catalog.inventory(InventoryRequest { node: name.into(), counts: false }).await.unwrap();
+        let all = catalog
+            .inventory(InventoryRequest {
+                node: name.into(),
+                counts: false,
+            })
+            .await
+            .unwrap();
         let index = ResponseMeta::from_response(&all).index;
         let nodes = all.into_inner().nodes;
         assert_eq!((nodes.len(), index), (found, 1), "{name:?}");
-        assert!(nodes.iter().all(|node| (node.services.len(), node.checks.len()) == (1, 1)), "{nodes:?}");
+        assert!(
+            nodes
+                .iter()
+                .all(|node| (node.services.len(), node.checks.len()) == (1, 1)),
+            "{nodes:?}"
+        );
     }
 
-    let datacenters = catalog.datacenters(DatacentersRequest {}).await.unwrap().into_inner().datacenters;
+    let datacenters = catalog
+        .datacenters(DatacentersRequest {})
+        .await
+        .unwrap()
+        .into_inner()
+        .datacenters;
     assert_eq!(datacenters, ["dc1", "dc2"]);
-    let joined = health.service_health(ServiceHealthRequest { service: "web".into(), ..Default::default() }).await;
+    let joined = health
+        .service_health(ServiceHealthRequest {
+            service: "web".into(),
+            ..Default::default()
+        })
+        .await;
     assert_eq!(joined.unwrap().into_inner().instances[0].checks.len(), 1);
-    let checks = health.node_checks(NodeChecksRequest { node: "a".into() }).await.unwrap().into_inner();
+    let checks = health
+        .node_checks(NodeChecksRequest { node: "a".into() })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(checks.checks.len(), 1);
 
-    let checks = health.service_checks(ServiceChecksRequest { service: "web".into(), ..Default::default() }).await;
+    let checks = health
+        .service_checks(ServiceChecksRequest {
+            service: "web".into(),
+            ..Default::default()
+        })
+        .await;
     assert_eq!(checks.unwrap().into_inner().checks.len(), 0);
-    let request = ChecksInStateRequest { state: "passing".into(), ..Default::default() };
-    assert_eq!(health.checks_in_state(request).await.unwrap().into_inner().checks.len(), 1);
+    let request = ChecksInStateRequest {
+        state: "passing".into(),
+        ..Default::default()
+    };
+    assert_eq!(
+        health
+            .checks_in_state(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .checks
+            .len(),
+        1
+    );
     bench.deregister("a", "").await;
-    assert!(catalog.list_nodes(ListNodesRequest::default()).await.unwrap().into_inner().nodes.is_empty());
+    assert!(
+        catalog
+            .list_nodes(ListNodesRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .nodes
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -242,25 +391,60 @@ async fn registrations_are_checked_before_they_are_written() {
     let bench = bench();
     let mut catalog = CatalogClient::new(bench.channel.clone());
     let node = |name: &str, address: &str, id: &str| {
-        Some(Node { name: name.into(), address: address.into(), id: id.into(), ..Node::default() })
+        Some(Node {
+            name: name.into(),
+            address: address.into(),
+            id: id.into(),
+            ..Node::default()
+        })
     };
     for (node, text) in [
         (None, "Must provide node"),
         (node("", "1.1.1.1", ""), "Must provide node"),
-        (node("a", "", ""), "Must provide address if SkipNodeUpdate is not set"),
-        (node("a", "1.1.1.1", "zz"), "Bad node ID: uuid string is wrong length"),
-        (node(&"a".repeat(600), "1.1.1.1", ""), "node name is 600 bytes long; 512 are allowed"),
+        (
+            node("a", "", ""),
+            "Must provide address if SkipNodeUpdate is not set",
+        ),
+        (
+            node("a", "1.1.1.1", "zz"),
+            "Bad node ID: uuid string is wrong length",
+        ),
+        (
+            node(&"a".repeat(600), "1.1.1.1", ""),
+            "node name is 600 bytes long; 512 are allowed",
+        ),
     ] {
-        let status = catalog.register(RegisterRequest { node, ..Default::default() }).await.unwrap_err();
+        let status = catalog
+            .register(RegisterRequest {
+                node,
+                ..Default::default()
+            })
+            .await
+            .unwrap_err();
         assert_eq!(refusal(&status), (Reason::Refused, text));
     }
 
-    let status = catalog.deregister(DeregisterRequest::default()).await.unwrap_err();
+    let status = catalog
+        .deregister(DeregisterRequest::default())
+        .await
+        .unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide node"));
-    assert_eq!(bench.log.index.load(Ordering::SeqCst), 0, "nothing was written");
+    assert_eq!(
+        bench.log.index.load(Ordering::SeqCst),
+        0,
+        "nothing was written"
+    );
     // The store's own refusal is returned.
-    let check = Check { id: "c".into(), service_id: "x".into(), ..Check::default() };
-    let request = RegisterRequest { node: node("a", "::1", ""), checks: vec![check], ..Default::default() };
+    let check = Check {
+        id: "c".into(),
+        service_id: "x".into(),
+        ..Check::default()
+    };
+    let request = RegisterRequest {
+        node: node("a", "::1", ""),
+        checks: vec![check],
+        ..Default::default()
+    };
     let status = catalog.register(request).await.unwrap_err();
     let text = "failed inserting check: Missing service registration on node \"a\"";
     assert_eq!(refusal(&status), (Reason::Refused, text));
@@ -273,11 +457,41 @@ async fn keys_and_values() {
     bench.set("a/b", "1").await;
     bench.set("a/c", "2").await;
     let got = kv.get(GetRequest { key: "a/b".into() }).await.unwrap();
-    assert_eq!((ResponseMeta::from_response(&got).index, got.into_inner().entry.unwrap().value), (1, b"1".to_vec()));
-    assert_eq!(kv.get(GetRequest { key: "none".into() }).await.unwrap().into_inner().entry, None);
-    assert_eq!(kv.list(ListRequest { prefix: "a/".into() }).await.unwrap().into_inner().entries.len(), 2);
+    assert_eq!(
+        (
+            ResponseMeta::from_response(&got).index,
+            got.into_inner().entry.unwrap().value
+        ),
+        (1, b"1".to_vec())
+    );
+    assert_eq!(
+        kv.get(GetRequest { key: "none".into() })
+            .await
+            .unwrap()
+            .into_inner()
+            .entry,
+        None
+    );
+    assert_eq!(
+        kv.list(ListRequest {
+            prefix: "a/".into()
+        })
+        .await
+        .unwrap()
+        .into_inner()
+        .entries
+        .len(),
+        2
+    );
 
-    let keys = kv.keys(KeysRequest { prefix: String::new(), separator: "/".into() }).await.unwrap().into_inner();
+    let keys = kv
+        .keys(KeysRequest {
+            prefix: String::new(),
+            separator: "/".into(),
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(keys.keys, ["a/"]);
     let apply = |verb: Verb, key: &str, value: usize| ApplyRequest {
         verb: verb.into(),
@@ -288,19 +502,42 @@ async fn keys_and_values() {
     };
 
     let text = "Value for key \"big\" is too large (524289 > 524288 bytes)";
-    let status = kv.apply(apply(Verb::Set, "big", (512 << 10) + 1)).await.unwrap_err();
+    let status = kv
+        .apply(apply(Verb::Set, "big", (512 << 10) + 1))
+        .await
+        .unwrap_err();
     assert_eq!(refusal(&status), (Reason::TooLarge, text));
     kv.apply(apply(Verb::Set, "big", 512 << 10)).await.unwrap();
-    let status = kv.apply(apply(Verb::Set, &"k".repeat(4097), 0)).await.unwrap_err();
+    let status = kv
+        .apply(apply(Verb::Set, &"k".repeat(4097), 0))
+        .await
+        .unwrap_err();
     assert_eq!(Reason::from_status(&status), Reason::TooLarge);
 
     let status = kv.apply(apply(Verb::Set, "", 0)).await.unwrap_err();
     assert_eq!(refusal(&status), (Reason::Refused, "Must provide key"));
     bench.log.delayed.lock().insert("l".into());
-    assert!(!kv.apply(apply(Verb::Lock, "l", 0)).await.unwrap().into_inner().done, "not during the lock delay");
+    assert!(
+        !kv.apply(apply(Verb::Lock, "l", 0))
+            .await
+            .unwrap()
+            .into_inner()
+            .done,
+        "not during the lock delay"
+    );
     let status = kv.apply(apply(Verb::Lock, "free", 0)).await.unwrap_err();
-    assert_eq!(Reason::from_status(&status), Reason::Refused, "no such session");
-    assert!(kv.apply(apply(Verb::DeleteTree, "", 0)).await.unwrap().into_inner().done);
+    assert_eq!(
+        Reason::from_status(&status),
+        Reason::Refused,
+        "no such session"
+    );
+    assert!(
+        kv.apply(apply(Verb::DeleteTree, "", 0))
+            .await
+            .unwrap()
+            .into_inner()
+            .done
+    );
 }
 
 #[tokio::test]
@@ -309,7 +546,11 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
     bench.set("k", "1").await;
     let get = |index, wait| {
         let mut kv = KvClient::new(bench.channel.clone());
-        let meta = Meta { min_index: index, wait: Some(Duration::from_millis(wait)), ..Meta::default() };
+        let meta = Meta {
+            min_index: index,
+            wait: Some(Duration::from_millis(wait)),
+            ..Meta::default()
+        };
         let request = meta.request(GetRequest { key: "k".into() });
         async move { ResponseMeta::from_response(&kv.get(request).await.unwrap()).index }
     };
@@ -317,8 +558,16 @@ async fn a_blocking_read_waits_for_its_topic_and_no_longer_than_it_may() {
         tokio::time::timeout(crate::TEST_TIMEOUT, future).await
     }
     assert_eq!(within(get(0, 600_000)).await.unwrap(), 1, "not blocking");
-    assert_eq!(within(get(9, 600_000)).await.unwrap(), 1, "an index of another history");
-    assert_eq!(within(get(1, 30)).await.unwrap(), 1, "the wait time is over");
+    assert_eq!(
+        within(get(9, 600_000)).await.unwrap(),
+        1,
+        "an index of another history"
+    );
+    assert_eq!(
+        within(get(1, 30)).await.unwrap(),
+        1,
+        "the wait time is over"
+    );
 
     let read = tokio::spawn(get(1, 600_000));
     while bench.log.store.watched() == 0 {
@@ -365,37 +614,141 @@ async fn sessions() {
     let bench = bench();
     bench.register("a", "", &[("serfHealth", "passing")]).await;
     let mut sessions = SessionsClient::new(bench.channel.clone());
-    let create = |session| CreateRequest { session: Some(session) };
-    let on_a =
-        || Session { node: "a".into(), node_checks: vec!["serfHealth".into()], ttl_ms: 10_000, ..Session::default() };
-    let id = sessions.create(create(on_a())).await.unwrap().into_inner().id;
+    let create = |session| CreateRequest {
+        session: Some(session),
+    };
+    let on_a = || Session {
+        node: "a".into(),
+        node_checks: vec!["serfHealth".into()],
+        ttl_ms: 10_000,
+        ..Session::default()
+    };
+    let id = sessions
+        .create(create(on_a()))
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
     assert_eq!((id.len(), id.as_bytes()[14]), (36, b'4'));
 
-    let renewed = sessions.renew(RenewRequest { id: id.clone() }).await.unwrap().into_inner().sessions;
-    assert_eq!((renewed.len(), renewed[0].behavior.as_str()), (1, "release"));
+    let renewed = sessions
+        .renew(RenewRequest { id: id.clone() })
+        .await
+        .unwrap()
+        .into_inner()
+        .sessions;
+    assert_eq!(
+        (renewed.len(), renewed[0].behavior.as_str()),
+        (1, "release")
+    );
     assert_eq!(*bench.log.renewed.lock(), [id.as_str()]);
     let unknown = "00000009-0000-4000-8000-000000000000".to_owned();
-    assert!(sessions.renew(RenewRequest { id: unknown.clone() }).await.unwrap().into_inner().sessions.is_empty());
-    let brief = sessions.create(create(on_a())).await.unwrap().into_inner().id;
+    assert!(
+        sessions
+            .renew(RenewRequest {
+                id: unknown.clone()
+            })
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .is_empty()
+    );
+    let brief = sessions
+        .create(create(on_a()))
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
     bench.log.ends.store(true, Ordering::SeqCst);
-    assert!(sessions.renew(RenewRequest { id: brief }).await.unwrap().into_inner().sessions.is_empty());
+    assert!(
+        sessions
+            .renew(RenewRequest { id: brief })
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .is_empty()
+    );
 
     let get = |id: &str| session::GetRequest { id: id.into() };
-    assert_eq!(sessions.get(get(&id)).await.unwrap().into_inner().sessions.len(), 1);
-    assert!(sessions.get(get(&unknown)).await.unwrap().into_inner().sessions.is_empty());
+    assert_eq!(
+        sessions
+            .get(get(&id))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .len(),
+        1
+    );
+    assert!(
+        sessions
+            .get(get(&unknown))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .is_empty()
+    );
     let list = |node: &str| session::ListRequest { node: node.into() };
-    assert_eq!(sessions.list(list("")).await.unwrap().into_inner().sessions.len(), 1);
-    assert_eq!(sessions.list(list("b")).await.unwrap().into_inner().sessions.len(), 0);
+    assert_eq!(
+        sessions
+            .list(list(""))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .len(),
+        1
+    );
+    assert_eq!(
+        sessions
+            .list(list("b"))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .len(),
+        0
+    );
 
     for (session, text) in [
-        (Session { ttl_ms: 5000, ..on_a() }, "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]"),
         (
-            Session { ttl_ms: 90_000_000, ..on_a() },
+            Session {
+                ttl_ms: 5000,
+                ..on_a()
+            },
+            "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]",
+        ),
+        (
+            Session {
+                ttl_ms: 90_000_000,
+                ..on_a()
+            },
             "Invalid Session TTL '90000000000000', must be between [10s=24h0m0s]",
         ),
-        (Session { behavior: "x".into(), ..on_a() }, "Invalid Behavior setting 'x'"),
-        (Session { node: "b".into(), ..on_a() }, "Missing node registration"),
-        (Session { node_checks: vec!["x".into()], ..on_a() }, "Missing check 'x' registration"),
+        (
+            Session {
+                behavior: "x".into(),
+                ..on_a()
+            },
+            "Invalid Behavior setting 'x'",
+        ),
+        (
+            Session {
+                node: "b".into(),
+                ..on_a()
+            },
+            "Missing node registration",
+        ),
+        (
+            Session {
+                node_checks: vec!["x".into()],
+                ..on_a()
+            },
+            "Missing check 'x' registration",
+        ),
     ] {
         let status = sessions.create(create(session)).await.unwrap_err();
         assert_eq!(refusal(&status), (Reason::Refused, text));
@@ -404,8 +757,19 @@ async fn sessions() {
     let status = sessions.get(get("nosuch")).await.unwrap_err();
     let text = "failed session lookup: index error: UUID must be 36 characters";
     assert_eq!(refusal(&status), (Reason::Refused, text));
-    sessions.destroy(DestroyRequest { id: id.clone() }).await.unwrap();
-    assert!(sessions.get(get(&id)).await.unwrap().into_inner().sessions.is_empty());
+    sessions
+        .destroy(DestroyRequest { id: id.clone() })
+        .await
+        .unwrap();
+    assert!(
+        sessions
+            .get(get(&id))
+            .await
+            .unwrap()
+            .into_inner()
+            .sessions
+            .is_empty()
+    );
 }
 
 #[tokio::test]
@@ -413,30 +777,79 @@ async fn transactions() {
     let bench = bench();
     let mut client = TxnClient::new(bench.channel.clone());
     let op = |verb: &str, key: &str, value: usize| {
-        let entry = Entry { key: key.into(), value: vec![0; value], ..Entry::default() };
-        txn::Op { op: Some(op::Op::Kv(KvOp { verb: verb.into(), entry: Some(entry) })) }
+        let entry = Entry {
+            key: key.into(),
+            value: vec![0; value],
+            ..Entry::default()
+        };
+        txn::Op {
+            op: Some(op::Op::Kv(KvOp {
+                verb: verb.into(),
+                entry: Some(entry),
+            })),
+        }
     };
-    let reply =
-        client.apply(TxnRequest { ops: vec![op("set", "k", 1), op("get", "k", 0)] }).await.unwrap().into_inner();
-    assert_eq!((reply.results.len(), reply.errors.len(), reply.index), (2, 0, 1));
+    let reply = client
+        .apply(TxnRequest {
+            ops: vec![op("set", "k", 1), op("get", "k", 0)],
+        })
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(
+        (reply.results.len(), reply.errors.len(), reply.index),
+        (2, 0, 1)
+    );
 
-    let reply = client.apply(TxnRequest { ops: vec![op("get", "none", 0)] }).await.unwrap().into_inner();
+    let reply = client
+        .apply(TxnRequest {
+            ops: vec![op("get", "none", 0)],
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(reply.errors[0].what, "key \"none\" doesn't exist");
-    let read = client.read(TxnRequest { ops: vec![op("get", "k", 0)] }).await.unwrap();
+    let read = client
+        .read(TxnRequest {
+            ops: vec![op("get", "k", 0)],
+        })
+        .await
+        .unwrap();
     assert!(ResponseMeta::from_response(&read).known_leader);
     assert_eq!(read.into_inner().results.len(), 1);
     bench.log.delayed.lock().insert("l".into());
 
-    let reply =
-        client.apply(TxnRequest { ops: vec![op("set", "k", 0), op("lock", "l", 0)] }).await.unwrap().into_inner();
+    let reply = client
+        .apply(TxnRequest {
+            ops: vec![op("set", "k", 0), op("lock", "l", 0)],
+        })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(
         (reply.errors[0].op_index, reply.errors[0].what.as_str()),
         (1, "failed to lock key \"l\" due to lock delay")
     );
 
-    let status = client.apply(TxnRequest { ops: vec![op("set", "k", 0); 129] }).await.unwrap_err();
-    assert_eq!(refusal(&status), (Reason::TooLarge, "Transaction contains too many operations (129 > 128)"));
-    let status = client.apply(TxnRequest { ops: vec![op("set", "k", 600_000)] }).await.unwrap_err();
+    let status = client
+        .apply(TxnRequest {
+            ops: vec![op("set", "k", 0); 129],
+        })
+        .await
+        .unwrap_err();
+    assert_eq!(
+        refusal(&status),
+        (
+            Reason::TooLarge,
+            "Transaction contains too many operations (129 > 128)"
+        )
+    );
+    let status = client
+        .apply(TxnRequest {
+            ops: vec![op("set", "k", 600_000)],
+        })
+        .await
+        .unwrap_err();
     assert_eq!(Reason::from_status(&status), Reason::TooLarge);
 }
 
@@ -445,13 +858,21 @@ async fn a_view_of_a_service() {
     let bench = bench();
     let mut stream = bench.view(TopicKind::ServiceHealth, "Web").await;
     let mut seen = BTreeMap::new();
-    assert_eq!(follow(&mut stream, &mut seen).await, (true, 1), "an unknown name is an empty topic");
+    assert_eq!(
+        follow(&mut stream, &mut seen).await,
+        (true, 1),
+        "an unknown name is an empty topic"
+    );
     assert!(seen.is_empty());
     bench.register("a", "web", &[]).await;
     assert_eq!(follow(&mut stream, &mut seen).await, (false, 1));
     bench.register("b", "db", &[]).await;
     bench.register("a", "", &[("n", "passing")]).await;
-    assert_eq!(follow(&mut stream, &mut seen).await, (false, 3), "only what bears on it");
+    assert_eq!(
+        follow(&mut stream, &mut seen).await,
+        (false, 3),
+        "only what bears on it"
+    );
     assert_eq!(seen, BTreeMap::from([("a".to_owned(), 1)]));
     bench.deregister("a", "").await;
     assert!(!follow(&mut stream, &mut seen).await.0);
@@ -465,7 +886,10 @@ async fn followers_of_a_topic_share_its_publisher_which_ends_with_the_last() {
     for _ in 0..3 {
         streams.push(bench.view(TopicKind::ServiceHealth, "web").await);
     }
-    assert_eq!((bench.publishers.followed(), bench.log.store.watched()), (1, 1));
+    assert_eq!(
+        (bench.publishers.followed(), bench.log.store.watched()),
+        (1, 1)
+    );
     let mut seen = BTreeMap::new();
     for stream in &mut streams {
         follow(stream, &mut seen).await;
@@ -480,7 +904,9 @@ async fn followers_of_a_topic_share_its_publisher_which_ends_with_the_last() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(crate::TEST_TIMEOUT, deadline).await.expect("the publisher ends");
+    tokio::time::timeout(crate::TEST_TIMEOUT, deadline)
+        .await
+        .expect("the publisher ends");
 }
 
 #[tokio::test]
@@ -489,11 +915,24 @@ async fn a_large_snapshot_comes_in_pieces() {
     let commands: Vec<_> = (1..=2000_u64)
         .map(|n| {
             let request = RegisterRequest {
-                node: Some(Node { name: format!("n{n:04}"), address: "x".repeat(700), ..Node::default() }),
-                service: Some(Instance { name: "web".into(), ..Instance::default() }),
+                node: Some(Node {
+                    name: format!("n{n:04}"),
+                    address: "x".repeat(700),
+                    ..Node::default()
+                }),
+                service: Some(Instance {
+                    name: "web".into(),
+                    ..Instance::default()
+                }),
                 ..RegisterRequest::default()
             };
-            (n, command::Command { call: None, command: Some(command::command::Command::Register(request)) })
+            (
+                n,
+                command::Command {
+                    call: None,
+                    command: Some(command::command::Command::Register(request)),
+                },
+            )
         })
         .collect();
     bench.log.store.apply_batch(&commands);
@@ -506,7 +945,9 @@ async fn a_large_snapshot_comes_in_pieces() {
         assert_eq!(event.reset, chunks == 0);
         assert!(prost::Message::encoded_len(&event) < 520 << 10);
         chunks += 1;
-        let Some(Change::ServiceHealth(change)) = event.change else { panic!("{event:?}") };
+        let Some(Change::ServiceHealth(change)) = event.change else {
+            panic!("{event:?}")
+        };
         instances += change.upsert.len();
         if event.complete {
             break;
@@ -519,8 +960,13 @@ async fn a_large_snapshot_comes_in_pieces() {
     bench.log.index.store(2000, Ordering::SeqCst);
     bench.register("n0007", "", &[("n", "critical")]).await;
     let event = next(&mut stream).await.unwrap();
-    let Some(Change::ServiceHealth(change)) = event.change else { panic!("{event:?}") };
-    assert_eq!((change.upsert.len(), change.remove.len(), event.index), (1, 0, 2001));
+    let Some(Change::ServiceHealth(change)) = event.change else {
+        panic!("{event:?}")
+    };
+    assert_eq!(
+        (change.upsert.len(), change.remove.len(), event.index),
+        (1, 0, 2001)
+    );
 }
 
 #[tokio::test]
@@ -529,7 +975,8 @@ async fn who_is_too_slow_begins_anew() {
     let mut stream = bench.view(TopicKind::ServiceHealth, "web").await;
     let mut seen = BTreeMap::new();
     follow(&mut stream, &mut seen).await;
-    // Far more than the buffers and the backlog hold. The publisher processes each change before the next one is written.
+    // Far more than the buffers and the backlog hold. The publisher processes each change before
+    // the next one is written.
     let mut pacer = bench.view(TopicKind::ServiceHealth, "web").await;
     let mut other = BTreeMap::new();
     follow(&mut pacer, &mut other).await;
@@ -552,18 +999,31 @@ async fn views_of_names_and_nodes() {
     let mut names = bench.view(TopicKind::ServiceNames, "").await;
     let mut node = bench.view(TopicKind::Node, "alpha").await;
     let mut none = bench.view(TopicKind::Node, "none").await;
-    let Some(Change::Names(change)) = next(&mut names).await.unwrap().change else { panic!() };
+    let Some(Change::Names(change)) = next(&mut names).await.unwrap().change else {
+        panic!()
+    };
     assert_eq!(change.upsert, ["Web"]);
     let event = next(&mut node).await.unwrap();
     assert!(event.reset && event.complete);
-    let Some(Change::Node(change)) = event.change else { panic!() };
+    let Some(Change::Node(change)) = event.change else {
+        panic!()
+    };
     assert_eq!(change.node.unwrap().name, "Alpha");
-    let Some(Change::Node(change)) = next(&mut none).await.unwrap().change else { panic!() };
+    let Some(Change::Node(change)) = next(&mut none).await.unwrap().change else {
+        panic!()
+    };
     assert_eq!(change.node, None);
     bench.deregister("alpha", "").await;
-    let Some(Change::Names(change)) = next(&mut names).await.unwrap().change else { panic!() };
-    assert_eq!((change.upsert.len(), change.remove.as_slice()), (0, &["Web".to_owned()][..]));
-    let Some(Change::Node(change)) = next(&mut node).await.unwrap().change else { panic!() };
+    let Some(Change::Names(change)) = next(&mut names).await.unwrap().change else {
+        panic!()
+    };
+    assert_eq!(
+        (change.upsert.len(), change.remove.as_slice()),
+        (0, &["Web".to_owned()][..])
+    );
+    let Some(Change::Node(change)) = next(&mut node).await.unwrap().change else {
+        panic!()
+    };
     assert_eq!(change.node, None);
 }
 
@@ -573,7 +1033,9 @@ async fn a_quiet_view_beats() {
     let mut stream = bench.view(TopicKind::ServiceNames, "").await;
     next(&mut stream).await.unwrap();
     let event = next(&mut stream).await.unwrap();
-    let Some(Change::Heartbeat(beat)) = event.change else { panic!("{event:?}") };
+    let Some(Change::Heartbeat(beat)) = event.change else {
+        panic!("{event:?}")
+    };
     assert_eq!((beat.last_contact_ms, event.index), (3, 1));
 }
 
@@ -586,8 +1048,13 @@ async fn who_is_cut_off_says_so_with_the_snapshot() {
     let began = tokio::time::Instant::now();
     assert!(next(&mut stream).await.unwrap().complete);
     let event = next(&mut stream).await.unwrap();
-    let Some(Change::Heartbeat(beat)) = event.change else { panic!("{event:?}") };
-    assert_eq!((beat.last_contact_ms, began.elapsed()), (60_000, Duration::ZERO));
+    let Some(Change::Heartbeat(beat)) = event.change else {
+        panic!("{event:?}")
+    };
+    assert_eq!(
+        (beat.last_contact_ms, began.elapsed()),
+        (60_000, Duration::ZERO)
+    );
 }
 
 #[tokio::test]
@@ -598,8 +1065,14 @@ async fn a_stopping_server_sends_its_views_elsewhere() {
     bench.publishers.stop().await;
     let status = next(&mut stream).await.unwrap_err();
     assert_eq!(Reason::from_status(&status), Reason::Draining);
-    let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
+    let request = SubscribeRequest {
+        kind: TopicKind::ServiceNames.into(),
+        key: String::new(),
+    };
+    let status = ViewsClient::new(bench.channel.clone())
+        .subscribe(request)
+        .await
+        .unwrap_err();
     assert_eq!(Reason::from_status(&status), Reason::Draining);
 }
 
@@ -615,8 +1088,20 @@ async fn topics_are_bounded_and_kinds_checked() {
     drop((first, again));
     publishers.follow(subject("b"), 1).unwrap();
     let bench = bench();
-    for request in [SubscribeRequest { kind: 99, key: "x".into() }, SubscribeRequest { kind: 1, key: String::new() }] {
-        let status = ViewsClient::new(bench.channel.clone()).subscribe(request).await.unwrap_err();
+    for request in [
+        SubscribeRequest {
+            kind: 99,
+            key: "x".into(),
+        },
+        SubscribeRequest {
+            kind: 1,
+            key: String::new(),
+        },
+    ] {
+        let status = ViewsClient::new(bench.channel.clone())
+            .subscribe(request)
+            .await
+            .unwrap_err();
         assert_eq!(Reason::from_status(&status), Reason::Invalid);
     }
 }
@@ -627,11 +1112,24 @@ async fn many_names_come_in_pieces() {
     let commands: Vec<_> = (1..=3000_u64)
         .map(|n| {
             let request = RegisterRequest {
-                node: Some(Node { name: format!("n{}", n % 100), address: "::1".into(), ..Node::default() }),
-                service: Some(Instance { name: format!("{n:0>400}"), ..Instance::default() }),
+                node: Some(Node {
+                    name: format!("n{}", n % 100),
+                    address: "::1".into(),
+                    ..Node::default()
+                }),
+                service: Some(Instance {
+                    name: format!("{n:0>400}"),
+                    ..Instance::default()
+                }),
                 ..RegisterRequest::default()
             };
-            (n, command::Command { call: None, command: Some(command::command::Command::Register(request)) })
+            (
+                n,
+                command::Command {
+                    call: None,
+                    command: Some(command::command::Command::Register(request)),
+                },
+            )
         })
         .collect();
     bench.log.store.apply_batch(&commands);
@@ -643,7 +1141,9 @@ async fn many_names_come_in_pieces() {
         let event = next(&mut stream).await.unwrap();
         assert!(prost::Message::encoded_len(&event) < 520 << 10);
         chunks += 1;
-        let Some(Change::Names(change)) = event.change else { panic!("{event:?}") };
+        let Some(Change::Names(change)) = event.change else {
+            panic!("{event:?}")
+        };
         names.extend(change.upsert);
         if event.complete {
             break;
@@ -656,22 +1156,65 @@ async fn many_names_come_in_pieces() {
 async fn a_write_with_a_name_is_done_once() {
     let bench = bench();
     bench.register("a", "", &[]).await;
-    let meta = Meta { idempotency_key: Some(IdempotencyKey::new(0x1234)), ..Meta::default() };
+    let meta = Meta {
+        idempotency_key: Some(IdempotencyKey::new(0x1234)),
+        ..Meta::default()
+    };
     let mut sessions = SessionsClient::new(bench.channel.clone());
-    let create = CreateRequest { session: Some(Session { node: "a".into(), ..Session::default() }) };
-    let first = sessions.create(meta.request(create.clone())).await.unwrap().into_inner();
-    let again = sessions.create(meta.request(create)).await.unwrap().into_inner();
+    let create = CreateRequest {
+        session: Some(Session {
+            node: "a".into(),
+            ..Session::default()
+        }),
+    };
+    let first = sessions
+        .create(meta.request(create.clone()))
+        .await
+        .unwrap()
+        .into_inner();
+    let again = sessions
+        .create(meta.request(create))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(first, again);
-    let all = sessions.list(session::ListRequest::default()).await.unwrap().into_inner();
+    let all = sessions
+        .list(session::ListRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(all.sessions.len(), 1);
     // A retry reports success, though the lock was lost since.
-    let meta = Meta { idempotency_key: Some(IdempotencyKey::new(0x1235)), ..Meta::default() };
-    let lock = ApplyRequest { verb: Verb::Lock.into(), key: "k".into(), session: first.id, ..ApplyRequest::default() };
+    let meta = Meta {
+        idempotency_key: Some(IdempotencyKey::new(0x1235)),
+        ..Meta::default()
+    };
+    let lock = ApplyRequest {
+        verb: Verb::Lock.into(),
+        key: "k".into(),
+        session: first.id,
+        ..ApplyRequest::default()
+    };
     let mut kv = KvClient::new(bench.channel.clone());
-    assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
+    assert!(
+        kv.apply(meta.request(lock.clone()))
+            .await
+            .unwrap()
+            .into_inner()
+            .done
+    );
     bench.log.delayed.lock().insert("k".into());
-    assert!(kv.apply(meta.request(lock.clone())).await.unwrap().into_inner().done);
-    assert!(!kv.apply(lock).await.unwrap().into_inner().done, "another one is delayed");
+    assert!(
+        kv.apply(meta.request(lock.clone()))
+            .await
+            .unwrap()
+            .into_inner()
+            .done
+    );
+    assert!(
+        !kv.apply(lock).await.unwrap().into_inner().done,
+        "another one is delayed"
+    );
 }
 
 /// Imports are not part of the log, so their changes have no index.
@@ -680,11 +1223,28 @@ async fn who_was_told_other_imports_does_not_wait_for_a_change() {
     let mut configs = ConfigClient::new(bench().channel);
     let first = configs.list(config::ListRequest::default()).await.unwrap();
     let index = ResponseMeta::from_response(&first).index;
-    let meta = Meta { min_index: index, wait: Some(Duration::from_secs(600)), ..Meta::default() };
-    let known = config::KnownImports { imports: Some(config::Imports::default()) };
-    let request = config::ListRequest { known: Some(known), ..config::ListRequest::default() };
-    let answer = tokio::time::timeout(Duration::from_secs(60), configs.list(meta.request(request))).await;
-    assert_eq!(answer.expect("it is told at once").unwrap().get_ref().imports, None);
+    let meta = Meta {
+        min_index: index,
+        wait: Some(Duration::from_secs(600)),
+        ..Meta::default()
+    };
+    let known = config::KnownImports {
+        imports: Some(config::Imports::default()),
+    };
+    let request = config::ListRequest {
+        known: Some(known),
+        ..config::ListRequest::default()
+    };
+    let answer =
+        tokio::time::timeout(Duration::from_secs(60), configs.list(meta.request(request))).await;
+    assert_eq!(
+        answer
+            .expect("it is told at once")
+            .unwrap()
+            .get_ref()
+            .imports,
+        None
+    );
 }
 
 #[tokio::test]
@@ -697,16 +1257,32 @@ async fn a_config_entry_is_deleted_by_its_index_alone() {
         ..causeway_proto::config::Entry::default()
     };
     let mut apply = async |verb: Verb, name: &str, cas_index, id| {
-        let request = ConfigRequest { verb: verb.into(), entry: Some(entry(name)), cas_index, handed_on: false };
-        let meta = Meta { idempotency_key: Some(IdempotencyKey::new(id)), ..Meta::default() };
-        configs.apply(meta.request(request)).await.unwrap().into_inner().done
+        let request = ConfigRequest {
+            verb: verb.into(),
+            entry: Some(entry(name)),
+            cas_index,
+            handed_on: false,
+        };
+        let meta = Meta {
+            idempotency_key: Some(IdempotencyKey::new(id)),
+            ..Meta::default()
+        };
+        configs
+            .apply(meta.request(request))
+            .await
+            .unwrap()
+            .into_inner()
+            .done
     };
     assert!(apply(Verb::Set, "web", 0, 1).await);
     for index in [0, 2] {
         assert!(!apply(Verb::DeleteCas, "Web", index, 2).await, "{index}");
     }
     assert!(apply(Verb::DeleteCas, "Web", 1, 3).await);
-    assert!(apply(Verb::DeleteCas, "Web", 1, 3).await, "the same call again");
+    assert!(
+        apply(Verb::DeleteCas, "Web", 1, 3).await,
+        "the same call again"
+    );
     assert!(!apply(Verb::DeleteCas, "Web", 1, 4).await, "there is none");
 }
 
@@ -715,10 +1291,20 @@ async fn a_summary_changes_with_what_it_counts() {
     let bench = bench();
     let query_at = |index| {
         let mut client = CatalogClient::new(bench.channel.clone());
-        let meta = Meta { min_index: index, wait: Some(Duration::from_secs(5)), ..Meta::default() };
+        let meta = Meta {
+            min_index: index,
+            wait: Some(Duration::from_secs(5)),
+            ..Meta::default()
+        };
         async move {
-            let reply = client.summary(meta.request(SummaryRequest {})).await.unwrap();
-            assert_eq!(ResponseMeta::from_response(&reply).index, reply.get_ref().index);
+            let reply = client
+                .summary(meta.request(SummaryRequest {}))
+                .await
+                .unwrap();
+            assert_eq!(
+                ResponseMeta::from_response(&reply).index,
+                reply.get_ref().index
+            );
             reply.into_inner()
         }
     };
@@ -727,10 +1313,22 @@ async fn a_summary_changes_with_what_it_counts() {
     bench.register("a", "web", &[("c", "passing")]).await;
     bench.register("b", "web", &[("c", "critical")]).await;
     let two = query_at(0).await;
-    assert_eq!((two.services, two.instances, two.passing, two.warning, two.critical), (1, 2, 1, 0, 1));
+    assert_eq!(
+        (
+            two.services,
+            two.instances,
+            two.passing,
+            two.warning,
+            two.critical
+        ),
+        (1, 2, 1, 0, 1)
+    );
     assert!(two.digest != empty.digest && two.index > empty.index);
 
-    let (waited, ()) = tokio::join!(query_at(two.index), bench.register("b", "web", &[("c", "warning")]));
+    let (waited, ()) = tokio::join!(
+        query_at(two.index),
+        bench.register("b", "web", &[("c", "warning")])
+    );
     assert_eq!((waited.passing, waited.warning, waited.critical), (1, 1, 0));
     assert_ne!(waited.digest, two.digest);
     bench.set("k", "v").await;

@@ -25,14 +25,18 @@ impl<L: Log> Service<L> {
                     if let Some(entry) = &op.entry {
                         kv::check(&self.limits, &entry.key, &entry.value)?;
                         if is_reserved_key(&entry.key) {
-                            return Err(Reason::Denied.status(ReservedKey(entry.key.clone()).to_string()));
+                            return Err(
+                                Reason::Denied.status(ReservedKey(entry.key.clone()).to_string())
+                            );
                         }
                         if !op.verb.starts_with("get") && !op.verb.starts_with("check-") {
                             self.may_write(&entry.key, op.verb == "delete-tree")?;
                         }
                     }
                 }
-                Some(Op::Node(op)) => catalog::check_node_id(op.node.as_ref().map_or("", |node| &node.id))?,
+                Some(Op::Node(op)) => {
+                    catalog::check_node_id(op.node.as_ref().map_or("", |node| &node.id))?
+                }
                 _ => {}
             }
         }
@@ -49,7 +53,10 @@ impl<L: Log> Service<L> {
                 && self.log.lock_delay(&entry.key)
             {
                 let what = format!("failed to lock key {:?} due to lock delay", entry.key);
-                errors.push(OpError { op_index: u32::try_from(at).unwrap_or(u32::MAX), what });
+                errors.push(OpError {
+                    op_index: u32::try_from(at).unwrap_or(u32::MAX),
+                    what,
+                });
             }
         }
         errors
@@ -66,18 +73,32 @@ impl<L: Log> Txn for Service<L> {
             return Err(Reason::Invalid.status("a transaction that writes needs an operation"));
         }
         self.check_txn(&request)?;
-        let errors = if self.is_retry(call) { Vec::new() } else { self.lock_delays(&request) };
+        let errors = if self.is_retry(call) {
+            Vec::new()
+        } else {
+            self.lock_delays(&request)
+        };
         if !errors.is_empty() {
-            return Ok(Response::new(TxnReply { errors, ..TxnReply::default() }));
+            return Ok(Response::new(TxnReply {
+                errors,
+                ..TxnReply::default()
+            }));
         }
 
         let (request, origins) = match self.spare_federation(&request).await? {
             Some(rewritten) => (rewritten.request, rewritten.origins),
             None => (request, Vec::new()),
         };
-        let mut reply = self.write(call, Command::Txn(request)).await?.txn.unwrap_or_default();
+        let mut reply = self
+            .write(call, Command::Txn(request))
+            .await?
+            .txn
+            .unwrap_or_default();
         for error in &mut reply.errors {
-            error.op_index = origins.get(error.op_index as usize).copied().unwrap_or(error.op_index);
+            error.op_index = origins
+                .get(error.op_index as usize)
+                .copied()
+                .unwrap_or(error.op_index);
         }
         reserved::hide(&mut reply);
         Ok(Response::new(reply))

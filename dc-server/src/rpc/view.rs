@@ -1,4 +1,5 @@
-//! Service `Views`: states of a subject, and the changes between them. Pure; [`super::publishers`] has the tasks. Public for `tests/federation`.
+//! Service `Views`: states of a subject, and the changes between them. Pure; [`super::publishers`]
+//! has the tasks. Public for `tests/federation`.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use causeway_proto::meta::Meta;
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
-    Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent,
+    Heartbeat, InstanceKey, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest,
+    TopicKind, ViewEvent,
 };
 use futures::stream::BoxStream;
 use imbl::OrdMap;
@@ -19,7 +21,8 @@ use tonic::{Request, Response, Status};
 use super::{Log, Service, catch_up};
 use crate::store::{Instance, State, Topic, fold};
 
-/// Upper bound on the chunks of snapshots and large deltas, bytes, unless a single instance is larger.
+/// Upper bound on the chunks of snapshots and large deltas, bytes, unless a single instance is
+/// larger.
 const MAX_CHUNK_BYTES: usize = 512 << 10;
 
 /// The subject of a view.
@@ -42,9 +45,8 @@ impl Subject {
             }
             (TopicKind::ServiceHealth, name) => Ok(Self::Service(fold(name))),
             (TopicKind::Node, name) => Ok(Self::Node(fold(name))),
-            (TopicKind::Unspecified, _) => {
-                Err(Reason::Invalid.status("this server does not know the kind of view; ask one of a newer version"))
-            }
+            (TopicKind::Unspecified, _) => Err(Reason::Invalid
+                .status("this server does not know the kind of view; ask one of a newer version")),
         }
     }
 
@@ -78,28 +80,44 @@ impl SubjectState {
         match subject {
             Subject::Service(name) => Self {
                 index: state.service_index(name),
-                content: Content::Service(state.service(name).map_or_else(OrdMap::new, |row| row.instances().clone())),
+                content: Content::Service(
+                    state
+                        .service(name)
+                        .map_or_else(OrdMap::new, |row| row.instances().clone()),
+                ),
             },
             Subject::Names => {
                 let (names, index) = state.service_names();
-                Self { index, content: Content::Names(names.clone()) }
+                Self {
+                    index,
+                    content: Content::Names(names.clone()),
+                }
             }
             Subject::Node(name) => {
                 let node = state.node(name).map(|row| Arc::clone(row.node()));
-                let index = node.as_ref().map_or_else(|| state.index(), |node| node.modify_index).max(1);
-                Self { index, content: Content::Node(node) }
+                let index = node
+                    .as_ref()
+                    .map_or_else(|| state.index(), |node| node.modify_index)
+                    .max(1);
+                Self {
+                    index,
+                    content: Content::Node(node),
+                }
             }
         }
     }
 
-    /// The state as events. They are created on demand, so that a thousand simultaneous subscribers of a large service share the
-    /// store's data.
+    /// The state as events. They are created on demand, so that a thousand simultaneous subscribers
+    /// of a large service share the store's data.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot { state: self.clone(), after: Cursor::Start }
+        Snapshot {
+            state: self.clone(),
+            after: Cursor::Start,
+        }
     }
 
-    /// The events that lead from an earlier state of the same subject to this one; empty if nothing visible changed. Costs as
-    /// much as has changed.
+    /// The events that lead from an earlier state of the same subject to this one; empty if nothing
+    /// visible changed. Costs as much as has changed.
     pub fn since(&self, before: &Self) -> Vec<ViewEvent> {
         let changes = match (&before.content, &self.content) {
             (Content::Service(old), Content::Service(new)) => {
@@ -107,17 +125,26 @@ impl SubjectState {
                 let mut remove = Vec::new();
                 for item in old.diff(new) {
                     match item {
-                        DiffItem::Add(_, value) | DiffItem::Update { new: (_, value), .. } => {
+                        DiffItem::Add(_, value)
+                        | DiffItem::Update {
+                            new: (_, value), ..
+                        } => {
                             upsert.push(value.to_message());
                         }
                         DiffItem::Remove((_, id), gone) => {
                             // The node's name as the view received it.
-                            remove
-                                .push(InstanceKey { node: gone.node.name.clone(), service_id: id.as_ref().to_owned() });
+                            remove.push(InstanceKey {
+                                node: gone.node.name.clone(),
+                                service_id: id.as_ref().to_owned(),
+                            });
                         }
                     }
                 }
-                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { health_chunks(upsert, remove) }
+                if upsert.is_empty() && remove.is_empty() {
+                    Vec::new()
+                } else {
+                    health_chunks(upsert, remove)
+                }
             }
             (Content::Names(old), Content::Names(new)) => {
                 let mut upsert = Vec::new();
@@ -127,20 +154,34 @@ impl SubjectState {
                         DiffItem::Add(_, name) => upsert.push(name.to_string()),
                         DiffItem::Remove(_, name) => remove.push(name.to_string()),
                         // The name was removed and added again with another spelling.
-                        DiffItem::Update { old: (_, old), new: (_, new) } => {
+                        DiffItem::Update {
+                            old: (_, old),
+                            new: (_, new),
+                        } => {
                             remove.push(old.to_string());
                             upsert.push(new.to_string());
                         }
                     }
                 }
-                if upsert.is_empty() && remove.is_empty() { Vec::new() } else { name_chunks(upsert, remove) }
+                if upsert.is_empty() && remove.is_empty() {
+                    Vec::new()
+                } else {
+                    name_chunks(upsert, remove)
+                }
             }
             (Content::Node(old), Content::Node(new)) if old == new => Vec::new(),
-            (_, Content::Node(new)) => vec![Change::Node(NodeChange { node: new.as_deref().cloned() })],
+            (_, Content::Node(new)) => vec![Change::Node(NodeChange {
+                node: new.as_deref().cloned(),
+            })],
             // States of one subject are of the same kind.
             (_, Content::Service(_) | Content::Names(_)) => Vec::new(),
         };
-        let event = |change| ViewEvent { index: self.index, reset: false, complete: true, change: Some(change) };
+        let event = |change| ViewEvent {
+            index: self.index,
+            reset: false,
+            complete: true,
+            change: Some(change),
+        };
         changes.into_iter().map(event).collect()
     }
 }
@@ -179,7 +220,9 @@ impl Iterator for Snapshot {
                 let mut upsert = Vec::new();
                 let mut bytes = 0;
                 let mut last = None;
-                for (key, instance) in instances.range::<_, (Arc<str>, Arc<str>)>((from, Bound::Unbounded)) {
+                for (key, instance) in
+                    instances.range::<_, (Arc<str>, Arc<str>)>((from, Bound::Unbounded))
+                {
                     let instance = instance.to_message();
                     bytes += instance.encoded_len() + 8;
                     if let Some(last) = last.take_if(|_| bytes > MAX_CHUNK_BYTES) {
@@ -189,7 +232,10 @@ impl Iterator for Snapshot {
                     last = Some(key.clone());
                     upsert.push(instance);
                 }
-                Change::ServiceHealth(ServiceHealthChange { upsert, remove: Vec::new() })
+                Change::ServiceHealth(ServiceHealthChange {
+                    upsert,
+                    remove: Vec::new(),
+                })
             }
             Content::Names(names) => {
                 let from = match &self.after {
@@ -208,21 +254,38 @@ impl Iterator for Snapshot {
                     last = Some(Arc::clone(key));
                     upsert.push(name.to_string());
                 }
-                Change::Names(NamesChange { upsert, remove: Vec::new() })
+                Change::Names(NamesChange {
+                    upsert,
+                    remove: Vec::new(),
+                })
             }
-            Content::Node(node) => Change::Node(NodeChange { node: node.as_deref().cloned() }),
+            Content::Node(node) => Change::Node(NodeChange {
+                node: node.as_deref().cloned(),
+            }),
         };
 
         self.after = place;
         let complete = matches!(self.after, Cursor::End);
-        Some(ViewEvent { index: self.state.index, reset, complete, change: Some(change) })
+        Some(ViewEvent {
+            index: self.state.index,
+            reset,
+            complete,
+            change: Some(change),
+        })
     }
 }
 
-/// Removals come first: an instance whose node's name is spelled differently now is removed, then added.
-fn health_chunks(upsert: impl IntoIterator<Item = ServiceHealth>, remove: Vec<InstanceKey>) -> Vec<Change> {
+/// Removals come first: an instance whose node's name is spelled differently now is removed, then
+/// added.
+fn health_chunks(
+    upsert: impl IntoIterator<Item = ServiceHealth>,
+    remove: Vec<InstanceKey>,
+) -> Vec<Change> {
     let mut chunks = Vec::new();
-    let mut chunk = ServiceHealthChange { upsert: Vec::new(), remove };
+    let mut chunk = ServiceHealthChange {
+        upsert: Vec::new(),
+        remove,
+    };
     let mut bytes = chunk.encoded_len();
     for instance in upsert {
         let more = instance.encoded_len() + 8;
@@ -239,7 +302,10 @@ fn health_chunks(upsert: impl IntoIterator<Item = ServiceHealth>, remove: Vec<In
 
 fn name_chunks(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) -> Vec<Change> {
     let mut chunks = Vec::new();
-    let mut chunk = NamesChange { upsert: Vec::new(), remove };
+    let mut chunk = NamesChange {
+        upsert: Vec::new(),
+        remove,
+    };
     let mut bytes = chunk.encoded_len();
     for name in upsert {
         let more = name.len() + 8;
@@ -256,21 +322,30 @@ fn name_chunks(upsert: impl IntoIterator<Item = String>, remove: Vec<String>) ->
 
 pub fn heartbeat(index: u64, last_contact: std::time::Duration) -> ViewEvent {
     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
-    ViewEvent { index, reset: false, complete: false, change: Some(Change::Heartbeat(Heartbeat { last_contact_ms })) }
+    ViewEvent {
+        index,
+        reset: false,
+        complete: false,
+        change: Some(Change::Heartbeat(Heartbeat { last_contact_ms })),
+    }
 }
 
 #[tonic::async_trait]
 impl<L: Log> causeway_proto::view::views_server::Views for Service<L> {
     type SubscribeStream = BoxStream<'static, Result<ViewEvent, Status>>;
 
-    async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
+    async fn subscribe(
+        &self,
+        request: Request<SubscribeRequest>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
         let subject = Subject::parse(request.get_ref())?;
         // An agent must see its own writes, which may have gone through another server.
         let min_index = Meta::read(request.metadata().as_ref()).min_index;
         catch_up::wait_for_index(&self.store, subject.topic(), min_index).await;
         let follower = self.publishers.follow(subject, self.limits.max_topics)?;
         let log = Arc::clone(&self.log);
-        let stream: Self::SubscribeStream = Box::pin(follower.events(move || log.contact().last_contact));
+        let stream: Self::SubscribeStream =
+            Box::pin(follower.events(move || log.contact().last_contact));
         Ok(self.answer(0).response(stream))
     }
 }

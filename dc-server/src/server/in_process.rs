@@ -37,10 +37,19 @@ impl InProcessCalls {
     pub(super) fn new(node: Arc<Node>, handlers: Arc<Handlers<Node>>, router: Arc<Router>) -> Self {
         let [kv_get, service_health, kv_apply, register] =
             [KV_GET, SERVICE_HEALTH, KV_APPLY, REGISTER].map(method::find);
-        Self { node, handlers, router, kv_get, service_health, kv_apply, register }
+        Self {
+            node,
+            handlers,
+            router,
+            kv_get,
+            service_health,
+            kv_apply,
+            register,
+        }
     }
 
-    /// Writes for an authorised caller. If the outcome is unknown, `again` retries through a channel with the same idempotency key.
+    /// Writes for an authorised caller. If the outcome is unknown, `again` retries through a
+    /// channel with the same idempotency key.
     async fn write<Q, T, W, A>(
         &self,
         method: Option<&'static Method>,
@@ -60,26 +69,48 @@ impl InProcessCalls {
         Some(match written {
             WriteOutcome::Done(written) => written,
             WriteOutcome::Lost(call, doubt) => {
-                let meta = Meta { idempotency_key: Some(call), ..meta.clone() };
+                let meta = Meta {
+                    idempotency_key: Some(call),
+                    ..meta.clone()
+                };
                 let channel = self.router.clone().retry_channel(Some(doubt));
-                again(channel, meta.request(request.clone())).await.map(tonic::Response::into_inner)
+                again(channel, meta.request(request.clone()))
+                    .await
+                    .map(tonic::Response::into_inner)
             }
         })
     }
 }
 
 impl InProcess for InProcessCalls {
-    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<kv::Entry>>, ResponseMeta)> {
+    fn kv_get<'a>(
+        &'a self,
+        meta: &'a Meta,
+        key: &'a str,
+    ) -> Attempt<'a, (Option<Arc<kv::Entry>>, ResponseMeta)> {
         Box::pin(async move {
             // Refusals are left to the channel.
-            if !self.router.may_read_key(meta, key) || !self.router.admits(self.kv_get?, meta).await {
+            if !self.router.may_read_key(meta, key) || !self.router.admits(self.kv_get?, meta).await
+            {
                 return None;
             }
             // Read before the store, so that the response never claims to be fresher than it is.
-            let Contact { known_leader, last_contact, .. } = rpc::Log::contact(&*self.node);
+            let Contact {
+                known_leader,
+                last_contact,
+                ..
+            } = rpc::Log::contact(&*self.node);
             let (entry, index) = self.node.store.state().kv_get(key);
             tracing::debug!(method = KV_GET, index, "read served in process");
-            Some((entry, ResponseMeta { index, known_leader, last_contact, filtered: false }))
+            Some((
+                entry,
+                ResponseMeta {
+                    index,
+                    known_leader,
+                    last_contact,
+                    filtered: false,
+                },
+            ))
         })
     }
 
@@ -99,11 +130,23 @@ impl InProcess for InProcessCalls {
                 return None;
             }
             // Read before the store, as above.
-            let Contact { known_leader, last_contact, .. } = rpc::Log::contact(&*self.node);
+            let Contact {
+                known_leader,
+                last_contact,
+                ..
+            } = rpc::Log::contact(&*self.node);
             let (mut reply, index) = rpc::health::instances(&self.node.store.state(), request);
             let filtered = self.router.filter_instances(meta, &mut reply.instances)?;
             tracing::debug!(method = SERVICE_HEALTH, index, "read served in process");
-            Some((reply, ResponseMeta { index, known_leader, last_contact, filtered }))
+            Some((
+                reply,
+                ResponseMeta {
+                    index,
+                    known_leader,
+                    last_contact,
+                    filtered,
+                },
+            ))
         })
     }
 
@@ -117,7 +160,8 @@ impl InProcess for InProcessCalls {
                 return None;
             }
             let write = |name| self.handlers.kv_apply(Some(name), request.clone());
-            let again = |channel, request| async move { KvClient::new(channel).apply(request).await };
+            let again =
+                |channel, request| async move { KvClient::new(channel).apply(request).await };
             self.write(self.kv_apply, meta, request, write, again).await
         })
     }
@@ -132,7 +176,9 @@ impl InProcess for InProcessCalls {
                 return None;
             }
             let write = |name| self.handlers.register(Some(name), request.clone());
-            let again = |channel, request| async move { CatalogClient::new(channel).register(request).await };
+            let again = |channel, request| async move {
+                CatalogClient::new(channel).register(request).await
+            };
             self.write(self.register, meta, request, write, again).await
         })
     }

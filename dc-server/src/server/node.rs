@@ -27,7 +27,8 @@ use crate::replicate::config::replicator as config;
 use crate::rpc::{self, Contact};
 use crate::store::Store;
 
-/// Reported age if the staleness is unknown: Consul's longest duration, which its clients can represent.
+/// Reported age if the staleness is unknown: Consul's longest duration, which its clients can
+/// represent.
 const UNKNOWN_AGE: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// Implements [`rpc::Log`] for a server.
@@ -40,7 +41,8 @@ pub(super) struct Node {
     pub(super) pilot: Arc<Pilot>,
     /// Coordinates of nodes, for the leader to write.
     pub(super) coordinates: Arc<PendingCoordinates>,
-    /// The other datacenters as a gateway last listed them. They still exist while no gateway responds.
+    /// The other datacenters as a gateway last listed them. They still exist while no gateway
+    /// responds.
     pub(super) last_listed: Mutex<Option<Vec<String>>>,
 }
 
@@ -49,8 +51,11 @@ impl Node {
     async fn directory(&self) -> Option<Vec<GatewayStatus>> {
         for channel in self.gateways.channels() {
             let mut client = DirectoryClient::new(channel);
-            let response =
-                tokio::time::timeout(Duration::from_secs(2), client.sites(DirectoryRequest::default())).await;
+            let response = tokio::time::timeout(
+                Duration::from_secs(2),
+                client.sites(DirectoryRequest::default()),
+            )
+            .await;
             let Ok(Ok(reply)) = response else { continue };
             return Some(reply.into_inner().gateways);
         }
@@ -85,19 +90,23 @@ impl rpc::Log for Node {
     }
 
     async fn current(&self) -> Result<(), Status> {
-        self.consensus.make_current(false).await.map_err(|_| Reason::NoLeader.status(NO_LEADER))
+        self.consensus
+            .make_current(false)
+            .await
+            .map_err(|_| Reason::NoLeader.status(NO_LEADER))
     }
 
     async fn renew_session(&self, id: &str) -> Result<(), Status> {
-        // A renewal is not in the log, which would prove leadership. A deposed leader must not confirm a session that its
-        // successor ends. A new leader starts all TTLs again, after this lease has expired.
+        // A renewal is not in the log, which would prove leadership. A deposed leader must not
+        // confirm a session that its successor ends. A new leader starts all TTLs again, after this
+        // lease has expired.
         self.current().await?;
         match self.timers.renew(id) {
             // A session without a TTL needs no timer.
             Renewal::Lives | Renewal::Untimed => Ok(()),
-            Renewal::Ending => {
-                Err(Reason::Refused.status(format!("the time of session '{id}' is over and it is being ended")))
-            }
+            Renewal::Ending => Err(Reason::Refused.status(format!(
+                "the time of session '{id}' is over and it is being ended"
+            ))),
         }
     }
 
@@ -107,7 +116,12 @@ impl rpc::Log for Node {
         if listed.is_some() {
             *last = listed;
         }
-        Some(std::iter::once(&self.datacenter).chain(last.as_ref()?).cloned().collect())
+        Some(
+            std::iter::once(&self.datacenter)
+                .chain(last.as_ref()?)
+                .cloned()
+                .collect(),
+        )
     }
 
     async fn others(&self) -> Option<Vec<String>> {
@@ -117,7 +131,11 @@ impl rpc::Log for Node {
     async fn datacenter_coordinates(&self) -> Vec<Datacenter> {
         let known = self.directory().await.unwrap_or_default();
         let members = self.gateways.members.borrow().clone();
-        let own = members.iter().filter(|m| m.is_server() && m.is_alive()).map(|m| m.name.clone()).collect();
+        let own = members
+            .iter()
+            .filter(|m| m.is_server() && m.is_alive())
+            .map(|m| m.name.clone())
+            .collect();
         datacenter_coordinates(&self.datacenter, own, &known)
     }
 
@@ -131,7 +149,15 @@ impl rpc::Log for Node {
         request: ExecuteRemoteRequest,
         within: Duration,
     ) -> Result<ExecuteReply, Status> {
-        let reply = self.gateways.call(meta, within, request, client!(QueriesClient::execute_remote)).await;
+        let reply = self
+            .gateways
+            .call(
+                meta,
+                within,
+                request,
+                client!(QueriesClient::execute_remote),
+            )
+            .await;
         reply.map(tonic::Response::into_inner)
     }
 
@@ -151,7 +177,12 @@ impl rpc::Log for Node {
         self.pilot.transfer(id).await
     }
 
-    async fn apply_config(&self, meta: &Meta, request: ApplyRequest, within: Duration) -> Result<ApplyReply, Status> {
+    async fn apply_config(
+        &self,
+        meta: &Meta,
+        request: ApplyRequest,
+        within: Duration,
+    ) -> Result<ApplyReply, Status> {
         config::forward(&self.gateways, meta, request, within).await
     }
 }

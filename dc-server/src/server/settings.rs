@@ -39,11 +39,13 @@ pub struct ServerConfig {
     pub bootstrap: bool,
     /// Number of servers with the same value with which to bootstrap a cluster; 0: never.
     pub bootstrap_expect: usize,
-    /// Factor for Raft's times, 1 to 10. At 1: heartbeats every 100 ms, an election 600 to 800 ms after the last one.
+    /// Factor for Raft's times, 1 to 10. At 1: heartbeats every 100 ms, an election 600 to 800 ms
+    /// after the last one.
     pub raft_multiplier: u32,
     /// Log entries between snapshots.
     pub snapshot_threshold: u64,
-    /// Time between snapshots, unless the log has grown by more than the size of the last one (at least 64 MiB).
+    /// Time between snapshots, unless the log has grown by more than the size of the last one (at
+    /// least 64 MiB).
     pub snapshot_interval: Duration,
     /// Log entries kept after a snapshot.
     pub trailing_logs: u64,
@@ -75,13 +77,20 @@ pub struct ServerConfig {
     pub coordinate_period: Duration,
     /// Access control; `None`: it is off.
     pub acl: Option<acl::Settings>,
-    /// Validity of the certificates for agents; `None`: none are issued. See [`super::Server::signing`].
+    /// Validity of the certificates for agents; `None`: none are issued. See
+    /// [`super::Server::signing`].
     pub sign_agents: Option<Duration>,
 }
 
 impl ServerConfig {
     /// Default settings with the required values.
-    pub fn new(node_name: &str, node_uuid: &str, datacenter: &str, data_dir: PathBuf, rpc_addr: SocketAddr) -> Self {
+    pub fn new(
+        node_name: &str,
+        node_uuid: &str,
+        datacenter: &str,
+        data_dir: PathBuf,
+        rpc_addr: SocketAddr,
+    ) -> Self {
         Self {
             node_name: node_name.to_owned(),
             node_uuid: node_uuid.to_owned(),
@@ -122,7 +131,8 @@ pub struct Dependencies {
     pub dialer: Dialer,
     /// The gateway in this process.
     pub local_gateway: Option<Channel>,
-    /// Service `Events` of the agent in this process; `None`: other datacenters cannot fire events here.
+    /// Service `Events` of the agent in this process; `None`: other datacenters cannot fire events
+    /// here.
     pub events: Option<Channel>,
     /// Service `Keyrings` of that agent.
     pub keyring: Option<Channel>,

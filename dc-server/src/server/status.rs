@@ -8,8 +8,9 @@ use causeway_proto::meta::Meta;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_proto::status::status_server::Status as Service;
 use causeway_proto::status::{
-    ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest, RaftConfigurationReply,
-    RaftConfigurationRequest, RaftServer, Reader, ReplicationReply, ReplicationRequest, StatsReply, StatsRequest,
+    ExportsReply, ExportsRequest, LeaderReply, LeaderRequest, PeersReply, PeersRequest,
+    RaftConfigurationReply, RaftConfigurationRequest, RaftServer, Reader, ReplicationReply,
+    ReplicationRequest, StatsReply, StatsRequest,
 };
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -42,24 +43,47 @@ impl StatusService {
         exports: Exports,
         copies: ReplicatedPrefixes,
     ) -> Self {
-        Self { consensus, store, datacenter, exports, copies }
+        Self {
+            consensus,
+            store,
+            datacenter,
+            exports,
+            copies,
+        }
     }
 
-    /// Datacenters that read a service from any server. `by`: the caller, which the other servers authorise as well.
+    /// Datacenters that read a service from any server. `by`: the caller, which the other servers
+    /// authorise as well.
     async fn readers(&self, service: &str, by: &Meta) -> Vec<Reader> {
         let membership = self.consensus.membership();
-        let others = membership.nodes().filter(|(id, _)| **id != self.consensus.id());
-        let requests = others.filter_map(|(id, peer)| self.consensus.network().channel(*id, Some(peer))).map(
-            |channel| async move {
-                let request = ExportsRequest { readers_of: service.to_owned(), alone: true };
-                let reply =
-                    tokio::time::timeout(READERS_TIMEOUT, StatusClient::new(channel).exports(by.request(request)))
-                        .await;
-                reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().readers).unwrap_or_default()
-            },
-        );
+        let others = membership
+            .nodes()
+            .filter(|(id, _)| **id != self.consensus.id());
+        let requests = others
+            .filter_map(|(id, peer)| self.consensus.network().channel(*id, Some(peer)))
+            .map(|channel| async move {
+                let request = ExportsRequest {
+                    readers_of: service.to_owned(),
+                    alone: true,
+                };
+                let reply = tokio::time::timeout(
+                    READERS_TIMEOUT,
+                    StatusClient::new(channel).exports(by.request(request)),
+                )
+                .await;
+                reply
+                    .ok()
+                    .and_then(Result::ok)
+                    .map(|reply| reply.into_inner().readers)
+                    .unwrap_or_default()
+            });
         let theirs = futures::future::join_all(requests).await;
-        merged(self.exports.readers(service).into_iter().chain(theirs.into_iter().flatten()))
+        merged(
+            self.exports
+                .readers(service)
+                .into_iter()
+                .chain(theirs.into_iter().flatten()),
+        )
     }
 }
 
@@ -90,7 +114,10 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
     // In Consul's format.
     let each = configuration.servers.iter().map(|server| {
         let suffrage = if server.voter { "Voter" } else { "Nonvoter" };
-        format!("{{Suffrage:{suffrage} ID:{} Address:{}}}", server.id, server.address)
+        format!(
+            "{{Suffrage:{suffrage} ID:{} Address:{}}}",
+            server.id, server.address
+        )
     });
     let configuration_text = format!("[{}]", each.collect::<Vec<_>>().join(" "));
     let leadership = consensus.live_leadership();
@@ -98,13 +125,18 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
         Leadership::Here(_) => "0".to_owned(),
         _ => match consensus.last_contact(leadership) {
             Duration::MAX => "never".to_owned(),
-            contact => format!("{:?}", Duration::from_millis(u64::try_from(contact.as_millis()).unwrap_or(u64::MAX))),
+            contact => format!(
+                "{:?}",
+                Duration::from_millis(u64::try_from(contact.as_millis()).unwrap_or(u64::MAX))
+            ),
         },
     };
 
     let metrics = consensus.metrics();
     let metrics = metrics.borrow_watched();
-    let index = |id: &Option<crate::consensus::types::LogId>| id.as_ref().map_or(0, |id| id.index).to_string();
+    let index = |id: &Option<crate::consensus::types::LogId>| {
+        id.as_ref().map_or(0, |id| id.index).to_string()
+    };
     let state = match metrics.state {
         // Consul's leader steps down when it loses its quorum, and then stands for election.
         ServerState::Leader if leadership == Leadership::Unknown => "Candidate",
@@ -118,15 +150,36 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
     [
         ("state", state.to_owned()),
         ("term", metrics.current_term.to_string()),
-        ("last_log_index", metrics.last_log_index.unwrap_or(0).to_string()),
+        (
+            "last_log_index",
+            metrics.last_log_index.unwrap_or(0).to_string(),
+        ),
         ("commit_index", index(&metrics.local_committed)),
         ("applied_index", index(&metrics.last_applied)),
         ("last_contact", last_contact),
         ("last_snapshot_index", index(&metrics.snapshot)),
-        ("last_snapshot_term", metrics.snapshot.as_ref().map_or(0, |id| id.leader_id.term).to_string()),
+        (
+            "last_snapshot_term",
+            metrics
+                .snapshot
+                .as_ref()
+                .map_or(0, |id| id.leader_id.term)
+                .to_string(),
+        ),
         ("latest_configuration", configuration_text),
-        ("latest_configuration_index", configuration.index.to_string()),
-        ("num_peers", metrics.membership_config.voter_ids().count().saturating_sub(1).to_string()),
+        (
+            "latest_configuration_index",
+            configuration.index.to_string(),
+        ),
+        (
+            "num_peers",
+            metrics
+                .membership_config
+                .voter_ids()
+                .count()
+                .saturating_sub(1)
+                .to_string(),
+        ),
     ]
     .into_iter()
     .map(|(name, value)| (name.to_owned(), value))
@@ -136,37 +189,60 @@ pub(crate) fn stats(consensus: &Consensus) -> BTreeMap<String, String> {
 #[tonic::async_trait]
 impl Service for StatusService {
     async fn leader(&self, _: Request<LeaderRequest>) -> Result<Response<LeaderReply>, Status> {
-        let address = self.consensus.leader_address().map(|a| a.to_string()).unwrap_or_default();
+        let address = self
+            .consensus
+            .leader_address()
+            .map(|a| a.to_string())
+            .unwrap_or_default();
         Ok(Response::new(LeaderReply { address }))
     }
 
-    async fn exports(&self, request: Request<ExportsRequest>) -> Result<Response<ExportsReply>, Status> {
+    async fn exports(
+        &self,
+        request: Request<ExportsRequest>,
+    ) -> Result<Response<ExportsReply>, Status> {
         let Meta { from, token, .. } = Meta::read(request.metadata().as_ref());
-        let by = Meta { from: from.clone(), token, ..Meta::default() };
+        let by = Meta {
+            from: from.clone(),
+            token,
+            ..Meta::default()
+        };
         let ExportsRequest { readers_of, alone } = request.into_inner();
         let policy = self.exports.watch().borrow().clone();
         let mut reply = policy.to_reply(&self.datacenter, from.as_deref());
         if !readers_of.is_empty() {
-            reply.readers =
-                if alone { self.exports.readers(&readers_of) } else { self.readers(&readers_of, &by).await };
+            reply.readers = if alone {
+                self.exports.readers(&readers_of)
+            } else {
+                self.readers(&readers_of, &by).await
+            };
             // With configured exports, another datacenter only learns about itself.
             if let Some(from) = from.filter(|_| !reply.open) {
-                let is_listed =
-                    |datacenter: &str| from.split(',').any(|listed| listed.trim().eq_ignore_ascii_case(datacenter));
+                let is_listed = |datacenter: &str| {
+                    from.split(',')
+                        .any(|listed| listed.trim().eq_ignore_ascii_case(datacenter))
+                };
                 reply.readers.retain(|reader| is_listed(&reader.datacenter));
             }
         }
         Ok(Response::new(reply))
     }
 
-    async fn replication(&self, _: Request<ReplicationRequest>) -> Result<Response<ReplicationReply>, Status> {
+    async fn replication(
+        &self,
+        _: Request<ReplicationRequest>,
+    ) -> Result<Response<ReplicationReply>, Status> {
         Ok(Response::new(self.copies.status(&self.datacenter)))
     }
 
     async fn peers(&self, _: Request<PeersRequest>) -> Result<Response<PeersReply>, Status> {
         let servers = servers(&self.consensus).servers;
         Ok(Response::new(PeersReply {
-            addresses: servers.into_iter().filter(|s| s.voter).map(|s| s.address).collect(),
+            addresses: servers
+                .into_iter()
+                .filter(|s| s.voter)
+                .map(|s| s.address)
+                .collect(),
         }))
     }
 
@@ -182,7 +258,10 @@ impl Service for StatusService {
         let state = self.store.state();
         let store = [
             ("index".to_owned(), state.index().to_string()),
-            ("watched_topics".to_owned(), self.store.watched().to_string()),
+            (
+                "watched_topics".to_owned(),
+                self.store.watched().to_string(),
+            ),
         ];
         let last_contact = self.consensus.last_contact(self.consensus.leadership());
         Ok(Response::new(StatsReply {

@@ -1,5 +1,8 @@
 //! Tests servers in one process, connected by real sockets.
-#![allow(clippy::disallowed_methods, reason = "tests start tasks and read clocks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests start tasks and read clocks"
+)]
 
 mod acl;
 mod limits;
@@ -11,7 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::catalog::{ListNodesRequest, Locality, Node, RegisterRequest, Service, ServicePort};
+use causeway_proto::catalog::{
+    ListNodesRequest, Locality, Node, RegisterRequest, Service, ServicePort,
+};
 use causeway_proto::channel::{Channel, Request, TransportError};
 use causeway_proto::health::ServiceHealthRequest;
 use causeway_proto::kv::kv_client::KvClient;
@@ -55,7 +60,15 @@ struct Datacenter {
 
 /// For clients of a server, with the timeouts that a busy machine needs.
 fn client() -> Dialer {
-    Dialer::with_timeouts(None, "dc1", "consul", Timeouts { connect: TEST_TIMEOUT, ping: TEST_TIMEOUT })
+    Dialer::with_timeouts(
+        None,
+        "dc1",
+        "consul",
+        Timeouts {
+            connect: TEST_TIMEOUT,
+            ping: TEST_TIMEOUT,
+        },
+    )
 }
 
 fn uuid(i: usize) -> String {
@@ -65,7 +78,9 @@ fn uuid(i: usize) -> String {
 impl Datacenter {
     fn new(count: usize, tune: fn(&mut ServerConfig)) -> Self {
         Self {
-            dirs: (0..count).map(|_| Arc::new(TempDir::new().unwrap())).collect(),
+            dirs: (0..count)
+                .map(|_| Arc::new(TempDir::new().unwrap()))
+                .collect(),
             running: BTreeMap::new(),
             members: watch::Sender::new(Members::default()),
             list: Mutex::default(),
@@ -74,7 +89,9 @@ impl Datacenter {
     }
 
     async fn start(&mut self, i: usize, expect: usize) {
-        let member = self.start_at("127.0.0.1:0".parse().unwrap(), i, expect).await;
+        let member = self
+            .start_at("127.0.0.1:0".parse().unwrap(), i, expect)
+            .await;
         self.list.lock().insert(i, member);
         self.publish();
     }
@@ -83,7 +100,13 @@ impl Datacenter {
     async fn start_at(&mut self, addr: SocketAddr, i: usize, expect: usize) -> Member {
         let listener = TcpListener::bind(addr).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let mut config = ServerConfig::new(&format!("s{i}"), &uuid(i), "dc1", self.dirs[i].path().to_owned(), addr);
+        let mut config = ServerConfig::new(
+            &format!("s{i}"),
+            &uuid(i),
+            "dc1",
+            self.dirs[i].path().to_owned(),
+            addr,
+        );
         config.bootstrap_expect = expect;
         config.log.segment_bytes = 256 << 10;
 
@@ -104,10 +127,24 @@ impl Datacenter {
         let (stop, stopped) = oneshot::channel();
         let channel = server.channel();
         let raft_id = server.raft_id();
-        let listener = tokio::spawn(serve(listener, None, channel, serve::Limits::default(), async {
-            let _ = stopped.await;
-        }));
-        self.running.insert(i, Running { server, addr, stop, listener });
+        let listener = tokio::spawn(serve(
+            listener,
+            None,
+            channel,
+            serve::Limits::default(),
+            async {
+                let _ = stopped.await;
+            },
+        ));
+        self.running.insert(
+            i,
+            Running {
+                server,
+                addr,
+                stop,
+                listener,
+            },
+        );
 
         let tags = [
             (tag::ROLE, "consul".to_owned()),
@@ -118,7 +155,12 @@ impl Datacenter {
             (tag::FEATURE_LEVEL, feature::KNOWN.to_string()),
         ];
         let tags = tags.into_iter().map(|(k, v)| (k.to_owned(), v)).collect();
-        Member { name: format!("s{i}"), addr, tags, status: MemberStatus::Alive }
+        Member {
+            name: format!("s{i}"),
+            addr,
+            tags,
+            status: MemberStatus::Alive,
+        }
     }
 
     /// A killed server keeps its directory locked until its calls have ended.
@@ -129,7 +171,8 @@ impl Datacenter {
     }
 
     fn publish(&self) {
-        self.members.send_replace(Arc::new(self.list.lock().values().cloned().collect()));
+        self.members
+            .send_replace(Arc::new(self.list.lock().values().cloned().collect()));
     }
 
     fn mark(&self, i: usize, status: MemberStatus) {
@@ -151,7 +194,10 @@ impl Datacenter {
     }
 
     fn leader(&self) -> Option<usize> {
-        self.running.iter().find(|(_, r)| r.server.status().is_leader).map(|(i, _)| *i)
+        self.running
+            .iter()
+            .find(|(_, r)| r.server.status().is_leader)
+            .map(|(i, _)| *i)
     }
 
     async fn wait_leader(&self) -> usize {
@@ -169,15 +215,36 @@ impl Datacenter {
     }
 
     async fn put(&self, i: usize, key: &str, value: &str) -> Result<(), tonic::Status> {
-        let request =
-            ApplyRequest { verb: Verb::Set.into(), key: key.into(), value: value.into(), ..ApplyRequest::default() };
-        self.client(i).apply(request).await.map(|r| assert!(r.into_inner().done))
+        let request = ApplyRequest {
+            verb: Verb::Set.into(),
+            key: key.into(),
+            value: value.into(),
+            ..ApplyRequest::default()
+        };
+        self.client(i)
+            .apply(request)
+            .await
+            .map(|r| assert!(r.into_inner().done))
     }
 
-    async fn get(&self, i: usize, key: &str, consistency: Consistency) -> Result<Option<String>, tonic::Status> {
-        let meta = Meta { consistency, ..Meta::default() };
-        let reply = self.client(i).get(meta.request(GetRequest { key: key.into() })).await?;
-        Ok(reply.into_inner().entry.map(|e| String::from_utf8(e.value.to_vec()).unwrap()))
+    async fn get(
+        &self,
+        i: usize,
+        key: &str,
+        consistency: Consistency,
+    ) -> Result<Option<String>, tonic::Status> {
+        let meta = Meta {
+            consistency,
+            ..Meta::default()
+        };
+        let reply = self
+            .client(i)
+            .get(meta.request(GetRequest { key: key.into() }))
+            .await?;
+        Ok(reply
+            .into_inner()
+            .entry
+            .map(|e| String::from_utf8(e.value.to_vec()).unwrap()))
     }
 }
 
@@ -203,14 +270,26 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
     datacenter.put(follower, "a", "1").await.unwrap();
     for i in 0..3 {
         for consistency in [Consistency::Default, Consistency::Consistent] {
-            assert_eq!(datacenter.get(i, "a", consistency).await.unwrap().as_deref(), Some("1"), "{i} {consistency:?}");
+            assert_eq!(
+                datacenter
+                    .get(i, "a", consistency)
+                    .await
+                    .unwrap()
+                    .as_deref(),
+                Some("1"),
+                "{i} {consistency:?}"
+            );
         }
     }
     // The servers are registered in the catalog.
     until("serfHealth of all", || {
         let state = datacenter.running[&leader].server.store().state();
         (0..3)
-            .all(|i| state.node(&format!("s{i}")).is_some_and(|n| n.checks().any(|c| c.status == "passing")))
+            .all(|i| {
+                state
+                    .node(&format!("s{i}"))
+                    .is_some_and(|n| n.checks().any(|c| c.status == "passing"))
+            })
             .then_some(())
     })
     .await;
@@ -224,13 +303,29 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
             Err(status) => assert!(died.elapsed() < TEST_TIMEOUT, "{status:?}"),
         }
     }
-    println!("first acknowledged write {:?} after the leader died", died.elapsed());
-    assert_eq!(datacenter.get(follower, "a", Consistency::Default).await.unwrap().as_deref(), Some("1"));
+    println!(
+        "first acknowledged write {:?} after the leader died",
+        died.elapsed()
+    );
+    assert_eq!(
+        datacenter
+            .get(follower, "a", Consistency::Default)
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("1")
+    );
 
     // The dead server returns with another address; then all stop and restart.
     datacenter.start(leader, 3).await;
     until("the restarted server to catch up", || {
-        datacenter.running[&leader].server.store().state().kv_get("b").0.map(|_| ())
+        datacenter.running[&leader]
+            .server
+            .store()
+            .state()
+            .kv_get("b")
+            .0
+            .map(|_| ())
     })
     .await;
     for i in 0..3 {
@@ -240,14 +335,26 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
         datacenter.start(i, 3).await;
     }
     for i in 0..3 {
-        assert_eq!(datacenter.get(i, "b", Consistency::Default).await.unwrap().as_deref(), Some("2"), "{i}");
+        assert_eq!(
+            datacenter
+                .get(i, "b", Consistency::Default)
+                .await
+                .unwrap()
+                .as_deref(),
+            Some("2"),
+            "{i}"
+        );
     }
 
     // An operator removes two servers at once, though Raft makes one change at a time.
     let leader = datacenter.wait_leader().await;
     let remove = |i: &usize| {
-        let mut operator = OperatorClient::new(client().channel(datacenter.running[&leader].addr, Role::Server));
-        let request = RemovePeerRequest { id: uuid(*i), ..RemovePeerRequest::default() };
+        let mut operator =
+            OperatorClient::new(client().channel(datacenter.running[&leader].addr, Role::Server));
+        let request = RemovePeerRequest {
+            id: uuid(*i),
+            ..RemovePeerRequest::default()
+        };
         async move { operator.remove_peer(request).await }
     };
     let followers = datacenter.running.keys().filter(|i| **i != leader);
@@ -256,8 +363,8 @@ async fn three_servers_survive_the_leader_and_a_restart_of_all() {
     }
 }
 
-/// A leader whose lease expires briefly continues to lead. Changes of members during that time reach the catalog soon afterwards,
-/// not only with the next full pass.
+/// A leader whose lease expires briefly continues to lead. Changes of members during that time
+/// reach the catalog soon afterwards, not only with the next full pass.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
     let mut datacenter = Datacenter::new(2, |c| c.limits.hold = Duration::from_millis(300));
@@ -268,9 +375,15 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
     let leader = datacenter.wait_leader().await;
     let in_catalog = |datacenter: &Datacenter, name: &str| {
         let state = datacenter.running[&leader].server.store().state();
-        state.node(name).is_some_and(|n| n.checks().any(|c| c.status == "passing")).then_some(())
+        state
+            .node(name)
+            .is_some_and(|n| n.checks().any(|c| c.status == "passing"))
+            .then_some(())
     };
-    until("both in the catalog", || in_catalog(&datacenter, "s0").and(in_catalog(&datacenter, "s1"))).await;
+    until("both in the catalog", || {
+        in_catalog(&datacenter, "s0").and(in_catalog(&datacenter, "s1"))
+    })
+    .await;
 
     let other = 1 - leader;
     let addr = datacenter.running[&other].addr;
@@ -283,16 +396,28 @@ async fn a_leader_writes_what_it_could_not_while_it_was_not_heard() {
 
     let addr_of_newcomer = "127.0.0.1:1".parse().unwrap();
     let status = MemberStatus::Alive;
-    let newcomer = Member { name: "newcomer".to_owned(), addr: addr_of_newcomer, tags: BTreeMap::default(), status };
+    let newcomer = Member {
+        name: "newcomer".to_owned(),
+        addr: addr_of_newcomer,
+        tags: BTreeMap::default(),
+        status,
+    };
     datacenter.list.lock().insert(2, newcomer);
     datacenter.publish();
 
     // This comes after the leader's own write, and is refused like that.
     let refused = datacenter.put(leader, "alone", "1").await.unwrap_err();
-    assert_eq!(Reason::from_status(&refused), Reason::NoLeader, "{refused:?}");
+    assert_eq!(
+        Reason::from_status(&refused),
+        Reason::NoLeader,
+        "{refused:?}"
+    );
     // With its old address: gossip has no change that would trigger the leader.
     datacenter.start_at(addr, other, 2).await;
-    until("the newcomer in the catalog", || in_catalog(&datacenter, "newcomer")).await;
+    until("the newcomer in the catalog", || {
+        in_catalog(&datacenter, "newcomer")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -311,17 +436,39 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
 
     datacenter.start(1, 0).await;
     until("the newcomer to have everything", || {
-        datacenter.running[&1].server.store().state().kv_get("k299").0.map(|_| ())
+        datacenter.running[&1]
+            .server
+            .store()
+            .state()
+            .kv_get("k299")
+            .0
+            .map(|_| ())
     })
     .await;
     until("the newcomer to vote", || {
-        (datacenter.running[&0].server.consensus().membership().voter_ids().count() == 2).then_some(())
+        (datacenter.running[&0]
+            .server
+            .consensus()
+            .membership()
+            .voter_ids()
+            .count()
+            == 2)
+            .then_some(())
     })
     .await;
 
-    let snapshots = std::fs::read_dir(datacenter.dirs[1].path().join("raft/snapshots")).unwrap().count();
+    let snapshots = std::fs::read_dir(datacenter.dirs[1].path().join("raft/snapshots"))
+        .unwrap()
+        .count();
     assert!(snapshots >= 1, "it came by the log alone");
-    assert_eq!(datacenter.get(1, "k7", Consistency::Consistent).await.unwrap().as_deref(), Some("v"));
+    assert_eq!(
+        datacenter
+            .get(1, "k7", Consistency::Consistent)
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("v")
+    );
     datacenter.put(1, "after", "x").await.unwrap();
     // It leaves, and the other server continues alone.
     datacenter.mark(1, MemberStatus::Left);
@@ -329,7 +476,14 @@ async fn a_fresh_server_gets_a_snapshot_and_then_votes() {
     datacenter.stop(1).await;
     datacenter.put(0, "alone", "y").await.unwrap();
     until("the leaver to be out", || {
-        (datacenter.running[&0].server.consensus().membership().nodes().count() == 1).then_some(())
+        (datacenter.running[&0]
+            .server
+            .consensus()
+            .membership()
+            .nodes()
+            .count()
+            == 1)
+            .then_some(())
     })
     .await;
 }
@@ -344,19 +498,39 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
     });
     // A server of release 0.1.0 as gossip describes it.
     let of_first_release = |datacenter: &Datacenter, i: usize| {
-        datacenter.list.lock().get_mut(&i).unwrap().tags.remove(tag::FEATURE_LEVEL);
+        datacenter
+            .list
+            .lock()
+            .get_mut(&i)
+            .unwrap()
+            .tags
+            .remove(tag::FEATURE_LEVEL);
         datacenter.publish();
     };
     let upgraded = |datacenter: &Datacenter, i: usize| {
         let level = feature::KNOWN.to_string();
-        datacenter.list.lock().get_mut(&i).unwrap().tags.insert(tag::FEATURE_LEVEL.to_owned(), level);
+        datacenter
+            .list
+            .lock()
+            .get_mut(&i)
+            .unwrap()
+            .tags
+            .insert(tag::FEATURE_LEVEL.to_owned(), level);
         datacenter.publish();
     };
     let is_in = |datacenter: &Datacenter, i: usize| {
         let membership = datacenter.running[&0].server.consensus().membership();
-        membership.nodes().any(|(_, peer)| peer.node == format!("s{i}"))
+        membership
+            .nodes()
+            .any(|(_, peer)| peer.node == format!("s{i}"))
     };
-    let level = |datacenter: &Datacenter, i: usize| datacenter.running[&i].server.store().state().feature_level();
+    let level = |datacenter: &Datacenter, i: usize| {
+        datacenter.running[&i]
+            .server
+            .store()
+            .state()
+            .feature_level()
+    };
     datacenter.start(0, 1).await;
     datacenter.wait_leader().await;
     datacenter.start(1, 0).await;
@@ -364,28 +538,66 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
 
     of_first_release(&datacenter, 1);
     until("the news to be heard", || {
-        let known = datacenter.running[&0].server.consensus().levels().load_full();
-        known.values().any(|level| *level == feature::FIRST).then_some(())
+        let known = datacenter.running[&0]
+            .server
+            .consensus()
+            .levels()
+            .load_full();
+        known
+            .values()
+            .any(|level| *level == feature::FIRST)
+            .then_some(())
     })
     .await;
-    let channel = |datacenter: &Datacenter| client().channel(datacenter.running[&0].addr, Role::Server);
+    let channel =
+        |datacenter: &Datacenter| client().channel(datacenter.running[&0].addr, Role::Server);
     let raise = |datacenter: &Datacenter| {
         let mut client = OperatorClient::new(channel(datacenter));
-        async move { client.raise_feature_level(RaiseFeatureLevelRequest::default()).await }
+        async move {
+            client
+                .raise_feature_level(RaiseFeatureLevelRequest::default())
+                .await
+        }
     };
     let refused = raise(&datacenter).await.unwrap_err();
-    let expected = format!("this needs feature level {} of all servers, and s1 knows 1: upgrade it", feature::KNOWN);
+    let expected = format!(
+        "this needs feature level {} of all servers, and s1 knows 1: upgrade it",
+        feature::KNOWN
+    );
     assert_eq!(refused.message(), expected);
     assert_eq!(level(&datacenter, 0), feature::FIRST);
     // No part of a registration is dropped: it waits for the upgrade.
     let register = |datacenter: &Datacenter| {
-        let here = Locality { region: "eu".into(), zone: "eu-1".into() };
-        let port = ServicePort { name: "http".into(), port: 80, default: true };
-        let node = Node { name: "ext".into(), address: "192.0.2.1".into(), ..Node::default() };
-        let service = Service { id: "web".into(), name: "web".into(), port: 80, ..Service::default() };
-        let service = Service { ports: vec![port], locality: Some(here.clone().into()), ..service };
+        let here = Locality {
+            region: "eu".into(),
+            zone: "eu-1".into(),
+        };
+        let port = ServicePort {
+            name: "http".into(),
+            port: 80,
+            default: true,
+        };
+        let node = Node {
+            name: "ext".into(),
+            address: "192.0.2.1".into(),
+            ..Node::default()
+        };
+        let service = Service {
+            id: "web".into(),
+            name: "web".into(),
+            port: 80,
+            ..Service::default()
+        };
+        let service = Service {
+            ports: vec![port],
+            locality: Some(here.clone().into()),
+            ..service
+        };
         let request = RegisterRequest {
-            node: Some(Node { locality: Some(here.into()), ..node }),
+            node: Some(Node {
+                locality: Some(here.into()),
+                ..node
+            }),
             service: Some(service),
             ..RegisterRequest::default()
         };
@@ -405,38 +617,74 @@ async fn feature_level_waits_for_every_server_and_keeps_earlier_releases_out() {
     let refused = register(&datacenter).await.unwrap_err();
     assert_eq!(
         (Reason::from_status(&refused), refused.message()),
-        (Reason::Refused, "this needs feature level 3 of all servers, and s1 knows 1: upgrade it")
+        (
+            Reason::Refused,
+            "this needs feature level 3 of all servers, and s1 knows 1: upgrade it"
+        )
     );
-    assert!(datacenter.running[&0].server.store().state().node("ext").is_none());
+    assert!(
+        datacenter.running[&0]
+            .server
+            .store()
+            .state()
+            .node("ext")
+            .is_none()
+    );
     assert_eq!(level(&datacenter, 0), feature::FIRST);
 
     upgraded(&datacenter, 1);
     until("all to know the level", || {
-        let known = datacenter.running[&0].server.consensus().levels().load_full();
-        known.values().all(|level| *level == feature::KNOWN).then_some(())
+        let known = datacenter.running[&0]
+            .server
+            .consensus()
+            .levels()
+            .load_full();
+        known
+            .values()
+            .all(|level| *level == feature::KNOWN)
+            .then_some(())
     })
     .await;
     assert_eq!(register(&datacenter).await.unwrap(), (1, true, true));
-    assert_eq!(raise(&datacenter).await.unwrap().into_inner().level, feature::KNOWN);
+    assert_eq!(
+        raise(&datacenter).await.unwrap().into_inner().level,
+        feature::KNOWN
+    );
     for i in 0..50 {
         datacenter.put(0, &format!("k{i}"), "v").await.unwrap();
     }
 
-    // Both join at once, the earlier release first in the list; the other gets a snapshot with this level.
+    // Both join at once, the earlier release first in the list; the other gets a snapshot with this
+    // level.
     let (outdated, newcomer) = {
         let any = "127.0.0.1:0".parse().unwrap();
-        (datacenter.start_at(any, 2, 0).await, datacenter.start_at(any, 3, 0).await)
+        (
+            datacenter.start_at(any, 2, 0).await,
+            datacenter.start_at(any, 3, 0).await,
+        )
     };
-    datacenter.list.lock().extend([(2, outdated), (3, newcomer)]);
+    datacenter
+        .list
+        .lock()
+        .extend([(2, outdated), (3, newcomer)]);
     of_first_release(&datacenter, 2);
-    until("the newcomer to have everything", || (level(&datacenter, 3) == feature::KNOWN).then_some(())).await;
+    until("the newcomer to have everything", || {
+        (level(&datacenter, 3) == feature::KNOWN).then_some(())
+    })
+    .await;
     assert!(is_in(&datacenter, 3) && !is_in(&datacenter, 2));
     upgraded(&datacenter, 2);
-    until("the upgraded server", || (level(&datacenter, 2) == feature::KNOWN).then_some(())).await;
+    until("the upgraded server", || {
+        (level(&datacenter, 2) == feature::KNOWN).then_some(())
+    })
+    .await;
 
     datacenter.kill(1).await;
     datacenter.start(1, 0).await;
-    until("the level after a restart", || (level(&datacenter, 1) == feature::KNOWN).then_some(())).await;
+    until("the level after a restart", || {
+        (level(&datacenter, 1) == feature::KNOWN).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -448,7 +696,12 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
 
     let leader = datacenter.wait_leader().await;
     until("all to be voters", || {
-        let voters = datacenter.running[&leader].server.consensus().membership().voter_ids().count();
+        let voters = datacenter.running[&leader]
+            .server
+            .consensus()
+            .membership()
+            .voter_ids()
+            .count();
         (voters == 3).then_some(())
     })
     .await;
@@ -467,7 +720,11 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
                     }
                     // Create only: applied again, it would be refused.
                     let key = format!("{w}/{n}");
-                    let request = ApplyRequest { verb: Verb::Cas.into(), key, ..ApplyRequest::default() };
+                    let request = ApplyRequest {
+                        verb: Verb::Cas.into(),
+                        key,
+                        ..ApplyRequest::default()
+                    };
                     let reply = client.apply(request).await.unwrap();
                     assert!(reply.into_inner().done, "{w}/{n} was done twice");
                     written.fetch_add(1, Ordering::SeqCst);
@@ -476,16 +733,28 @@ async fn writes_by_a_follower_survive_the_leader_and_are_done_once() {
         })
         .collect();
 
-    until("writes", || (written.load(Ordering::SeqCst) > 200).then_some(())).await;
+    until("writes", || {
+        (written.load(Ordering::SeqCst) > 200).then_some(())
+    })
+    .await;
     datacenter.kill(leader).await;
     let new = datacenter.wait_leader().await;
     let before = written.load(Ordering::SeqCst);
-    until("writes by the new leader", || (written.load(Ordering::SeqCst) > before + 200).then_some(())).await;
+    until("writes by the new leader", || {
+        (written.load(Ordering::SeqCst) > before + 200).then_some(())
+    })
+    .await;
     stop.store(true, Ordering::SeqCst);
     for writer in writers {
         writer.await.unwrap();
     }
-    let keys = datacenter.running[&new].server.store().state().kv_list("").0.len();
+    let keys = datacenter.running[&new]
+        .server
+        .store()
+        .state()
+        .kv_list("")
+        .0
+        .len();
     assert_eq!(keys, written.load(Ordering::SeqCst));
 }
 
@@ -501,8 +770,18 @@ async fn a_leader_that_stops_hands_over() {
     datacenter.stop(leader).await;
     let follower = datacenter.follower();
     datacenter.put(follower, "b", "2").await.unwrap();
-    println!("write {:?} after the leader was told to stop", before.elapsed());
-    assert_eq!(datacenter.get(follower, "a", Consistency::Consistent).await.unwrap().as_deref(), Some("1"));
+    println!(
+        "write {:?} after the leader was told to stop",
+        before.elapsed()
+    );
+    assert_eq!(
+        datacenter
+            .get(follower, "a", Consistency::Consistent)
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("1")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -515,26 +794,59 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
     let leader = datacenter.wait_leader().await;
     datacenter.put(leader, "a", "1").await.unwrap();
     let node = format!("s{leader}");
-    until("the leader in the catalog", || datacenter.running[&leader].server.store().state().node(&node).map(|_| ()))
-        .await;
+    until("the leader in the catalog", || {
+        datacenter.running[&leader]
+            .server
+            .store()
+            .state()
+            .node(&node)
+            .map(|_| ())
+    })
+    .await;
     let channel = client().channel(datacenter.running[&leader].addr, Role::Server);
     let mut sessions = SessionsClient::new(channel);
-    let session = Session { node, ttl_ms: 600_000, behavior: "release".into(), ..Session::default() };
-    let id = sessions.create(CreateRequest { session: Some(session) }).await.unwrap().into_inner().id;
-    sessions.renew(RenewRequest { id: id.clone() }).await.unwrap();
+    let session = Session {
+        node,
+        ttl_ms: 600_000,
+        behavior: "release".into(),
+        ..Session::default()
+    };
+    let id = sessions
+        .create(CreateRequest {
+            session: Some(session),
+        })
+        .await
+        .unwrap()
+        .into_inner()
+        .id;
+    sessions
+        .renew(RenewRequest { id: id.clone() })
+        .await
+        .unwrap();
     for i in 0..3 {
         if i != leader {
             datacenter.kill(i).await;
         }
     }
 
-    assert_eq!(datacenter.get(leader, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(
+        datacenter
+            .get(leader, "a", Consistency::Stale)
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("1")
+    );
     let killed = Instant::now();
     loop {
-        // The lease may last a moment longer. The time of the request counts, not that of the response.
+        // The lease may last a moment longer. The time of the request counts, not that of the
+        // response.
         let delay = killed.elapsed();
         match datacenter.get(leader, "a", Consistency::Default).await {
-            Ok(_) => assert!(delay < LEASE_EXPIRY, "asked {delay:?} after its quorum was gone, a leader answers"),
+            Ok(_) => assert!(
+                delay < LEASE_EXPIRY,
+                "asked {delay:?} after its quorum was gone, a leader answers"
+            ),
             Err(status) => {
                 assert_eq!(Reason::from_status(&status), Reason::NoLeader, "{status:?}");
                 break;
@@ -542,11 +854,21 @@ async fn without_a_quorum_only_stale_reads_are_answered() {
         }
     }
 
-    let refused = datacenter.get(leader, "a", Consistency::Consistent).await.unwrap_err();
-    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoLeader, "No cluster leader"));
+    let refused = datacenter
+        .get(leader, "a", Consistency::Consistent)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (Reason::from_status(&refused), refused.message()),
+        (Reason::NoLeader, "No cluster leader")
+    );
     // Another server may lead by now, and end the session.
     let refused = sessions.renew(RenewRequest { id }).await.unwrap_err();
-    assert_eq!(Reason::from_status(&refused), Reason::NoLeader, "{refused:?}");
+    assert_eq!(
+        Reason::from_status(&refused),
+        Reason::NoLeader,
+        "{refused:?}"
+    );
 }
 
 /// The other servers may have elected another leader, and continue.
@@ -561,11 +883,24 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
     datacenter.put(leader, "a", "1").await.unwrap();
     let follower = datacenter.follower();
     let memory = datacenter.running[&follower].server.in_process();
-    let stale = Meta { consistency: Consistency::Stale, ..Meta::default() };
-    let age = async || memory.kv_get(&stale, "a").await.expect("a stale read").1.last_contact;
+    let stale = Meta {
+        consistency: Consistency::Stale,
+        ..Meta::default()
+    };
+    let age = async || {
+        memory
+            .kv_get(&stale, "a")
+            .await
+            .expect("a stale read")
+            .1
+            .last_contact
+    };
     let end = Instant::now() + TEST_TIMEOUT;
     while age().await > Duration::from_millis(300) {
-        assert!(Instant::now() < end, "a follower of a leader with a quorum stays old");
+        assert!(
+            Instant::now() < end,
+            "a follower of a leader with a quorum stays old"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for i in (0..4).filter(|i| ![leader, follower].contains(i)) {
@@ -578,7 +913,10 @@ async fn who_hears_only_a_leader_without_a_quorum_grows_old() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let age = age().await;
-    assert!(age >= Duration::from_secs(1), "2 s after the quorum was gone it says {age:?}");
+    assert!(
+        age >= Duration::from_secs(1),
+        "2 s after the quorum was gone it says {age:?}"
+    );
 }
 
 /// In-process calls respond like the channel, or not at all.
@@ -590,11 +928,15 @@ async fn memory_vouches_only_for_what_is_proven() {
     }
     let leader = datacenter.wait_leader().await;
     let follower = datacenter.follower();
-    let meta = |consistency| Meta { consistency, ..Meta::default() };
+    let meta = |consistency| Meta {
+        consistency,
+        ..Meta::default()
+    };
     for round in 0..5 {
         let value = round.to_string();
         datacenter.put(follower, "a", &value).await.unwrap();
-        // Many consistent reads share ReadIndex rounds, and each sees every write acknowledged before it.
+        // Many consistent reads share ReadIndex rounds, and each sees every write acknowledged
+        // before it.
         let memory = datacenter.running[&leader].server.in_process();
         let consistent = meta(Consistency::Consistent);
         let reads = (0..64).map(|_| memory.kv_get(&consistent, "a"));
@@ -603,56 +945,145 @@ async fn memory_vouches_only_for_what_is_proven() {
             assert_eq!(entry.unwrap().value, value.as_bytes());
             assert!(answer.known_leader && answer.last_contact.is_zero());
         }
-        let (entry, answer) = memory.kv_get(&meta(Consistency::Default), "a").await.unwrap();
-        assert_eq!((entry.unwrap().value.as_slice(), answer.index > 1), (value.as_bytes(), true));
+        let (entry, answer) = memory
+            .kv_get(&meta(Consistency::Default), "a")
+            .await
+            .unwrap();
+        assert_eq!(
+            (entry.unwrap().value.as_slice(), answer.index > 1),
+            (value.as_bytes(), true)
+        );
     }
     let memory = datacenter.running[&leader].server.in_process();
-    assert!(memory.kv_get(&meta(Consistency::Default), "none").await.unwrap().0.is_none());
+    assert!(
+        memory
+            .kv_get(&meta(Consistency::Default), "none")
+            .await
+            .unwrap()
+            .0
+            .is_none()
+    );
     for not_here in [
-        Meta { min_index: 7, ..Meta::default() },
-        Meta { datacenter: Some("dc9".into()), ..Meta::default() },
-        Meta { datacenter: Some("dc9".into()), ..meta(Consistency::Stale) },
+        Meta {
+            min_index: 7,
+            ..Meta::default()
+        },
+        Meta {
+            datacenter: Some("dc9".into()),
+            ..Meta::default()
+        },
+        Meta {
+            datacenter: Some("dc9".into()),
+            ..meta(Consistency::Stale)
+        },
     ] {
-        assert!(memory.kv_get(&not_here, "a").await.is_none(), "{not_here:?}");
+        assert!(
+            memory.kv_get(&not_here, "a").await.is_none(),
+            "{not_here:?}"
+        );
     }
-    let request_for =
-        |service: &str| ServiceHealthRequest { service: service.to_owned(), ..ServiceHealthRequest::default() };
+    let request_for = |service: &str| ServiceHealthRequest {
+        service: service.to_owned(),
+        ..ServiceHealthRequest::default()
+    };
     let web = request_for("web");
     let none = request_for("");
-    let (found, answer) = memory.service_health(&meta(Consistency::Default), &web).await.expect("it leads");
+    let (found, answer) = memory
+        .service_health(&meta(Consistency::Default), &web)
+        .await
+        .expect("it leads");
     assert!(found.instances.is_empty() && answer.known_leader && answer.index > 0);
-    assert!(memory.service_health(&meta(Consistency::Default), &none).await.is_none(), "refusals are the channel's");
-    assert!(memory.service_health(&Meta { min_index: 7, ..Meta::default() }, &web).await.is_none());
+    assert!(
+        memory
+            .service_health(&meta(Consistency::Default), &none)
+            .await
+            .is_none(),
+        "refusals are the channel's"
+    );
+    assert!(
+        memory
+            .service_health(
+                &Meta {
+                    min_index: 7,
+                    ..Meta::default()
+                },
+                &web
+            )
+            .await
+            .is_none()
+    );
 
     let other = datacenter.running[&follower].server.in_process();
-    assert!(other.service_health(&meta(Consistency::Default), &web).await.is_none());
-    assert!(other.service_health(&meta(Consistency::Stale), &web).await.is_some());
-    assert!(other.kv_get(&meta(Consistency::Default), "a").await.is_none());
-    assert!(other.kv_get(&meta(Consistency::Consistent), "a").await.is_none());
+    assert!(
+        other
+            .service_health(&meta(Consistency::Default), &web)
+            .await
+            .is_none()
+    );
+    assert!(
+        other
+            .service_health(&meta(Consistency::Stale), &web)
+            .await
+            .is_some()
+    );
+    assert!(
+        other
+            .kv_get(&meta(Consistency::Default), "a")
+            .await
+            .is_none()
+    );
+    assert!(
+        other
+            .kv_get(&meta(Consistency::Consistent), "a")
+            .await
+            .is_none()
+    );
     assert!(other.kv_get(&meta(Consistency::Stale), "a").await.is_some());
 
     // Without a quorum the leader answers no in-process reads once its lease has expired.
     for i in (0..3).filter(|i| *i != leader) {
         datacenter.kill(i).await;
     }
-    assert!(memory.kv_get(&meta(Consistency::Consistent), "a").await.is_none());
+    assert!(
+        memory
+            .kv_get(&meta(Consistency::Consistent), "a")
+            .await
+            .is_none()
+    );
     let killed = Instant::now();
     loop {
         let delay = killed.elapsed();
-        if memory.kv_get(&meta(Consistency::Default), "a").await.is_none() {
+        if memory
+            .kv_get(&meta(Consistency::Default), "a")
+            .await
+            .is_none()
+        {
             break;
         }
-        assert!(delay < LEASE_EXPIRY, "asked {delay:?} after its quorum was gone, a leader's memory answers");
+        assert!(
+            delay < LEASE_EXPIRY,
+            "asked {delay:?} after its quorum was gone, a leader's memory answers"
+        );
     }
-    assert!(memory.kv_get(&meta(Consistency::Stale), "a").await.is_some());
+    assert!(
+        memory
+            .kv_get(&meta(Consistency::Stale), "a")
+            .await
+            .is_some()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_directory_serves_one_process() {
     let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
     datacenter.start(0, 0).await;
-    let config =
-        ServerConfig::new("s0", &uuid(0), "dc1", datacenter.dirs[0].path().to_owned(), "127.0.0.1:1".parse().unwrap());
+    let config = ServerConfig::new(
+        "s0",
+        &uuid(0),
+        "dc1",
+        datacenter.dirs[0].path().to_owned(),
+        "127.0.0.1:1".parse().unwrap(),
+    );
     let world = || Dependencies {
         members: datacenter.members.subscribe(),
         dialer: Dialer::new(None, "dc1", "consul"),
@@ -662,11 +1093,19 @@ async fn one_directory_serves_one_process() {
         large_reads: None,
     };
     let error = Server::start(config.clone(), world()).await.err().unwrap();
-    assert!(error.to_string().contains("another process uses this data directory"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("another process uses this data directory"),
+        "{error}"
+    );
     let world2 = world();
     datacenter.kill(0).await;
     datacenter.wait_unlocked(0).await;
-    let other = ServerConfig { node_uuid: uuid(5), ..config };
+    let other = ServerConfig {
+        node_uuid: uuid(5),
+        ..config
+    };
     let error = Server::start(other, world2).await.err().unwrap();
     assert!(error.to_string().contains("node-id"), "{error}");
 }
@@ -676,16 +1115,32 @@ async fn another_datacenter_without_a_gateway_is_no_path() {
     let mut datacenter = Datacenter::new(1, |c| c.bootstrap = true);
     datacenter.start(0, 0).await;
     datacenter.wait_leader().await;
-    let meta = Meta { datacenter: Some("dc9".into()), ..Meta::default() };
-    let refused = datacenter.client(0).get(meta.request(GetRequest { key: "a".into() })).await.unwrap_err();
-    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoPath, "No path to datacenter"));
+    let meta = Meta {
+        datacenter: Some("dc9".into()),
+        ..Meta::default()
+    };
+    let refused = datacenter
+        .client(0)
+        .get(meta.request(GetRequest { key: "a".into() }))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (Reason::from_status(&refused), refused.message()),
+        (Reason::NoPath, "No path to datacenter")
+    );
 }
 
 /// It is paused, or its machine is busy: connecting to it times out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_gateway_may_be_silent_for_a_while() {
     let dir = TempDir::new().unwrap();
-    let config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
+    let config = ServerConfig::new(
+        "s0",
+        &uuid(0),
+        "dc1",
+        dir.path().to_owned(),
+        "127.0.0.1:1".parse().unwrap(),
+    );
     let received = Arc::new(AtomicUsize::new(0));
     let count = received.clone();
     let gateway = Channel::from_fn(move |_| {
@@ -713,26 +1168,52 @@ async fn the_only_gateway_may_be_silent_for_a_while() {
     };
 
     let server = Server::start(config, world).await.unwrap();
-    let meta = Meta { datacenter: Some("dc9".into()), ..Meta::default() };
+    let meta = Meta {
+        datacenter: Some("dc9".into()),
+        ..Meta::default()
+    };
     // The second call finds that it is gone.
     for (reason, calls) in [(Reason::NotFound, 2), (Reason::Unreachable, 3)] {
-        let request = meta.request(ApplyRequest { verb: Verb::Set.into(), key: "a".into(), ..ApplyRequest::default() });
-        let refused = KvClient::new(server.channel()).apply(request).await.unwrap_err();
-        assert_eq!((Reason::from_status(&refused), received.load(Ordering::SeqCst)), (reason, calls), "{refused:?}");
+        let request = meta.request(ApplyRequest {
+            verb: Verb::Set.into(),
+            key: "a".into(),
+            ..ApplyRequest::default()
+        });
+        let refused = KvClient::new(server.channel())
+            .apply(request)
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (
+                Reason::from_status(&refused),
+                received.load(Ordering::SeqCst)
+            ),
+            (reason, calls),
+            "{refused:?}"
+        );
     }
     server.kill().await;
 }
 
-/// At a lost server's address there may be a new one, which must neither vote nor acknowledge for the old one.
+/// At a lost server's address there may be a new one, which must neither vote nor acknowledge for
+/// the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_lost_its_log_has_another_name() {
-    let mut datacenter = Datacenter::new(3, |c| c.autopilot.server_stabilization_time_ns = 1_000_000);
+    let mut datacenter =
+        Datacenter::new(3, |c| c.autopilot.server_stabilization_time_ns = 1_000_000);
     for i in 0..3 {
         datacenter.start(i, 3).await;
     }
     let leader = datacenter.wait_leader().await;
     until("all to be voters", || {
-        (datacenter.running[&leader].server.consensus().membership().voter_ids().count() == 3).then_some(())
+        (datacenter.running[&leader]
+            .server
+            .consensus()
+            .membership()
+            .voter_ids()
+            .count()
+            == 3)
+            .then_some(())
     })
     .await;
     datacenter.put(leader, "a", "1").await.unwrap();
@@ -740,7 +1221,11 @@ async fn a_server_that_lost_its_log_has_another_name() {
     let before = datacenter.running[&lost].server.raft_id();
     datacenter.kill(lost).await;
     datacenter.start(lost, 3).await;
-    assert_eq!(datacenter.running[&lost].server.raft_id(), before, "the name stays with the directory");
+    assert_eq!(
+        datacenter.running[&lost].server.raft_id(),
+        before,
+        "the name stays with the directory"
+    );
 
     // A part of the log is not enough, and is left unchanged.
     let dir = datacenter.dirs[lost].path().join("raft");
@@ -764,8 +1249,15 @@ async fn a_server_that_lost_its_log_has_another_name() {
             keyring: None,
             large_reads: None,
         };
-        let error = Server::start(config, world).await.err().unwrap().to_string();
-        assert!(error.contains(&format!("({part}) is missing")) && error.contains("must not vote"), "{error}");
+        let error = Server::start(config, world)
+            .await
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            error.contains(&format!("({part}) is missing")) && error.contains("must not vote"),
+            "{error}"
+        );
         let _ = std::fs::remove_dir_all(dir.join(part));
         std::fs::rename(&aside, dir.join(part)).unwrap();
         datacenter.start(lost, 3).await;
@@ -779,17 +1271,43 @@ async fn a_server_that_lost_its_log_has_another_name() {
     assert_ne!(after, before);
     let channel = client().channel(datacenter.running[&lost].addr, Role::Server);
     let mut raft = causeway_proto::raft::raft_client::RaftClient::new(channel);
-    let leader_id = Some(causeway_proto::raft::LeaderId { term: 1000, node: 1 });
-    let vote = Some(causeway_proto::raft::Vote { leader: leader_id, committed: false });
-    let request = causeway_proto::raft::VoteRequest { vote, to: before, ..Default::default() };
+    let leader_id = Some(causeway_proto::raft::LeaderId {
+        term: 1000,
+        node: 1,
+    });
+    let vote = Some(causeway_proto::raft::Vote {
+        leader: leader_id,
+        committed: false,
+    });
+    let request = causeway_proto::raft::VoteRequest {
+        vote,
+        to: before,
+        ..Default::default()
+    };
     let refused = raft.vote(request).await.unwrap_err();
-    assert!(Reason::from_status(&refused) == Reason::Denied && refused.message().contains("was meant"), "{refused:?}");
+    assert!(
+        Reason::from_status(&refused) == Reason::Denied && refused.message().contains("was meant"),
+        "{refused:?}"
+    );
     until("it to vote under its new name", || {
         let leader = &datacenter.running[&datacenter.leader()?];
-        leader.server.consensus().membership().voter_ids().any(|id| id == after).then_some(())
+        leader
+            .server
+            .consensus()
+            .membership()
+            .voter_ids()
+            .any(|id| id == after)
+            .then_some(())
     })
     .await;
-    assert_eq!(datacenter.get(lost, "a", Consistency::Stale).await.unwrap().as_deref(), Some("1"));
+    assert_eq!(
+        datacenter
+            .get(lost, "a", Consistency::Stale)
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("1")
+    );
 }
 
 /// The successor is elected at once, so the old leader's lease is void, even if the transfer fails.
@@ -803,26 +1321,44 @@ async fn a_leader_that_offered_its_place_has_no_lease() {
     let consensus = datacenter.running[&leader].server.consensus().clone();
     let heir = datacenter.follower();
     let heir_id = datacenter.running[&heir].server.raft_id();
-    until("all to be voters", || (consensus.membership().voter_ids().count() == 3).then_some(())).await;
+    until("all to be voters", || {
+        (consensus.membership().voter_ids().count() == 3).then_some(())
+    })
+    .await;
     until("a lease", || consensus.is_current().then_some(())).await;
     datacenter.kill(heir).await;
     let term = consensus.term();
-    let handed = consensus.transfer_leadership(Some(heir_id), Duration::from_millis(20)).await;
+    let handed = consensus
+        .transfer_leadership(Some(heir_id), Duration::from_millis(20))
+        .await;
     // Once the leader knows that it does not respond, no transfer is attempted.
     let offered = !handed.is_err_and(|error| error.to_string().contains("does not answer"));
     let leased = consensus.is_current() && consensus.term() == term;
-    assert!(!offered || !leased, "a read by the lease, while another may lead");
+    assert!(
+        !offered || !leased,
+        "a read by the lease, while another may lead"
+    );
 }
 
-/// Each blocking query at a leader watches for the end of its leadership. Unrelated writes must not wake it.
+/// Each blocking query at a leader watches for the end of its leadership. Unrelated writes must not
+/// wake it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_waits_does_not_wake_for_what_others_write() {
     let mut datacenter = Datacenter::new(1, |_| {});
     datacenter.start(0, 1).await;
     datacenter.wait_leader().await;
     datacenter.put(0, "mine", "1").await.unwrap();
-    let index = datacenter.running[&0].server.store().state().kv_get("mine").1;
-    let meta = Meta { min_index: index, wait: Some(Duration::from_secs(60)), ..Meta::default() };
+    let index = datacenter.running[&0]
+        .server
+        .store()
+        .state()
+        .kv_get("mine")
+        .1;
+    let meta = Meta {
+        min_index: index,
+        wait: Some(Duration::from_secs(60)),
+        ..Meta::default()
+    };
     let mut client = KvClient::new(datacenter.running[&0].server.channel());
     let woken = Arc::new(AtomicUsize::new(0));
     let count = woken.clone();
@@ -837,13 +1373,26 @@ async fn whoever_waits_does_not_wake_for_what_others_write() {
         .await
     });
 
-    until("the read to wait", || (woken.load(Ordering::SeqCst) > 0).then_some(())).await;
+    until("the read to wait", || {
+        (woken.load(Ordering::SeqCst) > 0).then_some(())
+    })
+    .await;
     for n in 0..100 {
         datacenter.put(0, &format!("other-{n}"), "1").await.unwrap();
     }
 
     let idle = woken.load(Ordering::SeqCst);
     datacenter.put(0, "mine", "2").await.unwrap();
-    assert_eq!(waiting.await.unwrap().unwrap().into_inner().entry.unwrap().value, b"2");
+    assert_eq!(
+        waiting
+            .await
+            .unwrap()
+            .unwrap()
+            .into_inner()
+            .entry
+            .unwrap()
+            .value,
+        b"2"
+    );
     assert!(idle < 20, "it woke {idle} times in 100 writes of others");
 }

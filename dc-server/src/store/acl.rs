@@ -1,16 +1,17 @@
-//! Tokens, policies, roles, auth methods and binding rules. Their content was validated before; here only conflicts with other
-//! items are refused.
+//! Tokens, policies, roles, auth methods and binding rules. Their content was validated before;
+//! here only conflicts with other items are refused.
 //!
-//! Secrets are never compared. A token is looked up by the key derived from its secret for this datacenter. So response times
-//! reveal nothing about a secret, and the same index finds tokens that another datacenter derived, or that were copied here
-//! without their secrets.
+//! Secrets are never compared. A token is looked up by the key derived from its secret for this
+//! datacenter. So response times reveal nothing about a secret, and the same index finds tokens
+//! that another datacenter derived, or that were copied here without their secrets.
 
 use std::sync::Arc;
 
 use causeway_proto::access::{DerivedToken, GLOBAL_READ_ONLY_ID};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    AuthMethod, BindingRule, Bootstrap, Change, Item, Kind, Link, Policy, PrimaryRecord, Ref, Role, Token,
+    AuthMethod, BindingRule, Bootstrap, Change, Item, Kind, Link, Policy, PrimaryRecord, Ref, Role,
+    Token,
 };
 use imbl::OrdMap;
 
@@ -23,7 +24,10 @@ pub(crate) fn same(a: &Item, b: &Item) -> bool {
         match &mut item.item {
             Some(Of::Token(t)) => {
                 (t.create_index, t.modify_index) = (0, 0);
-                t.policies.iter_mut().chain(&mut t.roles).for_each(|link| link.name.clear());
+                t.policies
+                    .iter_mut()
+                    .chain(&mut t.roles)
+                    .for_each(|link| link.name.clear());
             }
             Some(Of::Policy(p)) => (p.create_index, p.modify_index) = (0, 0),
             Some(Of::Role(r)) => {
@@ -49,27 +53,41 @@ pub(crate) fn reference(item: &Item) -> Ref {
         Some(Of::BindingRule(rule)) => (Kind::BindingRule, rule.id.as_str()),
         None => (Kind::Unspecified, ""),
     };
-    Ref { kind: kind.into(), id: id.to_owned() }
+    Ref {
+        kind: kind.into(),
+        id: id.to_owned(),
+    }
 }
 
 fn token(token: Token) -> Item {
-    Item { item: Some(Of::Token(token)) }
+    Item {
+        item: Some(Of::Token(token)),
+    }
 }
 fn policy(policy: Policy) -> Item {
-    Item { item: Some(Of::Policy(policy)) }
+    Item {
+        item: Some(Of::Policy(policy)),
+    }
 }
 fn role(role: Role) -> Item {
-    Item { item: Some(Of::Role(role)) }
+    Item {
+        item: Some(Of::Role(role)),
+    }
 }
 fn method(method: AuthMethod) -> Item {
-    Item { item: Some(Of::AuthMethod(method)) }
+    Item {
+        item: Some(Of::AuthMethod(method)),
+    }
 }
 fn rule(rule: BindingRule) -> Item {
-    Item { item: Some(Of::BindingRule(rule)) }
+    Item {
+        item: Some(Of::BindingRule(rule)),
+    }
 }
 
 impl Acls {
-    /// The lookup key of a token: derived from its secret, or copied with it. `None`: copied without either.
+    /// The lookup key of a token: derived from its secret, or copied with it. `None`: copied
+    /// without either.
     fn key(&self, token: &Token) -> Option<DerivedToken> {
         match token.secret_id.as_str() {
             "" => DerivedToken::from_bytes(&token.derived),
@@ -122,19 +140,50 @@ impl State {
 
     /// Links for display: with current names, without deleted items.
     fn policy_links(&self, links: &[Link]) -> Vec<Link> {
-        let named = |link: &Link| self.acls.policies.get(link.id.as_str()).map(|p| p.name.clone());
-        links.iter().filter_map(|link| Some(Link { name: named(link)?, id: link.id.clone() })).collect()
+        let named = |link: &Link| {
+            self.acls
+                .policies
+                .get(link.id.as_str())
+                .map(|p| p.name.clone())
+        };
+        links
+            .iter()
+            .filter_map(|link| {
+                Some(Link {
+                    name: named(link)?,
+                    id: link.id.clone(),
+                })
+            })
+            .collect()
     }
 
     fn shown_token(&self, it: &Token) -> Token {
-        let named = |link: &Link| self.acls.roles.get(link.id.as_str()).map(|r| r.name.clone());
-        let roles = it.roles.iter().filter_map(|link| Some(Link { name: named(link)?, id: link.id.clone() }));
+        let named = |link: &Link| {
+            self.acls
+                .roles
+                .get(link.id.as_str())
+                .map(|r| r.name.clone())
+        };
+        let roles = it.roles.iter().filter_map(|link| {
+            Some(Link {
+                name: named(link)?,
+                id: link.id.clone(),
+            })
+        });
         // The derived key is only for the index.
-        Token { policies: self.policy_links(&it.policies), roles: roles.collect(), derived: Vec::new(), ..it.clone() }
+        Token {
+            policies: self.policy_links(&it.policies),
+            roles: roles.collect(),
+            derived: Vec::new(),
+            ..it.clone()
+        }
     }
 
     fn shown_role(&self, it: &Role) -> Role {
-        Role { policies: self.policy_links(&it.policies), ..it.clone() }
+        Role {
+            policies: self.policy_links(&it.policies),
+            ..it.clone()
+        }
     }
 
     /// An item by ID or, if that is empty, by name (case-insensitive), and the index of its table.
@@ -147,15 +196,20 @@ impl State {
         let item = match kind {
             Kind::Token => tables.tokens.get(id).map(|it| token(self.shown_token(it))),
             // Consul's name for the policy that is listed here as `global-read-only`.
-            Kind::Policy if id.is_empty() && name.eq_ignore_ascii_case("builtin/global-read-only") => {
-                tables.policies.get(GLOBAL_READ_ONLY_ID).map(|it| policy(Policy::clone(it)))
+            Kind::Policy
+                if id.is_empty() && name.eq_ignore_ascii_case("builtin/global-read-only") =>
+            {
+                tables
+                    .policies
+                    .get(GLOBAL_READ_ONLY_ID)
+                    .map(|it| policy(Policy::clone(it)))
             }
-            Kind::Policy => {
-                find(&tables.policy_names).and_then(|id| tables.policies.get(&id)).map(|it| policy(Policy::clone(it)))
-            }
-            Kind::Role => {
-                find(&tables.role_names).and_then(|id| tables.roles.get(&id)).map(|it| role(self.shown_role(it)))
-            }
+            Kind::Policy => find(&tables.policy_names)
+                .and_then(|id| tables.policies.get(&id))
+                .map(|it| policy(Policy::clone(it))),
+            Kind::Role => find(&tables.role_names)
+                .and_then(|id| tables.roles.get(&id))
+                .map(|it| role(self.shown_role(it))),
             Kind::AuthMethod => self.acl_method(id).map(|it| method(AuthMethod::clone(it))),
             Kind::BindingRule => tables.rules.get(id).map(|it| rule(BindingRule::clone(it))),
             Kind::Unspecified => None,
@@ -167,17 +221,38 @@ impl State {
     pub fn acls(&self, kind: Kind) -> (Vec<Item>, u64) {
         let tables = &self.acls;
         let items = match kind {
-            Kind::Token => tables.tokens.values().map(|it| token(self.shown_token(it))).collect(),
-            Kind::Policy => tables.policies.values().map(|it| policy(Policy::clone(it))).collect(),
-            Kind::Role => tables.roles.values().map(|it| role(self.shown_role(it))).collect(),
-            Kind::AuthMethod => tables.methods.values().map(|it| method(AuthMethod::clone(it))).collect(),
-            Kind::BindingRule => tables.rules.values().map(|it| rule(BindingRule::clone(it))).collect(),
+            Kind::Token => tables
+                .tokens
+                .values()
+                .map(|it| token(self.shown_token(it)))
+                .collect(),
+            Kind::Policy => tables
+                .policies
+                .values()
+                .map(|it| policy(Policy::clone(it)))
+                .collect(),
+            Kind::Role => tables
+                .roles
+                .values()
+                .map(|it| role(self.shown_role(it)))
+                .collect(),
+            Kind::AuthMethod => tables
+                .methods
+                .values()
+                .map(|it| method(AuthMethod::clone(it)))
+                .collect(),
+            Kind::BindingRule => tables
+                .rules
+                .values()
+                .map(|it| rule(BindingRule::clone(it)))
+                .collect(),
             Kind::Unspecified => Vec::new(),
         };
         (items, self.acl_index(kind))
     }
 
-    /// Index of the last change to a kind; unspecified: to any kind that affects the rights of tokens.
+    /// Index of the last change to a kind; unspecified: to any kind that affects the rights of
+    /// tokens.
     pub fn acl_index(&self, kind: Kind) -> u64 {
         let i = &self.indexes;
         match kind {
@@ -205,7 +280,11 @@ impl State {
             _ => true,
         });
         let holds = |of: &Ref| match of.kind() {
-            Kind::Token => self.acls.tokens.get(of.id.as_str()).is_some_and(|token| !local(token)),
+            Kind::Token => self
+                .acls
+                .tokens
+                .get(of.id.as_str())
+                .is_some_and(|token| !local(token)),
             Kind::Policy => self.acls.policies.contains_key(of.id.as_str()),
             Kind::Role => self.acls.roles.contains_key(of.id.as_str()),
             // Each datacenter has its own.
@@ -221,9 +300,13 @@ impl State {
 
     /// Expired tokens of this datacenter.
     pub fn acl_expired(&self, now_ms: u64) -> Vec<Ref> {
-        let over =
-            |it: &&Arc<Token>| it.expiration_time_ms != 0 && it.expiration_time_ms <= now_ms && it.origin.is_empty();
-        let of = |it: &Arc<Token>| Ref { kind: Kind::Token.into(), id: it.accessor_id.clone() };
+        let over = |it: &&Arc<Token>| {
+            it.expiration_time_ms != 0 && it.expiration_time_ms <= now_ms && it.origin.is_empty()
+        };
+        let of = |it: &Arc<Token>| Ref {
+            kind: Kind::Token.into(),
+            id: it.accessor_id.clone(),
+        };
         self.acls.tokens.values().filter(over).map(of).collect()
     }
 
@@ -232,7 +315,10 @@ impl State {
         let tables = &self.acls;
         let policies = tables.policies.values().map(|it| policy(Policy::clone(it)));
         let roles = tables.roles.values().map(|it| role(Role::clone(it)));
-        let methods = tables.methods.values().map(|it| method(AuthMethod::clone(it)));
+        let methods = tables
+            .methods
+            .values()
+            .map(|it| method(AuthMethod::clone(it)));
         let rules = tables.rules.values().map(|it| rule(BindingRule::clone(it)));
         policies
             .chain(roles)
@@ -267,7 +353,9 @@ impl State {
                 tables.methods.insert(fold(&method.name), Arc::new(method));
             }
             Some(Of::BindingRule(rule)) => {
-                tables.rules.insert(Name::from(rule.id.as_str()), Arc::new(rule));
+                tables
+                    .rules
+                    .insert(Name::from(rule.id.as_str()), Arc::new(rule));
             }
             None => {}
         }
@@ -278,17 +366,23 @@ impl State {
         let tables = &mut self.acls;
         match of.kind() {
             Kind::Token => {
-                let Some(token) = tables.tokens.remove(of.id.as_str()) else { return false };
+                let Some(token) = tables.tokens.remove(of.id.as_str()) else {
+                    return false;
+                };
                 if let Some(key) = tables.key(&token) {
                     tables.derived.remove(&key);
                 }
             }
             Kind::Policy => {
-                let Some(policy) = tables.policies.remove(of.id.as_str()) else { return false };
+                let Some(policy) = tables.policies.remove(of.id.as_str()) else {
+                    return false;
+                };
                 tables.policy_names.remove(&fold(&policy.name));
             }
             Kind::Role => {
-                let Some(role) = tables.roles.remove(of.id.as_str()) else { return false };
+                let Some(role) = tables.roles.remove(of.id.as_str()) else {
+                    return false;
+                };
                 tables.role_names.remove(&fold(&role.name));
             }
             Kind::AuthMethod => return tables.methods.remove(&fold(&of.id)).is_some(),
@@ -309,15 +403,30 @@ impl Writer<'_> {
         if let Some(bootstrap) = &change.bootstrap {
             self.may_bootstrap(bootstrap)?;
         }
-        let term = self.state.acls.primary.as_ref().map_or(0, |primary_record| primary_record.term);
-        if change.primary_record.as_ref().is_some_and(|primary_record| primary_record.term <= term) {
-            return refused("the primary datacenter was moved concurrently; check /v1/acl/replication");
+        let term = self
+            .state
+            .acls
+            .primary
+            .as_ref()
+            .map_or(0, |primary_record| primary_record.term);
+        if change
+            .primary_record
+            .as_ref()
+            .is_some_and(|primary_record| primary_record.term <= term)
+        {
+            return refused(
+                "the primary datacenter was moved concurrently; check /v1/acl/replication",
+            );
         }
         // The new primary has copied the state before its move: a later change would be in no copy.
         if change.term != term && self.state.acl_is_for_all(change) {
             return refused("the primary datacenter was moved concurrently; retry");
         }
-        let before = (self.state.acls.clone(), self.state.indexes, self.touched.acls);
+        let before = (
+            self.state.acls.clone(),
+            self.state.indexes,
+            self.touched.acls,
+        );
         let done = self.acl_change(change);
         if done.is_err() {
             (self.state.acls, self.state.indexes, self.touched.acls) = before;
@@ -328,11 +437,13 @@ impl Writer<'_> {
     fn may_bootstrap(&self, bootstrap: &Bootstrap) -> Result<(), Refusal> {
         match (self.state.indexes.acl_bootstrap, bootstrap.reset_index) {
             (0, _) => Ok(()),
-            (last, 0) => refused(format!("ACL bootstrap no longer allowed (reset index: {last})")),
+            (last, 0) => refused(format!(
+                "ACL bootstrap no longer allowed (reset index: {last})"
+            )),
             (last, requested) if last == requested => Ok(()),
-            (last, requested) => {
-                refused(format!("Invalid bootstrap reset index (specified {requested}, reset index: {last})"))
-            }
+            (last, requested) => refused(format!(
+                "Invalid bootstrap reset index (specified {requested}, reset index: {last})"
+            )),
         }
     }
 
@@ -359,26 +470,46 @@ impl Writer<'_> {
             }
             self.state.acls.primary = Some(Arc::new(primary_record.clone()));
             // Wakes the datacenters that copy these tables.
-            [Kind::Token, Kind::Policy, Kind::Role].into_iter().for_each(|kind| self.acl_touch(kind));
+            [Kind::Token, Kind::Policy, Kind::Role]
+                .into_iter()
+                .for_each(|kind| self.acl_touch(kind));
         }
         Ok(())
     }
 
-    /// Deletes what depends on an auth method: its binding rules, and the tokens of logins in this datacenter.
+    /// Deletes what depends on an auth method: its binding rules, and the tokens of logins in this
+    /// datacenter.
     fn acl_delete_of_method(&mut self, name: &str) {
         let name = fold(name);
-        let rules = self.state.acls.rules.values().filter(|rule| fold(&rule.auth_method) == name);
+        let rules = self
+            .state
+            .acls
+            .rules
+            .values()
+            .filter(|rule| fold(&rule.auth_method) == name);
         let by = |token: &&Arc<Token>| token.origin.is_empty() && !token.auth_method.is_empty();
-        let tokens = self.state.acls.tokens.values().filter(by).filter(|token| fold(&token.auth_method) == name);
+        let tokens = self
+            .state
+            .acls
+            .tokens
+            .values()
+            .filter(by)
+            .filter(|token| fold(&token.auth_method) == name);
         let rules = rules.map(|rule| (Kind::BindingRule, rule.id.clone()));
-        let all: Vec<_> = rules.chain(tokens.map(|token| (Kind::Token, token.accessor_id.clone()))).collect();
+        let all: Vec<_> = rules
+            .chain(tokens.map(|token| (Kind::Token, token.accessor_id.clone())))
+            .collect();
         for (kind, id) in all {
-            self.state.unlink_acl(&Ref { kind: kind.into(), id });
+            self.state.unlink_acl(&Ref {
+                kind: kind.into(),
+                id,
+            });
             self.acl_touch(kind);
         }
     }
 
-    /// Makes copied items this datacenter's own, since it becomes the primary. It needs no bootstrap then.
+    /// Makes copied items this datacenter's own, since it becomes the primary. It needs no
+    /// bootstrap then.
     fn adopt_copies(&mut self) {
         let copies: Vec<Item> = self.state.acl_items().collect();
         for mut item in copies {
@@ -420,41 +551,56 @@ impl Writer<'_> {
                 }
                 let old = tables.tokens.get(token.accessor_id.as_str());
                 // The auth method was deleted during this login.
-                let gone = !token.auth_method.is_empty() && !tables.methods.contains_key(&fold(&token.auth_method));
+                let gone = !token.auth_method.is_empty()
+                    && !tables.methods.contains_key(&fold(&token.auth_method));
                 if gone && old.is_none() && !copied && token.origin.is_empty() {
                     return refused(format!("auth method {:?} was deleted", token.auth_method));
                 }
-                (token.create_index, token.modify_index) = (old.map_or(index, |old| old.create_index), index);
+                (token.create_index, token.modify_index) =
+                    (old.map_or(index, |old| old.create_index), index);
             }
             Some(Of::Policy(policy)) => {
                 let owner = tables.policy_names.get(&fold(&policy.name));
                 if owner.is_some_and(|owner| **owner != *policy.id) {
-                    return refused(format!("Invalid Policy: A Policy with Name {:?} already exists", policy.name));
+                    return refused(format!(
+                        "Invalid Policy: A Policy with Name {:?} already exists",
+                        policy.name
+                    ));
                 }
                 let old = tables.policies.get(policy.id.as_str());
-                (policy.create_index, policy.modify_index) = (old.map_or(index, |old| old.create_index), index);
+                (policy.create_index, policy.modify_index) =
+                    (old.map_or(index, |old| old.create_index), index);
             }
             Some(Of::Role(role)) => {
                 let owner = tables.role_names.get(&fold(&role.name));
                 if owner.is_some_and(|owner| **owner != *role.id) {
-                    return refused(format!("Invalid Role: A Role with Name {:?} already exists", role.name));
+                    return refused(format!(
+                        "Invalid Role: A Role with Name {:?} already exists",
+                        role.name
+                    ));
                 }
                 if let Some(link) = missing(&role.policies) {
                     return refused(format!("No such policy with ID: {}", link.id));
                 }
                 let old = tables.roles.get(role.id.as_str());
-                (role.create_index, role.modify_index) = (old.map_or(index, |old| old.create_index), index);
+                (role.create_index, role.modify_index) =
+                    (old.map_or(index, |old| old.create_index), index);
             }
             Some(Of::AuthMethod(method)) => {
                 let old = tables.methods.get(&fold(&method.name));
-                (method.create_index, method.modify_index) = (old.map_or(index, |old| old.create_index), index);
+                (method.create_index, method.modify_index) =
+                    (old.map_or(index, |old| old.create_index), index);
             }
             Some(Of::BindingRule(rule)) => {
                 if !tables.methods.contains_key(&fold(&rule.auth_method)) {
-                    return refused(format!("cannot find auth method with name {:?}", rule.auth_method));
+                    return refused(format!(
+                        "cannot find auth method with name {:?}",
+                        rule.auth_method
+                    ));
                 }
                 let old = tables.rules.get(rule.id.as_str());
-                (rule.create_index, rule.modify_index) = (old.map_or(index, |old| old.create_index), index);
+                (rule.create_index, rule.modify_index) =
+                    (old.map_or(index, |old| old.create_index), index);
             }
             None => return refused("an item is missing"),
         }
@@ -486,31 +632,79 @@ mod tests {
     use super::*;
 
     fn a_token(accessor: &str, secret: &str, policies: &[&str]) -> Item {
-        let policies = policies.iter().map(|id| Link { id: (*id).into(), ..Link::default() }).collect();
-        token(Token { accessor_id: accessor.into(), secret_id: secret.into(), policies, ..Token::default() })
+        let policies = policies
+            .iter()
+            .map(|id| Link {
+                id: (*id).into(),
+                ..Link::default()
+            })
+            .collect();
+        token(Token {
+            accessor_id: accessor.into(),
+            secret_id: secret.into(),
+            policies,
+            ..Token::default()
+        })
     }
 
     fn a_policy(id: &str, name: &str) -> Item {
-        policy(Policy { id: id.into(), name: name.into(), ..Policy::default() })
+        policy(Policy {
+            id: id.into(),
+            name: name.into(),
+            ..Policy::default()
+        })
     }
 
     fn apply(store: &Store, index: u64, change: Change) -> String {
-        store.apply(index, &Command { call: None, command: Some(command::Command::Acl(change)) }).outcome.error
+        store
+            .apply(
+                index,
+                &Command {
+                    call: None,
+                    command: Some(command::Command::Acl(change)),
+                },
+            )
+            .outcome
+            .error
     }
 
     fn set(store: &Store, index: u64, items: &[Item]) -> String {
-        apply(store, index, Change { set: items.to_vec(), ..Change::default() })
+        apply(
+            store,
+            index,
+            Change {
+                set: items.to_vec(),
+                ..Change::default()
+            },
+        )
     }
 
     fn delete(store: &Store, index: u64, kind: Kind, id: &str) -> String {
-        let of = Ref { kind: kind.into(), id: id.into() };
-        apply(store, index, Change { delete: vec![of], ..Change::default() })
+        let of = Ref {
+            kind: kind.into(),
+            id: id.into(),
+        };
+        apply(
+            store,
+            index,
+            Change {
+                delete: vec![of],
+                ..Change::default()
+            },
+        )
     }
 
     #[test]
     fn a_token_is_found_by_its_secret_alone() {
         let store = Store::new();
-        assert_eq!(set(&store, 5, &[a_policy("p1", "One"), a_token("a1", "s1", &["p1"])]), "");
+        assert_eq!(
+            set(
+                &store,
+                5,
+                &[a_policy("p1", "One"), a_token("a1", "s1", &["p1"])]
+            ),
+            ""
+        );
         let state = store.state();
         assert_eq!(state.acl_by_secret("s1").unwrap().accessor_id, "a1");
         assert!(state.acl_by_secret("a1").is_none() && state.acl_by_secret("").is_none());
@@ -526,11 +720,30 @@ mod tests {
     #[test]
     fn links_show_todays_names_and_nothing_that_is_gone() {
         let store = Store::new();
-        set(&store, 5, &[a_policy("p1", "one"), a_policy("p2", "two"), a_token("a1", "s1", &["p1", "p2"])]);
+        set(
+            &store,
+            5,
+            &[
+                a_policy("p1", "one"),
+                a_policy("p2", "two"),
+                a_token("a1", "s1", &["p1", "p2"]),
+            ],
+        );
         set(&store, 6, &[a_policy("p1", "uno")]);
         delete(&store, 7, Kind::Policy, "p2");
-        let Some(Item { item: Some(Of::Token(token)) }) = store.state().acl(Kind::Token, "a1", "").0 else { panic!() };
-        assert_eq!(token.policies, [Link { id: "p1".into(), name: "uno".into() }]);
+        let Some(Item {
+            item: Some(Of::Token(token)),
+        }) = store.state().acl(Kind::Token, "a1", "").0
+        else {
+            panic!()
+        };
+        assert_eq!(
+            token.policies,
+            [Link {
+                id: "p1".into(),
+                name: "uno".into()
+            }]
+        );
         assert!(store.state().acl(Kind::Policy, "", "UNO").0.is_some());
         assert!(store.state().acl(Kind::Policy, "", "one").0.is_none());
     }
@@ -539,9 +752,15 @@ mod tests {
     fn a_change_is_done_whole_or_not_at_all() {
         let store = Store::new();
         set(&store, 5, &[a_policy("p1", "one")]);
-        let error = set(&store, 6, &[a_policy("p2", "two"), a_token("a1", "s1", &["p9"])]);
+        let error = set(
+            &store,
+            6,
+            &[a_policy("p2", "two"), a_token("a1", "s1", &["p9"])],
+        );
         assert_eq!(error, "No such policy with ID: p9");
-        assert!(store.state().acl_policy("p2").is_none() && store.state().acl_index(Kind::Policy) == 5);
+        assert!(
+            store.state().acl_policy("p2").is_none() && store.state().acl_index(Kind::Policy) == 5
+        );
         assert_eq!(
             set(&store, 7, &[a_policy("p2", "ONE")]),
             "Invalid Policy: A Policy with Name \"ONE\" already exists"
@@ -557,20 +776,48 @@ mod tests {
             ..Change::default()
         };
         assert_eq!(apply(&store, 5, bootstrap(0, 5)), "");
-        assert_eq!(apply(&store, 6, bootstrap(0, 6)), "ACL bootstrap no longer allowed (reset index: 5)");
-        assert_eq!(apply(&store, 7, bootstrap(4, 7)), "Invalid bootstrap reset index (specified 4, reset index: 5)");
-        assert!(store.state().acl_by_secret("s6").is_none() && store.state().acl_by_secret("s7").is_none());
+        assert_eq!(
+            apply(&store, 6, bootstrap(0, 6)),
+            "ACL bootstrap no longer allowed (reset index: 5)"
+        );
+        assert_eq!(
+            apply(&store, 7, bootstrap(4, 7)),
+            "Invalid bootstrap reset index (specified 4, reset index: 5)"
+        );
+        assert!(
+            store.state().acl_by_secret("s6").is_none()
+                && store.state().acl_by_secret("s7").is_none()
+        );
         assert_eq!(apply(&store, 8, bootstrap(5, 8)), "");
         assert_eq!(store.state().acl_bootstrap(), 8);
-        assert!(store.state().acl_by_secret("s5").is_some() && store.state().acl_by_secret("s8").is_some());
+        assert!(
+            store.state().acl_by_secret("s5").is_some()
+                && store.state().acl_by_secret("s8").is_some()
+        );
     }
 
     #[test]
     fn snapshots_hold_them() {
         let store = Store::new();
-        set(&store, 5, &[a_policy("p1", "one"), a_token("a1", "s1", &["p1"])]);
-        let it = role(Role { id: "r1".into(), name: "role".into(), ..Role::default() });
-        apply(&store, 6, Change { set: vec![it], bootstrap: Some(Bootstrap::default()), ..Change::default() });
+        set(
+            &store,
+            5,
+            &[a_policy("p1", "one"), a_token("a1", "s1", &["p1"])],
+        );
+        let it = role(Role {
+            id: "r1".into(),
+            name: "role".into(),
+            ..Role::default()
+        });
+        apply(
+            &store,
+            6,
+            Change {
+                set: vec![it],
+                bootstrap: Some(Bootstrap::default()),
+                ..Change::default()
+            },
+        );
         let mut bytes = Vec::new();
         Store::write_snapshot(&store.state(), &mut bytes).unwrap();
         let other = Store::new();
@@ -586,51 +833,121 @@ mod tests {
     fn what_has_expired() {
         let store = Store::new();
         let with = |n: &str, at| match a_token(n, n, &[]).item {
-            Some(Of::Token(it)) => token(Token { expiration_time_ms: at, ..it }),
+            Some(Of::Token(it)) => token(Token {
+                expiration_time_ms: at,
+                ..it
+            }),
             _ => unreachable!(),
         };
-        set(&store, 5, &[with("never", 0), with("soon", 100), with("late", 200)]);
-        let expired: Vec<_> = store.state().acl_expired(100).into_iter().map(|of| of.id).collect();
+        set(
+            &store,
+            5,
+            &[with("never", 0), with("soon", 100), with("late", 200)],
+        );
+        let expired: Vec<_> = store
+            .state()
+            .acl_expired(100)
+            .into_iter()
+            .map(|of| of.id)
+            .collect();
         assert_eq!(expired, ["soon"]);
     }
 
-    /// A change decided before the primary moved must not be written afterwards: it would be in no copy.
+    /// A change decided before the primary moved must not be written afterwards: it would be in no
+    /// copy.
     #[test]
     fn a_moved_seat_ends_what_was_decided_before_it() {
         let store = Store::new();
         set(&store, 5, &[a_policy("p1", "one")]);
         let primary_record = |term, taken| Change {
-            primary_record: Some(PrimaryRecord { term, datacenter: "dc2".into() }),
+            primary_record: Some(PrimaryRecord {
+                term,
+                datacenter: "dc2".into(),
+            }),
             taken,
             ..Change::default()
         };
         assert_eq!(apply(&store, 6, primary_record(1, false)), "");
-        assert_eq!(store.state().acl_index(Kind::Unspecified), 6, "whoever copies hears of it");
+        assert_eq!(
+            store.state().acl_index(Kind::Unspecified),
+            6,
+            "whoever copies hears of it"
+        );
         assert!(set(&store, 7, &[a_policy("p2", "two")]).contains("moved concurrently"));
         assert!(delete(&store, 8, Kind::Policy, "p1").contains("moved concurrently"));
-        let local = token(Token { accessor_id: "l".into(), secret_id: "l".into(), local: true, ..Token::default() });
-        assert_eq!(set(&store, 9, &[local]), "", "what holds here alone goes on");
-        let now = Change { set: vec![a_policy("p2", "two")], term: 1, ..Change::default() };
+        let local = token(Token {
+            accessor_id: "l".into(),
+            secret_id: "l".into(),
+            local: true,
+            ..Token::default()
+        });
+        assert_eq!(
+            set(&store, 9, &[local]),
+            "",
+            "what holds here alone goes on"
+        );
+        let now = Change {
+            set: vec![a_policy("p2", "two")],
+            term: 1,
+            ..Change::default()
+        };
         assert_eq!(apply(&store, 10, now), "");
         assert!(apply(&store, 11, primary_record(1, false)).contains("moved concurrently; check"));
         let mut bytes = Vec::new();
         Store::write_snapshot(&store.state(), &mut bytes).unwrap();
         let other = Store::new();
         other.restore(&mut bytes.as_slice()).unwrap();
-        assert_eq!(other.state().acl_primary().map(|primary_record| primary_record.term), Some(1));
+        assert_eq!(
+            other
+                .state()
+                .acl_primary()
+                .map(|primary_record| primary_record.term),
+            Some(1)
+        );
     }
 
     #[test]
     fn who_takes_the_seat_owns_what_it_copied_and_bootstraps_nothing() {
         let store = Store::new();
-        let Some(Of::Token(it)) = a_token("a1", "s1", &[]).item else { unreachable!() };
-        set(&store, 5, &[token(Token { origin: "dc1".into(), expiration_time_ms: 9, ..it })]);
-        assert!(store.state().acl_expired(10).is_empty(), "its owner sees to it");
-        let primary_record = Some(PrimaryRecord { term: 1, datacenter: "dc2".into() });
-        assert_eq!(apply(&store, 6, Change { primary_record, taken: true, ..Change::default() }), "");
+        let Some(Of::Token(it)) = a_token("a1", "s1", &[]).item else {
+            unreachable!()
+        };
+        set(
+            &store,
+            5,
+            &[token(Token {
+                origin: "dc1".into(),
+                expiration_time_ms: 9,
+                ..it
+            })],
+        );
+        assert!(
+            store.state().acl_expired(10).is_empty(),
+            "its owner sees to it"
+        );
+        let primary_record = Some(PrimaryRecord {
+            term: 1,
+            datacenter: "dc2".into(),
+        });
+        assert_eq!(
+            apply(
+                &store,
+                6,
+                Change {
+                    primary_record,
+                    taken: true,
+                    ..Change::default()
+                }
+            ),
+            ""
+        );
         assert_eq!(store.state().acl_by_secret("s1").unwrap().origin, "");
         assert_eq!(store.state().acl_expired(10).len(), 1);
-        let first = Change { bootstrap: Some(Bootstrap::default()), term: 1, ..Change::default() };
+        let first = Change {
+            bootstrap: Some(Bootstrap::default()),
+            term: 1,
+            ..Change::default()
+        };
         assert!(apply(&store, 7, first).contains("no longer allowed"));
     }
 }

@@ -10,7 +10,9 @@ use causeway_proto::journal::change::Change as What;
 use causeway_proto::journal::{Action, RegistrationChange};
 use imbl::{OrdMap, OrdSet};
 
-use super::state::{Instance, Name, NameConflict, NodeRow, Refusal, ServiceRow, State, Writer, fold, has_meta};
+use super::state::{
+    Instance, Name, NameConflict, NodeRow, Refusal, ServiceRow, State, Writer, fold, has_meta,
+};
 
 /// Health check that follows a member's gossip status.
 const SERF_CHECK: &str = "serfHealth";
@@ -23,54 +25,78 @@ impl State {
 
     /// A node by name, else by UUID.
     pub fn node_or_id(&self, name_or_id: &str) -> Option<&Arc<NodeRow>> {
-        self.node(name_or_id).or_else(|| self.nodes.get(self.node_ids.get(name_or_id)?))
+        self.node(name_or_id)
+            .or_else(|| self.nodes.get(self.node_ids.get(name_or_id)?))
     }
 
     /// Nodes with all of this metadata, by name, and the index of the table.
     pub fn nodes(&self, meta: &BTreeMap<String, String>) -> (Vec<Arc<Node>>, u64) {
-        let nodes = self.nodes.values().filter(|row| has_meta(&row.node, meta)).map(|row| Arc::clone(&row.node));
+        let nodes = self
+            .nodes
+            .values()
+            .filter(|row| has_meta(&row.node, meta))
+            .map(|row| Arc::clone(&row.node));
         (nodes.collect(), self.indexes.nodes.max(1))
     }
 
     /// Service names with the union of their instances' tags, from nodes with all of this metadata.
     pub fn services(&self, meta: &BTreeMap<String, String>) -> (BTreeMap<String, StringList>, u64) {
         if meta.is_empty() {
-            let tags =
-                |row: &ServiceRow| StringList { values: row.tags.keys().map(|tag| tag.as_ref().to_owned()).collect() };
-            let services = self.services.values().map(|row| (row.name.as_ref().to_owned(), tags(row))).collect();
+            let tags = |row: &ServiceRow| StringList {
+                values: row.tags.keys().map(|tag| tag.as_ref().to_owned()).collect(),
+            };
+            let services = self
+                .services
+                .values()
+                .map(|row| (row.name.as_ref().to_owned(), tags(row)))
+                .collect();
             return (services, self.indexes.services.max(1));
         }
         let mut services = BTreeMap::<String, StringList>::new();
         for row in self.nodes.values().filter(|row| has_meta(&row.node, meta)) {
             for service in row.services.values() {
-                services.entry(service.name.clone()).or_default().values.extend(service.tags.iter().cloned());
+                services
+                    .entry(service.name.clone())
+                    .or_default()
+                    .values
+                    .extend(service.tags.iter().cloned());
             }
         }
         for tags in services.values_mut() {
             tags.values.sort();
             tags.values.dedup();
         }
-        (services, self.indexes.nodes.max(self.indexes.services).max(1))
+        (
+            services,
+            self.indexes.nodes.max(self.indexes.services).max(1),
+        )
     }
 
     /// Counts and a digest of the catalog for other datacenters. Iterates over all of it.
     pub fn summary(&self) -> SummaryReply {
-        let mut all =
-            SummaryReply { index: self.indexes.services.max(self.indexes.checks).max(1), ..SummaryReply::default() };
+        let mut all = SummaryReply {
+            index: self.indexes.services.max(self.indexes.checks).max(1),
+            ..SummaryReply::default()
+        };
         // FNV-1a.
         let mut digest: u64 = 0xcbf2_9ce4_8422_2325;
         let mut eat = |bytes: &[u8]| {
-            digest = bytes.iter().fold(digest, |hash, b| (hash ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
+            digest = bytes.iter().fold(digest, |hash, b| {
+                (hash ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3)
+            });
         };
 
         for (name, row) in &self.services {
             let [mut passing, mut warning, mut critical] = [0_u32; 3];
             for instance in row.instances.values() {
-                let worst = instance.checks.iter().map(|check| match check.status.as_str() {
-                    "passing" => 0,
-                    "warning" => 1,
-                    _ => 2,
-                });
+                let worst = instance
+                    .checks
+                    .iter()
+                    .map(|check| match check.status.as_str() {
+                        "passing" => 0,
+                        "warning" => 1,
+                        _ => 2,
+                    });
                 match worst.max().unwrap_or(0) {
                     0 => passing += 1,
                     1 => warning += 1,
@@ -103,12 +129,16 @@ impl State {
         self.services.get(&*fold(name))
     }
 
-    /// Index of a service's last change. For a service without instances: of the last time that any service lost its last one.
+    /// Index of a service's last change. For a service without instances: of the last time that any
+    /// service lost its last one.
     pub fn service_index(&self, name: &str) -> u64 {
-        self.service(name).map_or(self.indexes.extinction, |row| row.index).max(1)
+        self.service(name)
+            .map_or(self.indexes.extinction, |row| row.index)
+            .max(1)
     }
 
-    /// Instances of a service with all of these tags (case-insensitive), on nodes with all of this metadata.
+    /// Instances of a service with all of these tags (case-insensitive), on nodes with all of this
+    /// metadata.
     pub fn service_nodes(
         &self,
         name: &str,
@@ -130,37 +160,62 @@ impl State {
         tags: &'a [String],
         meta: &'a BTreeMap<String, String>,
     ) -> impl Iterator<Item = &'a Arc<Instance>> {
-        let instances = self.service(name).into_iter().flat_map(|row| row.instances.values());
+        let instances = self
+            .service(name)
+            .into_iter()
+            .flat_map(|row| row.instances.values());
         instances.filter(move |i| has_tags(&i.service, tags) && has_meta(&i.node, meta))
     }
 
-    /// Nodes with their services and checks, all or the one with this name or UUID, and the index of all three tables.
+    /// Nodes with their services and checks, all or the one with this name or UUID, and the index
+    /// of all three tables.
     pub fn inventory(&self, name_or_id: &str) -> (Vec<Arc<NodeRow>>, u64) {
         let rows = match name_or_id {
             "" => self.nodes.values().cloned().collect(),
             one => self.node_or_id(one).cloned().into_iter().collect(),
         };
-        (rows, self.indexes.nodes.max(self.indexes.services).max(self.indexes.checks).max(1))
+        (
+            rows,
+            self.indexes
+                .nodes
+                .max(self.indexes.services)
+                .max(self.indexes.checks)
+                .max(1),
+        )
     }
 
     /// A node by name or UUID with its services, and the index of both tables.
     pub fn node_services(&self, name_or_id: &str) -> (Option<Arc<NodeRow>>, u64) {
-        (self.node_or_id(name_or_id).cloned(), self.indexes.nodes.max(self.indexes.services).max(1))
+        (
+            self.node_or_id(name_or_id).cloned(),
+            self.indexes.nodes.max(self.indexes.services).max(1),
+        )
     }
 }
 
 /// Whether a service has all of these tags.
 fn has_tags(service: &Service, tags: &[String]) -> bool {
-    tags.iter()
-        .all(|required| service.tags.iter().any(|tag| tag == required || tag.to_lowercase() == required.to_lowercase()))
+    tags.iter().all(|required| {
+        service
+            .tags
+            .iter()
+            .any(|tag| tag == required || tag.to_lowercase() == required.to_lowercase())
+    })
 }
 
-/// Whether a registration may be refused after a part of it was applied. Not so if its service has a name and its checks belong
-/// to that or to the node: then only the node can be refused, which comes first.
+/// Whether a registration may be refused after a part of it was applied. Not so if its service has
+/// a name and its checks belong to that or to the node: then only the node can be refused, which
+/// comes first.
 pub(super) fn may_fail_partially(request: &RegisterRequest) -> bool {
     let node = request.node.as_ref().map_or("", |node| &node.name);
     let service = request.service.as_ref();
-    let own = service.map_or("", |service| if service.id.is_empty() { &service.name } else { &service.id });
+    let own = service.map_or("", |service| {
+        if service.id.is_empty() {
+            &service.name
+        } else {
+            &service.id
+        }
+    });
     let fits = |check: &causeway_proto::catalog::Check| {
         !check.id.is_empty()
             && (check.node.is_empty() || check.node == node)
@@ -172,19 +227,30 @@ pub(super) fn may_fail_partially(request: &RegisterRequest) -> bool {
 impl Writer<'_> {
     /// Registers a node, and the given service and checks on it.
     pub(super) fn register(&mut self, request: &RegisterRequest) -> Result<(), Refusal> {
-        let node = request.node.as_ref().filter(|n| !n.name.is_empty()).ok_or(Refusal::NodeWithoutName)?;
+        let node = request
+            .node
+            .as_ref()
+            .filter(|n| !n.name.is_empty())
+            .ok_or(Refusal::NodeWithoutName)?;
         if !request.skip_node_update || self.state.node(&node.name).is_none() {
-            self.ensure_node(node).map_err(|refusal| Refusal::InsertNode(Box::new(refusal)))?;
+            self.ensure_node(node)
+                .map_err(|refusal| Refusal::InsertNode(Box::new(refusal)))?;
         }
         if let Some(service) = &request.service {
             self.ensure_service(&node.name, service)?;
         }
         for check in &request.checks {
             if !check.node.is_empty() && fold(&check.node) != fold(&node.name) {
-                return Err(Refusal::CheckOfOtherNode { check: check.node.clone(), node: node.name.clone() });
+                return Err(Refusal::CheckOfOtherNode {
+                    check: check.node.clone(),
+                    node: node.name.clone(),
+                });
             }
             self.ensure_check(&node.name, check)
-                .map_err(|cause| Refusal::Check { cause: Box::new(cause), node: node.name.clone() })?;
+                .map_err(|cause| Refusal::Check {
+                    cause: Box::new(cause),
+                    node: node.name.clone(),
+                })?;
         }
         Ok(())
     }
@@ -212,7 +278,11 @@ impl Writer<'_> {
                 Some(owner) => {
                     // The machine was renamed: its old node goes with all that was on it.
                     self.name_is_free(node, &key, false)?;
-                    renamed = self.state.nodes.get(&owner).map(|row| row.node.create_index);
+                    renamed = self
+                        .state
+                        .nodes
+                        .get(&owner)
+                        .map(|row| row.node.create_index);
                     self.delete_node(&owner);
                 }
                 None => self.name_is_free(node, &key, true)?,
@@ -220,10 +290,18 @@ impl Writer<'_> {
         }
 
         let existing = self.state.nodes.get(&key);
-        let action = if existing.is_some() { Action::Changed } else { Action::Added };
+        let action = if existing.is_some() {
+            Action::Changed
+        } else {
+            Action::Added
+        };
         let mut new = node.clone();
         (new.create_index, new.modify_index, new.modify_time_ms) = match existing {
-            Some(row) => (row.node.create_index, row.node.modify_index, row.node.modify_time_ms),
+            Some(row) => (
+                row.node.create_index,
+                row.node.modify_index,
+                row.node.modify_time_ms,
+            ),
             None => (renamed.unwrap_or(self.index), self.index, self.time_ms),
         };
         if let Some(row) = existing {
@@ -238,7 +316,9 @@ impl Writer<'_> {
         }
 
         if !new.id.is_empty() {
-            self.state.node_ids.insert(new.id.as_str().into(), Arc::clone(&key));
+            self.state
+                .node_ids
+                .insert(new.id.as_str().into(), Arc::clone(&key));
         }
         self.note_registration(action, &new.name, None);
         let new = Arc::new(new);
@@ -261,17 +341,31 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Refuses a name that belongs to another living node. A node whose gossip check is missing or critical may be replaced, and
-    /// one without an ID may get one.
+    /// Refuses a name that belongs to another living node. A node whose gossip check is missing or
+    /// critical may be replaced, and one without an ID may get one.
     fn name_is_free(&self, node: &Node, key: &Name, may_gain_id: bool) -> Result<(), Refusal> {
-        let Some(row) = self.state.nodes.get(key).filter(|row| row.node.id != node.id) else { return Ok(()) };
-        let alive = row.checks.get(SERF_CHECK).is_some_and(|check| check.status != super::health::CRITICAL);
+        let Some(row) = self
+            .state
+            .nodes
+            .get(key)
+            .filter(|row| row.node.id != node.id)
+        else {
+            return Ok(());
+        };
+        let alive = row
+            .checks
+            .get(SERF_CHECK)
+            .is_some_and(|check| check.status != super::health::CRITICAL);
         if !alive || (row.node.id.is_empty() && may_gain_id) {
             return Ok(());
         }
         Err(Refusal::NameReserved(Box::new(NameConflict {
             id: node.id.clone(),
-            address: if may_gain_id { String::new() } else { format!(" ({})", node.address) },
+            address: if may_gain_id {
+                String::new()
+            } else {
+                format!(" ({})", node.address)
+            },
             name: node.name.clone(),
             owner: row.node.id.clone(),
             owner_name: row.node.name.clone(),
@@ -285,7 +379,12 @@ impl Writer<'_> {
         }
         let key = fold(node);
         let row = self.state.nodes.get(&key).ok_or(Refusal::MissingNode)?;
-        let id: Name = if service.id.is_empty() { service.name.as_str() } else { &service.id }.into();
+        let id: Name = if service.id.is_empty() {
+            service.name.as_str()
+        } else {
+            &service.id
+        }
+        .into();
         let existing = row.services.get(&id).cloned();
         let mut new = service.clone();
         new.id = id.as_ref().to_owned();
@@ -300,14 +399,20 @@ impl Writer<'_> {
         }
 
         (new.modify_index, new.modify_time_ms) = (self.index, self.time_ms);
-        let action = if existing.is_some() { Action::Changed } else { Action::Added };
+        let action = if existing.is_some() {
+            Action::Changed
+        } else {
+            Action::Added
+        };
         let node = row.node.name.clone();
         self.note_registration(action, &node, Some(&new));
         if let Some(old) = existing.filter(|old| fold(&old.name) != fold(&new.name)) {
             self.remove_instance(&old.name, &key, &id);
         }
         if let Some(row) = self.state.nodes.get_mut(&key) {
-            Arc::make_mut(row).services.insert(Arc::clone(&id), Arc::new(new));
+            Arc::make_mut(row)
+                .services
+                .insert(Arc::clone(&id), Arc::new(new));
         }
 
         self.state.indexes.services = self.index;
@@ -319,10 +424,19 @@ impl Writer<'_> {
 
     pub(super) fn delete_service(&mut self, node: &str, service_id: &str) -> bool {
         let key = fold(node);
-        let Some(row) = self.state.nodes.get(&key) else { return false };
-        let Some(service) = row.services.get(service_id).cloned() else { return false };
+        let Some(row) = self.state.nodes.get(&key) else {
+            return false;
+        };
+        let Some(service) = row.services.get(service_id).cloned() else {
+            return false;
+        };
         let name = row.node.name.clone();
-        let checks: Vec<Name> = row.checks_of.get(service_id).into_iter().flat_map(|ids| ids.iter().cloned()).collect();
+        let checks: Vec<Name> = row
+            .checks_of
+            .get(service_id)
+            .into_iter()
+            .flat_map(|ids| ids.iter().cloned())
+            .collect();
         for check in checks {
             self.delete_check(&key, &check);
         }
@@ -340,11 +454,17 @@ impl Writer<'_> {
 
     pub(super) fn delete_node(&mut self, node: &str) -> bool {
         let key = fold(node);
-        let Some(row) = self.state.nodes.get(&key).cloned() else { return false };
+        let Some(row) = self.state.nodes.get(&key).cloned() else {
+            return false;
+        };
         for id in row.services.keys() {
             self.delete_service(&key, id);
         }
-        for id in row.checks_of("").map(|check| check.id.clone()).collect::<Vec<_>>() {
+        for id in row
+            .checks_of("")
+            .map(|check| check.id.clone())
+            .collect::<Vec<_>>()
+        {
             self.delete_check(&key, &id);
         }
         for id in &row.sessions {
@@ -365,8 +485,12 @@ impl Writer<'_> {
         self.record_change(What::Registration(RegistrationChange {
             action: action.into(),
             node: node.to_owned(),
-            service_id: service.map(|service| service.id.clone()).unwrap_or_default(),
-            service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
+            service_id: service
+                .map(|service| service.id.clone())
+                .unwrap_or_default(),
+            service_name: service
+                .map(|service| service.name.clone())
+                .unwrap_or_default(),
         }));
     }
 
@@ -379,7 +503,11 @@ impl Writer<'_> {
     /// Marks all services of a node, since the node itself or one of its checks changed.
     pub(super) fn mark_services_dirty(&mut self, key: &Name) {
         if let Some(row) = self.state.nodes.get(key) {
-            self.dirty.extend(row.services.keys().map(|id| (Arc::clone(key), Arc::clone(id))));
+            self.dirty.extend(
+                row.services
+                    .keys()
+                    .map(|id| (Arc::clone(key), Arc::clone(id))),
+            );
         }
     }
 
@@ -387,9 +515,13 @@ impl Writer<'_> {
         let name = fold(name);
         let place = (Arc::clone(node), Arc::clone(id));
         self.dirty.remove(&place);
-        let Some(row) = self.state.services.get_mut(&name) else { return };
+        let Some(row) = self.state.services.get_mut(&name) else {
+            return;
+        };
         let row = Arc::make_mut(row);
-        let Some(old) = row.instances.remove(&place) else { return };
+        let Some(old) = row.instances.remove(&place) else {
+            return;
+        };
         row.counts.take();
         count_tags(row, &old, false);
         row.index = self.index;
@@ -407,23 +539,37 @@ impl Writer<'_> {
     pub(super) fn flush(&mut self) {
         for (node, id) in std::mem::take(&mut self.dirty) {
             // Shares the tables' own copies of the names.
-            let Some((node, row)) = self.state.nodes.get_key_value(&node) else { continue };
-            let Some((id, service)) = row.services.get_key_value(&id) else { continue };
+            let Some((node, row)) = self.state.nodes.get_key_value(&node) else {
+                continue;
+            };
+            let Some((id, service)) = row.services.get_key_value(&id) else {
+                continue;
+            };
             let name = fold(&service.name);
             let joined = join(row, service);
             let place = (Arc::clone(node), Arc::clone(id));
             if !self.state.services.contains_key(&name) {
                 let spelled: Name = service.name.as_str().into();
-                self.state.names.insert(Arc::clone(&name), Arc::clone(&spelled));
+                self.state
+                    .names
+                    .insert(Arc::clone(&name), Arc::clone(&spelled));
                 let instances = OrdMap::new();
                 let tags = OrdMap::new();
-                let row = ServiceRow { name: spelled, index: 0, instances, tags, counts: OnceLock::new() };
+                let row = ServiceRow {
+                    name: spelled,
+                    index: 0,
+                    instances,
+                    tags,
+                    counts: OnceLock::new(),
+                };
                 self.state.services.insert(Arc::clone(&name), Arc::new(row));
                 self.state.indexes.names = self.index;
                 self.touched.names = true;
             }
 
-            let Some(row) = self.state.services.get_mut(&name) else { continue };
+            let Some(row) = self.state.services.get_mut(&name) else {
+                continue;
+            };
             if row.instances.get(&place).is_some_and(|old| **old == joined) {
                 continue;
             }
@@ -445,14 +591,22 @@ fn join(row: &NodeRow, service: &Arc<Service>) -> Instance {
     Instance {
         node: Arc::clone(&row.node),
         service: Arc::clone(service),
-        checks: row.checks_of("").chain(row.checks_of(&service.id)).cloned().collect(),
+        checks: row
+            .checks_of("")
+            .chain(row.checks_of(&service.id))
+            .cloned()
+            .collect(),
     }
 }
 
 fn count_tags(row: &mut ServiceRow, instance: &Instance, more: bool) {
     for tag in &instance.service.tags {
         let count = row.tags.get(tag.as_str()).copied().unwrap_or(0);
-        let count = if more { count.saturating_add(1) } else { count.saturating_sub(1) };
+        let count = if more {
+            count.saturating_add(1)
+        } else {
+            count.saturating_sub(1)
+        };
         if count == 0 {
             row.tags.remove(tag.as_str());
         } else {

@@ -21,37 +21,61 @@ impl State {
     pub fn configs(&self, kind: &str, name: &str) -> (Vec<Arc<Entry>>, u64) {
         let index = self.indexes.configs.max(1);
         if !kind.is_empty() && !name.is_empty() {
-            return (self.configs.get(&key(kind, name)).cloned().into_iter().collect(), index);
+            return (
+                self.configs
+                    .get(&key(kind, name))
+                    .cloned()
+                    .into_iter()
+                    .collect(),
+                index,
+            );
         }
         let is_selected = |entry: &&Arc<Entry>| {
-            (kind.is_empty() || entry.kind == kind) && (name.is_empty() || fold(&entry.name) == fold(name))
+            (kind.is_empty() || entry.kind == kind)
+                && (name.is_empty() || fold(&entry.name) == fold(name))
         };
-        (self.configs.values().filter(is_selected).cloned().collect(), index)
+        (
+            self.configs.values().filter(is_selected).cloned().collect(),
+            index,
+        )
     }
 
     /// Inserts or replaces an entry.
     pub(super) fn link_config(&mut self, entry: Entry) {
-        self.configs.insert(key(&entry.kind, &entry.name), Arc::new(entry));
+        self.configs
+            .insert(key(&entry.kind, &entry.name), Arc::new(entry));
     }
 }
 
 impl Writer<'_> {
     /// Returns whether the check-and-set condition held.
     pub(super) fn config_apply(&mut self, request: &ApplyRequest) -> Result<bool, Refusal> {
-        let Some(entry) = &request.entry else { return Err(Refusal::ConfigVerb) };
+        let Some(entry) = &request.entry else {
+            return Err(Refusal::ConfigVerb);
+        };
         let key = key(&entry.kind, &entry.name);
         let existing = self.state.configs.get(&key).cloned();
         match request.verb() {
             Verb::Unspecified | Verb::DeleteCas => return Err(Refusal::ConfigVerb),
-            Verb::Cas if existing.as_ref().map_or(0, |old| old.modify_index) != request.cas_index => return Ok(false),
+            Verb::Cas
+                if existing.as_ref().map_or(0, |old| old.modify_index) != request.cas_index =>
+            {
+                return Ok(false);
+            }
             Verb::Set | Verb::Cas
-                if existing.as_ref().is_some_and(|old| same(old, entry) && old.origin == entry.origin) =>
+                if existing
+                    .as_ref()
+                    .is_some_and(|old| same(old, entry) && old.origin == entry.origin) =>
             {
                 return Ok(true);
             }
             Verb::Set | Verb::Cas => {
                 let create_index = existing.map_or(self.index, |old| old.create_index);
-                self.state.link_config(Entry { create_index, modify_index: self.index, ..entry.clone() });
+                self.state.link_config(Entry {
+                    create_index,
+                    modify_index: self.index,
+                    ..entry.clone()
+                });
             }
             Verb::Delete if existing.is_none() => return Ok(true),
             Verb::Delete => {
@@ -74,8 +98,14 @@ mod tests {
     use super::*;
 
     fn entry(name: &str, dc: &str) -> Entry {
-        let failover = Failover { datacenters: vec![dc.into()], nearest: false };
-        let resolver = ServiceResolver { failover: Some(failover), ..ServiceResolver::default() };
+        let failover = Failover {
+            datacenters: vec![dc.into()],
+            nearest: false,
+        };
+        let resolver = ServiceResolver {
+            failover: Some(failover),
+            ..ServiceResolver::default()
+        };
         Entry {
             kind: "service-resolver".into(),
             name: name.into(),
@@ -87,8 +117,22 @@ mod tests {
     }
 
     fn apply(store: &Store, index: u64, verb: Verb, entry: Entry, cas_index: u64) -> bool {
-        let request = ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index, handed_on: false };
-        store.apply(index, &Command { call: None, command: Some(command::Command::Config(request)) }).outcome.done
+        let request = ApplyRequest {
+            verb: verb.into(),
+            entry: Some(entry),
+            cas_index,
+            handed_on: false,
+        };
+        store
+            .apply(
+                index,
+                &Command {
+                    call: None,
+                    command: Some(command::Command::Config(request)),
+                },
+            )
+            .outcome
+            .done
     }
 
     #[test]
@@ -98,10 +142,17 @@ mod tests {
         assert!(apply(&store, 5, Verb::Set, entry("Web", "dc2"), 0));
         assert!(apply(&store, 6, Verb::Set, entry("Web", "dc2"), 0));
         let (found, index) = store.state().configs("service-resolver", "web");
-        assert_eq!((found.len(), index), (1, 5), "what says the same changes nothing");
+        assert_eq!(
+            (found.len(), index),
+            (1, 5),
+            "what says the same changes nothing"
+        );
         assert!(apply(&store, 7, Verb::Set, entry("web", "dc3"), 0));
         let (found, index) = store.state().configs("service-resolver", "");
-        assert_eq!((found[0].create_index, found[0].modify_index, index), (5, 7, 7));
+        assert_eq!(
+            (found[0].create_index, found[0].modify_index, index),
+            (5, 7, 7)
+        );
         assert!(!apply(&store, 8, Verb::Cas, entry("web", "dc4"), 5));
         assert!(!apply(&store, 9, Verb::Cas, entry("web", "dc4"), 0));
         assert!(apply(&store, 10, Verb::Cas, entry("web", "dc4"), 7));
@@ -109,7 +160,13 @@ mod tests {
         assert_eq!(store.state().configs("other", "").0.len(), 0);
         assert!(apply(&store, 12, Verb::Delete, entry("WEB", ""), 0));
         assert!(apply(&store, 13, Verb::Delete, entry("WEB", ""), 0));
-        assert_eq!((store.state().configs("", "").0.len(), store.state().configs("", "").1), (1, 12));
+        assert_eq!(
+            (
+                store.state().configs("", "").0.len(),
+                store.state().configs("", "").1
+            ),
+            (1, 12)
+        );
     }
 
     #[test]

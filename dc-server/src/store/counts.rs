@@ -1,7 +1,7 @@
 //! Counts of each service's instances and checks, for lists of all services.
 //!
-//! They are computed on demand and cached in the service's row until that changes. So a list of all services costs as much as has
-//! changed since the last one.
+//! They are computed on demand and cached in the service's row until that changes. So a list of all
+//! services costs as much as has changed since the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +39,9 @@ impl ServiceRow {
                 count.kind = &service.kind;
                 count.tags.extend(service.tags.iter().map(String::as_str));
                 count.nodes.insert(&instance.node.name);
-                count.external_sources.extend(service.meta.get("external-source").map(String::as_str));
+                count
+                    .external_sources
+                    .extend(service.meta.get("external-source").map(String::as_str));
                 count.instances += 1;
                 count.modify_time_ms = count.modify_time_ms.max(service.modify_time_ms);
                 for check in &instance.checks {
@@ -70,9 +72,20 @@ impl ServiceRow {
 impl State {
     /// The counts of all services by name, and the index of nodes, services and checks.
     pub fn service_counts(&self) -> (ServiceCounts, u64) {
-        let mut services: Vec<_> = self.services.values().flat_map(|row| row.counts().iter().cloned()).collect();
+        let mut services: Vec<_> = self
+            .services
+            .values()
+            .flat_map(|row| row.counts().iter().cloned())
+            .collect();
         services.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        (ServiceCounts { services }, self.indexes.nodes.max(self.indexes.services).max(self.indexes.checks).max(1))
+        (
+            ServiceCounts { services },
+            self.indexes
+                .nodes
+                .max(self.indexes.services)
+                .max(self.indexes.checks)
+                .max(1),
+        )
     }
 }
 
@@ -100,7 +113,11 @@ mod tests {
                 let node = pick(&mut rng, &["a", "b", "c"]);
                 let id = pick(&mut rng, &["1", "2", "3"]);
                 let command = if rng.random_bool(0.25) {
-                    let service_id = if rng.random_bool(0.8) { id.to_owned() } else { String::new() };
+                    let service_id = if rng.random_bool(0.8) {
+                        id.to_owned()
+                    } else {
+                        String::new()
+                    };
                     command::Command::Deregister(DeregisterRequest {
                         node: node.into(),
                         service_id,
@@ -116,25 +133,45 @@ mod tests {
                     let check = Check {
                         id: pick(&mut rng, &["c1", "c2"]).into(),
                         status: pick(&mut rng, &["passing", "warning", "critical"]).into(),
-                        service_id: if rng.random_bool(0.5) { id.into() } else { String::new() },
+                        service_id: if rng.random_bool(0.5) {
+                            id.into()
+                        } else {
+                            String::new()
+                        },
                         ..Check::default()
                     };
                     command::Command::Register(RegisterRequest {
-                        node: Some(Node { name: node.into(), address: "10.0.0.1".into(), ..Node::default() }),
+                        node: Some(Node {
+                            name: node.into(),
+                            address: "10.0.0.1".into(),
+                            ..Node::default()
+                        }),
                         service: Some(service),
                         checks: vec![check],
                         skip_node_update: false,
                     })
                 };
-                store.apply(index, &Command { call: None, command: Some(command) });
+                store.apply(
+                    index,
+                    &Command {
+                        call: None,
+                        command: Some(command),
+                    },
+                );
 
                 let state = store.state();
                 let mut anew = State::clone(&state);
                 let names: Vec<_> = anew.services.keys().cloned().collect();
                 for name in &names {
-                    Arc::make_mut(anew.services.get_mut(name).unwrap()).counts.take();
+                    Arc::make_mut(anew.services.get_mut(name).unwrap())
+                        .counts
+                        .take();
                 }
-                assert_eq!(state.service_counts(), anew.service_counts(), "seed {seed}, index {index}");
+                assert_eq!(
+                    state.service_counts(),
+                    anew.service_counts(),
+                    "seed {seed}, index {index}"
+                );
             }
         }
     }

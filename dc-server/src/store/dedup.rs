@@ -28,9 +28,9 @@
 //! Servers must evict the same records, so the table reads no clock. Each command carries the time
 //! since the leader's previous one, and their sum is the *log time*. It never runs faster than a
 //! clock: a new leader starts counting at its own first command, and one command adds at most
-//! [`MAX_TIME_STEP_MS`], in case a clock leaps. A command also carries the age of its key. A key that
-//! is younger than the log time since the newest evicted record was created after that record was
-//! written, so it cannot have been evicted.
+//! [`MAX_TIME_STEP_MS`], in case a clock leaps. A command also carries the age of its key. A key
+//! that is younger than the log time since the newest evicted record was created after that record
+//! was written, so it cannot have been evicted.
 //!
 //! # Invariants
 //!
@@ -38,16 +38,17 @@
 //! * Refusals are recorded too, so a late duplicate cannot apply what its sender knows as refused.
 //! * Records are evicted in the order of the log, which is also the order of their log times.
 //! * The table has at most [`MAX_RECORDS`] records of [`MAX_TABLE_BYTES`] in all. Recording a write
-//!   evicts those older than [`MAX_RECORD_AGE_MS`], which is far longer than a call's default deadline.
+//!   evicts those older than [`MAX_RECORD_AGE_MS`], which is far longer than a call's default
+//!   deadline.
 //!
 //! `DedupTable::check_invariants` checks the last two, and the property tests check the first two.
 //!
 //! # Failures
 //!
 //! Under a flood of writes, records are evicted early. A write that was delayed for longer than the
-//! table reaches back is then refused as `Expired`, even if it is new, and its sender has to read the
-//! current value. A response of more than [`MAX_RESPONSE_BYTES`] is recorded without its results; a
-//! retry gets [`RESPONSE_TOO_LARGE`] instead.
+//! table reaches back is then refused as `Expired`, even if it is new, and its sender has to read
+//! the current value. A response of more than [`MAX_RESPONSE_BYTES`] is recorded without its
+//! results; a retry gets [`RESPONSE_TOO_LARGE`] instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,17 +70,16 @@ pub(super) const MAX_RECORD_AGE_MS: u64 = 300_000;
 const MAX_TIME_STEP_MS: u64 = 1000;
 
 /// The error for a write with an unknown key, whose record may have expired.
-pub(super) const EXPIRED: &str =
-    "outcome unknown: the record of this write has expired; read the current value before you retry";
+pub(super) const EXPIRED: &str = "outcome unknown: the record of this write has expired; read the current value before you retry";
 /// The error for the retry of a transaction whose response was not recorded.
 pub(super) const RESPONSE_TOO_LARGE: &str =
     "this transaction was applied; its response was too large to keep for a retry";
 
 /// The error for a write with the key of another one.
-pub(super) const KEY_REUSED: &str =
-    "the idempotency key (x-causeway-call) was used for another write: use a new one for each write";
+pub(super) const KEY_REUSED: &str = "the idempotency key (x-causeway-call) was used for another write: use a new one for each write";
 
-/// Digest of a write's request as received. The router attaches it before anything changes the request.
+/// Digest of a write's request as received. The router attaches it before anything changes the
+/// request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestDigest(pub(crate) [u8; 16]);
 
@@ -91,7 +91,9 @@ impl RequestDigest {
         hasher.update(&[0]);
         hasher.update(body);
         let mut out = [0; 16];
-        out.iter_mut().zip(hasher.finish().as_ref()).for_each(|(to, from)| *to = *from);
+        out.iter_mut()
+            .zip(hasher.finish().as_ref())
+            .for_each(|(to, from)| *to = *from);
         Self(out)
     }
 }
@@ -108,7 +110,11 @@ pub(crate) struct KeyedWrite {
 
 impl KeyedWrite {
     pub(crate) fn new(call: IdempotencyKey, digest: RequestDigest) -> Self {
-        Self { id: call.id, age: call.age, digest: Some(digest) }
+        Self {
+            id: call.id,
+            age: call.age,
+            digest: Some(digest),
+        }
     }
 }
 
@@ -137,7 +143,8 @@ struct Record {
 }
 
 impl Record {
-    /// Whether this record is of the same request. Unknown if either was written by an earlier version.
+    /// Whether this record is of the same request. Unknown if either was written by an earlier
+    /// version.
     fn matches_request(&self, digest: &[u8]) -> bool {
         self.digest.is_empty() || digest.is_empty() || *self.digest == *digest
     }
@@ -179,9 +186,15 @@ pub(super) enum Lookup {
 impl DedupTable {
     /// Advances the log's time and looks up a write.
     pub(super) fn look_up(&mut self, call: Option<&Call>) -> Lookup {
-        let Some(call) = call else { return Lookup::NoKey };
-        let Ok(id) = Id::try_from(call.id.as_slice()) else { return Lookup::NoKey };
-        self.now_ms = self.now_ms.saturating_add(call.elapsed_ms.min(MAX_TIME_STEP_MS));
+        let Some(call) = call else {
+            return Lookup::NoKey;
+        };
+        let Ok(id) = Id::try_from(call.id.as_slice()) else {
+            return Lookup::NoKey;
+        };
+        self.now_ms = self
+            .now_ms
+            .saturating_add(call.elapsed_ms.min(MAX_TIME_STEP_MS));
 
         if let Some(recorded) = self.by_id.get(&id) {
             if !recorded.matches_request(&call.asked) {
@@ -196,10 +209,13 @@ impl DedupTable {
         }
 
         match self.evicted_ms {
-            // The log's time never runs faster than a clock. So a key that is at least as old as the time since the last eviction
-            // may have had a record.
+            // The log's time never runs faster than a clock. So a key that is at least as old as
+            // the time since the last eviction may have had a record.
             Some(evicted) if call.age_ms >= self.now_ms.saturating_sub(evicted) => Lookup::Expired,
-            _ => Lookup::New(Key { id, digest: call.asked.as_slice().into() }),
+            _ => Lookup::New(Key {
+                id,
+                digest: call.asked.as_slice().into(),
+            }),
         }
     }
 
@@ -212,15 +228,29 @@ impl DedupTable {
             outcome.error.clear();
         }
 
-        self.insert(key.id, Record { index, at_ms: self.now_ms, outcome, cut, digest: key.digest });
-        while self.order.len() > MAX_RECORDS || self.bytes > MAX_TABLE_BYTES || self.is_oldest_expired() {
+        self.insert(
+            key.id,
+            Record {
+                index,
+                at_ms: self.now_ms,
+                outcome,
+                cut,
+                digest: key.digest,
+            },
+        );
+        while self.order.len() > MAX_RECORDS
+            || self.bytes > MAX_TABLE_BYTES
+            || self.is_oldest_expired()
+        {
             self.evict_oldest();
         }
     }
 
     /// Whether there is a record of this key and request.
     pub(super) fn knows(&self, id: u128, digest: &[u8]) -> bool {
-        self.by_id.get(&id.to_be_bytes()).is_some_and(|recorded| recorded.matches_request(digest))
+        self.by_id
+            .get(&id.to_be_bytes())
+            .is_some_and(|recorded| recorded.matches_request(digest))
     }
 
     /// The records, for a snapshot.
@@ -250,9 +280,27 @@ impl DedupTable {
 
     /// Restores a record from a snapshot; `false`: it is invalid.
     pub(super) fn restore(&mut self, record: CallRecord) -> bool {
-        let CallRecord { id, index, at_ms, outcome, cut, asked: digest } = record;
-        let (Ok(id), Some(outcome)) = (Id::try_from(id.as_slice()), outcome) else { return false };
-        self.insert(id, Record { index, at_ms, outcome, cut, digest: digest.into() });
+        let CallRecord {
+            id,
+            index,
+            at_ms,
+            outcome,
+            cut,
+            asked: digest,
+        } = record;
+        let (Ok(id), Some(outcome)) = (Id::try_from(id.as_slice()), outcome) else {
+            return false;
+        };
+        self.insert(
+            id,
+            Record {
+                index,
+                at_ms,
+                outcome,
+                cut,
+                digest: digest.into(),
+            },
+        );
         true
     }
 
@@ -265,26 +313,58 @@ impl DedupTable {
     /// Panics if the table contradicts itself or exceeds its limits.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        assert_eq!(self.order.len(), self.by_id.len(), "the two indexes have different numbers of records");
-        assert!(self.order.len() <= MAX_RECORDS, "the table has {} records", self.order.len());
-        assert!(self.bytes <= MAX_TABLE_BYTES, "the table has {} bytes", self.bytes);
+        assert_eq!(
+            self.order.len(),
+            self.by_id.len(),
+            "the two indexes have different numbers of records"
+        );
+        assert!(
+            self.order.len() <= MAX_RECORDS,
+            "the table has {} records",
+            self.order.len()
+        );
+        assert!(
+            self.bytes <= MAX_TABLE_BYTES,
+            "the table has {} bytes",
+            self.bytes
+        );
 
         let mut bytes = 0;
         let mut oldest_ms = None;
         let mut previous_ms = self.evicted_ms.unwrap_or(0);
         for (index, id) in &self.order {
-            let Some(record) = self.by_id.get(id) else { panic!("the key at index {index} has no record") };
-            assert_eq!(record.index, *index, "a record is listed under another index");
-            assert!(record.at_ms >= previous_ms, "record {index} is older than an earlier or evicted one");
+            let Some(record) = self.by_id.get(id) else {
+                panic!("the key at index {index} has no record")
+            };
+            assert_eq!(
+                record.index, *index,
+                "a record is listed under another index"
+            );
+            assert!(
+                record.at_ms >= previous_ms,
+                "record {index} is older than an earlier or evicted one"
+            );
             let age_ms = record.at_ms - *oldest_ms.get_or_insert(record.at_ms);
-            assert!(age_ms <= MAX_RECORD_AGE_MS, "record {index} did not evict one that was {age_ms} ms old");
-            assert!(record.outcome.encoded_len() <= MAX_RESPONSE_BYTES, "the response of record {index} is too long");
+            assert!(
+                age_ms <= MAX_RECORD_AGE_MS,
+                "record {index} did not evict one that was {age_ms} ms old"
+            );
+            assert!(
+                record.outcome.encoded_len() <= MAX_RESPONSE_BYTES,
+                "the response of record {index} is too long"
+            );
             previous_ms = record.at_ms;
             bytes += record.bytes();
         }
 
-        assert!(previous_ms <= self.now_ms, "a record or an eviction is ahead of the log time");
-        assert_eq!(self.bytes, bytes, "the size of the table is not the sum of its records");
+        assert!(
+            previous_ms <= self.now_ms,
+            "a record or an eviction is ahead of the log time"
+        );
+        assert_eq!(
+            self.bytes, bytes,
+            "the size of the table is not the sum of its records"
+        );
     }
 
     fn insert(&mut self, id: Id, recorded: Record) {
@@ -295,11 +375,15 @@ impl DedupTable {
 
     fn is_oldest_expired(&self) -> bool {
         let oldest = self.order.get_min().and_then(|(_, id)| self.by_id.get(id));
-        oldest.is_some_and(|recorded| self.now_ms - recorded.at_ms.min(self.now_ms) > MAX_RECORD_AGE_MS)
+        oldest.is_some_and(|recorded| {
+            self.now_ms - recorded.at_ms.min(self.now_ms) > MAX_RECORD_AGE_MS
+        })
     }
 
     fn evict_oldest(&mut self) {
-        let Some((index, id)) = self.order.get_min().copied() else { return };
+        let Some((index, id)) = self.order.get_min().copied() else {
+            return;
+        };
         self.order.remove(&index);
         if let Some(recorded) = self.by_id.remove(&id) {
             self.bytes -= recorded.bytes().min(self.bytes);
@@ -320,14 +404,24 @@ mod tests {
     use super::*;
 
     fn call(id: u128, age_ms: u64, elapsed_ms: u64) -> Call {
-        Call { id: id.to_be_bytes().to_vec(), age_ms, elapsed_ms, asked: Vec::new() }
+        Call {
+            id: id.to_be_bytes().to_vec(),
+            age_ms,
+            elapsed_ms,
+            asked: Vec::new(),
+        }
     }
 
     fn outcome(index: u64) -> Outcome {
-        Outcome { index, done: true, ..Outcome::default() }
+        Outcome {
+            index,
+            done: true,
+            ..Outcome::default()
+        }
     }
 
-    /// For all rates, ages and repetitions: no write is applied twice, only old ones are refused, and the table stays small.
+    /// For all rates, ages and repetitions: no write is applied twice, only old ones are refused,
+    /// and the table stays small.
     #[test]
     fn nothing_is_done_twice() {
         for seed in 0..4 {
@@ -338,7 +432,8 @@ mod tests {
             let mut seen = Vec::<(u128, u64)>::new();
             let mut refused = 0;
 
-            // No log takes more than [`MAX_RECORDS`] writes a millisecond, so that time always passes.
+            // No log takes more than [`MAX_RECORDS`] writes a millisecond, so that time always
+            // passes.
             let gap = [1, 2, 40, 400][seed as usize];
             // Twice as many as the table holds.
             for index in 1..40_000_u64 {
@@ -356,25 +451,40 @@ mod tests {
                 // The client measures the key's age by its own clock.
                 match calls.look_up(Some(&call(id, clock_ms - created_ms, elapsed))) {
                     Lookup::New(key) => {
-                        assert!(recorded.insert(id, index).is_none(), "seed {seed}: {index} is done twice");
+                        assert!(
+                            recorded.insert(id, index).is_none(),
+                            "seed {seed}: {index} is done twice"
+                        );
                         seen.push((id, created_ms));
                         calls.record(key, index, &outcome(index));
                     }
-                    Lookup::Retry(answer) => assert_eq!(Some(&answer.index), recorded.get(&id), "seed {seed}"),
+                    Lookup::Retry(answer) => {
+                        assert_eq!(Some(&answer.index), recorded.get(&id), "seed {seed}")
+                    }
                     Lookup::Expired => {
                         refused += 1;
-                        assert!(recorded.contains_key(&id), "seed {seed}: refused though it is new");
+                        assert!(
+                            recorded.contains_key(&id),
+                            "seed {seed}: refused though it is new"
+                        );
                     }
                     Lookup::NoKey | Lookup::KeyReused => panic!("it has a key, and no digest"),
                 }
 
-                assert!(calls.order.len() <= MAX_RECORDS && calls.order.len() == calls.by_id.len(), "seed {seed}");
+                assert!(
+                    calls.order.len() <= MAX_RECORDS && calls.order.len() == calls.by_id.len(),
+                    "seed {seed}"
+                );
                 // The table is too large for the whole check after every step.
                 if index % 1000 == 0 {
                     calls.check_invariants();
                 }
             }
-            println!("seed {seed}: {} done, {refused} refused, {} remembered", recorded.len(), calls.order.len());
+            println!(
+                "seed {seed}: {} done, {refused} refused, {} remembered",
+                recorded.len(),
+                calls.order.len()
+            );
         }
     }
 
@@ -396,7 +506,8 @@ mod tests {
         ) {
             let mut table = DedupTable::default();
             let mut clock_ms = 0;
-            // The log index of each applied write, which is also its key, and the time of its creation.
+            // The log index of each applied write, which is also its key, and the time of its
+            // creation.
             let mut applied: Vec<(u64, u64)> = Vec::new();
 
             for (index, (elapsed_ms, retry, response_bytes, snapshot)) in (1_u64..).zip(steps) {
@@ -430,24 +541,36 @@ mod tests {
         let mut calls = DedupTable::default();
         for n in 0..25_000_u64 {
             // Ten a millisecond, each in flight for up to 300 ms.
-            let Lookup::New(id) = calls.look_up(Some(&call(u128::from(n), n % 300, u64::from(n % 10 == 0)))) else {
+            let Lookup::New(id) =
+                calls.look_up(Some(&call(u128::from(n), n % 300, u64::from(n % 10 == 0))))
+            else {
                 panic!("{n} is refused")
             };
             calls.record(id, n, &outcome(n));
         }
         assert_eq!(calls.order.len(), MAX_RECORDS);
         assert_eq!(calls.look_up(Some(&call(1, 3999, 0))), Lookup::Expired);
-        assert!(matches!(calls.look_up(Some(&call(24_000, 100, 0))), Lookup::Retry(o) if o.index == 24_000));
+        assert!(
+            matches!(calls.look_up(Some(&call(24_000, 100, 0))), Lookup::Retry(o) if o.index == 24_000)
+        );
     }
 
     #[test]
     fn old_calls_go_and_time_is_bounded() {
         let mut calls = DedupTable::default();
-        let Lookup::New(id) = calls.look_up(Some(&call(1, 0, u64::MAX))) else { panic!("new") };
+        let Lookup::New(id) = calls.look_up(Some(&call(1, 0, u64::MAX))) else {
+            panic!("new")
+        };
         calls.record(id, 1, &outcome(1));
-        assert_eq!(calls.now_ms, MAX_TIME_STEP_MS, "a clock that leaps moves it a second");
+        assert_eq!(
+            calls.now_ms, MAX_TIME_STEP_MS,
+            "a clock that leaps moves it a second"
+        );
         for n in 2..=MAX_RECORD_AGE_MS / MAX_TIME_STEP_MS + 3 {
-            let Lookup::New(id) = calls.look_up(Some(&call(u128::from(n), 0, MAX_TIME_STEP_MS))) else { panic!("new") };
+            let Lookup::New(id) = calls.look_up(Some(&call(u128::from(n), 0, MAX_TIME_STEP_MS)))
+            else {
+                panic!("new")
+            };
             calls.record(id, n, &outcome(n));
         }
         assert!(!calls.knows(1, &[]) && calls.knows(9, &[]));
@@ -456,38 +579,67 @@ mod tests {
     #[test]
     fn an_eviction_in_the_future_refuses_unknown_writes() {
         let mut calls = DedupTable::default();
-        calls.restore_time(&CallTime { now_ms: 1, forgot_ms: 9, forgot: true });
+        calls.restore_time(&CallTime {
+            now_ms: 1,
+            forgot_ms: 9,
+            forgot: true,
+        });
         assert_eq!(calls.look_up(Some(&call(1, 0, 0))), Lookup::Expired);
     }
 
     #[test]
     fn a_long_answer_is_not_kept() {
         let mut calls = DedupTable::default();
-        let Lookup::New(id) = calls.look_up(Some(&call(1, 0, 0))) else { panic!("new") };
+        let Lookup::New(id) = calls.look_up(Some(&call(1, 0, 0))) else {
+            panic!("new")
+        };
         let what = "x".repeat(MAX_RESPONSE_BYTES);
         let errors = vec![causeway_proto::txn::OpError { op_index: 0, what }];
-        let txn = Some(causeway_proto::txn::TxnReply { errors, ..Default::default() });
+        let txn = Some(causeway_proto::txn::TxnReply {
+            errors,
+            ..Default::default()
+        });
         calls.record(id, 1, &Outcome { txn, ..outcome(1) });
         assert!(calls.bytes < 100);
-        assert!(matches!(calls.look_up(Some(&call(1, 0, 0))), Lookup::Retry(o) if o.error == RESPONSE_TOO_LARGE));
+        assert!(
+            matches!(calls.look_up(Some(&call(1, 0, 0))), Lookup::Retry(o) if o.error == RESPONSE_TOO_LARGE)
+        );
         assert_eq!(calls.look_up(None), Lookup::NoKey);
-        assert_eq!(calls.look_up(Some(&Call { id: vec![1; 15], ..Call::default() })), Lookup::NoKey);
+        assert_eq!(
+            calls.look_up(Some(&Call {
+                id: vec![1; 15],
+                ..Call::default()
+            })),
+            Lookup::NoKey
+        );
     }
 
     #[test]
     fn a_key_is_good_for_one_command() {
         let mut calls = DedupTable::default();
-        let digest = |what: &[u8]| Call { asked: what.to_vec(), ..call(1, 0, 0) };
-        let Lookup::New(key) = calls.look_up(Some(&digest(b"one"))) else { panic!("new") };
+        let digest = |what: &[u8]| Call {
+            asked: what.to_vec(),
+            ..call(1, 0, 0)
+        };
+        let Lookup::New(key) = calls.look_up(Some(&digest(b"one"))) else {
+            panic!("new")
+        };
         calls.record(key, 1, &outcome(1));
         let mut again = DedupTable::default();
-        calls.records().for_each(|record| assert!(again.restore(record)));
+        calls
+            .records()
+            .for_each(|record| assert!(again.restore(record)));
         for mut calls in [calls, again] {
-            assert!(matches!(calls.look_up(Some(&digest(b"one"))), Lookup::Retry(o) if o.index == 1));
+            assert!(
+                matches!(calls.look_up(Some(&digest(b"one"))), Lookup::Retry(o) if o.index == 1)
+            );
             assert_eq!(calls.look_up(Some(&digest(b"two"))), Lookup::KeyReused);
             assert!(calls.knows(1, b"one") && !calls.knows(1, b"two"));
             // A request without a digest, as from an earlier version, matches any.
-            assert!(matches!(calls.look_up(Some(&call(1, 0, 0))), Lookup::Retry(_)));
+            assert!(matches!(
+                calls.look_up(Some(&call(1, 0, 0))),
+                Lookup::Retry(_)
+            ));
         }
     }
 }

@@ -1,7 +1,9 @@
-//! The state that a datacenter's gateways share: its identity, join tokens, claims of names, and removals.
+//! The state that a datacenter's gateways share: its identity, join tokens, claims of names, and
+//! removals.
 //!
-//! Gateways address it as keys below [`FEDERATION_PREFIX`]. From [`feature::FEDERATION_TABLE`] on it has a table of its own. Below that
-//! level it lies in the table of keys, where servers of earlier releases expect it, and reads of users skip it.
+//! Gateways address it as keys below [`FEDERATION_PREFIX`]. From [`feature::FEDERATION_TABLE`] on
+//! it has a table of its own. Below that level it lies in the table of keys, where servers of
+//! earlier releases expect it, and reads of users skip it.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,16 +20,25 @@ impl State {
         self.feature_level() >= feature::FEDERATION_TABLE
     }
 
-    /// The federation's entries with a prefix, which begins with [`FEDERATION_PREFIX`], and the index for a blocking query.
+    /// The federation's entries with a prefix, which begins with [`FEDERATION_PREFIX`], and the
+    /// index for a blocking query.
     pub fn federation_list(&self, prefix: &str) -> (Vec<Arc<Entry>>, u64) {
-        let table = if self.has_federation_table() { &self.federation } else { &self.kv };
+        let table = if self.has_federation_table() {
+            &self.federation
+        } else {
+            &self.kv
+        };
         let from = table.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
-        let entries: Vec<_> =
-            from.take_while(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| Arc::clone(entry)).collect();
+        let entries: Vec<_> = from
+            .take_while(|(key, _)| key.starts_with(prefix))
+            .map(|(_, entry)| Arc::clone(entry))
+            .collect();
 
         let index = match self.has_federation_table() {
             true => self.indexes.federation.max(1),
-            false => self.prefix_index(prefix, entries.iter().map(|entry| entry.modify_index).max()),
+            false => {
+                self.prefix_index(prefix, entries.iter().map(|entry| entry.modify_index).max())
+            }
         };
         (entries, index)
     }
@@ -40,26 +51,39 @@ impl State {
 }
 
 impl Writer<'_> {
-    /// Moves the federation's entries out of the table of keys, if the feature level allows it. They keep their indexes, so that a
-    /// compare-and-swap which is under way still applies.
+    /// Moves the federation's entries out of the table of keys, if the feature level allows it.
+    /// They keep their indexes, so that a compare-and-swap which is under way still applies.
     pub(super) fn federation_migrate(&mut self) {
         if !self.state.has_federation_table() {
             return;
         }
 
         let found = self.state.kv_with_prefix(FEDERATION_PREFIX);
-        let found: Vec<(Name, Arc<Entry>)> = found.map(|(key, entry)| (Arc::clone(key), Arc::clone(entry))).collect();
+        let found: Vec<(Name, Arc<Entry>)> = found
+            .map(|(key, entry)| (Arc::clone(key), Arc::clone(entry)))
+            .collect();
         for (key, entry) in found {
             self.state.kv.remove(&key);
             // Earlier releases let users lock these keys.
             self.unindex_lock(&entry.session, &key);
-            self.state.federation.insert(key, Arc::new(Entry { session: String::new(), ..Entry::clone(&entry) }));
+            self.state.federation.insert(
+                key,
+                Arc::new(Entry {
+                    session: String::new(),
+                    ..Entry::clone(&entry)
+                }),
+            );
         }
         self.state.indexes.federation = self.index;
     }
 
-    /// Applies a gateway's write to the federation's table; `false`: the entry has changed since the gateway read it.
-    pub(super) fn federation_apply(&mut self, verb: Verb, request: &ApplyRequest) -> Result<bool, Refusal> {
+    /// Applies a gateway's write to the federation's table; `false`: the entry has changed since
+    /// the gateway read it.
+    pub(super) fn federation_apply(
+        &mut self,
+        verb: Verb,
+        request: &ApplyRequest,
+    ) -> Result<bool, Refusal> {
         let key = Name::from(request.key.as_str());
         let old = self.state.federation.get(&key).cloned();
         let is_current = old.as_ref().map_or(0, |old| old.modify_index) == request.index;
@@ -78,7 +102,9 @@ impl Writer<'_> {
                     modify_time_ms: self.time_ms,
                     ..Entry::default()
                 };
-                self.state.federation.insert(Arc::clone(&key), Arc::new(entry));
+                self.state
+                    .federation
+                    .insert(Arc::clone(&key), Arc::new(entry));
             }
             _ => return Err(Refusal::Verb),
         }

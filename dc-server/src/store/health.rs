@@ -13,7 +13,8 @@ use super::state::{Instance, Name, Refusal, State, Writer, fold, has_meta};
 pub(super) const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";
 
-/// Whether the journal records that a check with this status is added or removed. Maintenance mode is such a check.
+/// Whether the journal records that a check with this status is added or removed. Maintenance mode
+/// is such a check.
 fn is_recorded(status: &str) -> bool {
     matches!(status, CRITICAL | WARNING)
 }
@@ -30,7 +31,11 @@ pub enum CheckStatus {
 impl CheckStatus {
     /// Parses "any" or a status. An unknown status matches nothing, as in Consul.
     pub fn parse(text: &str) -> Self {
-        if text == "any" { Self::Any } else { Self::Is(text.to_owned()) }
+        if text == "any" {
+            Self::Any
+        } else {
+            Self::Is(text.to_owned())
+        }
     }
 
     fn matches(&self, check: &Check) -> bool {
@@ -42,26 +47,42 @@ impl CheckStatus {
 }
 
 impl State {
-    /// Instances of a service with their nodes and checks; parameters as in [`State::service_nodes`].
+    /// Instances of a service with their nodes and checks; parameters as in
+    /// [`State::service_nodes`].
     pub fn service_health(
         &self,
         name: &str,
         tags: &[String],
         meta: &BTreeMap<String, String>,
     ) -> (Vec<Arc<Instance>>, u64) {
-        (self.matching(name, tags, meta).cloned().collect(), self.service_index(name))
+        (
+            self.matching(name, tags, meta).cloned().collect(),
+            self.service_index(name),
+        )
     }
 
     /// Checks of a node and its services, by check ID.
     pub fn node_checks(&self, node: &str) -> (Vec<Arc<Check>>, u64) {
-        let checks = self.node_or_id(node).into_iter().flat_map(|row| row.checks.values().cloned()).collect();
+        let checks = self
+            .node_or_id(node)
+            .into_iter()
+            .flat_map(|row| row.checks.values().cloned())
+            .collect();
         (checks, self.indexes.checks.max(1))
     }
 
     /// Checks of a service's instances, without those of their nodes.
-    pub fn service_checks(&self, name: &str, meta: &BTreeMap<String, String>) -> (Vec<Arc<Check>>, u64) {
+    pub fn service_checks(
+        &self,
+        name: &str,
+        meta: &BTreeMap<String, String>,
+    ) -> (Vec<Arc<Check>>, u64) {
         let mut checks = Vec::new();
-        for (node, id) in self.service(name).into_iter().flat_map(|row| row.instances.keys()) {
+        for (node, id) in self
+            .service(name)
+            .into_iter()
+            .flat_map(|row| row.instances.keys())
+        {
             if let Some(row) = self.nodes.get(node).filter(|row| has_meta(&row.node, meta)) {
                 checks.extend(row.checks_of(id).cloned());
             }
@@ -70,10 +91,22 @@ impl State {
     }
 
     /// Checks with a status, by node and check ID.
-    pub fn checks_in_state(&self, status: &CheckStatus, meta: &BTreeMap<String, String>) -> (Vec<Arc<Check>>, u64) {
+    pub fn checks_in_state(
+        &self,
+        status: &CheckStatus,
+        meta: &BTreeMap<String, String>,
+    ) -> (Vec<Arc<Check>>, u64) {
         let rows = self.nodes.values().filter(|row| has_meta(&row.node, meta));
-        let checks = rows.flat_map(|row| row.checks.values()).filter(|check| status.matches(check)).cloned().collect();
-        let index = if meta.is_empty() { self.indexes.checks } else { self.indexes.checks.max(self.indexes.nodes) };
+        let checks = rows
+            .flat_map(|row| row.checks.values())
+            .filter(|check| status.matches(check))
+            .cloned()
+            .collect();
+        let index = if meta.is_empty() {
+            self.indexes.checks
+        } else {
+            self.indexes.checks.max(self.indexes.nodes)
+        };
         (checks, index.max(1))
     }
 }
@@ -91,7 +124,10 @@ impl Writer<'_> {
         let mut new = check.clone();
         new.node = row.node.name.clone();
         if !new.service_id.is_empty() {
-            let service = row.services.get(new.service_id.as_str()).ok_or(Refusal::MissingService)?;
+            let service = row
+                .services
+                .get(new.service_id.as_str())
+                .ok_or(Refusal::MissingService)?;
             new.service_name = service.name.clone();
             new.service_tags = service.tags.clone();
         }
@@ -119,7 +155,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Records a check's change of status in the journal. An empty status means that the check did not exist, or no longer does.
+    /// Records a check's change of status in the journal. An empty status means that the check did
+    /// not exist, or no longer does.
     fn note_health(&mut self, check: &Check, was: &str, status: &str) {
         self.record_change(What::Health(HealthChange {
             node: check.node.clone(),
@@ -134,7 +171,9 @@ impl Writer<'_> {
     }
 
     fn put_check(&mut self, key: &Name, id: &Name, old: Option<&Check>, new: Check) {
-        let Some(row) = self.state.nodes.get_mut(key) else { return };
+        let Some(row) = self.state.nodes.get_mut(key) else {
+            return;
+        };
         let row = Arc::make_mut(row);
         if let Some(old) = old.filter(|old| old.service_id != new.service_id) {
             row.unlink_check(&old.service_id, id);
@@ -150,8 +189,12 @@ impl Writer<'_> {
 
     pub(super) fn delete_check(&mut self, node: &str, check_id: &str) -> bool {
         let key = fold(node);
-        let Some(row) = self.state.nodes.get_mut(&key) else { return false };
-        let Some(check) = row.checks.get(check_id).cloned() else { return false };
+        let Some(row) = self.state.nodes.get_mut(&key) else {
+            return false;
+        };
+        let Some(check) = row.checks.get(check_id).cloned() else {
+            return false;
+        };
         let row = Arc::make_mut(row);
         let id: Name = check_id.into();
         row.checks.remove(&id);

@@ -1,7 +1,8 @@
 //! Bounded journal of recent changes: health, registrations, names of keys, leaders.
 //!
-//! Each kind has its own limit, so that keys written every second do not evict an outage. Only the last change of a key is kept.
-//! The journal is part of snapshots, so it is the same on every server.
+//! Each kind has its own limit, so that keys written every second do not evict an outage. Only the
+//! last change of a key is kept. The journal is part of snapshots, so it is the same on every
+//! server.
 
 use std::sync::Arc;
 
@@ -52,21 +53,28 @@ fn kind_index(change: &Change) -> Option<usize> {
     }
 }
 
-/// Whether a change concerns the federation's state. Such changes are recorded as earlier releases record them, and never shown.
+/// Whether a change concerns the federation's state. Such changes are recorded as earlier releases
+/// record them, and never shown.
 fn is_hidden(change: &Change) -> bool {
     matches!(&change.change, Some(What::Key(key)) if is_reserved_key(&key.key))
 }
 
 fn includes(kinds: &[i32], place: usize) -> bool {
-    let kind = [Kind::Health, Kind::Registration, Kind::Key, Kind::Leader].get(place).map(|kind| i32::from(*kind));
+    let kind = [Kind::Health, Kind::Registration, Kind::Key, Kind::Leader]
+        .get(place)
+        .map(|kind| i32::from(*kind));
     kinds.is_empty() || kind.is_some_and(|kind| kinds.contains(&kind))
 }
 
 impl Journal {
     /// Records a change, the `nth` of its log entry.
     pub(super) fn record_change(&mut self, nth: u32, change: Change) {
-        let Some(place) = kind_index(&change) else { return };
-        let (Some(kind), Some(max)) = (self.kinds.get_mut(place), MAX_CHANGES.get(place)) else { return };
+        let Some(place) = kind_index(&change) else {
+            return;
+        };
+        let (Some(kind), Some(max)) = (self.kinds.get_mut(place), MAX_CHANGES.get(place)) else {
+            return;
+        };
         if change.encoded_len() > MAX_CHANGE_BYTES {
             kind.lost_through = kind.lost_through.max(change.index);
             return;
@@ -79,7 +87,9 @@ impl Journal {
         }
         kind.by_position.insert(position, Arc::new(change));
         while kind.by_position.len() > *max {
-            let Some((position, oldest)) = kind.by_position.get_min().cloned() else { return };
+            let Some((position, oldest)) = kind.by_position.get_min().cloned() else {
+                return;
+            };
             kind.by_position.remove(&position);
             kind.lost_through = kind.lost_through.max(position.0);
             if let Some(What::Key(key)) = &oldest.change {
@@ -90,40 +100,75 @@ impl Journal {
 
     /// Records a new leader. Its log entry carries no time; [`Journal::date_leader`] adds it.
     pub(super) fn record_leader(&mut self, index: u64, node: &str) {
-        let change = Some(What::Leader(LeaderChange { node: node.to_owned() }));
-        self.record_change(0, Change { index, time_ms: 0, change });
+        let change = Some(What::Leader(LeaderChange {
+            node: node.to_owned(),
+        }));
+        self.record_change(
+            0,
+            Change {
+                index,
+                time_ms: 0,
+                change,
+            },
+        );
     }
 
     /// Dates the last leader by its first command, which it writes at once.
     pub(super) fn date_leader(&mut self, time_ms: u64) {
-        let Some(leaders) = self.kinds.last_mut() else { return };
-        let undated = leaders.by_position.get_max().filter(|(_, last)| last.time_ms == 0 && time_ms > 0);
+        let Some(leaders) = self.kinds.last_mut() else {
+            return;
+        };
+        let undated = leaders
+            .by_position
+            .get_max()
+            .filter(|(_, last)| last.time_ms == 0 && time_ms > 0);
         if let Some((position, last)) = undated.cloned() {
-            leaders.by_position.insert(position, Arc::new(Change { time_ms, ..Change::clone(&last) }));
+            leaders.by_position.insert(
+                position,
+                Arc::new(Change {
+                    time_ms,
+                    ..Change::clone(&last)
+                }),
+            );
         }
     }
 
     /// Encodes the journal for a snapshot.
     pub(super) fn record(&self) -> command::Journal {
-        let mut changes: Vec<_> = self.kinds.iter().flat_map(|kind| &kind.by_position).collect();
+        let mut changes: Vec<_> = self
+            .kinds
+            .iter()
+            .flat_map(|kind| &kind.by_position)
+            .collect();
         changes.sort_by_key(|(position, _)| **position);
         command::Journal {
-            changes: changes.into_iter().map(|(_, change)| Change::clone(change)).collect(),
+            changes: changes
+                .into_iter()
+                .map(|(_, change)| Change::clone(change))
+                .collect(),
             lost_through: self.kinds.iter().map(|kind| kind.lost_through).collect(),
         }
     }
 
-    /// Restores the journal from a snapshot; `None`: the snapshot, with this index, is of a release without a journal.
+    /// Restores the journal from a snapshot; `None`: the snapshot, with this index, is of a release
+    /// without a journal.
     pub(super) fn restore(record: Option<command::Journal>, index: u64) -> Self {
         let mut journal = Self::default();
         let Some(record) = record else {
-            journal.kinds.iter_mut().for_each(|kind| kind.lost_through = index);
+            journal
+                .kinds
+                .iter_mut()
+                .for_each(|kind| kind.lost_through = index);
             return journal;
         };
         let mut before = (0, 0);
         for change in record.changes {
             // Changes of one entry are adjacent.
-            let nth = if before.0 == change.index { before.1 + 1 } else { 0 };
+            let nth = if before.0 == change.index {
+                before.1 + 1
+            } else {
+                0
+            };
             before = (change.index, nth);
             journal.record_change(nth, change);
         }
@@ -133,23 +178,45 @@ impl Journal {
         journal
     }
 
-    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest first. Also returns the index up to
-    /// which changes may be missing, and the index for the next blocking query.
-    pub(super) fn changes(&self, kinds: &[i32], after: u64, limit: usize) -> (Vec<Change>, u64, u64) {
-        let selected =
-            || self.kinds.iter().enumerate().filter(move |(place, _)| includes(kinds, *place)).map(|(_, k)| k);
+    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest
+    /// first. Also returns the index up to which changes may be missing, and the index for the next
+    /// blocking query.
+    pub(super) fn changes(
+        &self,
+        kinds: &[i32],
+        after: u64,
+        limit: usize,
+    ) -> (Vec<Change>, u64, u64) {
+        let selected = || {
+            self.kinds
+                .iter()
+                .enumerate()
+                .filter(move |(place, _)| includes(kinds, *place))
+                .map(|(_, k)| k)
+        };
         let max = if limit == 0 { usize::MAX } else { limit };
         let newer = selected().flat_map(|kind| {
-            let newer = kind.by_position.iter().rev().take_while(move |((index, _), _)| *index > after);
+            let newer = kind
+                .by_position
+                .iter()
+                .rev()
+                .take_while(move |((index, _), _)| *index > after);
             newer.filter(|(_, change)| !is_hidden(change)).take(max)
         });
         let mut changes: Vec<(&Position, &Arc<Change>)> = newer.collect();
         changes.sort_by_key(|(position, _)| **position);
         let older = changes.len().saturating_sub(max);
-        let last = selected().filter_map(|kind| kind.by_position.get_max()).map(|((index, _), _)| *index).max();
+        let last = selected()
+            .filter_map(|kind| kind.by_position.get_max())
+            .map(|((index, _), _)| *index)
+            .max();
         let lost = selected().map(|kind| kind.lost_through).max().unwrap_or(0);
         (
-            changes.into_iter().skip(older).map(|(_, change)| Change::clone(change)).collect(),
+            changes
+                .into_iter()
+                .skip(older)
+                .map(|(_, change)| Change::clone(change))
+                .collect(),
             lost,
             last.unwrap_or(0).max(1),
         )
@@ -158,6 +225,10 @@ impl Journal {
 
 /// Shortens a text to [`MAX_TEXT_BYTES`].
 pub(super) fn shorten(text: &str) -> String {
-    let end = (0..=text.len().min(MAX_TEXT_BYTES)).rev().find(|end| text.is_char_boundary(*end));
-    text.get(..end.unwrap_or_default()).unwrap_or_default().to_owned()
+    let end = (0..=text.len().min(MAX_TEXT_BYTES))
+        .rev()
+        .find(|end| text.is_char_boundary(*end));
+    text.get(..end.unwrap_or_default())
+        .unwrap_or_default()
+        .to_owned()
 }

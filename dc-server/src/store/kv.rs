@@ -14,7 +14,8 @@ use super::state::{Name, Refusal, State, Writer};
 pub const MAX_KEY_BYTES: usize = 4096;
 
 impl State {
-    /// An entry, and the index for a blocking query: the entry's own or, if there is none, the table's.
+    /// An entry, and the index for a blocking query: the entry's own or, if there is none, the
+    /// table's.
     pub fn kv_get(&self, key: &str) -> (Option<Arc<Entry>>, u64) {
         match self.kv.get(key).filter(|_| !is_reserved_key(key)) {
             Some(entry) => (Some(Arc::clone(entry)), entry.modify_index),
@@ -24,21 +25,31 @@ impl State {
 
     /// The entries with a prefix, by key, and the index of the last change among them.
     pub fn kv_list(&self, prefix: &str) -> (Vec<Arc<Entry>>, u64) {
-        let entries: Vec<_> = self.listed(prefix).map(|(_, entry)| Arc::clone(entry)).collect();
+        let entries: Vec<_> = self
+            .listed(prefix)
+            .map(|(_, entry)| Arc::clone(entry))
+            .collect();
         let newest = entries.iter().map(|entry| entry.modify_index).max();
         let index = self.prefix_index(prefix, newest);
         (entries, index)
     }
 
-    /// The keys with a prefix, each cut after the first separator behind the prefix, without duplicates.
+    /// The keys with a prefix, each cut after the first separator behind the prefix, without
+    /// duplicates.
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> (Vec<String>, u64) {
         let mut newest = None;
         let mut keys = Vec::<String>::new();
         for (key, entry) in self.listed(prefix) {
             newest = newest.max(Some(entry.modify_index));
             let rest = key.get(prefix.len()..).unwrap_or_default();
-            let cut = if separator.is_empty() { None } else { rest.find(separator) };
-            let key = cut.and_then(|at| key.get(..prefix.len() + at + separator.len())).unwrap_or(key);
+            let cut = if separator.is_empty() {
+                None
+            } else {
+                rest.find(separator)
+            };
+            let key = cut
+                .and_then(|at| key.get(..prefix.len() + at + separator.len()))
+                .unwrap_or(key);
             // The keys are sorted, so duplicates are adjacent.
             if keys.last().is_none_or(|last| last != key) {
                 keys.push(key.to_owned());
@@ -59,14 +70,30 @@ impl State {
         (shared.len() < prefix.len()).then(|| Topic::Prefix(shared.into()))
     }
 
-    /// The longest prefix that this string shares with any key. A search in Consul's radix tree ends at the node of this prefix,
-    /// and a change below that node wakes the blocking query.
+    /// The longest prefix that this string shares with any key. A search in Consul's radix tree
+    /// ends at the node of this prefix, and a change below that node wakes the blocking query.
     fn longest_shared_prefix<'a>(&self, requested: &'a str) -> &'a str {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let before = self.kv.range::<_, str>((Unbounded, Excluded(requested))).next_back();
-        let after = self.kv.range::<_, str>((Included(requested), Unbounded)).next();
-        let shared = |key: &Name| key.bytes().zip(requested.bytes()).take_while(|(a, b)| a == b).count();
-        let mut length = before.into_iter().chain(after).map(|(key, _)| shared(key)).max().unwrap_or_default();
+        let before = self
+            .kv
+            .range::<_, str>((Unbounded, Excluded(requested)))
+            .next_back();
+        let after = self
+            .kv
+            .range::<_, str>((Included(requested), Unbounded))
+            .next();
+        let shared = |key: &Name| {
+            key.bytes()
+                .zip(requested.bytes())
+                .take_while(|(a, b)| a == b)
+                .count()
+        };
+        let mut length = before
+            .into_iter()
+            .chain(after)
+            .map(|(key, _)| shared(key))
+            .max()
+            .unwrap_or_default();
         while !requested.is_char_boundary(length) {
             length -= 1;
         }
@@ -81,33 +108,50 @@ impl State {
     /// The entries that users see in a list of this prefix.
     fn listed<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Name, &'a Arc<Entry>)> {
         let hides_imports = !prefix.starts_with(IMPORT_PREFIX);
-        let is_hidden = move |key: &str| is_reserved_key(key) || hides_imports && key.starts_with(IMPORT_PREFIX);
-        self.kv_with_prefix(prefix).filter(move |(key, _)| !is_hidden(key))
+        let is_hidden = move |key: &str| {
+            is_reserved_key(key) || hides_imports && key.starts_with(IMPORT_PREFIX)
+        };
+        self.kv_with_prefix(prefix)
+            .filter(move |(key, _)| !is_hidden(key))
     }
 
     /// The entries with a prefix, including hidden ones.
-    pub(crate) fn kv_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Name, &'a Arc<Entry>)> {
-        self.kv.range::<_, str>(from(prefix)).take_while(move |(key, _)| key.starts_with(prefix))
+    pub(crate) fn kv_with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a Name, &'a Arc<Entry>)> {
+        self.kv
+            .range::<_, str>(from(prefix))
+            .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     fn kv_table_index(&self) -> u64 {
         self.indexes.kv.max(self.indexes.tombstones).max(1)
     }
 
-    /// Index of a prefix by Consul's rule: the newest entry or tombstone below it, or the table's index if there are none.
+    /// Index of a prefix by Consul's rule: the newest entry or tombstone below it, or the table's
+    /// index if there are none.
     pub(super) fn prefix_index(&self, prefix: &str, newest: Option<u64>) -> u64 {
         if prefix.is_empty() {
             return self.kv_table_index();
         }
         let under = |tombstones: &imbl::OrdMap<Name, u64>| {
-            let below = tombstones.range::<_, str>(from(prefix)).take_while(|(key, _)| key.starts_with(prefix));
+            let below = tombstones
+                .range::<_, str>(from(prefix))
+                .take_while(|(key, _)| key.starts_with(prefix));
             below.map(|(_, index)| *index).max()
         };
         let mut newest = newest.max(under(&self.tombstones)).max(under(&self.trees));
-        // A deleted tree that includes this prefix. Consul does not consider these, so its index can go back.
+        // A deleted tree that includes this prefix. Consul does not consider these, so its index
+        // can go back.
         if !self.trees.is_empty() {
             for (at, _) in prefix.char_indices() {
-                newest = newest.max(prefix.get(..at).and_then(|tree| self.trees.get(tree)).copied());
+                newest = newest.max(
+                    prefix
+                        .get(..at)
+                        .and_then(|tree| self.trees.get(tree))
+                        .copied(),
+                );
             }
         }
         newest.unwrap_or_else(|| self.kv_table_index())
@@ -115,7 +159,10 @@ impl State {
 }
 
 fn from(prefix: &str) -> (std::ops::Bound<&str>, std::ops::Bound<&str>) {
-    (std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded)
+    (
+        std::ops::Bound::Included(prefix),
+        std::ops::Bound::Unbounded,
+    )
 }
 
 impl Writer<'_> {
@@ -155,7 +202,11 @@ impl Writer<'_> {
 
     /// A plain write keeps the lock's holder but, as in Consul, not its lock index.
     pub(super) fn kv_set(&mut self, mut entry: Entry) {
-        entry.session = self.state.kv.get(entry.key.as_str()).map_or_else(String::new, |old| old.session.clone());
+        entry.session = self
+            .state
+            .kv
+            .get(entry.key.as_str())
+            .map_or_else(String::new, |old| old.session.clone());
         self.kv_put(entry);
     }
 
@@ -173,12 +224,24 @@ impl Writer<'_> {
         }
 
         (entry.modify_index, entry.modify_time_ms) = (self.index, self.time_ms);
-        self.note_key(if old.is_some() { Action::Changed } else { Action::Added }, &key);
+        self.note_key(
+            if old.is_some() {
+                Action::Changed
+            } else {
+                Action::Added
+            },
+            &key,
+        );
         let holder = old.as_ref().map_or("", |old| old.session.as_str());
         if holder != entry.session {
             self.unindex_lock(holder, &key);
             if !entry.session.is_empty() {
-                let mut keys = self.state.locks.get(entry.session.as_str()).cloned().unwrap_or_default();
+                let mut keys = self
+                    .state
+                    .locks
+                    .get(entry.session.as_str())
+                    .cloned()
+                    .unwrap_or_default();
                 keys.insert(Arc::clone(&key));
                 self.state.locks.insert(entry.session.as_str().into(), keys);
             }
@@ -190,11 +253,18 @@ impl Writer<'_> {
     }
 
     fn note_key(&mut self, action: Action, key: &str) {
-        self.record_change(What::Key(KeyChange { action: action.into(), key: key.to_owned() }));
+        self.record_change(What::Key(KeyChange {
+            action: action.into(),
+            key: key.to_owned(),
+        }));
     }
 
     pub(super) fn kv_cas(&mut self, entry: Entry, index: u64) -> bool {
-        let current = self.state.kv.get(entry.key.as_str()).map_or(0, |old| old.modify_index);
+        let current = self
+            .state
+            .kv
+            .get(entry.key.as_str())
+            .map_or(0, |old| old.modify_index);
         if current != index {
             return false;
         }
@@ -226,7 +296,12 @@ impl Writer<'_> {
         if entry.session.is_empty() {
             return Err(Refusal::MissingSession);
         }
-        let Some(old) = self.state.kv.get(entry.key.as_str()).filter(|old| old.session == entry.session) else {
+        let Some(old) = self
+            .state
+            .kv
+            .get(entry.key.as_str())
+            .filter(|old| old.session == entry.session)
+        else {
             return Ok(false);
         };
         entry.lock_index = old.lock_index;
@@ -252,7 +327,9 @@ impl Writer<'_> {
     }
 
     fn kv_remove(&mut self, key: &str) -> bool {
-        let Some(old) = self.state.kv.remove(key) else { return false };
+        let Some(old) = self.state.kv.remove(key) else {
+            return false;
+        };
         let name: Name = key.into();
         self.unindex_lock(&old.session, &name);
         self.note_key(Action::Removed, &name);
@@ -273,7 +350,11 @@ impl Writer<'_> {
     }
 
     pub(super) fn kv_delete_tree(&mut self, prefix: &str) {
-        let keys: Vec<Name> = self.state.kv_with_prefix(prefix).map(|(key, _)| Arc::clone(key)).collect();
+        let keys: Vec<Name> = self
+            .state
+            .kv_with_prefix(prefix)
+            .map(|(key, _)| Arc::clone(key))
+            .collect();
         for key in &keys {
             self.kv_remove(key);
         }
@@ -283,10 +364,15 @@ impl Writer<'_> {
         }
     }
 
-    /// Removes tombstones up to an index. The table's index stays, so that no prefix returns a lower index than before.
+    /// Removes tombstones up to an index. The table's index stays, so that no prefix returns a
+    /// lower index than before.
     pub(super) fn reap(&mut self, through: u64) {
         for table in [&mut self.state.tombstones, &mut self.state.trees] {
-            let old: Vec<Name> = table.iter().filter(|(_, i)| **i <= through).map(|(k, _)| Arc::clone(k)).collect();
+            let old: Vec<Name> = table
+                .iter()
+                .filter(|(_, i)| **i <= through)
+                .map(|(k, _)| Arc::clone(k))
+                .collect();
             for key in old {
                 table.remove(&key);
             }

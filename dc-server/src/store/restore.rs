@@ -1,7 +1,9 @@
-//! Restores a saved state through the log, in chunks. The last chunk replaces the whole state, on every server alike.
+//! Restores a saved state through the log, in chunks. The last chunk replaces the whole state, on
+//! every server alike.
 //!
-//! Nothing changes before that. Chunks that are out of order, too large, damaged or of a newer version are refused, and the
-//! pending restore is dropped. An abandoned one is dropped after [`MAX_IDLE_ENTRIES`] log entries.
+//! Nothing changes before that. Chunks that are out of order, too large, damaged or of a newer
+//! version are refused, and the pending restore is dropped. An abandoned one is dropped after
+//! [`MAX_IDLE_ENTRIES`] log entries.
 
 use std::sync::Arc;
 
@@ -12,7 +14,8 @@ use super::{Event, snapshot};
 
 /// Longest chunk, bytes.
 pub const MAX_CHUNK_BYTES: usize = 512 << 10;
-/// Largest state that can be restored, bytes: it is held in memory completely, and for a moment twice.
+/// Largest state that can be restored, bytes: it is held in memory completely, and for a moment
+/// twice.
 pub const MAX_STATE_BYTES: u64 = 1 << 30;
 /// Highest index of a state that can be restored: the log continues from there.
 pub(super) const MAX_INDEX: u64 = 1 << 61;
@@ -46,31 +49,50 @@ impl std::io::Read for ChunkReader<'_> {
 
 /// Drops an abandoned restore.
 pub(super) fn drop_abandoned(state: &mut State) {
-    if state.staged.as_ref().is_some_and(|s| state.index.saturating_sub(s.index) > MAX_IDLE_ENTRIES) {
+    if state
+        .staged
+        .as_ref()
+        .is_some_and(|s| state.index.saturating_sub(s.index) > MAX_IDLE_ENTRIES)
+    {
         state.staged = None;
     }
 }
 
-/// Adds a chunk; `Ok(Some(..))`: it was the last, and the state was replaced. `index`: of the log entry, shifted.
-pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -> Result<Option<Vec<Event>>, Refusal> {
+/// Adds a chunk; `Ok(Some(..))`: it was the last, and the state was replaced. `index`: of the log
+/// entry, shifted.
+pub(super) fn add_chunk(
+    state: &mut State,
+    index: u64,
+    chunk: &RestoreRequest,
+) -> Result<Option<Vec<Event>>, Refusal> {
     let mut staged = match state.staged.take() {
-        _ if chunk.offset == 0 => PendingRestore { id: chunk.id.clone(), ..PendingRestore::default() },
+        _ if chunk.offset == 0 => PendingRestore {
+            id: chunk.id.clone(),
+            ..PendingRestore::default()
+        },
         Some(staged) if staged.id == chunk.id => PendingRestore::clone(&staged),
         other => {
             // Keep the other restore.
             state.staged = other;
-            return Err(Refusal::Restore("another restore has started; start again".to_owned()));
+            return Err(Refusal::Restore(
+                "another restore has started; start again".to_owned(),
+            ));
         }
     };
 
     if staged.bytes != chunk.offset {
-        let reason =
-            format!("a chunk is missing: {} bytes arrived, the next one starts at {}", staged.bytes, chunk.offset);
+        let reason = format!(
+            "a chunk is missing: {} bytes arrived, the next one starts at {}",
+            staged.bytes, chunk.offset
+        );
         return Err(Refusal::Restore(reason));
     }
     staged.bytes += chunk.bytes.len() as u64;
     if chunk.bytes.len() > MAX_CHUNK_BYTES || staged.bytes > MAX_STATE_BYTES {
-        return Err(Refusal::Restore(format!("it is too large: {} MiB are allowed", MAX_STATE_BYTES >> 20)));
+        return Err(Refusal::Restore(format!(
+            "it is too large: {} MiB are allowed",
+            MAX_STATE_BYTES >> 20
+        )));
     }
 
     staged.chunks.push(chunk.bytes.as_slice().into());
@@ -80,9 +102,16 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
         return Ok(None);
     }
 
-    let mut new = snapshot::read(&mut ChunkReader { chunks: &staged.chunks, at: 0 }, &state.acls.datacenter)
-        .map_err(|error| Refusal::Restore(error.to_string()))?;
-    // The first chunk raised the level, unless the leader is of a release without levels, which refuses this state as well.
+    let mut new = snapshot::read(
+        &mut ChunkReader {
+            chunks: &staged.chunks,
+            at: 0,
+        },
+        &state.acls.datacenter,
+    )
+    .map_err(|error| Refusal::Restore(error.to_string()))?;
+    // The first chunk raised the level, unless the leader is of a release without levels, which
+    // refuses this state as well.
     if new.feature_level() > state.feature_level() {
         return Err(Refusal::Restore(format!(
             "it has feature level {}, and this datacenter {}; upgrade the servers",
@@ -93,7 +122,10 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
 
     new.feature_level = state.feature_level;
     if new.index > MAX_INDEX {
-        return Err(Refusal::Restore(format!("its index {} is one that no log gets to", new.index)));
+        return Err(Refusal::Restore(format!(
+            "its index {} is one that no log gets to",
+            new.index
+        )));
     }
 
     // Indexes never decrease: the saved state may come from a log that was far ahead of this one.
@@ -112,15 +144,29 @@ pub(super) fn add_chunk(state: &mut State, index: u64, chunk: &RestoreRequest) -
 
     let restored_at = new.index;
     Writer::new(&mut new, restored_at, 0).federation_migrate();
-    // Keep the federation's table if the state is another datacenter's: with that one's identity, others would refuse this one.
-    let origin = snapshot::origin(&mut ChunkReader { chunks: &staged.chunks, at: 0 });
+    // Keep the federation's table if the state is another datacenter's: with that one's identity,
+    // others would refuse this one.
+    let origin = snapshot::origin(&mut ChunkReader {
+        chunks: &staged.chunks,
+        at: 0,
+    });
     if origin.is_some_and(|origin| origin != state.datacenter()) {
         new.federation = std::mem::take(&mut state.federation);
     }
 
-    let gone = state.sessions.keys().filter(|id| !new.sessions.contains_key(*id));
-    let mut events: Vec<Event> = gone.map(|id| Event::SessionDestroyed { id: id.as_ref().to_owned() }).collect();
-    events.extend(new.sessions.values().map(|s| Event::SessionCreated { id: s.id.clone(), ttl_ms: s.ttl_ms }));
+    let gone = state
+        .sessions
+        .keys()
+        .filter(|id| !new.sessions.contains_key(*id));
+    let mut events: Vec<Event> = gone
+        .map(|id| Event::SessionDestroyed {
+            id: id.as_ref().to_owned(),
+        })
+        .collect();
+    events.extend(new.sessions.values().map(|s| Event::SessionCreated {
+        id: s.id.clone(),
+        ttl_ms: s.ttl_ms,
+    }));
     *state = new;
     Ok(Some(events))
 }

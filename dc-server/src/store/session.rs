@@ -18,8 +18,12 @@ impl State {
         let sessions = match node {
             None => self.sessions.values().cloned().collect(),
             Some(node) => {
-                let ids = self.node(node).into_iter().flat_map(|row| row.sessions.iter());
-                ids.filter_map(|id| self.sessions.get(id).cloned()).collect()
+                let ids = self
+                    .node(node)
+                    .into_iter()
+                    .flat_map(|row| row.sessions.iter());
+                ids.filter_map(|id| self.sessions.get(id).cloned())
+                    .collect()
             }
         };
         (sessions, self.indexes.sessions.max(1))
@@ -56,7 +60,10 @@ impl Writer<'_> {
 
         (new.create_index, new.modify_index) = (self.index, self.index);
         let id: Name = new.id.as_str().into();
-        self.events.push(Event::SessionCreated { id: new.id.clone(), ttl_ms: new.ttl_ms });
+        self.events.push(Event::SessionCreated {
+            id: new.id.clone(),
+            ttl_ms: new.ttl_ms,
+        });
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).sessions.insert(Arc::clone(&id));
         }
@@ -75,14 +82,23 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Destroys a session. Its locks are released or deleted, and cannot be acquired again during its lock delay.
+    /// Destroys a session. Its locks are released or deleted, and cannot be acquired again during
+    /// its lock delay.
     pub(super) fn session_destroy(&mut self, id: &str) {
-        let Some(session) = self.state.sessions.remove(id) else { return };
+        let Some(session) = self.state.sessions.remove(id) else {
+            return;
+        };
         let key = fold(&session.node);
         if let Some(row) = self.state.nodes.get_mut(&key) {
             Arc::make_mut(row).sessions.remove(id);
         }
-        let keys: Vec<Name> = self.state.locks.get(id).into_iter().flat_map(|keys| keys.iter().cloned()).collect();
+        let keys: Vec<Name> = self
+            .state
+            .locks
+            .get(id)
+            .into_iter()
+            .flat_map(|keys| keys.iter().cloned())
+            .collect();
         let delay_ms = session.lock_delay_ms.min(MAX_LOCK_DELAY_MS);
         for key in keys {
             if session.behavior == "delete" {
@@ -91,20 +107,40 @@ impl Writer<'_> {
                 self.kv_release(&key);
             }
             if delay_ms > 0 {
-                self.events.push(Event::LockDelay { key: key.as_ref().to_owned(), delay_ms });
+                self.events.push(Event::LockDelay {
+                    key: key.as_ref().to_owned(),
+                    delay_ms,
+                });
             }
         }
         self.end_queries_of(id);
         self.state.indexes.sessions = self.index;
         self.touched.sessions.insert(id.into());
-        self.events.push(Event::SessionDestroyed { id: id.to_owned() });
+        self.events
+            .push(Event::SessionDestroyed { id: id.to_owned() });
     }
 
     /// Destroys the sessions that depend on a check of a node.
     pub(super) fn end_sessions_of(&mut self, node: &Name, check: &str) {
-        let Some(row) = self.state.nodes.get(node).filter(|row| !row.sessions.is_empty()) else { return };
-        let hangs = |session: &Session| session.node_checks.iter().chain(&session.service_checks).any(|c| c == check);
-        let ids = row.sessions.iter().filter(|id| self.state.sessions.get(*id).is_some_and(|s| hangs(s)));
+        let Some(row) = self
+            .state
+            .nodes
+            .get(node)
+            .filter(|row| !row.sessions.is_empty())
+        else {
+            return;
+        };
+        let hangs = |session: &Session| {
+            session
+                .node_checks
+                .iter()
+                .chain(&session.service_checks)
+                .any(|c| c == check)
+        };
+        let ids = row
+            .sessions
+            .iter()
+            .filter(|id| self.state.sessions.get(*id).is_some_and(|s| hangs(s)));
         for id in ids.cloned().collect::<Vec<_>>() {
             self.session_destroy(&id);
         }

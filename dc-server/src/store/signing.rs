@@ -1,4 +1,5 @@
-//! The authority that signs the agents' certificates: one entry, written by a leader that finds none.
+//! The authority that signs the agents' certificates: one entry, written by a leader that finds
+//! none.
 
 use std::sync::Arc;
 
@@ -9,11 +10,16 @@ use super::state::{Refusal, Writer};
 impl Writer<'_> {
     /// Returns whether it replaced the expected authority.
     pub(super) fn authority_set(&mut self, request: &SetAuthority) -> Result<bool, Refusal> {
-        let Some(authority) = &request.authority else { return Err(Refusal::NoAuthority) };
+        let Some(authority) = &request.authority else {
+            return Err(Refusal::NoAuthority);
+        };
         if self.state.authority.as_ref().map_or(0, |old| old.index) != request.replaces {
             return Ok(false);
         }
-        self.state.authority = Some(Arc::new(Authority { index: self.index, ..authority.clone() }));
+        self.state.authority = Some(Arc::new(Authority {
+            index: self.index,
+            ..authority.clone()
+        }));
         Ok(true)
     }
 }
@@ -29,9 +35,19 @@ mod tests {
     fn set(store: &Store, index: u64, certificate: &str, replaces: u64) -> bool {
         let certificate = certificate.to_owned();
         let key = "a secret".to_owned();
-        let authority = Some(Authority { certificate, key, index: 0 });
-        let request = SetAuthority { authority, replaces };
-        let command = Command { call: None, command: Some(command::Command::Authority(request)) };
+        let authority = Some(Authority {
+            certificate,
+            key,
+            index: 0,
+        });
+        let request = SetAuthority {
+            authority,
+            replaces,
+        };
+        let command = Command {
+            call: None,
+            command: Some(command::Command::Authority(request)),
+        };
         store.apply(index, &command).outcome.done
     }
 
@@ -49,7 +65,10 @@ mod tests {
         assert!(set(&store, 6, "three", 4));
         let found = store.state().authority().cloned().unwrap();
         assert_eq!((found.certificate.as_str(), found.index), ("three", 6));
-        assert!(!format!("{:?}", store.state()).contains("a secret"), "a key in the log");
+        assert!(
+            !format!("{:?}", store.state()).contains("a secret"),
+            "a key in the log"
+        );
         let other = Store::new();
         other.restore(&mut saved(&store).as_slice()).unwrap();
         assert_eq!(other.state().authority(), Some(&found));
@@ -62,12 +81,23 @@ mod tests {
         let old = Store::new();
         assert!(set(&store, 4, "now", 0) && set(&old, 4, "then", 0));
         let restore = |store: &Store, index, bytes: Vec<u8>| {
-            let chunk = RestoreRequest { id: "r".into(), offset: 0, bytes, last: true };
-            let command = Command { call: None, command: Some(command::Command::Restore(chunk)) };
+            let chunk = RestoreRequest {
+                id: "r".into(),
+                offset: 0,
+                bytes,
+                last: true,
+            };
+            let command = Command {
+                call: None,
+                command: Some(command::Command::Restore(chunk)),
+            };
             assert!(store.apply(index, &command).outcome.done);
             store.state().authority().map(|a| a.certificate.clone())
         };
         assert_eq!(restore(&store, 5, saved(&old)).as_deref(), Some("now"));
-        assert_eq!(restore(&Store::new(), 5, saved(&old)).as_deref(), Some("then"));
+        assert_eq!(
+            restore(&Store::new(), 5, saved(&old)).as_deref(),
+            Some("then")
+        );
     }
 }

@@ -1,11 +1,14 @@
-//! Format of snapshots: length-delimited records, beginning with a header and ending with their count, then a CRC-32 of it all.
+//! Format of snapshots: length-delimited records, beginning with a header and ending with their
+//! count, then a CRC-32 of it all.
 
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
 use causeway_proto::catalog::{Check, Node, Service};
 use causeway_proto::command::snapshot_record::Record;
-use causeway_proto::command::{IndexRecord, NodeService, SnapshotEnd, SnapshotHeader, SnapshotRecord, Tombstone};
+use causeway_proto::command::{
+    IndexRecord, NodeService, SnapshotEnd, SnapshotHeader, SnapshotRecord, Tombstone,
+};
 use causeway_proto::config::Entry as ConfigEntry;
 use causeway_proto::coordinate::NodeCoordinate;
 use causeway_proto::kv::Entry;
@@ -23,8 +26,12 @@ use crate::feature::{FIRST, KNOWN};
 
 /// Longest record, bytes; a longer one is damaged.
 const MAX_RECORD_BYTES: usize = 64 << 20;
-const _: () = assert!(journal::MAX_JOURNAL_BYTES < MAX_RECORD_BYTES, "the journal is one record");
-/// Upper bound on indexes and shifts: twice [`super::restore::MAX_INDEX`], from which a log may continue.
+const _: () = assert!(
+    journal::MAX_JOURNAL_BYTES < MAX_RECORD_BYTES,
+    "the journal is one record"
+);
+/// Upper bound on indexes and shifts: twice [`super::restore::MAX_INDEX`], from which a log may
+/// continue.
 const MAX_INDEX: u64 = 1 << 62;
 /// Name under which a pending restore's index is written.
 const STAGED: &str = "staged";
@@ -36,16 +43,22 @@ pub enum RestoreError {
     #[error("the snapshot cannot be read: {0}")]
     Io(#[from] io::Error),
     /// It is incomplete.
-    #[error("the snapshot is cut short after {records} records; take a complete copy, or another snapshot")]
+    #[error(
+        "the snapshot is cut short after {records} records; take a complete copy, or another snapshot"
+    )]
     Short {
         /// Records read before the end.
         records: u64,
     },
     /// Its checksum does not match.
-    #[error("the snapshot was altered or damaged (checksum); take another copy, or another snapshot")]
+    #[error(
+        "the snapshot was altered or damaged (checksum); take another copy, or another snapshot"
+    )]
     Checksum,
     /// A record is invalid.
-    #[error("record {record} of the snapshot is damaged: {reason}; take another copy, or another snapshot")]
+    #[error(
+        "record {record} of the snapshot is damaged: {reason}; take another copy, or another snapshot"
+    )]
     Record {
         /// Number of the record, from 1.
         record: u64,
@@ -53,7 +66,9 @@ pub enum RestoreError {
         reason: String,
     },
     /// It has a newer format.
-    #[error("the snapshot has format {found}; this version reads formats up to {KNOWN}: upgrade this server")]
+    #[error(
+        "the snapshot has format {found}; this version reads formats up to {KNOWN}: upgrade this server"
+    )]
     Version {
         /// Its format.
         found: u32,
@@ -71,7 +86,11 @@ struct RecordWriter<'a, W> {
 impl<W: Write> RecordWriter<'_, W> {
     fn put(&mut self, record: Record) -> io::Result<()> {
         self.buffer.clear();
-        SnapshotRecord { record: Some(record) }.encode_length_delimited(&mut self.buffer).map_err(io::Error::other)?;
+        SnapshotRecord {
+            record: Some(record),
+        }
+        .encode_length_delimited(&mut self.buffer)
+        .map_err(io::Error::other)?;
         self.crc.update(&self.buffer);
         self.out.write_all(&self.buffer)?;
         self.bytes += self.buffer.len() as u64;
@@ -81,7 +100,13 @@ impl<W: Write> RecordWriter<'_, W> {
 }
 
 pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
-    let mut out = RecordWriter { out, crc: crc32fast::Hasher::new(), buffer: Vec::new(), bytes: 0, records: 0 };
+    let mut out = RecordWriter {
+        out,
+        crc: crc32fast::Hasher::new(),
+        buffer: Vec::new(),
+        bytes: 0,
+        records: 0,
+    };
     out.put(Record::Header(SnapshotHeader {
         version: state.feature_level(),
         last_index: state.index,
@@ -111,14 +136,20 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         ("acl-bootstrap", i.acl_bootstrap),
     ];
     for (name, index) in tables {
-        out.put(Record::Index(IndexRecord { name: format!("table/{name}"), index }))?;
+        out.put(Record::Index(IndexRecord {
+            name: format!("table/{name}"),
+            index,
+        }))?;
     }
 
     for row in state.nodes.values() {
         out.put(Record::Node(Node::clone(&row.node)))?;
         for service in row.services.values() {
             let service = Some(Service::clone(service));
-            out.put(Record::Service(NodeService { node: row.node.name.clone(), service }))?;
+            out.put(Record::Service(NodeService {
+                node: row.node.name.clone(),
+                service,
+            }))?;
         }
         for check in row.checks.values() {
             out.put(Record::Check(Check::clone(check)))?;
@@ -126,7 +157,10 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     }
 
     for row in state.services.values() {
-        out.put(Record::Index(IndexRecord { name: format!("service/{}", row.name), index: row.index }))?;
+        out.put(Record::Index(IndexRecord {
+            name: format!("service/{}", row.name),
+            index: row.index,
+        }))?;
     }
     for session in state.sessions.values() {
         out.put(Record::Session(Session::clone(session)))?;
@@ -141,7 +175,9 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         out.put(Record::Acl(item))?;
     }
     if let Some(primary_record) = state.acl_primary() {
-        out.put(Record::AclSeat(causeway_proto::acl::PrimaryRecord::clone(primary_record)))?;
+        out.put(Record::AclSeat(causeway_proto::acl::PrimaryRecord::clone(
+            primary_record,
+        )))?;
     }
     if let Some(autopilot) = &state.autopilot {
         out.put(Record::Autopilot(Autopilot::clone(autopilot)))?;
@@ -158,16 +194,27 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
 
     // Earlier releases refuse an index of a table that they do not know.
     if state.has_federation_table() {
-        out.put(Record::Index(IndexRecord { name: "table/federation".to_owned(), index: i.federation }))?;
+        out.put(Record::Index(IndexRecord {
+            name: "table/federation".to_owned(),
+            index: i.federation,
+        }))?;
     }
     for entry in state.federation.values() {
         out.put(Record::Federation(Entry::clone(entry)))?;
     }
     for (key, index) in &state.tombstones {
-        out.put(Record::Tombstone(Tombstone { key: key.as_ref().to_owned(), index: *index, tree: false }))?;
+        out.put(Record::Tombstone(Tombstone {
+            key: key.as_ref().to_owned(),
+            index: *index,
+            tree: false,
+        }))?;
     }
     for (key, index) in &state.trees {
-        out.put(Record::Tombstone(Tombstone { key: key.as_ref().to_owned(), index: *index, tree: true }))?;
+        out.put(Record::Tombstone(Tombstone {
+            key: key.as_ref().to_owned(),
+            index: *index,
+            tree: true,
+        }))?;
     }
 
     if let Some(staged) = &state.staged {
@@ -175,10 +222,18 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
         for chunk in &staged.chunks {
             let bytes = chunk.to_vec();
             let len = bytes.len() as u64;
-            out.put(Record::Staged(RestoreRequest { id: staged.id.clone(), offset, bytes, last: false }))?;
+            out.put(Record::Staged(RestoreRequest {
+                id: staged.id.clone(),
+                offset,
+                bytes,
+                last: false,
+            }))?;
             offset += len;
         }
-        out.put(Record::Index(IndexRecord { name: STAGED.to_owned(), index: staged.index }))?;
+        out.put(Record::Index(IndexRecord {
+            name: STAGED.to_owned(),
+            index: staged.index,
+        }))?;
     }
 
     if let Some(time) = state.calls.time() {
@@ -189,8 +244,13 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     }
 
     let records = out.records + 1;
-    out.put(Record::End(SnapshotEnd { records, journal: Some(state.journal.record()) }))?;
-    let RecordWriter { out, crc, bytes, .. } = out;
+    out.put(Record::End(SnapshotEnd {
+        records,
+        journal: Some(state.journal.record()),
+    }))?;
+    let RecordWriter {
+        out, crc, bytes, ..
+    } = out;
     out.write_all(&crc.finalize().to_le_bytes())?;
     out.flush()?;
     Ok(bytes + 4)
@@ -207,13 +267,18 @@ struct RecordReader<R> {
 impl<R: Read> RecordReader<R> {
     fn read_error(&self, error: io::Error) -> RestoreError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            return RestoreError::Short { records: self.records };
+            return RestoreError::Short {
+                records: self.records,
+            };
         }
         RestoreError::Io(error)
     }
 
     fn damaged(&self, reason: impl Into<String>) -> RestoreError {
-        RestoreError::Record { record: self.records, reason: reason.into() }
+        RestoreError::Record {
+            record: self.records,
+            reason: reason.into(),
+        }
     }
 
     fn record(&mut self) -> Result<Record, RestoreError> {
@@ -221,42 +286,67 @@ impl<R: Read> RecordReader<R> {
         self.records += 1;
         for shift in (0..64).step_by(7) {
             let mut byte = [0];
-            self.input.read_exact(&mut byte).map_err(|e| self.read_error(e))?;
+            self.input
+                .read_exact(&mut byte)
+                .map_err(|e| self.read_error(e))?;
             self.crc.update(&byte);
             length |= u64::from(byte[0] & 0x7f) << shift;
             if byte[0] & 0x80 == 0 {
                 break;
             }
         }
-        let length = usize::try_from(length).ok().filter(|length| *length <= MAX_RECORD_BYTES);
+        let length = usize::try_from(length)
+            .ok()
+            .filter(|length| *length <= MAX_RECORD_BYTES);
         let length = length.ok_or_else(|| self.damaged("its length is impossible"))?;
         self.buffer.clear();
         // Grows with the bytes that are read, so that a damaged length allocates no memory.
-        let read = (&mut self.input).take(length as u64).read_to_end(&mut self.buffer)?;
+        let read = (&mut self.input)
+            .take(length as u64)
+            .read_to_end(&mut self.buffer)?;
         if read < length {
-            return Err(RestoreError::Short { records: self.records });
+            return Err(RestoreError::Short {
+                records: self.records,
+            });
         }
         self.crc.update(&self.buffer);
-        let record = SnapshotRecord::decode(self.buffer.as_slice()).map_err(|e| self.damaged(e.to_string()))?;
-        record.record.ok_or_else(|| self.damaged("it is of a kind that this version does not know"))
+        let record = SnapshotRecord::decode(self.buffer.as_slice())
+            .map_err(|e| self.damaged(e.to_string()))?;
+        record
+            .record
+            .ok_or_else(|| self.damaged("it is of a kind that this version does not know"))
     }
 }
 
 /// The datacenter that saved a snapshot; `None`: the snapshot does not say.
 pub(super) fn origin(input: &mut impl Read) -> Option<String> {
-    let mut input =
-        RecordReader { input: BufReader::new(input), crc: crc32fast::Hasher::new(), buffer: Vec::new(), records: 0 };
-    let Ok(Record::Header(header)) = input.record() else { return None };
+    let mut input = RecordReader {
+        input: BufReader::new(input),
+        crc: crc32fast::Hasher::new(),
+        buffer: Vec::new(),
+        records: 0,
+    };
+    let Ok(Record::Header(header)) = input.record() else {
+        return None;
+    };
     Some(header.datacenter).filter(|name| !name.is_empty())
 }
 
 /// Reads a state for this datacenter.
 pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, RestoreError> {
-    let mut input =
-        RecordReader { input: BufReader::new(input), crc: crc32fast::Hasher::new(), buffer: Vec::new(), records: 0 };
-    let Record::Header(header) = input.record()? else { return Err(input.damaged("the header is missing")) };
+    let mut input = RecordReader {
+        input: BufReader::new(input),
+        crc: crc32fast::Hasher::new(),
+        buffer: Vec::new(),
+        records: 0,
+    };
+    let Record::Header(header) = input.record()? else {
+        return Err(input.damaged("the header is missing"));
+    };
     if !(FIRST..=KNOWN).contains(&header.version) {
-        return Err(RestoreError::Version { found: header.version });
+        return Err(RestoreError::Version {
+            found: header.version,
+        });
     }
     if header.last_index > MAX_INDEX || header.shift > MAX_INDEX {
         return Err(input.damaged("its index is one that no log gets to"));
@@ -275,13 +365,23 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
         match input.record()? {
             Record::Index(record) => indexes.push(record),
             Record::Node(node) => add_node(&mut state, node),
-            Record::Service(NodeService { node, service: Some(service) }) => {
-                let row = state.nodes.get_mut(&*fold(&node)).ok_or_else(|| input.damaged("its node is missing"))?;
-                Arc::make_mut(row).services.insert(service.id.as_str().into(), Arc::new(service));
+            Record::Service(NodeService {
+                node,
+                service: Some(service),
+            }) => {
+                let row = state
+                    .nodes
+                    .get_mut(&*fold(&node))
+                    .ok_or_else(|| input.damaged("its node is missing"))?;
+                Arc::make_mut(row)
+                    .services
+                    .insert(service.id.as_str().into(), Arc::new(service));
             }
             Record::Check(check) => {
-                let row =
-                    state.nodes.get_mut(&*fold(&check.node)).ok_or_else(|| input.damaged("its node is missing"))?;
+                let row = state
+                    .nodes
+                    .get_mut(&*fold(&check.node))
+                    .ok_or_else(|| input.damaged("its node is missing"))?;
                 let row = Arc::make_mut(row);
                 let id = Name::from(check.id.as_str());
                 row.link_check(&check.service_id, &id);
@@ -289,7 +389,9 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
             }
             Record::Kv(entry) => add_entry(&mut state, entry),
             Record::Federation(entry) if state.has_federation_table() => {
-                state.federation.insert(entry.key.as_str().into(), Arc::new(entry));
+                state
+                    .federation
+                    .insert(entry.key.as_str().into(), Arc::new(entry));
             }
             Record::Query(query) => state.link_query(query),
             Record::Config(entry) => state.link_config(entry),
@@ -303,13 +405,19 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
             Record::Authority(authority) => state.authority = Some(Arc::new(authority)),
             Record::Session(session) => {
                 let id = Name::from(session.id.as_str());
-                let row =
-                    state.nodes.get_mut(&*fold(&session.node)).ok_or_else(|| input.damaged("its node is missing"))?;
+                let row = state
+                    .nodes
+                    .get_mut(&*fold(&session.node))
+                    .ok_or_else(|| input.damaged("its node is missing"))?;
                 Arc::make_mut(row).sessions.insert(Arc::clone(&id));
                 state.sessions.insert(id, Arc::new(session));
             }
             Record::Tombstone(Tombstone { key, index, tree }) => {
-                let table = if tree { &mut state.trees } else { &mut state.tombstones };
+                let table = if tree {
+                    &mut state.trees
+                } else {
+                    &mut state.tombstones
+                };
                 table.insert(key.into(), index);
             }
             Record::Staged(chunk) => {
@@ -337,25 +445,35 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
 
     let mut crc = [0; 4];
     let records = input.records;
-    input.input.read_exact(&mut crc).map_err(|e| input.read_error(e))?;
+    input
+        .input
+        .read_exact(&mut crc)
+        .map_err(|e| input.read_error(e))?;
     if u32::from_le_bytes(crc) != input.crc.clone().finalize() {
         return Err(RestoreError::Checksum);
     }
     if input.input.read(&mut [0])? != 0 {
-        return Err(RestoreError::Record { record: records, reason: "there is more behind the end".to_owned() });
+        return Err(RestoreError::Record {
+            record: records,
+            reason: "there is more behind the end".to_owned(),
+        });
     }
 
     join_all(&mut state);
     for record in &indexes {
         if !set_index(&mut state, record) {
             let reason = format!("index {:?} belongs to nothing in it", record.name);
-            return Err(RestoreError::Record { record: records, reason });
+            return Err(RestoreError::Record {
+                record: records,
+                reason,
+            });
         }
     }
     Ok(state)
 }
 
-/// Rebuilds the rows of services, which a snapshot does not contain, from nodes, services and checks.
+/// Rebuilds the rows of services, which a snapshot does not contain, from nodes, services and
+/// checks.
 fn join_all(state: &mut State) {
     let index = state.index;
     let nodes: Vec<Name> = state.nodes.keys().cloned().collect();
@@ -368,7 +486,9 @@ fn join_all(state: &mut State) {
 
 fn set_index(state: &mut State, record: &IndexRecord) -> bool {
     if let Some(service) = record.name.strip_prefix("service/") {
-        let Some(row) = state.services.get_mut(&*fold(service)) else { return false };
+        let Some(row) = state.services.get_mut(&*fold(service)) else {
+            return false;
+        };
         let row = Arc::make_mut(row);
         row.index = record.index;
         row.name = service.into();
@@ -377,7 +497,9 @@ fn set_index(state: &mut State, record: &IndexRecord) -> bool {
     }
 
     if record.name == STAGED {
-        let Some(staged) = &mut state.staged else { return false };
+        let Some(staged) = &mut state.staged else {
+            return false;
+        };
         Arc::make_mut(staged).index = record.index;
         return true;
     }
@@ -411,7 +533,11 @@ fn set_index(state: &mut State, record: &IndexRecord) -> bool {
 fn add_entry(state: &mut State, entry: Entry) {
     let key = Name::from(entry.key.as_str());
     if !entry.session.is_empty() {
-        let mut keys = state.locks.get(entry.session.as_str()).cloned().unwrap_or_default();
+        let mut keys = state
+            .locks
+            .get(entry.session.as_str())
+            .cloned()
+            .unwrap_or_default();
         keys.insert(Arc::clone(&key));
         state.locks.insert(entry.session.as_str().into(), keys);
     }
@@ -421,7 +547,9 @@ fn add_entry(state: &mut State, entry: Entry) {
 fn add_node(state: &mut State, node: Node) {
     let key = fold(&node.name);
     if !node.id.is_empty() {
-        state.node_ids.insert(node.id.as_str().into(), Arc::clone(&key));
+        state
+            .node_ids
+            .insert(node.id.as_str().into(), Arc::clone(&key));
     }
     let row = NodeRow {
         node: Arc::new(node),

@@ -24,15 +24,23 @@ use crate::feature;
 
 pub(crate) type Name = Arc<str>;
 
-/// Folds a node or service name to its key. Consul compares these names case-insensitively (measured on 1.8.7), so that DNS,
-/// which lowers names, finds them.
+/// Folds a node or service name to its key. Consul compares these names case-insensitively
+/// (measured on 1.8.7), so that DNS, which lowers names, finds them.
 pub(crate) fn fold(name: &str) -> Name {
-    if name.bytes().any(|b| b.is_ascii_uppercase() || !b.is_ascii()) { name.to_lowercase().into() } else { name.into() }
+    if name
+        .bytes()
+        .any(|b| b.is_ascii_uppercase() || !b.is_ascii())
+    {
+        name.to_lowercase().into()
+    } else {
+        name.into()
+    }
 }
 
 /// Whether a node has all of this metadata.
 pub(super) fn has_meta(node: &Node, meta: &BTreeMap<String, String>) -> bool {
-    meta.iter().all(|(key, value)| node.meta.get(key) == Some(value))
+    meta.iter()
+        .all(|(key, value)| node.meta.get(key) == Some(value))
 }
 
 /// Why a command was refused. The texts are Consul's.
@@ -78,7 +86,8 @@ pub enum Refusal {
     /// The name belongs to a living node with another ID.
     #[error("failed inserting node: {0}")]
     InsertNode(Box<Refusal>),
-    /// The name belongs to a living node with another ID; the text has no prefix, as in transactions.
+    /// The name belongs to a living node with another ID; the text has no prefix, as in
+    /// transactions.
     #[error("{0}")]
     NameReserved(Box<NameConflict>),
     /// A lock without a session.
@@ -166,7 +175,8 @@ pub enum Refusal {
 pub struct NameConflict {
     /// ID of the node to be registered.
     pub id: String,
-    /// Its address, in parentheses after a blank, if this ID is already registered under another name.
+    /// Its address, in parentheses after a blank, if this ID is already registered under another
+    /// name.
     pub address: String,
     /// The requested name.
     pub name: String,
@@ -184,8 +194,8 @@ pub struct NodeRow {
     pub(super) node: Arc<Node>,
     pub(super) services: OrdMap<Name, Arc<Service>>,
     pub(super) checks: OrdMap<Name, Arc<Check>>,
-    /// Check IDs by service ID, sorted; those of the node itself under the empty ID. Most have one or two, for which a tree would
-    /// be larger than the check.
+    /// Check IDs by service ID, sorted; those of the node itself under the empty ID. Most have one
+    /// or two, for which a tree would be larger than the check.
     pub(super) checks_of: OrdMap<Name, Arc<[Name]>>,
     pub(super) sessions: OrdSet<Name>,
 }
@@ -208,24 +218,34 @@ impl NodeRow {
 
     /// The checks of a service (empty ID: of the node itself), by check ID.
     pub fn checks_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Arc<Check>> {
-        self.checks_of.get(service_id).into_iter().flat_map(|ids| ids.iter()).filter_map(|id| self.checks.get(id))
+        self.checks_of
+            .get(service_id)
+            .into_iter()
+            .flat_map(|ids| ids.iter())
+            .filter_map(|id| self.checks.get(id))
     }
 
     /// Adds a check to a service (empty: to the node itself).
     pub(super) fn link_check(&mut self, service_id: &str, id: &Name) {
         let before = self.checks_of.get(service_id);
-        let Err(at) = before.map_or(Err(0), |ids| ids.binary_search(id)) else { return };
+        let Err(at) = before.map_or(Err(0), |ids| ids.binary_search(id)) else {
+            return;
+        };
         let (first, rest) = before.map_or((&[][..], &[][..]), |ids| ids.split_at(at));
         let ids: Arc<[Name]> = first.iter().chain([id]).chain(rest).cloned().collect();
         // Shares the ID of the service's own row, if there is one.
-        let service =
-            self.services.get_key_value(service_id).map_or_else(|| service_id.into(), |(id, _)| Arc::clone(id));
+        let service = self
+            .services
+            .get_key_value(service_id)
+            .map_or_else(|| service_id.into(), |(id, _)| Arc::clone(id));
         self.checks_of.insert(service, ids);
     }
 
     /// Removes a check from a service.
     pub(super) fn unlink_check(&mut self, service_id: &str, id: &Name) {
-        let Some((service, ids)) = self.checks_of.get_key_value(service_id) else { return };
+        let Some((service, ids)) = self.checks_of.get_key_value(service_id) else {
+            return;
+        };
         let service = Arc::clone(service);
         let rest: Arc<[Name]> = ids.iter().filter(|other| *other != id).cloned().collect();
         if rest.is_empty() {
@@ -253,7 +273,11 @@ impl Instance {
         ServiceHealth {
             node: Some(Node::clone(&self.node)),
             service: Some(Service::clone(&self.service)),
-            checks: self.checks.iter().map(|check| Check::clone(check)).collect(),
+            checks: self
+                .checks
+                .iter()
+                .map(|check| Check::clone(check))
+                .collect(),
         }
     }
 }
@@ -445,20 +469,28 @@ impl State {
         self.authority.as_ref()
     }
 
-    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest first. Also returns the index up to
-    /// which changes may be missing, and the index for the next blocking query.
+    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest
+    /// first. Also returns the index up to which changes may be missing, and the index for the next
+    /// blocking query.
     pub fn changes(&self, kinds: &[i32], after: u64, limit: usize) -> (Vec<Change>, u64, u64) {
         self.journal.changes(kinds, after, limit)
     }
 
-    /// Numbers of nodes, service instances, checks, keys and sessions, for statistics. Iterates over the nodes.
+    /// Numbers of nodes, service instances, checks, keys and sessions, for statistics. Iterates
+    /// over the nodes.
     pub fn counts(&self) -> [(&'static str, usize); 6] {
         [
             ("nodes", self.nodes.len()),
             ("service_names", self.services.len()),
-            ("services", self.nodes.values().map(|n| n.services.len()).sum()),
+            (
+                "services",
+                self.nodes.values().map(|n| n.services.len()).sum(),
+            ),
             ("checks", self.nodes.values().map(|n| n.checks.len()).sum()),
-            ("keys", self.kv.len() - self.kv_with_prefix(FEDERATION_PREFIX).count()),
+            (
+                "keys",
+                self.kv.len() - self.kv_with_prefix(FEDERATION_PREFIX).count(),
+            ),
             ("sessions", self.sessions.len()),
         ]
     }
@@ -511,7 +543,8 @@ pub(super) struct Writer<'a> {
     pub(super) time_ms: u64,
     pub(super) touched: ChangeSet,
     pub(super) events: Vec<Event>,
-    /// Instances to rebuild at the end, by node and service ID: a registration with ten checks rebuilds once.
+    /// Instances to rebuild at the end, by node and service ID: a registration with ten checks
+    /// rebuilds once.
     pub(super) dirty: BTreeSet<(Name, Name)>,
     /// Number of changes recorded in the journal.
     pub(super) noted: u32,
@@ -522,12 +555,24 @@ impl<'a> Writer<'a> {
         let touched = ChangeSet::default();
         let events = Vec::new();
         let dirty = BTreeSet::new();
-        Self { state, index, time_ms, touched, events, dirty, noted: 0 }
+        Self {
+            state,
+            index,
+            time_ms,
+            touched,
+            events,
+            dirty,
+            noted: 0,
+        }
     }
 
     /// Records a change in the journal.
     pub(super) fn record_change(&mut self, change: change::Change) {
-        let change = Change { index: self.index, time_ms: self.time_ms, change: Some(change) };
+        let change = Change {
+            index: self.index,
+            time_ms: self.time_ms,
+            change: Some(change),
+        };
         self.state.journal.record_change(self.noted, change);
         self.noted = self.noted.saturating_add(1);
         self.touched.journal = true;

@@ -29,7 +29,11 @@ pub(super) fn uuid(n: u32) -> String {
 }
 
 pub(super) fn node(name: &str) -> Node {
-    Node { name: name.into(), address: "10.0.0.1".into(), ..Node::default() }
+    Node {
+        name: name.into(),
+        address: "10.0.0.1".into(),
+        ..Node::default()
+    }
 }
 
 pub(super) fn service(id: &str, name: &str, tags: &[&str]) -> Service {
@@ -43,11 +47,25 @@ pub(super) fn service(id: &str, name: &str, tags: &[&str]) -> Service {
 }
 
 pub(super) fn check(id: &str, service: &str, status: &str) -> Check {
-    Check { id: id.into(), service_id: service.into(), status: status.into(), ..Check::default() }
+    Check {
+        id: id.into(),
+        service_id: service.into(),
+        status: status.into(),
+        ..Check::default()
+    }
 }
 
-pub(super) fn register(node: Node, service: Option<Service>, checks: Vec<Check>) -> command::Command {
-    command::Command::Register(RegisterRequest { node: Some(node), service, checks, skip_node_update: false })
+pub(super) fn register(
+    node: Node,
+    service: Option<Service>,
+    checks: Vec<Check>,
+) -> command::Command {
+    command::Command::Register(RegisterRequest {
+        node: Some(node),
+        service,
+        checks,
+        skip_node_update: false,
+    })
 }
 
 pub(super) fn deregister(node: &str, service: &str, check: &str) -> command::Command {
@@ -59,11 +77,21 @@ pub(super) fn deregister(node: &str, service: &str, check: &str) -> command::Com
 }
 
 pub(super) fn kv(verb: Verb, key: &str, value: &str) -> ApplyRequest {
-    ApplyRequest { verb: verb.into(), key: key.into(), value: value.into(), ..ApplyRequest::default() }
+    ApplyRequest {
+        verb: verb.into(),
+        key: key.into(),
+        value: value.into(),
+        ..ApplyRequest::default()
+    }
 }
 
 pub(super) fn session(id: &str, node: &str) -> Session {
-    Session { id: id.into(), node: node.into(), lock_delay_ms: 15_000, ..Session::default() }
+    Session {
+        id: id.into(),
+        node: node.into(),
+        lock_delay_ms: 15_000,
+        ..Session::default()
+    }
 }
 
 pub(super) fn any() -> BTreeMap<String, String> {
@@ -78,18 +106,34 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn new() -> Self {
-        Self { store: Store::new(), index: 0 }
+        Self {
+            store: Store::new(),
+            index: 0,
+        }
     }
 
     pub(super) fn apply(&mut self, command: command::Command) -> Applied {
         self.index += 1;
-        self.store.apply(self.index, &Command { call: None, command: Some(command) })
+        self.store.apply(
+            self.index,
+            &Command {
+                call: None,
+                command: Some(command),
+            },
+        )
     }
 
     /// Applies a command that must succeed.
     pub(super) fn ok(&mut self, command: command::Command) -> Vec<Event> {
         let applied = self.apply(command);
-        assert_eq!(applied.outcome, Outcome { index: self.index, done: true, ..Outcome::default() });
+        assert_eq!(
+            applied.outcome,
+            Outcome {
+                index: self.index,
+                done: true,
+                ..Outcome::default()
+            }
+        );
         applied.events
     }
 
@@ -97,7 +141,10 @@ impl Log {
     pub(super) fn refused(&mut self, command: command::Command) -> String {
         let before = bytes(&self.state());
         let applied = self.apply(command);
-        assert!(!applied.outcome.done && applied.events.is_empty(), "{applied:?}");
+        assert!(
+            !applied.outcome.done && applied.events.is_empty(),
+            "{applied:?}"
+        );
         let mut after = self.state().as_ref().clone();
         let mut expected = before;
         after.index -= 1;
@@ -115,7 +162,9 @@ impl Log {
     }
 
     pub(super) fn destroy(&mut self, id: &str) -> Vec<Event> {
-        self.ok(command::Command::SessionDestroy(DestroyRequest { id: id.into() }))
+        self.ok(command::Command::SessionDestroy(DestroyRequest {
+            id: id.into(),
+        }))
     }
 
     pub(super) fn state(&self) -> std::sync::Arc<State> {

@@ -8,11 +8,19 @@ use causeway_proto::txn::{
 
 use super::state::{Refusal, State, Writer};
 
-/// Upper bound on the operations of a transaction (later Consuls; 1.8.7 has 64). It is checked only before a write is proposed.
+/// Upper bound on the operations of a transaction (later Consuls; 1.8.7 has 64). It is checked only
+/// before a write is proposed.
 pub const MAX_TXN_OPS: usize = 128;
 
 /// Verbs of any family that change nothing.
-const READS: [&str; 6] = ["get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"];
+const READS: [&str; 6] = [
+    "get",
+    "get-or-empty",
+    "get-tree",
+    "check-index",
+    "check-session",
+    "check-not-exists",
+];
 
 type Results = Vec<result::Result>;
 
@@ -25,11 +33,17 @@ impl State {
                 && writes(family, verb)
             {
                 let what = format!("verb {verb:?} writes; send it as a write");
-                errors.push(OpError { op_index: position(at), what });
+                errors.push(OpError {
+                    op_index: position(at),
+                    what,
+                });
             }
         }
         if !errors.is_empty() {
-            return TxnReply { errors, ..TxnReply::default() };
+            return TxnReply {
+                errors,
+                ..TxnReply::default()
+            };
         }
         let mut state = self.clone();
         let index = state.index;
@@ -54,7 +68,15 @@ fn verb(op: &txn::Op) -> Option<(&'static str, &str)> {
 /// Whether a verb changes anything. Unknown verbs do not: they are answered with an error.
 fn writes(family: &str, verb: &str) -> bool {
     let known = match family {
-        "KV" => &["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"][..],
+        "KV" => &[
+            "set",
+            "cas",
+            "lock",
+            "unlock",
+            "delete",
+            "delete-tree",
+            "delete-cas",
+        ][..],
         "Session" => &["delete"],
         _ => &["set", "cas", "delete", "delete-cas"],
     };
@@ -62,7 +84,8 @@ fn writes(family: &str, verb: &str) -> bool {
 }
 
 impl Writer<'_> {
-    /// Runs every operation, so that the reply contains all errors. On any error the caller rolls the changes back.
+    /// Runs every operation, so that the reply contains all errors. On any error the caller rolls
+    /// the changes back.
     pub(super) fn txn(&mut self, request: &TxnRequest) -> TxnReply {
         let mut results = Vec::new();
         let mut errors = Vec::new();
@@ -76,14 +99,23 @@ impl Writer<'_> {
                 None => Err(Refusal::Op("unknown operation type".to_owned())),
             };
             match done {
-                Ok(done) => results.extend(done.into_iter().map(|result| txn::Result { result: Some(result) })),
-                Err(refusal) => errors.push(OpError { op_index: position(at), what: refusal.to_string() }),
+                Ok(done) => results.extend(done.into_iter().map(|result| txn::Result {
+                    result: Some(result),
+                })),
+                Err(refusal) => errors.push(OpError {
+                    op_index: position(at),
+                    what: refusal.to_string(),
+                }),
             }
         }
         if !errors.is_empty() {
             results.clear();
         }
-        TxnReply { results, errors, index: self.index }
+        TxnReply {
+            results,
+            errors,
+            index: self.index,
+        }
     }
 
     fn txn_kv(&mut self, op: &KvOp) -> Result<Results, Refusal> {
@@ -95,8 +127,14 @@ impl Writer<'_> {
 
         let index = provided.modify_index;
         // Lock and modify indexes in a request are conditions at most, never content.
-        let entry = Entry { lock_index: 0, create_index: 0, modify_index: 0, ..provided };
-        let stale = |what: &str| Refusal::Op(format!("failed to {what} key {key:?}, index is stale"));
+        let entry = Entry {
+            lock_index: 0,
+            create_index: 0,
+            modify_index: 0,
+            ..provided
+        };
+        let stale =
+            |what: &str| Refusal::Op(format!("failed to {what} key {key:?}, index is stale"));
         let found = self.state.kv.get(key.as_str()).cloned();
 
         match op.verb.as_str() {
@@ -105,49 +143,75 @@ impl Writer<'_> {
             "cas" => return Err(stale("set")),
             "lock" => {
                 if !self.kv_lock(entry)? {
-                    return Err(Refusal::Op(format!("failed to lock key {key:?}, lock is already held")));
+                    return Err(Refusal::Op(format!(
+                        "failed to lock key {key:?}, lock is already held"
+                    )));
                 }
             }
             "unlock" => {
                 if !self.kv_unlock(entry)? {
                     let reason = "lock isn't held, or is held by another session";
-                    return Err(Refusal::Op(format!("failed to unlock key {key:?}, {reason}")));
+                    return Err(Refusal::Op(format!(
+                        "failed to unlock key {key:?}, {reason}"
+                    )));
                 }
             }
             "get" => {
-                let entry = found.ok_or_else(|| Refusal::Op(format!("key {key:?} doesn't exist")))?;
+                let entry =
+                    found.ok_or_else(|| Refusal::Op(format!("key {key:?} doesn't exist")))?;
                 return Ok(vec![result::Result::Kv(Entry::clone(&entry))]);
             }
             "get-or-empty" => {
-                let empty = Entry { key, ..Entry::default() };
-                return Ok(vec![result::Result::Kv(found.map_or(empty, |entry| Entry::clone(&entry)))]);
+                let empty = Entry {
+                    key,
+                    ..Entry::default()
+                };
+                return Ok(vec![result::Result::Kv(
+                    found.map_or(empty, |entry| Entry::clone(&entry)),
+                )]);
             }
             "get-tree" => {
-                // The result is recorded for retries, so it must be the same as that of earlier releases. The service hides entries.
+                // The result is recorded for retries, so it must be the same as that of earlier
+                // releases. The service hides entries.
                 let entries = self.state.kv_with_prefix(&key);
-                return Ok(entries.map(|(_, entry)| result::Result::Kv(Entry::clone(entry))).collect());
+                return Ok(entries
+                    .map(|(_, entry)| result::Result::Kv(Entry::clone(entry)))
+                    .collect());
             }
             "check-index" => match found {
-                None => return Err(Refusal::Op(format!("failed to check index, key {key:?} doesn't exist"))),
+                None => {
+                    return Err(Refusal::Op(format!(
+                        "failed to check index, key {key:?} doesn't exist"
+                    )));
+                }
                 Some(found) if found.modify_index != index => {
                     let current = found.modify_index;
-                    let text = format!("failed index check for key {key:?}, current modify index {current} != {index}");
+                    let text = format!(
+                        "failed index check for key {key:?}, current modify index {current} != {index}"
+                    );
                     return Err(Refusal::Op(text));
                 }
                 Some(_) => {}
             },
             "check-session" => match found {
-                None => return Err(Refusal::Op(format!("failed to check session, key {key:?} doesn't exist"))),
+                None => {
+                    return Err(Refusal::Op(format!(
+                        "failed to check session, key {key:?} doesn't exist"
+                    )));
+                }
                 Some(found) if found.session != entry.session => {
                     let current = &found.session;
                     let expected = &entry.session;
-                    let text =
-                        format!("failed session check for key {key:?}, current session {current:?} != {expected:?}");
+                    let text = format!(
+                        "failed session check for key {key:?}, current session {current:?} != {expected:?}"
+                    );
                     return Err(Refusal::Op(text));
                 }
                 Some(_) => {}
             },
-            "check-not-exists" if found.is_some() => return Err(Refusal::Op(format!("key {key:?} exists"))),
+            "check-not-exists" if found.is_some() => {
+                return Err(Refusal::Op(format!("key {key:?} exists")));
+            }
             "check-not-exists" => return Ok(Vec::new()),
             "delete" => {
                 self.kv_delete(&key);
@@ -163,19 +227,27 @@ impl Writer<'_> {
         }
 
         // Writes and checks return the entry without its value.
-        let after = self.state.kv.get(key.as_str()).map(|entry| Entry { value: Vec::new(), ..Entry::clone(entry) });
+        let after = self.state.kv.get(key.as_str()).map(|entry| Entry {
+            value: Vec::new(),
+            ..Entry::clone(entry)
+        });
         Ok(after.map(result::Result::Kv).into_iter().collect())
     }
 
     fn txn_node(&mut self, op: &NodeOp) -> Result<Results, Refusal> {
         let node = op.node.clone().unwrap_or_default();
         let name = node.name.clone();
-        let stale = |what: &str| Refusal::Op(format!("failed to {what} node {name:?}, index is stale"));
+        let stale =
+            |what: &str| Refusal::Op(format!("failed to {what} node {name:?}, index is stale"));
         let current = self.state.node(&name).map(|row| row.node.modify_index);
 
         match op.verb.as_str() {
             "get" => {
-                let row = if node.id.is_empty() { self.state.node(&name) } else { self.state.node_or_id(&node.id) };
+                let row = if node.id.is_empty() {
+                    self.state.node(&name)
+                } else {
+                    self.state.node_or_id(&node.id)
+                };
                 let row = row.ok_or_else(|| Refusal::Op(format!("node {name:?} doesn't exist")))?;
                 return Ok(vec![result::Result::Node(Node::clone(&row.node))]);
             }
@@ -193,25 +265,47 @@ impl Writer<'_> {
             "delete-cas" => return Err(stale("delete")),
             _ => return Err(unknown("Node", &op.verb)),
         }
-        Ok(self.state.node(&name).map(|row| result::Result::Node(Node::clone(&row.node))).into_iter().collect())
+        Ok(self
+            .state
+            .node(&name)
+            .map(|row| result::Result::Node(Node::clone(&row.node)))
+            .into_iter()
+            .collect())
     }
 
     fn txn_service(&mut self, op: &ServiceOp) -> Result<Results, Refusal> {
         let service = op.service.clone().unwrap_or_default();
         let node = &op.node;
-        let id = if service.id.is_empty() { &service.name } else { &service.id }.clone();
-        let find = |state: &State| state.node(node).and_then(|row| row.services.get(id.as_str())).cloned();
-        let stale =
-            |what: &str| Refusal::Op(format!("failed to {what} service {id:?} on node {node:?}, index is stale"));
+        let id = if service.id.is_empty() {
+            &service.name
+        } else {
+            &service.id
+        }
+        .clone();
+        let find = |state: &State| {
+            state
+                .node(node)
+                .and_then(|row| row.services.get(id.as_str()))
+                .cloned()
+        };
+        let stale = |what: &str| {
+            Refusal::Op(format!(
+                "failed to {what} service {id:?} on node {node:?}, index is stale"
+            ))
+        };
         let current = find(self.state).map(|service| service.modify_index);
 
         match op.verb.as_str() {
             "get" if current.is_none() => {
-                return Err(Refusal::Op(format!("service {id:?} on node {node:?} doesn't exist")));
+                return Err(Refusal::Op(format!(
+                    "service {id:?} on node {node:?} doesn't exist"
+                )));
             }
             "get" => {}
             "set" => self.ensure_service(node, &service)?,
-            "cas" if index_matches(current, service.modify_index) => self.ensure_service(node, &service)?,
+            "cas" if index_matches(current, service.modify_index) => {
+                self.ensure_service(node, &service)?
+            }
             "cas" => return Err(stale("set")),
             "delete" => {
                 self.delete_service(node, &id);
@@ -224,24 +318,40 @@ impl Writer<'_> {
             "delete-cas" => return Err(stale("delete")),
             _ => return Err(unknown("Service", &op.verb)),
         }
-        Ok(find(self.state).map(|service| result::Result::Service(Service::clone(&service))).into_iter().collect())
+        Ok(find(self.state)
+            .map(|service| result::Result::Service(Service::clone(&service)))
+            .into_iter()
+            .collect())
     }
 
     fn txn_check(&mut self, op: &CheckOp) -> Result<Results, Refusal> {
         let check = op.check.clone().unwrap_or_default();
         let node = &check.node;
         let id = &check.id;
-        let find = |state: &State| state.node(node).and_then(|row| row.checks.get(id.as_str())).cloned();
-        let stale = |what: &str| Refusal::Op(format!("failed to {what} check {id:?} on node {node:?}, index is stale"));
+        let find = |state: &State| {
+            state
+                .node(node)
+                .and_then(|row| row.checks.get(id.as_str()))
+                .cloned()
+        };
+        let stale = |what: &str| {
+            Refusal::Op(format!(
+                "failed to {what} check {id:?} on node {node:?}, index is stale"
+            ))
+        };
         let current = find(self.state).map(|check| check.modify_index);
 
         match op.verb.as_str() {
             "get" if current.is_none() => {
-                return Err(Refusal::Op(format!("check {id:?} on node {node:?} doesn't exist")));
+                return Err(Refusal::Op(format!(
+                    "check {id:?} on node {node:?} doesn't exist"
+                )));
             }
             "get" => {}
             "set" => self.ensure_check(node, &check)?,
-            "cas" if index_matches(current, check.modify_index) => self.ensure_check(node, &check)?,
+            "cas" if index_matches(current, check.modify_index) => {
+                self.ensure_check(node, &check)?
+            }
             "cas" => return Err(stale("set")),
             "delete" => {
                 self.delete_check(node, id);
@@ -254,7 +364,10 @@ impl Writer<'_> {
             "delete-cas" => return Err(stale("delete")),
             _ => return Err(unknown("Check", &op.verb)),
         }
-        Ok(find(self.state).map(|check| result::Result::Check(Check::clone(&check))).into_iter().collect())
+        Ok(find(self.state)
+            .map(|check| result::Result::Check(Check::clone(&check)))
+            .into_iter()
+            .collect())
     }
 
     fn txn_session(&mut self, op: &SessionOp) -> Result<Results, Refusal> {
@@ -271,5 +384,8 @@ fn index_matches(current: Option<u64>, index: u64) -> bool {
 }
 
 fn unknown(family: &'static str, verb: &str) -> Refusal {
-    Refusal::UnknownVerb { family, verb: verb.to_owned() }
+    Refusal::UnknownVerb {
+        family,
+        verb: verb.to_owned(),
+    }
 }

@@ -1,7 +1,8 @@
 //! Wakes blocking queries and views when their data changes.
 //!
-//! All watchers of a topic share one channel, so that waking ten thousand of them takes one pass. Watched prefixes are grouped by
-//! length: a changed key takes one lookup for each distinct length, however many prefixes are watched.
+//! All watchers of a topic share one channel, so that waking ten thousand of them takes one pass.
+//! Watched prefixes are grouped by length: a changed key takes one lookup for each distinct length,
+//! however many prefixes are watched.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -124,16 +125,26 @@ impl Watches {
     /// Number of watchers of a topic.
     fn waiting(&self, topic: &Topic) -> usize {
         if let Topic::Prefix(prefix) = topic {
-            return self.prefixes.lock().channels.get(prefix.as_bytes()).map_or(0, watch::Sender::receiver_count);
+            return self
+                .prefixes
+                .lock()
+                .channels
+                .get(prefix.as_bytes())
+                .map_or(0, watch::Sender::receiver_count);
         }
-        self.shard(topic).get(topic).map_or(0, watch::Sender::receiver_count)
+        self.shard(topic)
+            .get(topic)
+            .map_or(0, watch::Sender::receiver_count)
     }
 
     fn unsubscribe(&self, topic: &Topic, receiver: watch::Receiver<()>) {
         if let Topic::Prefix(prefix) = topic {
             let mut prefixes = self.prefixes.lock();
             drop(receiver);
-            let idle = prefixes.channels.get(prefix.as_bytes()).is_some_and(|s| s.receiver_count() == 0);
+            let idle = prefixes
+                .channels
+                .get(prefix.as_bytes())
+                .is_some_and(|s| s.receiver_count() == 0);
             if idle {
                 prefixes.channels.remove(prefix.as_bytes());
                 self.topics.fetch_sub(1, Ordering::Relaxed);
@@ -165,7 +176,8 @@ impl Watches {
         if touched.everything {
             return self.wake_all();
         }
-        // Always takes the locks: they order this after the registration of any watcher that read the previous state.
+        // Always takes the locks: they order this after the registration of any watcher that read
+        // the previous state.
         let names = |set: &std::collections::BTreeSet<Name>, topic: fn(Name) -> Topic| {
             for name in set {
                 self.wake_topic(&topic(Arc::clone(name)));
@@ -196,7 +208,9 @@ impl Watches {
             let prefixes = self.prefixes.lock();
             for key in &touched.keys {
                 for length in prefixes.lengths.keys() {
-                    let Some(prefix) = key.as_bytes().get(..*length) else { break };
+                    let Some(prefix) = key.as_bytes().get(..*length) else {
+                        break;
+                    };
                     if let Some(sender) = prefixes.channels.get(prefix) {
                         sender.send_replace(());
                     }
@@ -219,8 +233,14 @@ impl Watches {
 }
 
 pub(super) fn register(watches: &Arc<Watches>, topics: &[Topic]) -> Watch {
-    let entries = topics.iter().map(|topic| (topic.clone(), watches.subscribe(topic))).collect();
-    Watch { watches: Arc::clone(watches), entries }
+    let entries = topics
+        .iter()
+        .map(|topic| (topic.clone(), watches.subscribe(topic)))
+        .collect();
+    Watch {
+        watches: Arc::clone(watches),
+        entries,
+    }
 }
 
 /// A registration for changes, which ends when dropped.
@@ -233,11 +253,15 @@ pub struct Watch {
 impl Watch {
     /// Number of watchers of the most watched of these topics, including this one.
     pub fn waiting(&self) -> usize {
-        self.entries.iter().map(|(topic, _)| self.watches.waiting(topic)).max().unwrap_or_default()
+        self.entries
+            .iter()
+            .map(|(topic, _)| self.watches.waiting(topic))
+            .max()
+            .unwrap_or_default()
     }
 
-    /// Returns when one of the topics changed since the registration or the last return. May return without a change, but never
-    /// misses one. Without topics it never returns.
+    /// Returns when one of the topics changed since the registration or the last return. May return
+    /// without a change, but never misses one. Without topics it never returns.
     pub async fn changed(&mut self) {
         // A receiver fails only without its sender, which exists as long as there are receivers.
         if let [(_, only)] = self.entries.as_mut_slice() {
@@ -247,7 +271,10 @@ impl Watch {
         if self.entries.is_empty() {
             return std::future::pending().await;
         }
-        let waits = self.entries.iter_mut().map(|(_, receiver)| Box::pin(receiver.changed()));
+        let waits = self
+            .entries
+            .iter_mut()
+            .map(|(_, receiver)| Box::pin(receiver.changed()));
         let _ = futures::future::select_all(waits).await;
     }
 }

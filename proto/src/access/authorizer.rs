@@ -17,7 +17,12 @@ pub enum DefaultPolicy {
 pub fn service_identity(name: &str) -> Ruleset {
     let mut rules = Ruleset::default();
     rules.add_rule(Kind::Service, false, name, Access::Write);
-    rules.add_rule(Kind::Service, false, &format!("{name}-sidecar-proxy"), Access::Write);
+    rules.add_rule(
+        Kind::Service,
+        false,
+        &format!("{name}-sidecar-proxy"),
+        Access::Write,
+    );
     rules.add_rule(Kind::Service, true, "", Access::Read);
     rules.add_rule(Kind::Node, true, "", Access::Read);
     rules
@@ -42,11 +47,16 @@ struct RuleIndex {
 
 impl RuleIndex {
     fn rule(&self, name: &str) -> Option<Access> {
-        self.exact.get(name).copied().or_else(|| self.longest_prefix_rule(name))
+        self.exact
+            .get(name)
+            .copied()
+            .or_else(|| self.longest_prefix_rule(name))
     }
 
     fn longest_prefix_rule(&self, name: &str) -> Option<Access> {
-        self.lengths.iter().find_map(|len| self.prefix.get(name.get(..*len)?).copied())
+        self.lengths
+            .iter()
+            .find_map(|len| self.prefix.get(name.get(..*len)?).copied())
     }
 }
 
@@ -63,7 +73,15 @@ pub struct Authorizer {
     everything: bool,
 }
 
-const KINDS: [Kind; 7] = [Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Session];
+const KINDS: [Kind; 7] = [
+    Kind::Agent,
+    Kind::Event,
+    Kind::Key,
+    Kind::Node,
+    Kind::Query,
+    Kind::Service,
+    Kind::Session,
+];
 
 impl Authorizer {
     /// Decides by these rules, and by the default where none matches.
@@ -75,7 +93,14 @@ impl Authorizer {
             let mut lengths: Vec<usize> = prefix.keys().map(String::len).collect();
             lengths.sort_unstable_by(|a, b| b.cmp(a));
             lengths.dedup();
-            (*kind, RuleIndex { exact, prefix, lengths })
+            (
+                *kind,
+                RuleIndex {
+                    exact,
+                    prefix,
+                    lengths,
+                },
+            )
         });
 
         let is_writable = |access: Option<Access>| access == Some(Access::Write);
@@ -89,14 +114,19 @@ impl Authorizer {
             everything: is_writable(rules.acl)
                 && is_writable(rules.keyring)
                 && is_writable(rules.operator)
-                && KINDS.into_iter().all(|kind| is_writable(rules.everything(kind))),
+                && KINDS
+                    .into_iter()
+                    .all(|kind| is_writable(rules.everything(kind))),
         }
     }
 
     /// Adds the accessor ID of the token, for error messages.
     #[must_use]
     pub fn with_accessor(self, accessor: &str) -> Self {
-        Self { accessor: accessor.to_owned(), ..self }
+        Self {
+            accessor: accessor.to_owned(),
+            ..self
+        }
     }
 
     pub(super) fn accessor(&self) -> &str {
@@ -119,9 +149,16 @@ impl Authorizer {
 
     /// Whether every name of this kind may be read.
     pub fn can_read_all(&self, kind: Kind) -> bool {
-        let Some(names) = self.names.get(&kind) else { return self.allows_by_default() };
+        let Some(names) = self.names.get(&kind) else {
+            return self.allows_by_default();
+        };
         let covers_all = self.allows_by_default() || names.prefix.contains_key("");
-        covers_all && names.exact.values().chain(names.prefix.values()).all(|access| access.grants(Access::Read))
+        covers_all
+            && names
+                .exact
+                .values()
+                .chain(names.prefix.values())
+                .all(|access| access.grants(Access::Read))
     }
 
     /// Tokens, policies and roles. Never allowed by default.
@@ -136,12 +173,14 @@ impl Authorizer {
 
     /// The gossip keys.
     pub fn keyring(&self, needed: Access) -> bool {
-        self.keyring.map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
+        self.keyring
+            .map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
     /// Management of the servers.
     pub fn operator(&self, needed: Access) -> bool {
-        self.operator.map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
+        self.operator
+            .map_or_else(|| self.allows_by_default(), |access| access.grants(needed))
     }
 
     /// The agent on this node.
@@ -159,20 +198,32 @@ impl Authorizer {
         self.allows_name(Kind::Key, key, needed)
     }
 
-    /// Whether all keys with this prefix may be written: the rule that applies to the prefix grants it, and no rule below refuses it.
+    /// Whether all keys with this prefix may be written: the rule that applies to the prefix grants
+    /// it, and no rule below refuses it.
     pub fn can_write_tree(&self, prefix: &str) -> bool {
-        let Some(names) = self.names.get(&Kind::Key) else { return self.allows_by_default() };
+        let Some(names) = self.names.get(&Kind::Key) else {
+            return self.allows_by_default();
+        };
         let below = |rules: &BTreeMap<String, Access>| {
-            let found = rules.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
-            found.into_iter().any(|(_, access)| *access != Access::Write)
+            let found = rules
+                .range(prefix.to_owned()..)
+                .take_while(|(name, _)| name.starts_with(prefix));
+            found
+                .into_iter()
+                .any(|(_, access)| *access != Access::Write)
         };
         // Consul refuses if any rule for a shorter prefix refuses, not only the longest one.
-        let mut ancestors = names.lengths.iter().filter_map(|len| names.prefix.get(prefix.get(..*len)?));
+        let mut ancestors = names
+            .lengths
+            .iter()
+            .filter_map(|len| names.prefix.get(prefix.get(..*len)?));
         if below(&names.exact) || below(&names.prefix) {
             return false;
         }
         match ancestors.next() {
-            Some(access) => *access == Access::Write && ancestors.all(|access| *access == Access::Write),
+            Some(access) => {
+                *access == Access::Write && ancestors.all(|access| *access == Access::Write)
+            }
             None => self.allows_by_default(),
         }
     }
@@ -197,13 +248,20 @@ impl Authorizer {
         self.allows_name(Kind::Session, node, needed)
     }
 
-    /// Intentions of a service. Without a rule of their own they may be read by tokens that may read the service.
+    /// Intentions of a service. Without a rule of their own they may be read by tokens that may
+    /// read the service.
     pub fn intention(&self, service: &str, needed: Access) -> bool {
-        let rule = self.names.get(&Kind::Intention).and_then(|names| names.rule(service));
+        let rule = self
+            .names
+            .get(&Kind::Intention)
+            .and_then(|names| names.rule(service));
         match rule {
             Some(access) => access.grants(needed),
             None => {
-                let of = self.names.get(&Kind::Service).and_then(|names| names.rule(service));
+                let of = self
+                    .names
+                    .get(&Kind::Service)
+                    .and_then(|names| names.rule(service));
                 match of {
                     Some(Access::Read | Access::Write) => needed == Access::Read,
                     Some(_) => false,
@@ -246,18 +304,31 @@ mod tests {
             ("a/b/cd", false, false, false),
             ("a/\u{e9}", true, true, true),
         ] {
-            assert_eq!((a.key(key, Read), a.key(key, List), a.key(key, Write)), (read, list, write), "{key:?}");
+            assert_eq!(
+                (a.key(key, Read), a.key(key, List), a.key(key, Write)),
+                (read, list, write),
+                "{key:?}"
+            );
             assert!(!a.key(key, Deny));
         }
         assert!(!a.node("n", Read));
         assert!(of("", DefaultPolicy::Allow).node("n", Write));
-        assert!(!of("node_prefix \"n\" { policy = \"read\" }", DefaultPolicy::Allow).node("n1", Write));
+        assert!(
+            !of(
+                "node_prefix \"n\" { policy = \"read\" }",
+                DefaultPolicy::Allow
+            )
+            .node("n1", Write)
+        );
     }
 
-    /// A prefix that ends inside a character of a name does not match it, and does not hide a shorter one.
+    /// A prefix that ends inside a character of a name does not match it, and does not hide a
+    /// shorter one.
     #[test]
     fn prefixes_are_compared_by_characters() {
-        let a = deny("service_prefix \"\u{e9}a\" { policy = \"deny\" } service_prefix \"\" { policy = \"read\" }");
+        let a = deny(
+            "service_prefix \"\u{e9}a\" { policy = \"deny\" } service_prefix \"\" { policy = \"read\" }",
+        );
         assert!(a.service("\u{20ac}", Read));
     }
 
@@ -265,17 +336,32 @@ mod tests {
     fn the_access_control_itself_is_never_open_by_default() {
         let open = of("", DefaultPolicy::Allow);
         assert!(!open.acl(Read) && !open.acl(Write) && !open.snapshot());
-        assert!(open.operator(Write) && open.keyring(Write) && open.agent("n", Write) && open.event("e", Write));
+        assert!(
+            open.operator(Write)
+                && open.keyring(Write)
+                && open.agent("n", Write)
+                && open.event("e", Write)
+        );
         assert!(!open.allows_everything());
         let reads = deny("acl = \"read\"");
         assert!(reads.acl(Read) && !reads.acl(Write) && !reads.snapshot());
         assert!(deny("acl = \"write\"").snapshot());
         let all = deny(super::super::GLOBAL_MANAGEMENT);
-        assert!(all.allows_everything() && all.acl(Write) && all.keyring(Write) && all.operator(Write));
-        let nearly = format!("{}\nkey \"secret\" {{ policy = \"deny\" }}", super::super::GLOBAL_MANAGEMENT);
+        assert!(
+            all.allows_everything() && all.acl(Write) && all.keyring(Write) && all.operator(Write)
+        );
+        let nearly = format!(
+            "{}\nkey \"secret\" {{ policy = \"deny\" }}",
+            super::super::GLOBAL_MANAGEMENT
+        );
         assert!(!deny(&nearly).allows_everything() && !deny(&nearly).key("secret", Read));
         let none = deny("");
-        assert!(!none.operator(Read) && !none.keyring(Read) && !none.query("q", Read) && !none.session("n", Read));
+        assert!(
+            !none.operator(Read)
+                && !none.keyring(Read)
+                && !none.query("q", Read)
+                && !none.session("n", Read)
+        );
     }
 
     #[test]
@@ -286,14 +372,34 @@ mod tests {
             (writes, "a/b", true),
             (writes, "a", false),
             (writes, "", false),
-            ("key_prefix \"a/\" { policy = \"write\" } key \"a/b/c\" { policy = \"read\" }", "a/", false),
-            ("key_prefix \"a/\" { policy = \"write\" } key \"a/b/c\" { policy = \"read\" }", "a/x", true),
-            ("key_prefix \"a/\" { policy = \"write\" } key_prefix \"a/b/\" { policy = \"deny\" }", "a/b/", false),
-            ("key_prefix \"a/\" { policy = \"read\" } key_prefix \"a/b/\" { policy = \"write\" }", "a/b/", false),
+            (
+                "key_prefix \"a/\" { policy = \"write\" } key \"a/b/c\" { policy = \"read\" }",
+                "a/",
+                false,
+            ),
+            (
+                "key_prefix \"a/\" { policy = \"write\" } key \"a/b/c\" { policy = \"read\" }",
+                "a/x",
+                true,
+            ),
+            (
+                "key_prefix \"a/\" { policy = \"write\" } key_prefix \"a/b/\" { policy = \"deny\" }",
+                "a/b/",
+                false,
+            ),
+            (
+                "key_prefix \"a/\" { policy = \"read\" } key_prefix \"a/b/\" { policy = \"write\" }",
+                "a/b/",
+                false,
+            ),
             ("key \"a/\" { policy = \"write\" }", "a/", false),
             ("key_prefix \"\" { policy = \"write\" }", "", true),
         ] {
-            assert_eq!(deny(text).can_write_tree(prefix), allowed, "{text} {prefix}");
+            assert_eq!(
+                deny(text).can_write_tree(prefix),
+                allowed,
+                "{text} {prefix}"
+            );
         }
         assert!(of("", DefaultPolicy::Allow).can_write_tree(""));
         assert!(!of("key \"a\" { policy = \"read\" }", DefaultPolicy::Allow).can_write_tree(""));
@@ -303,8 +409,17 @@ mod tests {
     #[test]
     fn identities() {
         let web = Authorizer::new(&service_identity("web"), DefaultPolicy::Deny);
-        assert!(web.service("web", Write) && web.service("web-sidecar-proxy", Write) && web.service("db", Read));
-        assert!(!web.service("db", Write) && web.node("n", Read) && !web.node("n", Write) && !web.key("k", Read));
+        assert!(
+            web.service("web", Write)
+                && web.service("web-sidecar-proxy", Write)
+                && web.service("db", Read)
+        );
+        assert!(
+            !web.service("db", Write)
+                && web.node("n", Read)
+                && !web.node("n", Write)
+                && !web.key("k", Read)
+        );
         let node = Authorizer::new(&node_identity("n1"), DefaultPolicy::Deny);
         assert!(node.node("n1", Write) && !node.node("n10", Read) && node.service("db", Read));
         assert!(!node.service("db", Write));
@@ -312,8 +427,9 @@ mod tests {
 
     #[test]
     fn intentions_follow_the_service_to_read_at_most() {
-        let a =
-            deny("service \"web\" { policy = \"write\" } service \"db\" { policy = \"read\" intentions = \"write\" }");
+        let a = deny(
+            "service \"web\" { policy = \"write\" } service \"db\" { policy = \"read\" intentions = \"write\" }",
+        );
         assert!(a.intention("web", Read) && !a.intention("web", Write));
         assert!(a.intention("db", Write) && !a.intention("x", Read));
     }

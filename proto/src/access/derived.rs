@@ -1,8 +1,9 @@
 //! Tokens derived for one datacenter, which replace the secret there.
 //!
-//! Another organisation may operate a datacenter of the federation. The credential that it sees must be useless elsewhere: HMAC-SHA256
-//! (RFC 2104) over the name of the datacenter, keyed with the secret. The holder of a derived token can compute neither the secret nor
-//! tokens for other datacenters. It can test guesses, so secrets must be random.
+//! Another organisation may operate a datacenter of the federation. The credential that it sees
+//! must be useless elsewhere: HMAC-SHA256 (RFC 2104) over the name of the datacenter, keyed with
+//! the secret. The holder of a derived token can compute neither the secret nor tokens for other
+//! datacenters. It can test guesses, so secrets must be random.
 
 use std::fmt;
 
@@ -39,8 +40,9 @@ impl DerivedToken {
         Self(out)
     }
 
-    /// Derives the credential with which the datacenter `to` executes replicated prepared queries in the datacenter of this token. It is
-    /// valid for nothing else, and the holder of this token can verify it.
+    /// Derives the credential with which the datacenter `to` executes replicated prepared queries
+    /// in the datacenter of this token. It is valid for nothing else, and the holder of this token
+    /// can verify it.
     pub fn for_prepared_queries_of(&self, to: &str) -> Self {
         Self::derive(&self.0, PREPARED_QUERY_PURPOSE, to)
     }
@@ -60,7 +62,10 @@ impl DerivedToken {
         let mut text = String::with_capacity(PREFIX.len() + 64);
         text.push_str(PREFIX);
         for byte in self.0 {
-            text.extend([byte >> 4, byte & 15].map(|digit| char::from_digit(digit.into(), 16).unwrap_or('0')));
+            text.extend(
+                [byte >> 4, byte & 15]
+                    .map(|digit| char::from_digit(digit.into(), 16).unwrap_or('0')),
+            );
         }
         text
     }
@@ -68,8 +73,14 @@ impl DerivedToken {
     /// Parses the text form; `None`: it is something else, such as a secret.
     pub fn parse(text: &str) -> Option<Self> {
         let digits = text.strip_prefix(PREFIX)?.as_bytes();
-        let digit = |b: u8| char::from(b).to_digit(16).and_then(|d| u8::try_from(d).ok());
-        let (pairs, []) = digits.as_chunks::<2>() else { return None };
+        let digit = |b: u8| {
+            char::from(b)
+                .to_digit(16)
+                .and_then(|d| u8::try_from(d).ok())
+        };
+        let (pairs, []) = digits.as_chunks::<2>() else {
+            return None;
+        };
         let mut out = [0; 32];
         if pairs.len() != out.len() {
             return None;
@@ -104,13 +115,17 @@ mod tests {
         }
         assert_eq!(format!("{one:?}"), "(hidden)");
         // The credential for prepared queries depends on the borrower, and is not a derived token.
-        assert_eq!(one.for_prepared_queries_of("dc2"), one.for_prepared_queries_of("DC2"));
+        assert_eq!(
+            one.for_prepared_queries_of("dc2"),
+            one.for_prepared_queries_of("DC2")
+        );
         assert_eq!(
             BTreeSet::from([
                 one,
                 one.for_prepared_queries_of("dc1"),
                 one.for_prepared_queries_of("dc2"),
-                one.for_prepared_queries_of("dc2").for_prepared_queries_of("dc2")
+                one.for_prepared_queries_of("dc2")
+                    .for_prepared_queries_of("dc2")
             ])
             .len(),
             4
@@ -121,7 +136,10 @@ mod tests {
     #[test]
     fn the_derivation_is_fixed() {
         let text = DerivedToken::new(SECRET, "dc1").to_text();
-        assert_eq!(text, "derived:7734b9b5b41b7abe76f86388f52d319bc66d9019147308f5e7082b81c1b4eebf");
+        assert_eq!(
+            text,
+            "derived:7734b9b5b41b7abe76f86388f52d319bc66d9019147308f5e7082b81c1b4eebf"
+        );
     }
 
     #[test]
@@ -131,7 +149,15 @@ mod tests {
         assert_eq!(DerivedToken::from_bytes(one.as_bytes()), Some(one));
         let text = one.to_text();
         let short = "derived:00";
-        for none in [SECRET, "", "derived:", short, &text[1..], &format!("{text}00"), &text.replace(':', ":x")] {
+        for none in [
+            SECRET,
+            "",
+            "derived:",
+            short,
+            &text[1..],
+            &format!("{text}00"),
+            &text.replace(':', ":x"),
+        ] {
             assert_eq!(DerivedToken::parse(none), None, "{none}");
         }
         assert_eq!(DerivedToken::from_bytes(&[0; 31]), None);

@@ -44,7 +44,8 @@ impl Authorizer {
         }
     }
 
-    /// Error for a request whose token lacks a permission: [`DENIED`] and the missing permission, worded as in Consul from 1.12 on.
+    /// Error for a request whose token lacks a permission: [`DENIED`] and the missing permission,
+    /// worded as in Consul from 1.12 on.
     pub fn refusal(&self, needed: Permission<'_>) -> String {
         let (resource, access, name) = needed.rule_terms();
         let (token, hint) = match self.accessor() {
@@ -55,8 +56,15 @@ impl Authorizer {
             ),
             accessor => (format!("token with AccessorID '{accessor}'"), ""),
         };
-        let on = if name.is_empty() { String::new() } else { format!(" on {name:?}") };
-        format!("{DENIED}: {token} lacks permission '{resource}:{}'{on}{hint}", access.as_str())
+        let on = if name.is_empty() {
+            String::new()
+        } else {
+            format!(" on {name:?}")
+        };
+        format!(
+            "{DENIED}: {token} lacks permission '{resource}:{}'{on}{hint}",
+            access.as_str()
+        )
     }
 }
 
@@ -68,14 +76,28 @@ mod tests {
     #[test]
     fn refusals_name_the_missing_permission() {
         let of = |accessor: &str| {
-            let rules = Ruleset::parse("service \"web\" { policy = \"read\" } key_prefix \"a\" { policy = \"write\" }");
+            let rules = Ruleset::parse(
+                "service \"web\" { policy = \"read\" } key_prefix \"a\" { policy = \"write\" }",
+            );
             Authorizer::new(&rules.unwrap(), DefaultPolicy::Deny).with_accessor(accessor)
         };
         let write = Permission::Of(Kind::Service, "web", Access::Write);
         for (accessor, needed, text) in [
-            ("7f", write, "token with AccessorID '7f' lacks permission 'service:write' on \"web\""),
-            ("", Permission::Acl(Access::Read), "provided token lacks permission 'acl:read'"),
-            ("7f", Permission::KeyTree("b"), "token with AccessorID '7f' lacks permission 'key:write' on \"b\""),
+            (
+                "7f",
+                write,
+                "token with AccessorID '7f' lacks permission 'service:write' on \"web\"",
+            ),
+            (
+                "",
+                Permission::Acl(Access::Read),
+                "provided token lacks permission 'acl:read'",
+            ),
+            (
+                "7f",
+                Permission::KeyTree("b"),
+                "token with AccessorID '7f' lacks permission 'key:write' on \"b\"",
+            ),
             (
                 ANONYMOUS,
                 Permission::Operator(Access::Write),

@@ -1,4 +1,5 @@
-//! Properties of ACL rules: all notations mean the same, policies merge in any order, and the authorizer agrees with a plain search.
+//! Properties of ACL rules: all notations mean the same, policies merge in any order, and the
+//! authorizer agrees with a plain search.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -6,7 +7,15 @@ use proptest::test_runner::RngSeed;
 
 use super::{Access, Authorizer, DefaultPolicy, Kind, Permission, Ruleset};
 
-const KINDS: &[Kind] = &[Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Session];
+const KINDS: &[Kind] = &[
+    Kind::Agent,
+    Kind::Event,
+    Kind::Key,
+    Kind::Node,
+    Kind::Query,
+    Kind::Service,
+    Kind::Session,
+];
 const ACCESSES: &[Access] = &[Access::Read, Access::List, Access::Write, Access::Deny];
 const TOKENS: &[&str] = &[
     "key ",
@@ -47,17 +56,36 @@ struct Rule {
 impl Rule {
     /// The name of the block, and the quoted name and access.
     fn words(&self) -> (String, String, String) {
-        let block = format!("{}{}", self.kind.as_str(), if self.is_prefix { "_prefix" } else { "" });
-        (block, format!("{:?}", self.name), format!("{:?}", self.access.as_str()))
+        let block = format!(
+            "{}{}",
+            self.kind.as_str(),
+            if self.is_prefix { "_prefix" } else { "" }
+        );
+        (
+            block,
+            format!("{:?}", self.name),
+            format!("{:?}", self.access.as_str()),
+        )
     }
 }
 
 fn rules(kinds: &'static [Kind]) -> impl Strategy<Value = Vec<Rule>> {
-    let rule = (select(kinds), any::<bool>(), NAME, select(ACCESSES)).prop_map(|(kind, is_prefix, name, access)| {
-        // Only keys can be listed.
-        let access = if access == Access::List && kind != Kind::Key { Access::Read } else { access };
-        Rule { kind, is_prefix, name, access }
-    });
+    let rule = (select(kinds), any::<bool>(), NAME, select(ACCESSES)).prop_map(
+        |(kind, is_prefix, name, access)| {
+            // Only keys can be listed.
+            let access = if access == Access::List && kind != Kind::Key {
+                Access::Read
+            } else {
+                access
+            };
+            Rule {
+                kind,
+                is_prefix,
+                name,
+                access,
+            }
+        },
+    );
     prop::collection::vec(rule, 0..12)
 }
 
@@ -77,9 +105,15 @@ fn notations(rules: &[Rule]) -> [String; 3] {
     for (block, name, access) in rules.iter().map(Rule::words) {
         blocks.push(format!("{block} {name} {{ policy = {access} }}"));
         assignments.push(format!("{block} = {{ {name} = {{ policy = {access} }} }}"));
-        json.push(format!(r#""{block}": [{{{name}: [{{"policy": {access}}}]}}]"#));
+        json.push(format!(
+            r#""{block}": [{{{name}: [{{"policy": {access}}}]}}]"#
+        ));
     }
-    [blocks.join("\n"), assignments.join(" "), format!("{{{}}}", json.join(", "))]
+    [
+        blocks.join("\n"),
+        assignments.join(" "),
+        format!("{{{}}}", json.join(", ")),
+    ]
 }
 
 proptest! {

@@ -93,7 +93,9 @@ impl Kind {
 
     /// Name in the rule language.
     pub fn as_str(self) -> &'static str {
-        let named = Self::BLOCKS.iter().find(|(_, kind, prefix)| *kind == self && !prefix);
+        let named = Self::BLOCKS
+            .iter()
+            .find(|(_, kind, prefix)| *kind == self && !prefix);
         // Rules for intentions are part of those for services.
         named.map_or("intention", |(name, ..)| name)
     }
@@ -163,14 +165,19 @@ impl Ruleset {
 
     /// Merges another policy of the same token.
     pub fn merge(&mut self, other: &Self) {
-        for (slot, access) in
-            [(&mut self.acl, other.acl), (&mut self.keyring, other.keyring), (&mut self.operator, other.operator)]
-        {
+        for (slot, access) in [
+            (&mut self.acl, other.acl),
+            (&mut self.keyring, other.keyring),
+            (&mut self.operator, other.operator),
+        ] {
             if let Some(access) = access {
                 add(slot, access);
             }
         }
-        for (own, others) in [(&mut self.exact, &other.exact), (&mut self.prefix, &other.prefix)] {
+        for (own, others) in [
+            (&mut self.exact, &other.exact),
+            (&mut self.prefix, &other.prefix),
+        ] {
             for (kind, rules) in others {
                 let own = own.entry(*kind).or_default();
                 for (name, access) in rules {
@@ -183,40 +190,70 @@ impl Ruleset {
 
     /// Adds one rule.
     pub fn add_rule(&mut self, kind: Kind, prefix: bool, name: &str, access: Access) {
-        let table = if prefix { &mut self.prefix } else { &mut self.exact };
-        let slot = table.entry(kind).or_default().entry(name.to_owned()).or_insert(access);
+        let table = if prefix {
+            &mut self.prefix
+        } else {
+            &mut self.exact
+        };
+        let slot = table
+            .entry(kind)
+            .or_default()
+            .entry(name.to_owned())
+            .or_insert(access);
         *slot = (*slot).max(access);
     }
 
     /// Whether the rules grant read access to every name of a kind, whatever the default policy.
     pub fn can_read_all(&self, kind: Kind) -> bool {
-        let mut rules = [&self.exact, &self.prefix].into_iter().filter_map(|table| table.get(&kind)).flatten();
-        self.prefix.get(&kind).is_some_and(|rules| rules.contains_key(""))
+        let mut rules = [&self.exact, &self.prefix]
+            .into_iter()
+            .filter_map(|table| table.get(&kind))
+            .flatten();
+        self.prefix
+            .get(&kind)
+            .is_some_and(|rules| rules.contains_key(""))
             && rules.all(|(_, access)| access.grants(Access::Read))
     }
 
     /// The access to all names of a kind, if its only rule is one for the empty prefix.
     pub(super) fn everything(&self, kind: Kind) -> Option<Access> {
         let exact = self.exact.get(&kind).is_none_or(BTreeMap::is_empty);
-        let prefix = self.prefix.get(&kind).filter(|rules| exact && rules.len() == 1)?;
+        let prefix = self
+            .prefix
+            .get(&kind)
+            .filter(|rules| exact && rules.len() == 1)?;
         prefix.get("").copied()
     }
 
     fn add_member(&mut self, member: &Member) -> Result<(), RuleError> {
-        let Some(block) = member.keys.first() else { return Ok(()) };
+        let Some(block) = member.keys.first() else {
+            return Ok(());
+        };
         let single = match block.as_str() {
             "acl" => &mut self.acl,
             "keyring" => &mut self.keyring,
             "operator" => &mut self.operator,
             _ => {
                 // Unknown names are ignored, as in Consul.
-                let found = Kind::BLOCKS.iter().find(|(name, ..)| *name == block.as_str());
-                let Some((_, kind, prefix)) = found else { return Ok(()) };
-                return self.add_named_block(block, *kind, *prefix, &member.keys[1..], &member.value);
+                let found = Kind::BLOCKS
+                    .iter()
+                    .find(|(name, ..)| *name == block.as_str());
+                let Some((_, kind, prefix)) = found else {
+                    return Ok(());
+                };
+                return self.add_named_block(
+                    block,
+                    *kind,
+                    *prefix,
+                    &member.keys[1..],
+                    &member.value,
+                );
             }
         };
 
-        let Node::Text(text) = &member.value else { return Err(RuleError::Shape(block.clone())) };
+        let Node::Text(text) = &member.value else {
+            return Err(RuleError::Shape(block.clone()));
+        };
         // Empty counts as absent.
         if text.is_empty() {
             return Ok(());
@@ -232,7 +269,8 @@ impl Ruleset {
         Ok(())
     }
 
-    /// Parses a named block: `key "a" { policy = "read" }`, `key = { a = { ... } }`, `"key": { "a": { ... } }`, `"key": [ ... ]`.
+    /// Parses a named block: `key "a" { policy = "read" }`, `key = { a = { ... } }`,
+    /// `"key": { "a": { ... } }`, `"key": [ ... ]`.
     fn add_named_block(
         &mut self,
         block: &str,
@@ -249,11 +287,16 @@ impl Ruleset {
                 }
                 Ok(())
             }
-            (_, Node::List(values)) if keys.len() < 2 => {
-                values.iter().try_for_each(|value| self.add_named_block(block, kind, prefix, keys, value))
-            }
+            (_, Node::List(values)) if keys.len() < 2 => values
+                .iter()
+                .try_for_each(|value| self.add_named_block(block, kind, prefix, keys, value)),
             ([name], Node::Object(members)) => {
-                let text = |key: &str| match members.iter().rev().find(|m| m.keys == [key]).map(|m| &m.value) {
+                let text = |key: &str| match members
+                    .iter()
+                    .rev()
+                    .find(|m| m.keys == [key])
+                    .map(|m| &m.value)
+                {
                     Some(Node::Text(text)) => Ok(text.as_str()),
                     Some(_) => Err(shape()),
                     None => Ok(""),
@@ -331,7 +374,11 @@ mod tests {
         ];
         for text in texts {
             let rules = Ruleset::parse(text).unwrap_or_else(|e| panic!("{text}: {e}"));
-            assert_eq!(exact(&rules, Kind::Key, "a/b"), Some(Access::Read), "{text}");
+            assert_eq!(
+                exact(&rules, Kind::Key, "a/b"),
+                Some(Access::Read),
+                "{text}"
+            );
             assert_eq!(prefix(&rules, Kind::Key, ""), Some(Access::List), "{text}");
             assert_eq!(rules.operator, Some(Access::Write), "{text}");
             assert_eq!(rules.acl, None, "{text}");
@@ -342,25 +389,40 @@ mod tests {
     fn every_word_of_the_language() {
         for (block, kind, is_prefix) in Kind::BLOCKS {
             let rules = Ruleset::parse(&format!("{block} \"x\" {{ policy = \"deny\" }}")).unwrap();
-            let found = if is_prefix { prefix(&rules, kind, "x") } else { exact(&rules, kind, "x") };
+            let found = if is_prefix {
+                prefix(&rules, kind, "x")
+            } else {
+                exact(&rules, kind, "x")
+            };
             assert_eq!(found, Some(Access::Deny), "{block}");
         }
-        let rules = Ruleset::parse("acl = \"read\" keyring = \"write\" operator = \"deny\"").unwrap();
+        let rules =
+            Ruleset::parse("acl = \"read\" keyring = \"write\" operator = \"deny\"").unwrap();
         assert_eq!(
             (rules.acl, rules.keyring, rules.operator),
             (Some(Access::Read), Some(Access::Write), Some(Access::Deny))
         );
-        let rules = Ruleset::parse("service \"web\" { policy = \"read\" intentions = \"write\" }").unwrap();
+        let rules =
+            Ruleset::parse("service \"web\" { policy = \"read\" intentions = \"write\" }").unwrap();
         assert_eq!(exact(&rules, Kind::Intention, "web"), Some(Access::Write));
         assert_eq!(Ruleset::parse(""), Ok(Ruleset::default()));
         assert_eq!(Ruleset::parse("{}"), Ok(Ruleset::default()));
-        assert_eq!(Ruleset::parse(GLOBAL_MANAGEMENT).unwrap().everything(Kind::Key), Some(Access::Write));
+        assert_eq!(
+            Ruleset::parse(GLOBAL_MANAGEMENT)
+                .unwrap()
+                .everything(Kind::Key),
+            Some(Access::Write)
+        );
     }
 
     #[test]
     fn accesses_are_words_in_any_case() {
-        let rules = Ruleset::parse("key_prefix \"\" { policy = \"Read\" } operator = \"WRITE\"").unwrap();
-        assert_eq!((prefix(&rules, Kind::Key, ""), rules.operator), (Some(Access::Read), Some(Access::Write)));
+        let rules =
+            Ruleset::parse("key_prefix \"\" { policy = \"Read\" } operator = \"WRITE\"").unwrap();
+        assert_eq!(
+            (prefix(&rules, Kind::Key, ""), rules.operator),
+            (Some(Access::Read), Some(Access::Write))
+        );
     }
 
     #[test]
@@ -394,8 +456,12 @@ mod tests {
 
     #[test]
     fn escapes_are_characters() {
-        let rules = Ruleset::parse(r#"key "\u00e9\ud83d\ude00\"\\\n" { policy = "read" }"#).unwrap();
-        assert_eq!(exact(&rules, Kind::Key, "\u{e9}\u{1f600}\"\\\n"), Some(Access::Read));
+        let rules =
+            Ruleset::parse(r#"key "\u00e9\ud83d\ude00\"\\\n" { policy = "read" }"#).unwrap();
+        assert_eq!(
+            exact(&rules, Kind::Key, "\u{e9}\u{1f600}\"\\\n"),
+            Some(Access::Read)
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Templated policies (Consul 1.17): built-in rules that tokens and roles refer to like policies; some have a variable.
+//! Templated policies (Consul 1.17): built-in rules that tokens and roles refer to like policies;
+//! some have a variable.
 
 use crate::acl::{Policy, TemplatedPolicy};
 
@@ -19,7 +20,9 @@ pub struct Template {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
     /// Unknown name.
-    #[error("no such ACL templated policy with Name {0:?}: `causeway acl templated-policy list` shows them")]
+    #[error(
+        "no such ACL templated policy with Name {0:?}: `causeway acl templated-policy list` shows them"
+    )]
     Unknown(String),
     /// The value has characters that could inject rules.
     #[error("{template}: the variable Name must be of letters, digits, '-' and '_', not {name:?}")]
@@ -129,7 +132,9 @@ node_prefix "" {
 impl Template {
     /// Looks a template up by name or ID.
     pub fn find(name: &str) -> Result<&'static Self, TemplateError> {
-        let found = TEMPLATES.iter().find(|template| template.name == name || template.id == name);
+        let found = TEMPLATES
+            .iter()
+            .find(|template| template.name == name || template.id == name);
         found.ok_or_else(|| TemplateError::Unknown(name.to_owned()))
     }
 
@@ -138,14 +143,22 @@ impl Template {
         self.rules.contains(VARIABLE)
     }
 
-    /// Renders the rules with this value of the variable, which must be empty for templates without one.
+    /// Renders the rules with this value of the variable, which must be empty for templates without
+    /// one.
     pub fn rules(&self, name: &str) -> Result<String, TemplateError> {
         if !self.has_variable() {
-            return if name.is_empty() { Ok(self.rules.to_owned()) } else { Err(TemplateError::NoVariable(self.name)) };
+            return if name.is_empty() {
+                Ok(self.rules.to_owned())
+            } else {
+                Err(TemplateError::NoVariable(self.name))
+            };
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if name.is_empty() || !name.chars().all(is_plain) {
-            return Err(TemplateError::Name { template: self.name, name: name.to_owned() });
+            return Err(TemplateError::Name {
+                template: self.name,
+                name: name.to_owned(),
+            });
         }
         Ok(self.rules.replace(VARIABLE, name))
     }
@@ -157,7 +170,10 @@ impl TemplatedPolicy {
         let template = Template::find(&self.template)?;
         Ok(Policy {
             name: format!("synthetic-policy-{}", self.name),
-            description: format!("synthetic policy generated from templated policy: {}", template.name),
+            description: format!(
+                "synthetic policy generated from templated policy: {}",
+                template.name
+            ),
             rules: template.rules(&self.name)?,
             datacenters: self.datacenters.clone(),
             ..Policy::default()
@@ -171,7 +187,11 @@ mod tests {
     use super::*;
 
     fn policy(template: &str, name: &str) -> Result<Ruleset, TemplateError> {
-        let of = TemplatedPolicy { template: template.into(), name: name.into(), datacenters: vec![] };
+        let of = TemplatedPolicy {
+            template: template.into(),
+            name: name.into(),
+            datacenters: vec![],
+        };
         Ok(Ruleset::parse(&of.policy()?.rules).unwrap())
     }
 
@@ -180,18 +200,38 @@ mod tests {
         for template in &TEMPLATES {
             let name = if template.has_variable() { "web" } else { "" };
             assert_eq!(policy(template.name, name), policy(template.id, name));
-            assert_ne!(policy(template.name, name), Ok(Ruleset::default()), "{}", template.name);
+            assert_ne!(
+                policy(template.name, name),
+                Ok(Ruleset::default()),
+                "{}",
+                template.name
+            );
         }
         assert!(TEMPLATES.is_sorted_by_key(|template| template.name));
-        assert_eq!(policy("builtin/service", "web"), Ok(service_identity("web")));
+        assert_eq!(
+            policy("builtin/service", "web"),
+            Ok(service_identity("web"))
+        );
         assert_eq!(policy("builtin/node", "web"), Ok(node_identity("web")));
     }
 
     #[test]
     fn names_cannot_add_rules() {
-        assert!(matches!(policy("builtin/node", "a\" { policy"), Err(TemplateError::Name { .. })));
-        assert!(matches!(policy("builtin/node", ""), Err(TemplateError::Name { .. })));
-        assert_eq!(policy("builtin/dns", "a"), Err(TemplateError::NoVariable("builtin/dns")));
-        assert_eq!(policy("builtin/x", "a"), Err(TemplateError::Unknown("builtin/x".into())));
+        assert!(matches!(
+            policy("builtin/node", "a\" { policy"),
+            Err(TemplateError::Name { .. })
+        ));
+        assert!(matches!(
+            policy("builtin/node", ""),
+            Err(TemplateError::Name { .. })
+        ));
+        assert_eq!(
+            policy("builtin/dns", "a"),
+            Err(TemplateError::NoVariable("builtin/dns"))
+        );
+        assert_eq!(
+            policy("builtin/x", "a"),
+            Err(TemplateError::Unknown("builtin/x".into()))
+        );
     }
 }

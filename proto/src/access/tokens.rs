@@ -34,7 +34,11 @@ impl From<String> for Secret {
 
 impl std::fmt::Debug for Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.0.is_empty() { "none" } else { "(hidden)" })
+        f.write_str(if self.0.is_empty() {
+            "none"
+        } else {
+            "(hidden)"
+        })
     }
 }
 
@@ -57,8 +61,14 @@ pub enum TokenKind {
 
 impl TokenKind {
     /// All uses.
-    pub const ALL: [Self; 6] =
-        [Self::Default, Self::Agent, Self::Recovery, Self::Replication, Self::Dns, Self::ConfigFiles];
+    pub const ALL: [Self; 6] = [
+        Self::Default,
+        Self::Agent,
+        Self::Recovery,
+        Self::Replication,
+        Self::Dns,
+        Self::ConfigFiles,
+    ];
 
     /// Names in `/v1/agent/token/`; the second one is that of later versions of Consul.
     pub fn names(self) -> [&'static str; 2] {
@@ -68,7 +78,10 @@ impl TokenKind {
             Self::Recovery => ["agent_master", "agent_recovery"],
             Self::Replication => ["replication", "acl_replication_token"],
             Self::Dns => ["dns", "acl_dns_token"],
-            Self::ConfigFiles => ["config_file_service_registration", "config_file_registration"],
+            Self::ConfigFiles => [
+                "config_file_service_registration",
+                "config_file_registration",
+            ],
         }
     }
 
@@ -76,7 +89,9 @@ impl TokenKind {
     pub fn parse(name: &str) -> Option<Self> {
         match name {
             "acl_agent_master_token" => Some(Self::Recovery),
-            name => Self::ALL.into_iter().find(|kind| kind.names().contains(&name)),
+            name => Self::ALL
+                .into_iter()
+                .find(|kind| kind.names().contains(&name)),
         }
     }
 
@@ -109,19 +124,24 @@ impl Tokens {
         self.entry(kind).map(|(secret, _)| secret)
     }
 
-    /// The token if it was set over HTTP. Only those are persisted, so that removing a token from the files takes effect.
+    /// The token if it was set over HTTP. Only those are persisted, so that removing a token from
+    /// the files takes effect.
     pub fn get_if_set_over_http(&self, kind: TokenKind) -> Option<Arc<str>> {
-        self.entry(kind).filter(|(_, is_from_http)| *is_from_http).map(|(secret, _)| secret)
+        self.entry(kind)
+            .filter(|(_, is_from_http)| *is_from_http)
+            .map(|(secret, _)| secret)
     }
 
     /// The token for the agent's own requests: its own, else the default one.
     pub fn agent(&self) -> Option<Arc<str>> {
-        self.get(TokenKind::Agent).or_else(|| self.get(TokenKind::Default))
+        self.get(TokenKind::Agent)
+            .or_else(|| self.get(TokenKind::Default))
     }
 
     /// The token for DNS and views: their own, else the default one.
     pub fn dns(&self) -> Option<Arc<str>> {
-        self.get(TokenKind::Dns).or_else(|| self.get(TokenKind::Default))
+        self.get(TokenKind::Dns)
+            .or_else(|| self.get(TokenKind::Default))
     }
 
     /// Sets a token from the configuration files; empty: removes it. Returns whether it changed.
@@ -136,7 +156,9 @@ impl Tokens {
 
     fn put(&self, kind: TokenKind, secret: &str, is_from_http: bool) -> bool {
         let mut all = self.0.write();
-        let Some(entry) = all.get_mut(kind.index()) else { return false };
+        let Some(entry) = all.get_mut(kind.index()) else {
+            return false;
+        };
         let changed = entry.as_ref().map_or("", |(old, _)| old) != secret;
         *entry = (!secret.is_empty()).then(|| (secret.into(), is_from_http));
         changed
@@ -155,7 +177,10 @@ mod tests {
             assert_eq!(TokenKind::parse(kind.names()[0]), Some(kind));
             assert_eq!(TokenKind::parse(kind.names()[1]), Some(kind));
         }
-        assert_eq!(TokenKind::parse("acl_agent_master_token"), Some(TokenKind::Recovery));
+        assert_eq!(
+            TokenKind::parse("acl_agent_master_token"),
+            Some(TokenKind::Recovery)
+        );
         assert_eq!(TokenKind::parse("x"), None);
         for kind in TokenKind::ALL {
             assert_eq!(tokens.get(kind).as_deref(), Some(kind.names()[0]));
@@ -164,12 +189,21 @@ mod tests {
         tokens.set(TokenKind::Agent, "");
         assert_eq!(tokens.agent().as_deref(), Some("default"));
         assert_eq!(format!("{tokens:?}"), "Tokens");
-        assert!(tokens.set_from_http(TokenKind::Agent, "told") && !tokens.set(TokenKind::Default, "default"));
+        assert!(
+            tokens.set_from_http(TokenKind::Agent, "told")
+                && !tokens.set(TokenKind::Default, "default")
+        );
         assert_eq!(
-            (tokens.get_if_set_over_http(TokenKind::Agent).as_deref(), tokens.get_if_set_over_http(TokenKind::Default)),
+            (
+                tokens.get_if_set_over_http(TokenKind::Agent).as_deref(),
+                tokens.get_if_set_over_http(TokenKind::Default)
+            ),
             (Some("told"), None)
         );
-        assert!(!tokens.set(TokenKind::Agent, "told"), "the same, by a file now");
+        assert!(
+            !tokens.set(TokenKind::Agent, "told"),
+            "the same, by a file now"
+        );
         assert_eq!(tokens.get_if_set_over_http(TokenKind::Agent), None);
     }
 }

@@ -33,13 +33,21 @@ impl BodyToken {
             return Ok(None);
         }
         let unreadable = || Reason::Invalid.status("the request cannot be read");
-        let message = body.get(FRAME_HEADER_BYTES..).filter(|_| body.first() == Some(&0)).ok_or_else(unreadable)?;
+        let message = body
+            .get(FRAME_HEADER_BYTES..)
+            .filter(|_| body.first() == Some(&0))
+            .ok_or_else(unreadable)?;
         let (field, secret) = if path == QUERY_APPLY_PATH {
             let request = ApplyRequest::decode(message).map_err(|_| unreadable())?;
-            ("Token of this prepared query", request.query.unwrap_or_default().token)
+            (
+                "Token of this prepared query",
+                request.query.unwrap_or_default().token,
+            )
         } else {
             let request = SetRequest::decode(message).map_err(|_| unreadable())?;
-            let Some(Item::Token(token)) = request.item.and_then(|item| item.item) else { return Ok(None) };
+            let Some(Item::Token(token)) = request.item.and_then(|item| item.item) else {
+                return Ok(None);
+            };
             ("SecretID of this token", token.secret_id)
         };
         let is_public = matches!(secret.as_str(), "" | ANONYMOUS_SECRET | HIDDEN);

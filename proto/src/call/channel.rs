@@ -1,5 +1,5 @@
-//! Channels for gRPC calls. Behind a channel is a service in this process, a TLS connection to a server, or the gateway; callers cannot
-//! tell and need not.
+//! Channels for gRPC calls. Behind a channel is a service in this process, a TLS connection to a
+//! server, or the gateway; callers cannot tell and need not.
 //!
 //! Generated clients accept it: `KvClient::new(channel)`.
 
@@ -13,7 +13,8 @@ use tower::{Service, ServiceExt};
 
 use super::rejection::Reason;
 
-/// Maximum message size in bytes: a full transaction has 64 values of 512 KiB, a list of 10,000 instances about ten megabytes.
+/// Maximum message size in bytes: a full transaction has 64 values of 512 KiB, a list of 10,000
+/// instances about ten megabytes.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// Request of a channel.
@@ -34,12 +35,18 @@ pub struct TransportError {
 impl TransportError {
     /// A failure after which the request may have arrived.
     pub fn in_flight(text: impl Into<String>) -> Self {
-        Self { text: text.into(), sent: true }
+        Self {
+            text: text.into(),
+            sent: true,
+        }
     }
 
     /// A failure before any of the request was sent.
     pub fn unsent(text: impl Into<String>) -> Self {
-        Self { text: text.into(), sent: false }
+        Self {
+            text: text.into(),
+            sent: false,
+        }
     }
 }
 
@@ -55,7 +62,9 @@ impl Channel {
         S::Future: Send + 'static,
         E: std::fmt::Display + 'static,
     {
-        Self(BoxCloneSyncService::new(service.map_err(|e: E| TransportError::in_flight(e.to_string()))))
+        Self(BoxCloneSyncService::new(
+            service.map_err(|e: E| TransportError::in_flight(e.to_string())),
+        ))
     }
 
     /// Wraps an async function.
@@ -87,19 +96,26 @@ impl std::fmt::Debug for Channel {
     }
 }
 
-/// For generated clients: a transport failure becomes the status [`Reason::Unreachable`], with its text.
+/// For generated clients: a transport failure becomes the status [`Reason::Unreachable`], with its
+/// text.
 impl Service<Request> for Channel {
     type Response = Response;
     type Error = tonic::Status;
     type Future = Pin<Box<dyn Future<Output = Result<Response, tonic::Status>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), tonic::Status>> {
-        self.0.poll_ready(cx).map_err(|error| Reason::Unreachable.status(error.text))
+        self.0
+            .poll_ready(cx)
+            .map_err(|error| Reason::Unreachable.status(error.text))
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
         let response = self.0.call(request);
-        Box::pin(async move { response.await.map_err(|error| Reason::Unreachable.status(error.text)) })
+        Box::pin(async move {
+            response
+                .await
+                .map_err(|error| Reason::Unreachable.status(error.text))
+        })
     }
 }
 
@@ -110,12 +126,15 @@ mod tests {
     /// Clients must tell an unreachable server from an internal error.
     #[test]
     fn a_broken_channel_is_unreachable_to_a_client() {
-        let channel = Channel::from_fn(|_| async { Err(TransportError::unsent("connect: refused")) });
+        let channel =
+            Channel::from_fn(|_| async { Err(TransportError::unsent("connect: refused")) });
         let mut client = crate::status::status_client::StatusClient::new(channel);
         let call = client.leader(crate::status::LeaderRequest {});
         let mut call = std::pin::pin!(call);
         let waker = std::task::Waker::noop();
-        let Poll::Ready(outcome) = call.as_mut().poll(&mut Context::from_waker(waker)) else { panic!("it waits") };
+        let Poll::Ready(outcome) = call.as_mut().poll(&mut Context::from_waker(waker)) else {
+            panic!("it waits")
+        };
         let status = outcome.unwrap_err();
         assert_eq!(Reason::from_status(&status), Reason::Unreachable);
         assert_eq!(status.message(), "connect: refused");

@@ -14,11 +14,16 @@ use crate::kv::{ApplyReply, ApplyRequest, Entry};
 /// A call in progress; `None`: not possible in this process, and nothing was done.
 pub type Attempt<'a, T> = Pin<Box<dyn Future<Output = Option<T>> + Send + 'a>>;
 
-/// Fast path for calls within this process. It returns exactly what the server's [`super::channel::Channel`] would, or `None` for calls that
-/// must go through the channel: those that block, are for another datacenter, need another server, or are not permitted.
+/// Fast path for calls within this process. It returns exactly what the server's
+/// [`super::channel::Channel`] would, or `None` for calls that must go through the channel: those
+/// that block, are for another datacenter, need another server, or are not permitted.
 pub trait InProcess: Send + Sync + 'static {
     /// Reads a key; without an entry if it does not exist.
-    fn kv_get<'a>(&'a self, meta: &'a Meta, key: &'a str) -> Attempt<'a, (Option<Arc<Entry>>, ResponseMeta)>;
+    fn kv_get<'a>(
+        &'a self,
+        meta: &'a Meta,
+        key: &'a str,
+    ) -> Attempt<'a, (Option<Arc<Entry>>, ResponseMeta)>;
 
     /// Reads the instances of a service with their nodes and checks.
     fn service_health<'a>(
@@ -28,8 +33,16 @@ pub trait InProcess: Send + Sync + 'static {
     ) -> Attempt<'a, (ServiceHealthReply, ResponseMeta)>;
 
     /// Writes a key, or deletes a tree.
-    fn kv_apply<'a>(&'a self, meta: &'a Meta, request: &'a ApplyRequest) -> Attempt<'a, Result<ApplyReply, Status>>;
+    fn kv_apply<'a>(
+        &'a self,
+        meta: &'a Meta,
+        request: &'a ApplyRequest,
+    ) -> Attempt<'a, Result<ApplyReply, Status>>;
 
     /// Registers a node, and a service and checks on it.
-    fn register<'a>(&'a self, meta: &'a Meta, request: &'a RegisterRequest) -> Attempt<'a, Result<WriteReply, Status>>;
+    fn register<'a>(
+        &'a self,
+        meta: &'a Meta,
+        request: &'a RegisterRequest,
+    ) -> Attempt<'a, Result<WriteReply, Status>>;
 }

@@ -10,7 +10,8 @@ use super::trace::{TRACEPARENT, Trace};
 pub const DATACENTER: HeaderName = HeaderName::from_static("causeway-dc");
 /// ACL token; between datacenters one derived for the target ([`crate::access::DerivedToken`]).
 pub const TOKEN: HeaderName = HeaderName::from_static("causeway-token");
-/// Set only by this datacenter's gateway, on calls from an older release that replicates tokens with their secrets and is permitted to.
+/// Set only by this datacenter's gateway, on calls from an older release that replicates tokens
+/// with their secrets and is permitted to.
 pub const SECRETS: HeaderName = HeaderName::from_static("causeway-gets-secrets");
 /// `default`, `consistent` or `stale`.
 pub const CONSISTENCY: HeaderName = HeaderName::from_static("causeway-consistency");
@@ -20,15 +21,17 @@ pub const INDEX: HeaderName = HeaderName::from_static("causeway-index");
 pub const AWAIT_HIGHER: HeaderName = HeaderName::from_static("causeway-await-higher");
 /// Blocking query: maximum wait in milliseconds.
 pub const WAIT: HeaderName = HeaderName::from_static("causeway-wait-ms");
-/// Number of times the call was forwarded, between datacenters or from follower to leader; at most [`MAX_HOPS`].
+/// Number of times the call was forwarded, between datacenters or from follower to leader; at most
+/// [`MAX_HOPS`].
 pub const HOPS: HeaderName = HeaderName::from_static("causeway-hops");
-/// Calling datacenters of a call from another one, comma-separated. Each gateway that accepts the call appends the peer from its
-/// certificate. All of them must be permitted, so that a forged entry can only lose rights.
+/// Calling datacenters of a call from another one, comma-separated. Each gateway that accepts the
+/// call appends the peer from its certificate. All of them must be permitted, so that a forged
+/// entry can only lose rights.
 pub const FROM: HeaderName = HeaderName::from_static("causeway-from");
 /// Idempotency key of a write: see [`IdempotencyKey`].
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("causeway-call-id");
-/// For views of another datacenter. In a subscription: maximum staleness in milliseconds while that is unreachable. In the response: age
-/// of the content.
+/// For views of another datacenter. In a subscription: maximum staleness in milliseconds while that
+/// is unreachable. In the response: age of the content.
 pub const LAST_KNOWN: HeaderName = HeaderName::from_static("causeway-last-known-ms");
 /// Deadline of a gRPC call.
 pub const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -51,7 +54,8 @@ pub const ACL_DISABLED: HeaderName = HeaderName::from_static("causeway-acl-disab
 /// Error: present if the target datacenter was removed from the federation.
 pub const REMOVED: HeaderName = HeaderName::from_static("causeway-removed");
 /// Error: present if the datacenter has no tokens yet.
-pub const ACL_NOT_BOOTSTRAPPED: HeaderName = HeaderName::from_static("causeway-acl-not-bootstrapped");
+pub const ACL_NOT_BOOTSTRAPPED: HeaderName =
+    HeaderName::from_static("causeway-acl-not-bootstrapped");
 
 /// Maximum number of hops; more mean a forwarding loop, and the call is refused.
 pub const MAX_HOPS: u32 = 8;
@@ -60,7 +64,8 @@ pub const MAX_WAIT: Duration = Duration::from_secs(600);
 /// Default wait of a blocking query (Consul's `default_query_time`).
 pub const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 
-/// The datacenter at the other end of the link: the last one in [`FROM`], and the only one proven by a certificate.
+/// The datacenter at the other end of the link: the last one in [`FROM`], and the only one proven
+/// by a certificate.
 pub fn direct_caller(from: &str) -> &str {
     from.rsplit(',').next().unwrap_or_default().trim()
 }
@@ -88,25 +93,32 @@ impl Consistency {
     }
 }
 
-/// Idempotency key of a write. Servers replicate the keys of recent writes with their results, so that a retry over another path gets the
-/// first result.
+/// Idempotency key of a write. Servers replicate the keys of recent writes with their results, so
+/// that a retry over another path gets the first result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyKey {
     /// Random bits.
     pub id: u128,
-    /// Age of the key, summed up by the processes that held the call. A server refuses a key that is older than its records.
+    /// Age of the key, summed up by the processes that held the call. A server refuses a key that
+    /// is older than its records.
     pub age: Duration,
 }
 
 impl IdempotencyKey {
     /// A new key of these random bits.
     pub fn new(id: u128) -> Self {
-        Self { id, age: Duration::ZERO }
+        Self {
+            id,
+            age: Duration::ZERO,
+        }
     }
 
     /// The same key, older by this much.
     pub fn aged(self, by: Duration) -> Self {
-        Self { age: self.age.saturating_add(by), ..self }
+        Self {
+            age: self.age.saturating_add(by),
+            ..self
+        }
     }
 
     /// Value in the header.
@@ -117,12 +129,19 @@ impl IdempotencyKey {
 
     /// Parses the header; malformed ones count as absent.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let (id, age) = headers.get(IDEMPOTENCY_KEY)?.to_str().ok()?.split_once('.')?;
+        let (id, age) = headers
+            .get(IDEMPOTENCY_KEY)?
+            .to_str()
+            .ok()?
+            .split_once('.')?;
         if id.len() != 32 {
             return None;
         }
         let id = u128::from_str_radix(id, 16).ok()?;
-        Some(Self { id, age: Duration::from_millis(age.parse().ok()?) })
+        Some(Self {
+            id,
+            age: Duration::from_millis(age.parse().ok()?),
+        })
     }
 }
 
@@ -137,8 +156,9 @@ pub struct Meta {
     pub consistency: Consistency,
     /// Blocking query: the index that the caller has; 0: respond at once.
     pub min_index: u64,
-    /// Blocking query: keep waiting while the result's index is below `min_index`, as clients of Consul's HTTP API expect. Otherwise any
-    /// other index ends the wait, which tells replication, failover and agents up to 0.2.0 that their index is from another history.
+    /// Blocking query: keep waiting while the result's index is below `min_index`, as clients of
+    /// Consul's HTTP API expect. Otherwise any other index ends the wait, which tells replication,
+    /// failover and agents up to 0.2.0 that their index is from another history.
     pub await_higher: bool,
     /// Blocking query: maximum wait; `None`: [`DEFAULT_WAIT`].
     pub wait: Option<Duration>,
@@ -152,8 +172,8 @@ pub struct Meta {
     pub idempotency_key: Option<IdempotencyKey>,
     /// Maximum staleness of a view while its datacenter is unreachable; `None`: it must be current.
     pub last_known: Option<Duration>,
-    /// Timeout of a call that does not block; `None`: the one in the headers, or the server's. Not read from headers: whoever forwards a call
-    /// sets the time that is left.
+    /// Timeout of a call that does not block; `None`: the one in the headers, or the server's. Not
+    /// read from headers: whoever forwards a call sets the time that is left.
     pub timeout: Option<Duration>,
 }
 
@@ -175,27 +195,46 @@ impl Meta {
         put(DATACENTER, self.datacenter.clone());
         put(TOKEN, self.token.clone());
         let consistency = self.consistency;
-        put(CONSISTENCY, (consistency != Consistency::Default).then(|| consistency.as_str().to_owned()));
-        put(INDEX, (self.min_index > 0).then(|| self.min_index.to_string()));
+        put(
+            CONSISTENCY,
+            (consistency != Consistency::Default).then(|| consistency.as_str().to_owned()),
+        );
+        put(
+            INDEX,
+            (self.min_index > 0).then(|| self.min_index.to_string()),
+        );
         put(AWAIT_HIGHER, self.await_higher.then(|| "1".to_owned()));
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
         put(FROM, self.from.clone());
         put(TRACEPARENT, self.trace.map(|t| t.to_string()));
-        put(IDEMPOTENCY_KEY, self.idempotency_key.and_then(|c| c.header_value().to_str().ok().map(str::to_owned)));
-        put(LAST_KNOWN, self.last_known.map(|age| age.as_millis().to_string()));
+        put(
+            IDEMPOTENCY_KEY,
+            self.idempotency_key
+                .and_then(|c| c.header_value().to_str().ok().map(str::to_owned)),
+        );
+        put(
+            LAST_KNOWN,
+            self.last_known.map(|age| age.as_millis().to_string()),
+        );
 
         if let Some(timeout) = self.timeout {
             // gRPC allows eight digits.
-            put(GRPC_TIMEOUT, Some(format!("{}m", timeout.as_millis().min(99_999_999))));
+            put(
+                GRPC_TIMEOUT,
+                Some(format!("{}m", timeout.as_millis().min(99_999_999))),
+            );
         }
     }
 
-    /// Parses the headers. Malformed ones count as absent, except an unknown consistency, which counts as the strictest.
+    /// Parses the headers. Malformed ones count as absent, except an unknown consistency, which
+    /// counts as the strictest.
     pub fn read(headers: &HeaderMap) -> Self {
         let text = |name: &HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
         Self {
-            datacenter: text(&DATACENTER).filter(|v| !v.is_empty()).map(str::to_owned),
+            datacenter: text(&DATACENTER)
+                .filter(|v| !v.is_empty())
+                .map(str::to_owned),
             token: text(&TOKEN).filter(|v| !v.is_empty()).map(str::to_owned),
             consistency: match text(&CONSISTENCY) {
                 None | Some("default") => Consistency::Default,
@@ -204,9 +243,13 @@ impl Meta {
             },
             min_index: text(&INDEX).and_then(|v| v.parse().ok()).unwrap_or(0),
             await_higher: headers.contains_key(AWAIT_HIGHER),
-            wait: text(&WAIT).and_then(|v| v.parse().ok()).map(Duration::from_millis),
+            wait: text(&WAIT)
+                .and_then(|v| v.parse().ok())
+                .map(Duration::from_millis),
             hops: text(&HOPS).and_then(|v| v.parse().ok()).unwrap_or(0),
-            from: headers.get(&FROM).map(|v| v.to_str().unwrap_or("?").to_owned()),
+            from: headers
+                .get(&FROM)
+                .map(|v| v.to_str().unwrap_or("?").to_owned()),
             trace: Trace::from_headers(headers),
             idempotency_key: IdempotencyKey::from_headers(headers),
             last_known: last_known(headers),
@@ -214,10 +257,14 @@ impl Meta {
         }
     }
 
-    /// Maximum wait of a blocking query: the requested one, at most [`MAX_WAIT`], plus jitter of up to a sixteenth (`jitter` from 0 to
-    /// 1), so that a thousand clients do not return at once.
+    /// Maximum wait of a blocking query: the requested one, at most [`MAX_WAIT`], plus jitter of up
+    /// to a sixteenth (`jitter` from 0 to 1), so that a thousand clients do not return at once.
     pub fn wait_time(&self, jitter: f64) -> Duration {
-        let wait = self.wait.filter(|w| !w.is_zero()).unwrap_or(DEFAULT_WAIT).min(MAX_WAIT);
+        let wait = self
+            .wait
+            .filter(|w| !w.is_zero())
+            .unwrap_or(DEFAULT_WAIT)
+            .min(MAX_WAIT);
         wait + wait.mul_f64(jitter.clamp(0.0, 1.0) / 16.0)
     }
 
@@ -251,9 +298,14 @@ impl ResponseMeta {
         if self.filtered {
             headers.insert(FILTERED, HeaderValue::from_static("true"));
         }
-        headers.insert(KNOWN_LEADER, HeaderValue::from_static(if self.known_leader { "true" } else { "false" }));
-        headers
-            .insert(LAST_CONTACT, HeaderValue::from(u64::try_from(self.last_contact.as_millis()).unwrap_or(u64::MAX)));
+        headers.insert(
+            KNOWN_LEADER,
+            HeaderValue::from_static(if self.known_leader { "true" } else { "false" }),
+        );
+        headers.insert(
+            LAST_CONTACT,
+            HeaderValue::from(u64::try_from(self.last_contact.as_millis()).unwrap_or(u64::MAX)),
+        );
     }
 
     /// Parses the headers.
@@ -263,7 +315,11 @@ impl ResponseMeta {
             index: text(&INDEX).and_then(|v| v.parse().ok()).unwrap_or(0),
             known_leader: text(&KNOWN_LEADER) == Some("true"),
             filtered: text(&FILTERED) == Some("true"),
-            last_contact: Duration::from_millis(text(&LAST_CONTACT).and_then(|v| v.parse().ok()).unwrap_or(0)),
+            last_contact: Duration::from_millis(
+                text(&LAST_CONTACT)
+                    .and_then(|v| v.parse().ok())
+                    .unwrap_or(0),
+            ),
         }
     }
 
@@ -284,10 +340,17 @@ impl ResponseMeta {
 
 /// Parses [`LAST_KNOWN`] of a subscription or its response.
 pub fn last_known(headers: &HeaderMap) -> Option<Duration> {
-    headers.get(LAST_KNOWN)?.to_str().ok()?.parse().ok().map(Duration::from_millis)
+    headers
+        .get(LAST_KNOWN)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
+        .map(Duration::from_millis)
 }
 
-/// Parses `grpc-timeout`: up to eight digits and a unit (gRPC over HTTP/2). `None`: absent or malformed.
+/// Parses `grpc-timeout`: up to eight digits and a unit (gRPC over HTTP/2). `None`: absent or
+/// malformed.
 pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -323,12 +386,20 @@ mod tests {
             let value = HeaderValue::from_bytes(text.as_bytes()).unwrap();
             grpc_timeout(&HeaderMap::from_iter([(GRPC_TIMEOUT, value)]))
         };
-        for (text, ms) in
-            [("1S", 1000), ("250m", 250), ("2M", 120_000), ("1H", 3_600_000), ("5000u", 5), ("9000000n", 9)]
-        {
+        for (text, ms) in [
+            ("1S", 1000),
+            ("250m", 250),
+            ("2M", 120_000),
+            ("1H", 3_600_000),
+            ("5000u", 5),
+            ("9000000n", 9),
+        ] {
             assert_eq!(read(text), Some(Duration::from_millis(ms)), "{text}");
         }
-        assert_eq!(read("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(
+            read("99999999H"),
+            Some(Duration::from_secs(99_999_999 * 3600))
+        );
         for bad in ["", "S", "1", "1s", "1x", "-1S", "123456789S", "1.5S", "1é"] {
             assert_eq!(read(bad), None, "{bad}");
         }
@@ -373,20 +444,33 @@ mod tests {
             headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_static(bad));
             assert_eq!(IdempotencyKey::from_headers(&headers), None, "{bad}");
         }
-        headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_static("00000000000000000000000000000007.12"));
+        headers.insert(
+            IDEMPOTENCY_KEY,
+            HeaderValue::from_static("00000000000000000000000000000007.12"),
+        );
         assert_eq!(
             IdempotencyKey::from_headers(&headers),
-            Some(IdempotencyKey { id: 7, age: Duration::from_millis(12) })
+            Some(IdempotencyKey {
+                id: 7,
+                age: Duration::from_millis(12)
+            })
         );
     }
 
     #[test]
     fn waits_are_bounded() {
-        let long = Meta { wait: Some(Duration::from_secs(100_000)), ..Meta::default() };
+        let long = Meta {
+            wait: Some(Duration::from_secs(100_000)),
+            ..Meta::default()
+        };
         assert_eq!(long.wait_time(0.0), MAX_WAIT);
         assert_eq!(Meta::default().wait_time(0.0), DEFAULT_WAIT);
         assert_eq!(
-            Meta { wait: Some(Duration::from_secs(8)), ..Meta::default() }.wait_time(1.0),
+            Meta {
+                wait: Some(Duration::from_secs(8)),
+                ..Meta::default()
+            }
+            .wait_time(1.0),
             Duration::from_millis(8500)
         );
     }

@@ -1,12 +1,13 @@
-//! Table of gRPC methods. Routing, retries and admission look a method up by its path, without reading the body.
+//! Table of gRPC methods. Routing, retries and admission look a method up by its path, without
+//! reading the body.
 
 /// Effect of a method on data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A read: may be retried, and answered by any server if the caller allows stale reads.
     Read,
-    /// A write, executed by the leader. Retried only with an idempotency key ([`super::meta::IdempotencyKey`]), or if it certainly had no
-    /// effect.
+    /// A write, executed by the leader. Retried only with an idempotency key
+    /// ([`super::meta::IdempotencyKey`]), or if it certainly had no effect.
     Write,
     /// A view: a stream of changes from any server.
     Stream,
@@ -30,10 +31,15 @@ pub struct Method {
 }
 
 const fn row(path: &'static str, kind: Kind, crosses: bool) -> Method {
-    Method { path, kind, is_cross_datacenter: crosses }
+    Method {
+        path,
+        kind,
+        is_cross_datacenter: crosses,
+    }
 }
 
-/// Lists the datacenters and links that a gateway knows. Agents call it through a server; other datacenters may call it too.
+/// Lists the datacenters and links that a gateway knows. Agents call it through a server; other
+/// datacenters may call it too.
 pub const LIST_DATACENTERS: &str = "/causeway.federation.v1.Directory/Sites";
 /// Diagnoses links from a gateway; slow.
 pub const EXAMINE: &str = "/causeway.federation.v1.Directory/Examine";
@@ -54,27 +60,59 @@ pub const TABLE: &[Method] = &[
     row("/causeway.acl.v1.Acl/Resolve", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Set", Kind::Write, true),
     row("/causeway.catalog.v1.Catalog/Changes", Kind::Read, true),
-    row("/causeway.catalog.v1.Catalog/Datacenters", Kind::Local, false),
+    row(
+        "/causeway.catalog.v1.Catalog/Datacenters",
+        Kind::Local,
+        false,
+    ),
     row("/causeway.catalog.v1.Catalog/Deregister", Kind::Write, true),
     row("/causeway.catalog.v1.Catalog/Inventory", Kind::Read, true),
     row("/causeway.catalog.v1.Catalog/ListNodes", Kind::Read, true),
-    row("/causeway.catalog.v1.Catalog/ListServices", Kind::Read, true),
-    row("/causeway.catalog.v1.Catalog/NodeServices", Kind::Read, true),
+    row(
+        "/causeway.catalog.v1.Catalog/ListServices",
+        Kind::Read,
+        true,
+    ),
+    row(
+        "/causeway.catalog.v1.Catalog/NodeServices",
+        Kind::Read,
+        true,
+    ),
     row("/causeway.catalog.v1.Catalog/Register", Kind::Write, true),
-    row("/causeway.catalog.v1.Catalog/ServiceNodes", Kind::Read, true),
+    row(
+        "/causeway.catalog.v1.Catalog/ServiceNodes",
+        Kind::Read,
+        true,
+    ),
     row("/causeway.catalog.v1.Catalog/Summary", Kind::Read, false),
     row("/causeway.config.v1.Config/Apply", Kind::Write, true),
     row("/causeway.config.v1.Config/List", Kind::Read, true),
-    row("/causeway.coordinate.v1.Coordinates/Datacenters", Kind::Local, false),
-    row("/causeway.coordinate.v1.Coordinates/ListNodes", Kind::Read, true),
+    row(
+        "/causeway.coordinate.v1.Coordinates/Datacenters",
+        Kind::Local,
+        false,
+    ),
+    row(
+        "/causeway.coordinate.v1.Coordinates/ListNodes",
+        Kind::Read,
+        true,
+    ),
     row("/causeway.coordinate.v1.Coordinates/Node", Kind::Read, true),
-    row("/causeway.coordinate.v1.Coordinates/Update", Kind::Write, true),
+    row(
+        "/causeway.coordinate.v1.Coordinates/Update",
+        Kind::Write,
+        true,
+    ),
     row("/causeway.event.v1.Events/Fire", Kind::Local, true),
     row(EXAMINE, Kind::Gateways, false),
     row(RENEW, Kind::Local, true),
     row(LIST_DATACENTERS, Kind::Local, true),
     row("/causeway.federation.v1.Gossip/Echo", Kind::Gateways, false),
-    row("/causeway.federation.v1.Gossip/Exchange", Kind::Gateways, false),
+    row(
+        "/causeway.federation.v1.Gossip/Exchange",
+        Kind::Gateways,
+        false,
+    ),
     row("/causeway.health.v1.Health/ChecksInState", Kind::Read, true),
     row("/causeway.health.v1.Health/NodeChecks", Kind::Read, true),
     row("/causeway.health.v1.Health/ServiceChecks", Kind::Read, true),
@@ -87,12 +125,32 @@ pub const TABLE: &[Method] = &[
     row("/causeway.kv.v1.Kv/Get", Kind::Read, true),
     row("/causeway.kv.v1.Kv/Keys", Kind::Read, true),
     row("/causeway.kv.v1.Kv/List", Kind::Read, true),
-    row("/causeway.operator.v1.Operator/GetAutopilot", Kind::Read, true),
+    row(
+        "/causeway.operator.v1.Operator/GetAutopilot",
+        Kind::Read,
+        true,
+    ),
     row("/causeway.operator.v1.Operator/Health", Kind::Read, true),
-    row("/causeway.operator.v1.Operator/RaiseFeatureLevel", Kind::Write, true),
-    row("/causeway.operator.v1.Operator/RemovePeer", Kind::Write, true),
-    row("/causeway.operator.v1.Operator/SetAutopilot", Kind::Write, true),
-    row("/causeway.operator.v1.Operator/TransferLeader", Kind::Write, true),
+    row(
+        "/causeway.operator.v1.Operator/RaiseFeatureLevel",
+        Kind::Write,
+        true,
+    ),
+    row(
+        "/causeway.operator.v1.Operator/RemovePeer",
+        Kind::Write,
+        true,
+    ),
+    row(
+        "/causeway.operator.v1.Operator/SetAutopilot",
+        Kind::Write,
+        true,
+    ),
+    row(
+        "/causeway.operator.v1.Operator/TransferLeader",
+        Kind::Write,
+        true,
+    ),
     row("/causeway.operator.v1.Operator/Usage", Kind::Read, true),
     row("/causeway.query.v1.Queries/Apply", Kind::Write, true),
     row("/causeway.query.v1.Queries/Execute", Kind::Read, true),
@@ -117,7 +175,11 @@ pub const TABLE: &[Method] = &[
     row("/causeway.status.v1.Status/Exports", Kind::Local, true),
     row("/causeway.status.v1.Status/Leader", Kind::Local, true),
     row("/causeway.status.v1.Status/Peers", Kind::Local, true),
-    row("/causeway.status.v1.Status/RaftConfiguration", Kind::Local, true),
+    row(
+        "/causeway.status.v1.Status/RaftConfiguration",
+        Kind::Local,
+        true,
+    ),
     row("/causeway.status.v1.Status/Replication", Kind::Read, true),
     row("/causeway.status.v1.Status/Stats", Kind::Local, false),
     row("/causeway.txn.v1.Txn/Apply", Kind::Write, true),
@@ -125,9 +187,13 @@ pub const TABLE: &[Method] = &[
     row("/causeway.view.v1.Views/Subscribe", Kind::Stream, true),
 ];
 
-/// Looks a method up by path. `None`: unknown, such as a newer peer's, to be answered with `UNIMPLEMENTED`.
+/// Looks a method up by path. `None`: unknown, such as a newer peer's, to be answered with
+/// `UNIMPLEMENTED`.
 pub fn find(path: &str) -> Option<&'static Method> {
-    TABLE.binary_search_by(|row| row.path.cmp(path)).ok().map(|i| &TABLE[i])
+    TABLE
+        .binary_search_by(|row| row.path.cmp(path))
+        .ok()
+        .map(|i| &TABLE[i])
 }
 
 #[cfg(test)]
@@ -170,7 +236,10 @@ mod tests {
             }
         }
         let mut found = Vec::new();
-        walk(&std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("schema"), &mut found);
+        walk(
+            &std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("schema"),
+            &mut found,
+        );
         found.sort();
         let rows: Vec<_> = TABLE.iter().map(|r| r.path.to_owned()).collect();
         assert_eq!(found, rows);

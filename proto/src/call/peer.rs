@@ -54,7 +54,11 @@ impl Identity {
         if datacenter.is_empty() || datacenter.contains('.') {
             return None;
         }
-        Some(Self { role, datacenter: datacenter.to_owned(), domain: domain.to_owned() })
+        Some(Self {
+            role,
+            datacenter: datacenter.to_owned(),
+            domain: domain.to_owned(),
+        })
     }
 }
 
@@ -63,7 +67,8 @@ impl Identity {
 pub struct Peer {
     /// Address; `None`: this process.
     pub addr: Option<SocketAddr>,
-    /// Identities in its certificate; empty without TLS, or if no name has the form `role.datacenter.domain`.
+    /// Identities in its certificate; empty without TLS, or if no name has the form
+    /// `role.datacenter.domain`.
     pub identities: Vec<Identity>,
     /// Whether the connection is encrypted and the peer has a certificate of our authority.
     pub verified: bool,
@@ -72,12 +77,18 @@ pub struct Peer {
 impl Peer {
     /// The peer of calls within this process.
     pub fn in_process() -> Self {
-        Self { addr: None, identities: Vec::new(), verified: true }
+        Self {
+            addr: None,
+            identities: Vec::new(),
+            verified: true,
+        }
     }
 
     /// Whether its certificate has this role in this datacenter.
     pub fn has_role(&self, role: Role, datacenter: &str) -> bool {
-        self.identities.iter().any(|i| i.role == role && i.datacenter == datacenter)
+        self.identities
+            .iter()
+            .any(|i| i.role == role && i.datacenter == datacenter)
     }
 }
 

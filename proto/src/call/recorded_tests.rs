@@ -1,9 +1,11 @@
-//! Recorded requests and responses of release 0.1.0: this release decodes them, and encodes them identically.
+//! Recorded requests and responses of release 0.1.0: this release decodes them, and encodes them
+//! identically.
 
 use prost::Message;
 
 use crate::{
-    acl, catalog, config, coordinate, health, kv, operator, query, raft, session, snapshot, status, txn, view,
+    acl, catalog, config, coordinate, health, kv, operator, query, raft, session, snapshot, status,
+    txn, view,
 };
 
 const RECORDED: &str = include_str!("../../../tests/upgrade/0.1.0.messages");
@@ -11,11 +13,16 @@ const RECORDED: &str = include_str!("../../../tests/upgrade/0.1.0.messages");
 /// A field of a later release.
 const LATER: [u8; 6] = [0xc2, 0x3e, 3, b'n', b'e', b'w'];
 
-/// Re-encoding gives the same bytes, so no field is lost or changes its meaning; fields of later releases are ignored.
+/// Re-encoding gives the same bytes, so no field is lost or changes its meaning; fields of later
+/// releases are ignored.
 fn is_read<M: Message + Default + PartialEq + std::fmt::Debug>(method: &str, bytes: &[u8]) {
     let message = M::decode(bytes).unwrap_or_else(|error| panic!("{method}: {error}"));
     assert_eq!(message.encode_to_vec(), bytes, "{method}: {message:?}");
-    assert_eq!(M::decode([bytes, &LATER].concat().as_slice()).as_ref(), Ok(&message), "{method}");
+    assert_eq!(
+        M::decode([bytes, &LATER].concat().as_slice()).as_ref(),
+        Ok(&message),
+        "{method}"
+    );
 }
 
 macro_rules! methods {
@@ -88,9 +95,15 @@ fn calls_of_the_first_release_are_read() {
     let mut count = 0;
     for line in RECORDED.lines() {
         let words: Vec<&str> = line.split(' ').collect();
-        let [kind @ ("request" | "reply"), path, hex] = words[..] else { continue };
+        let [kind @ ("request" | "reply"), path, hex] = words[..] else {
+            continue;
+        };
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        check(path, kind == "reply", &(0..hex.len()).step_by(2).map(byte).collect::<Vec<_>>());
+        check(
+            path,
+            kind == "reply",
+            &(0..hex.len()).step_by(2).map(byte).collect::<Vec<_>>(),
+        );
         count += 1;
     }
     assert!(count > 60, "{count}");

@@ -1,7 +1,7 @@
 //! Errors of calls: a reason and a text, preserved across hops.
 //!
-//! An error is a gRPC status whose message is the text for the user (Consul's own where it has one), with the reason in a header, so that
-//! DNS, HTTP and retries need not parse texts.
+//! An error is a gRPC status whose message is the text for the user (Consul's own where it has
+//! one), with the reason in a header, so that DNS, HTTP and retries need not parse texts.
 
 use http::HeaderValue;
 use tonic::{Code, Status};
@@ -37,12 +37,15 @@ pub enum Reason {
     Internal,
 }
 
-/// Suffix of the error for resources that are not exported; servers of 0.1.0 are recognised by them.
+/// Suffix of the error for resources that are not exported; servers of 0.1.0 are recognised by
+/// them.
 const NOT_EXPORTED: &str = "is not exported to the datacenter that asks";
 
-/// Error for a resource that this datacenter does not export: a [`Reason::Denied`] that [`is_not_exported`] recognises.
+/// Error for a resource that this datacenter does not export: a [`Reason::Denied`] that
+/// [`is_not_exported`] recognises.
 pub fn not_exported(what: &str) -> Status {
-    let mut status = Reason::Denied.status(format!("{}: {what} {NOT_EXPORTED}", crate::access::DENIED));
+    let mut status =
+        Reason::Denied.status(format!("{}: {what} {NOT_EXPORTED}", crate::access::DENIED));
     let mut headers = std::mem::take(status.metadata_mut()).into_headers();
     headers.insert(super::meta::NOT_EXPORTED, HeaderValue::from_static("true"));
     *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);
@@ -52,10 +55,14 @@ pub fn not_exported(what: &str) -> Status {
 /// Whether a datacenter does not export the requested resource.
 pub fn is_not_exported(status: &Status) -> bool {
     // Servers of 0.1.0 say it only in the text.
-    status.metadata().contains_key(super::meta::NOT_EXPORTED.as_str()) || status.message().ends_with(NOT_EXPORTED)
+    status
+        .metadata()
+        .contains_key(super::meta::NOT_EXPORTED.as_str())
+        || status.message().ends_with(NOT_EXPORTED)
 }
 
-/// Error for a datacenter that was removed from the federation: a [`Reason::NoPath`] that [`is_removed`] tells from temporary ones.
+/// Error for a datacenter that was removed from the federation: a [`Reason::NoPath`] that
+/// [`is_removed`] tells from temporary ones.
 pub fn removed() -> Status {
     let mut status = Reason::NoPath.status(NO_PATH);
     let mut headers = std::mem::take(status.metadata_mut()).into_headers();
@@ -66,10 +73,13 @@ pub fn removed() -> Status {
 
 /// Whether the target datacenter was removed from the federation.
 pub fn is_removed(status: &Status) -> bool {
-    status.metadata().contains_key(super::meta::REMOVED.as_str())
+    status
+        .metadata()
+        .contains_key(super::meta::REMOVED.as_str())
 }
 
-/// Cause of an interrupted write: a [`Reason::OutcomeUnknown`] whose outcome a retry with the same idempotency key returns.
+/// Cause of an interrupted write: a [`Reason::OutcomeUnknown`] whose outcome a retry with the same
+/// idempotency key returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interruption {
     /// The leader was replaced by another.
@@ -90,8 +100,12 @@ impl Interruption {
 
     fn text(self) -> &'static str {
         match self {
-            Self::Deposed => "leadership was lost while the write was under way; it may or may not have happened",
-            Self::Stopped => "the server stopped while the write was under way; it may or may not have happened",
+            Self::Deposed => {
+                "leadership was lost while the write was under way; it may or may not have happened"
+            }
+            Self::Stopped => {
+                "the server stopped while the write was under way; it may or may not have happened"
+            }
         }
     }
 
@@ -99,14 +113,21 @@ impl Interruption {
     pub fn status(self) -> Status {
         let mut status = Reason::OutcomeUnknown.status(self.text());
         let mut headers = std::mem::take(status.metadata_mut()).into_headers();
-        headers.insert(crate::meta::INTERRUPTED, HeaderValue::from_static(self.as_str()));
+        headers.insert(
+            crate::meta::INTERRUPTED,
+            HeaderValue::from_static(self.as_str()),
+        );
         *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);
         status
     }
 
     /// The cause that an error names.
     pub fn from_status(status: &Status) -> Option<Self> {
-        let named = status.metadata().as_ref().get(crate::meta::INTERRUPTED).map(HeaderValue::as_bytes);
+        let named = status
+            .metadata()
+            .as_ref()
+            .get(crate::meta::INTERRUPTED)
+            .map(HeaderValue::as_bytes);
         // Servers of 0.1.0 say it only in the text.
         Self::ALL.into_iter().find(|it| match named {
             Some(named) => named == it.as_str().as_bytes(),
@@ -115,7 +136,8 @@ impl Interruption {
     }
 }
 
-/// Error for ACL calls while access control is off: a [`Reason::Refused`] that [`is_acl_disabled`] recognises.
+/// Error for ACL calls while access control is off: a [`Reason::Refused`] that [`is_acl_disabled`]
+/// recognises.
 pub fn acl_disabled() -> Status {
     let mut status = Reason::Refused.status(crate::access::DISABLED);
     let mut headers = std::mem::take(status.metadata_mut()).into_headers();
@@ -127,22 +149,30 @@ pub fn acl_disabled() -> Status {
 /// Whether access control is off in the datacenter.
 pub fn is_acl_disabled(status: &Status) -> bool {
     // Servers of 0.1.0 say it only in the text.
-    let is_named = status.metadata().contains_key(super::meta::ACL_DISABLED.as_str());
+    let is_named = status
+        .metadata()
+        .contains_key(super::meta::ACL_DISABLED.as_str());
     is_named || status.message().ends_with(crate::access::DISABLED)
 }
 
-/// Error for a token before the first one was created: a [`Reason::Denied`] that [`is_acl_not_bootstrapped`] recognises.
+/// Error for a token before the first one was created: a [`Reason::Denied`] that
+/// [`is_acl_not_bootstrapped`] recognises.
 pub fn acl_not_bootstrapped() -> Status {
     let mut status = Reason::Denied.status(crate::access::NOT_BOOTSTRAPPED);
     let mut headers = std::mem::take(status.metadata_mut()).into_headers();
-    headers.insert(super::meta::ACL_NOT_BOOTSTRAPPED, HeaderValue::from_static("true"));
+    headers.insert(
+        super::meta::ACL_NOT_BOOTSTRAPPED,
+        HeaderValue::from_static("true"),
+    );
     *status.metadata_mut() = tonic::metadata::MetadataMap::from_headers(headers);
     status
 }
 
 /// Whether the datacenter has no tokens yet. Servers of 0.1.0 do not say so.
 pub fn is_acl_not_bootstrapped(status: &Status) -> bool {
-    status.metadata().contains_key(super::meta::ACL_NOT_BOOTSTRAPPED.as_str())
+    status
+        .metadata()
+        .contains_key(super::meta::ACL_NOT_BOOTSTRAPPED.as_str())
 }
 
 impl Reason {
@@ -188,9 +218,11 @@ impl Reason {
             Self::NotFound => Code::NotFound,
             Self::Denied => Code::PermissionDenied,
             Self::TooLarge => Code::OutOfRange,
-            Self::NoLeader | Self::NoPath | Self::Unreachable | Self::OutcomeUnknown | Self::Draining => {
-                Code::Unavailable
-            }
+            Self::NoLeader
+            | Self::NoPath
+            | Self::Unreachable
+            | Self::OutcomeUnknown
+            | Self::Draining => Code::Unavailable,
             Self::Overloaded => Code::ResourceExhausted,
             Self::Deadline => Code::DeadlineExceeded,
             Self::Internal => Code::Internal,
@@ -223,7 +255,9 @@ impl Reason {
             Code::Unavailable => Self::Unreachable,
             Code::ResourceExhausted => Self::Overloaded,
             Code::DeadlineExceeded | Code::Cancelled => Self::Deadline,
-            Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss | Code::Unimplemented => Self::Internal,
+            Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss | Code::Unimplemented => {
+                Self::Internal
+            }
         }
     }
 }
@@ -235,10 +269,12 @@ pub const NO_PATH: &str = "No path to datacenter";
 /// Consul's error for a datacenter that is known and unreachable.
 pub const UNREACHABLE: &str = "Remote DC has no server currently reachable";
 
-/// Error for another datacenter that exceeds a limit. `limit`: its name in metrics; `process`: a gateway, a server or an agent.
+/// Error for another datacenter that exceeds a limit. `limit`: its name in metrics; `process`: a
+/// gateway, a server or an agent.
 pub fn limit_reached(datacenter: &str, limit: &str, process: &str) -> Status {
-    Reason::Overloaded
-        .status(format!("{datacenter} has reached the limit {limit:?} of this {process}; try again later"))
+    Reason::Overloaded.status(format!(
+        "{datacenter} has reached the limit {limit:?} of this {process}; try again later"
+    ))
 }
 
 #[cfg(test)]
@@ -250,14 +286,24 @@ mod tests {
         for it in Interruption::ALL {
             let status = it.status();
             assert_eq!(
-                (Reason::from_status(&status), Interruption::from_status(&status)),
+                (
+                    Reason::from_status(&status),
+                    Interruption::from_status(&status)
+                ),
                 (Reason::OutcomeUnknown, Some(it))
             );
-            assert_eq!(Interruption::from_status(&Reason::OutcomeUnknown.status(it.text())), Some(it));
-            let reworded = Status::with_metadata(status.code(), "something else", status.metadata().clone());
+            assert_eq!(
+                Interruption::from_status(&Reason::OutcomeUnknown.status(it.text())),
+                Some(it)
+            );
+            let reworded =
+                Status::with_metadata(status.code(), "something else", status.metadata().clone());
             assert_eq!(Interruption::from_status(&reworded), Some(it));
         }
-        assert_eq!(Interruption::from_status(&Reason::OutcomeUnknown.status("who knows")), None);
+        assert_eq!(
+            Interruption::from_status(&Reason::OutcomeUnknown.status("who knows")),
+            None
+        );
     }
 
     #[test]
@@ -273,14 +319,23 @@ mod tests {
     fn what_is_not_exported_is_told_from_other_denials() {
         let refused = not_exported("this method");
         assert_eq!(Reason::from_status(&refused), Reason::Denied);
-        assert!(is_not_exported(&refused) && !is_not_exported(&Reason::Denied.status("Permission denied")));
-        assert!(is_not_exported(&Reason::Denied.status(refused.message())), "as a server of 0.1.0 says it");
+        assert!(
+            is_not_exported(&refused)
+                && !is_not_exported(&Reason::Denied.status("Permission denied"))
+        );
+        assert!(
+            is_not_exported(&Reason::Denied.status(refused.message())),
+            "as a server of 0.1.0 says it"
+        );
     }
 
     #[test]
     fn a_removed_datacenter_is_told_from_one_that_was_never_seen() {
         let refused = removed();
-        assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NoPath, NO_PATH));
+        assert_eq!(
+            (Reason::from_status(&refused), refused.message()),
+            (Reason::NoPath, NO_PATH)
+        );
         assert!(is_removed(&refused) && !is_removed(&Reason::NoPath.status(NO_PATH)));
     }
 
@@ -289,7 +344,10 @@ mod tests {
         let refused = acl_disabled();
         assert_eq!(Reason::from_status(&refused), Reason::Refused);
         assert!(is_acl_disabled(&refused) && !is_acl_disabled(&Reason::Refused.status("no")));
-        assert!(is_acl_disabled(&Reason::Refused.status(refused.message())), "as a server of 0.1.0 says it");
+        assert!(
+            is_acl_disabled(&Reason::Refused.status(refused.message())),
+            "as a server of 0.1.0 says it"
+        );
     }
 
     #[test]
@@ -297,12 +355,20 @@ mod tests {
         let refused = acl_not_bootstrapped();
         assert_eq!(Reason::from_status(&refused), Reason::Denied);
         assert!(is_acl_not_bootstrapped(&refused));
-        assert!(!is_acl_not_bootstrapped(&Reason::Denied.status(refused.message())));
+        assert!(!is_acl_not_bootstrapped(
+            &Reason::Denied.status(refused.message())
+        ));
     }
 
     #[test]
     fn a_status_of_a_library_has_a_reason_too() {
-        assert_eq!(Reason::from_status(&Status::unavailable("connection refused")), Reason::Unreachable);
-        assert_eq!(Reason::from_status(&Status::unimplemented("x")), Reason::Internal);
+        assert_eq!(
+            Reason::from_status(&Status::unavailable("connection refused")),
+            Reason::Unreachable
+        );
+        assert_eq!(
+            Reason::from_status(&Status::unimplemented("x")),
+            Reason::Internal
+        );
     }
 }

@@ -54,7 +54,10 @@ impl Service<Request> for Services {
 
     fn call(&mut self, request: Request) -> ResponseFuture {
         let path = request.uri().path();
-        let name = path.strip_prefix('/').and_then(|path| path.split_once('/')).map(|(name, _)| name);
+        let name = path
+            .strip_prefix('/')
+            .and_then(|path| path.split_once('/'))
+            .map(|(name, _)| name);
         match name.and_then(|name| self.0.get(name)) {
             Some(call) => call(request),
             None => Box::pin(ready(Ok(tonic::Status::unimplemented("").into_http()))),
@@ -75,7 +78,10 @@ mod tests {
 
     #[tonic::async_trait]
     impl Events for NoEvents {
-        async fn fire(&self, _: tonic::Request<FireRequest>) -> Result<tonic::Response<FireReply>, Status> {
+        async fn fire(
+            &self,
+            _: tonic::Request<FireRequest>,
+        ) -> Result<tonic::Response<FireReply>, Status> {
             Err(Status::not_found("nobody hears it"))
         }
     }
@@ -85,17 +91,28 @@ mod tests {
         let mut services = Services::default().with(EventsServer::new(NoEvents));
         let mut code = |path: &str| {
             let frame = Body::new("\0".repeat(5));
-            let request = http::Request::post(path).header("content-type", "application/grpc").body(frame).unwrap();
+            let request = http::Request::post(path)
+                .header("content-type", "application/grpc")
+                .body(frame)
+                .unwrap();
             let mut response = services.call(request);
-            match response.as_mut().poll(&mut Context::from_waker(std::task::Waker::noop())) {
-                Poll::Ready(Ok(response)) => Status::from_header_map(response.headers()).map(|status| status.code()),
+            match response
+                .as_mut()
+                .poll(&mut Context::from_waker(std::task::Waker::noop()))
+            {
+                Poll::Ready(Ok(response)) => {
+                    Status::from_header_map(response.headers()).map(|status| status.code())
+                }
                 Poll::Pending => panic!("it waits"),
             }
         };
         assert_eq!(code("/causeway.event.v1.Events/Fire"), Some(Code::NotFound));
-        for other in
-            ["/causeway.event.v1.Events", "/causeway.event.v1.Event/Fire", "/", "/x/causeway.event.v1.Events/Fire"]
-        {
+        for other in [
+            "/causeway.event.v1.Events",
+            "/causeway.event.v1.Event/Fire",
+            "/",
+            "/x/causeway.event.v1.Events/Fire",
+        ] {
             assert_eq!(code(other), Some(Code::Unimplemented), "{other}");
         }
     }

@@ -1,6 +1,8 @@
-//! W3C trace context: one ID for all calls that a client's request causes, on all machines and in all datacenters.
+//! W3C trace context: one ID for all calls that a client's request causes, on all machines and in
+//! all datacenters.
 //!
-//! A process that logs a span assigns a new span ID with [`renew`] before it forwards the call; others forward the header unchanged.
+//! A process that logs a span assigns a new span ID with [`renew`] before it forwards the call;
+//! others forward the header unchanged.
 
 use std::fmt;
 
@@ -20,7 +22,11 @@ pub struct Trace {
 impl Trace {
     /// Starts a sampled trace. Both numbers are random; 0 is invalid and becomes 1.
     pub fn new(id: u128, span: u64) -> Self {
-        Self { id: id.max(1), span: span.max(1), flags: 1 }
+        Self {
+            id: id.max(1),
+            span: span.max(1),
+            flags: 1,
+        }
     }
 
     /// Parses the header's value. `None`: malformed, to be treated as absent.
@@ -34,18 +40,28 @@ impl Trace {
         if version == 0xff || (version == 0 && parts.next().is_some()) || id == 0 || span == 0 {
             return None;
         }
-        Some(Self { id, span: u64::try_from(span).ok()?, flags: u8::try_from(flags).ok()? })
+        Some(Self {
+            id,
+            span: u64::try_from(span).ok()?,
+            flags: u8::try_from(flags).ok()?,
+        })
     }
 
     /// Parses the header of a call.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        headers.get(TRACEPARENT).and_then(|v| v.to_str().ok()).and_then(Self::parse)
+        headers
+            .get(TRACEPARENT)
+            .and_then(|v| v.to_str().ok())
+            .and_then(Self::parse)
     }
 
     /// The same trace with another span ID, which must be random.
     #[must_use]
     pub fn child(self, span: u64) -> Self {
-        Self { span: span.max(1), ..self }
+        Self {
+            span: span.max(1),
+            ..self
+        }
     }
 
     /// Trace ID, logged as 32 hexadecimal digits.
@@ -61,7 +77,11 @@ impl Trace {
 
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{:032x}-{:016x}-{:02x}", self.id, self.span, self.flags)
+        write!(
+            f,
+            "00-{:032x}-{:016x}-{:02x}",
+            self.id, self.span, self.flags
+        )
     }
 }
 
@@ -85,9 +105,11 @@ impl fmt::Display for SpanId {
     }
 }
 
-/// Sets a new span ID in a call's header, in its trace or a new one, and returns it. Both numbers are random.
+/// Sets a new span ID in a call's header, in its trace or a new one, and returns it. Both numbers
+/// are random.
 pub fn renew(headers: &mut HeaderMap, id: u128, span: u64) -> Trace {
-    let trace = Trace::from_headers(headers).map_or_else(|| Trace::new(id, span), |trace| trace.child(span));
+    let trace = Trace::from_headers(headers)
+        .map_or_else(|| Trace::new(id, span), |trace| trace.child(span));
     if let Ok(value) = HeaderValue::try_from(trace.to_string()) {
         headers.insert(TRACEPARENT, value);
     }
@@ -96,8 +118,13 @@ pub fn renew(headers: &mut HeaderMap, id: u128, span: u64) -> Trace {
 
 /// Lower case only, as the standard requires; `from_str_radix` alone would accept signs.
 fn hex(text: &str, digits: usize) -> Option<u128> {
-    let is_valid = text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    if is_valid { u128::from_str_radix(text, 16).ok() } else { None }
+    let is_valid =
+        text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    if is_valid {
+        u128::from_str_radix(text, 16).ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -108,11 +135,19 @@ mod tests {
 
     #[test]
     fn well_formed_ones_survive() {
-        for text in [EXAMPLE, "00-00000000000000000000000000000001-0000000000000001-00"] {
+        for text in [
+            EXAMPLE,
+            "00-00000000000000000000000000000001-0000000000000001-00",
+        ] {
             assert_eq!(Trace::parse(text).unwrap().to_string(), text);
         }
-        let later = Trace::parse("01-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-more").unwrap();
-        assert_eq!(later.to_string(), EXAMPLE, "a later version is taken for what it has of ours");
+        let later =
+            Trace::parse("01-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-more").unwrap();
+        assert_eq!(
+            later.to_string(),
+            EXAMPLE,
+            "a later version is taken for what it has of ours"
+        );
     }
 
     #[test]
@@ -137,13 +172,22 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(TRACEPARENT, HeaderValue::from_static(EXAMPLE));
         let hop = renew(&mut headers, 7, 8);
-        assert_eq!(hop.to_string(), "00-0af7651916cd43dd8448eb211c80319c-0000000000000008-01");
+        assert_eq!(
+            hop.to_string(),
+            "00-0af7651916cd43dd8448eb211c80319c-0000000000000008-01"
+        );
         assert_eq!(Trace::from_headers(&headers), Some(hop));
         assert_eq!(
-            (hop.id().to_string().as_str(), hop.span().to_string().as_str()),
+            (
+                hop.id().to_string().as_str(),
+                hop.span().to_string().as_str()
+            ),
             (&EXAMPLE[3..35], "0000000000000008")
         );
         headers.clear();
-        assert_eq!(renew(&mut headers, 0, 0).to_string(), "00-00000000000000000000000000000001-0000000000000001-01");
+        assert_eq!(
+            renew(&mut headers, 0, 0).to_string(),
+            "00-00000000000000000000000000000001-0000000000000001-01"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Unary calls of generated clients and services (`build.rs` inserts them).
 //!
-//! tonic instantiates the whole call path for each pair of messages, an eighth of the agent crate's code. Here only encoding and decoding
-//! are generic.
+//! tonic instantiates the whole call path for each pair of messages, an eighth of the agent crate's
+//! code. Here only encoding and decoding are generic.
 
 use std::future::{Future, ready};
 use std::pin::Pin;
@@ -17,7 +17,8 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-/// Buffers start small and grow with the message. tonic's start at 8 KiB, which a blocking query would hold for as long as it waits.
+/// Buffers start small and grow with the message. tonic's start at 8 KiB, which a blocking query
+/// would hold for as long as it waits.
 fn small_buffers() -> BufferSettings {
     // The second is tonic's default, and applies to streams only.
     BufferSettings::new(512, 32 << 10)
@@ -58,7 +59,9 @@ impl Encoder for AnyMessage {
     type Error = Status;
 
     fn encode(&mut self, message: Self::Item, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.put(into).map_err(|error| Status::internal(error.to_string()))
+        message
+            .put(into)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -105,7 +108,8 @@ where
     Ok(Response::from_parts(metadata, decode(reply)?, extensions))
 }
 
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Box<dyn Outgoing>>, Status>> + Send>>;
+type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<Response<Box<dyn Outgoing>>, Status>> + Send>>;
 
 /// A type-erased method of a service.
 pub(crate) struct Method(Box<dyn FnMut(Request<Bytes>) -> ResponseFuture + Send>);
@@ -134,7 +138,11 @@ where
             Err(status) => return Box::pin(ready(Err(status))),
         };
         let reply = service.call(Request::from_parts(metadata, extensions, message));
-        Box::pin(async move { Ok(reply.await?.map(|message| -> Box<dyn Outgoing> { Box::new(message) })) })
+        Box::pin(async move {
+            Ok(reply
+                .await?
+                .map(|message| -> Box<dyn Outgoing> { Box::new(message) }))
+        })
     }))
 }
 
@@ -150,7 +158,8 @@ mod tests {
     use crate::event::events_server::{Events, EventsServer};
     use crate::event::{Event, FireReply, FireRequest};
 
-    /// Returns the request's metadata and event name as metadata, and refuses events without a name.
+    /// Returns the request's metadata and event name as metadata, and refuses events without a
+    /// name.
     struct Echo;
 
     #[tonic::async_trait]
@@ -160,7 +169,11 @@ mod tests {
             if let Some(value) = request.metadata().get("asked") {
                 reply.metadata_mut().insert("asked", value.clone());
             }
-            let name = request.into_inner().event.map(|event| event.name).unwrap_or_default();
+            let name = request
+                .into_inner()
+                .event
+                .map(|event| event.name)
+                .unwrap_or_default();
             if name.is_empty() {
                 return Err(Status::invalid_argument("it has no name"));
             }
@@ -182,28 +195,53 @@ mod tests {
     }
 
     fn fire(name: &str) -> Result<Response<FireReply>, Status> {
-        let event = Event { name: name.to_owned(), ..Event::default() };
+        let event = Event {
+            name: name.to_owned(),
+            ..Event::default()
+        };
         let mut request = Request::new(FireRequest { event: Some(event) });
-        request.metadata_mut().insert("asked", "once".parse().unwrap());
+        request
+            .metadata_mut()
+            .insert("asked", "once".parse().unwrap());
         now(EventsClient::new(Channel::new(services())).fire(request))
     }
 
     #[test]
     fn messages_metadata_and_refusals_go_both_ways() {
         let reply = fire("deploy").unwrap();
-        let values = ["asked", "name"].map(|key| reply.metadata().get(key).unwrap().to_str().unwrap().to_owned());
+        let values = ["asked", "name"].map(|key| {
+            reply
+                .metadata()
+                .get(key)
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .to_owned()
+        });
         assert_eq!(values, ["once", "deploy"]);
         let refused = fire("").unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, "it has no name"));
+        assert_eq!(
+            (refused.code(), refused.message()),
+            (Code::InvalidArgument, "it has no name")
+        );
     }
 
     #[test]
     fn messages_that_are_too_long_or_damaged_are_refused() {
-        assert_eq!(fire(&"x".repeat(1001)).unwrap_err().code(), Code::OutOfRange);
-        let request = http::Request::post("/causeway.event.v1.Events/Fire").header("content-type", "application/grpc");
+        assert_eq!(
+            fire(&"x".repeat(1001)).unwrap_err().code(),
+            Code::OutOfRange
+        );
+        let request = http::Request::post("/causeway.event.v1.Events/Fire")
+            .header("content-type", "application/grpc");
         // A byte that is no valid field tag.
-        let request = request.body(Body::new("\0\0\0\0\u{1}\u{7}".to_owned())).unwrap();
+        let request = request
+            .body(Body::new("\0\0\0\0\u{1}\u{7}".to_owned()))
+            .unwrap();
         let response = now(Channel::new(services()).call(request)).unwrap();
-        assert_eq!(Status::from_header_map(response.headers()).map(|status| status.code()), Some(Code::Internal));
+        assert_eq!(
+            Status::from_header_map(response.headers()).map(|status| status.code()),
+            Some(Code::Internal)
+        );
     }
 }

@@ -39,8 +39,15 @@ pub fn decode(text: impl AsRef<[u8]>) -> Result<Vec<u8>, Base64Error> {
             DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => at,
             DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => data.len(),
         };
-        let offset = text.iter().enumerate().filter(|(_, b)| !is_line_end(b)).map(|(offset, _)| offset).nth(at);
-        Base64Error { at: offset.unwrap_or(text.len()) }
+        let offset = text
+            .iter()
+            .enumerate()
+            .filter(|(_, b)| !is_line_end(b))
+            .map(|(offset, _)| offset)
+            .nth(at);
+        Base64Error {
+            at: offset.unwrap_or(text.len()),
+        }
     })
 }
 
@@ -61,7 +68,9 @@ mod tests {
             ("dGVz dA==", Err(4)),
             ("dGVzdA", Err(6)),
         ] {
-            let expected = expected.map(|text: &str| text.as_bytes().to_vec()).map_err(|at| Base64Error { at });
+            let expected = expected
+                .map(|text: &str| text.as_bytes().to_vec())
+                .map_err(|at| Base64Error { at });
             assert_eq!(decode(text), expected, "{text:?}");
         }
     }

@@ -21,8 +21,8 @@ pub enum DurationError {
     },
 }
 
-/// Parses a duration into nanoseconds: decimal numbers with the units `ns`, `us`, `µs`, `ms`, `s`, `m` and `h`, possibly negative.
-/// Refuses what exceeds 63 bits.
+/// Parses a duration into nanoseconds: decimal numbers with the units `ns`, `us`, `µs`, `ms`, `s`,
+/// `m` and `h`, possibly negative. Refuses what exceeds 63 bits.
 pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
     let invalid = || DurationError::Invalid(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
@@ -40,14 +40,18 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
 
     let mut total: i64 = 0;
     while !rest.is_empty() {
-        let end = rest.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| !(c.is_ascii_digit() || c == '.'))
+            .unwrap_or(rest.len());
         let (number, tail) = rest.split_at(end);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(invalid());
         }
 
-        let unit_end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
+        let unit_end = tail
+            .find(|c: char| c.is_ascii_digit() || c == '.')
+            .unwrap_or(tail.len());
         let (unit, after) = tail.split_at(unit_end);
         let scale: i64 = match unit {
             "" => return Err(DurationError::NoUnit(text.to_owned())),
@@ -57,15 +61,26 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
             "s" => 1_000_000_000,
             "m" => 60_000_000_000,
             "h" => 3_600_000_000_000,
-            _ => return Err(DurationError::Unit { unit: unit.to_owned(), text: text.to_owned() }),
+            _ => {
+                return Err(DurationError::Unit {
+                    unit: unit.to_owned(),
+                    text: text.to_owned(),
+                });
+            }
         };
 
-        let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
+        let whole: i64 = if whole.is_empty() {
+            0
+        } else {
+            whole.parse().map_err(|_| invalid())?
+        };
         let mut part = whole.checked_mul(scale).ok_or_else(invalid)?;
         let mut place = scale;
         for digit in fraction.bytes() {
             place /= 10;
-            part = part.checked_add(i64::from(digit.wrapping_sub(b'0')) * place).ok_or_else(invalid)?;
+            part = part
+                .checked_add(i64::from(digit.wrapping_sub(b'0')) * place)
+                .ok_or_else(invalid)?;
         }
         total = total.checked_add(part).ok_or_else(invalid)?;
         rest = after;
@@ -77,7 +92,9 @@ pub fn parse_nanos(text: &str) -> Result<i64, DurationError> {
 /// Parses a duration that must not be negative.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     let nanos = parse_nanos(text)?;
-    u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| DurationError::Invalid(text.to_owned()))
+    u64::try_from(nanos)
+        .map(Duration::from_nanos)
+        .map_err(|_| DurationError::Invalid(text.to_owned()))
 }
 
 /// Formats a duration as Go does: `0s`, `1.5ms`, `15s`, `1m0s`, `24h0m0s`.
@@ -140,10 +157,25 @@ mod tests {
         ] {
             assert_eq!(parse_nanos(text), Ok(nanos), "{text}");
         }
-        for bad in ["", "x", "s", "5", "5x", "--5s", "1..2s", ".s", "99999999999h", "5s5", "5 s"] {
+        for bad in [
+            "",
+            "x",
+            "s",
+            "5",
+            "5x",
+            "--5s",
+            "1..2s",
+            ".s",
+            "99999999999h",
+            "5s5",
+            "5 s",
+        ] {
             assert!(parse_nanos(bad).is_err(), "{bad}");
         }
-        assert_eq!(parse_nanos("zz").unwrap_err().to_string(), "time: invalid duration \"zz\"");
+        assert_eq!(
+            parse_nanos("zz").unwrap_err().to_string(),
+            "time: invalid duration \"zz\""
+        );
         assert!(parse("-1s").is_err());
     }
 

@@ -1,5 +1,5 @@
-//! Consul's filter language (`?filter=Node.Meta.env == "prod" and "web" in Service.Tags`): parsing, validation of selectors, and
-//! evaluation on rendered JSON. Errors are worded like go-bexpr's.
+//! Consul's filter language (`?filter=Node.Meta.env == "prod" and "web" in Service.Tags`): parsing,
+//! validation of selectors, and evaluation on rendered JSON. Errors are worded like go-bexpr's.
 
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
@@ -37,15 +37,25 @@ pub enum Shape {
 #[allow(missing_docs, reason = "the texts say it")]
 pub enum FilterError {
     #[error("1:{} ({offset}): no match found, expected: {expected}", offset + 1)]
-    Syntax { offset: usize, expected: &'static str },
+    Syntax {
+        offset: usize,
+        expected: &'static str,
+    },
     #[error("Selector {0:?} is not valid")]
     Selector(String),
     #[error("Invalid match operator {operator:?} for selector {selector:?}")]
-    Operator { operator: &'static str, selector: String },
+    Operator {
+        operator: &'static str,
+        selector: String,
+    },
     #[error("Failed to compile regular expression {text:?}: {reason}")]
     Regex { text: String, reason: String },
     #[error("{text:?} is no {expected} for selector {selector:?}")]
-    Coerce { text: String, expected: &'static str, selector: String },
+    Coerce {
+        text: String,
+        expected: &'static str,
+        selector: String,
+    },
     #[error("the expression is longer than {MAX_EXPRESSION_BYTES} bytes")]
     TooLong,
     #[error("there are more than {MAX_PATTERNS} regular expressions")]
@@ -81,7 +91,10 @@ impl Op {
     }
 
     fn is_negated(self) -> bool {
-        matches!(self, Self::NotEqual | Self::NotIn | Self::NotEmpty | Self::NotMatches)
+        matches!(
+            self,
+            Self::NotEqual | Self::NotIn | Self::NotEmpty | Self::NotMatches
+        )
     }
 }
 
@@ -111,7 +124,11 @@ impl Filter {
         if text.len() > MAX_EXPRESSION_BYTES {
             return Err(FilterError::TooLong);
         }
-        let mut parser = Parser { text, offset: 0, patterns: 0 };
+        let mut parser = Parser {
+            text,
+            offset: 0,
+            patterns: 0,
+        };
         parser.skip_space();
         let expr = parser.or(0)?;
         parser.skip_space();
@@ -182,10 +199,17 @@ impl Match {
             Fields(_) => false,
         };
         if !is_supported {
-            return Err(FilterError::Operator { operator: self.op.name(), selector: self.selector() });
+            return Err(FilterError::Operator {
+                operator: self.op.name(),
+                selector: self.selector(),
+            });
         }
 
-        let coerce = |expected| FilterError::Coerce { text: self.value.clone(), expected, selector: self.selector() };
+        let coerce = |expected| FilterError::Coerce {
+            text: self.value.clone(),
+            expected,
+            selector: self.selector(),
+        };
         match shape {
             Int if self.value.parse::<i64>().is_err() => Err(coerce("number")),
             Bool if boolean::parse(&self.value).is_none() => Err(coerce("boolean")),
@@ -193,11 +217,16 @@ impl Match {
         }
     }
 
-    /// Follows the path. A list matches if one of its entries does; a missing key counts as not equal and as empty.
+    /// Follows the path. A list matches if one of its entries does; a missing key counts as not
+    /// equal and as empty.
     fn matches_path(&self, value: Option<&Value>, path: &[String]) -> bool {
         match (value, path.split_first()) {
-            (Some(Value::Array(entries)), Some(_)) => entries.iter().any(|e| self.matches_path(Some(e), path)),
-            (Some(Value::Object(fields)), Some((name, rest))) => self.matches_path(fields.get(name), rest),
+            (Some(Value::Array(entries)), Some(_)) => {
+                entries.iter().any(|e| self.matches_path(Some(e), path))
+            }
+            (Some(Value::Object(fields)), Some((name, rest))) => {
+                self.matches_path(fields.get(name), rest)
+            }
             (Some(_) | None, Some(_)) => self.matches_missing(),
             (None, None) => self.matches_missing(),
             (Some(value), None) => self.matches_value(value),
@@ -205,7 +234,10 @@ impl Match {
     }
 
     fn matches_missing(&self) -> bool {
-        matches!(self.op, Op::NotEqual | Op::NotIn | Op::Empty | Op::NotMatches)
+        matches!(
+            self.op,
+            Op::NotEqual | Op::NotIn | Op::Empty | Op::NotMatches
+        )
     }
 
     fn matches_value(&self, value: &Value) -> bool {
@@ -228,9 +260,9 @@ impl Match {
                 Value::String(s) => s.is_empty(),
                 _ => true,
             },
-            Op::Matches | Op::NotMatches => {
-                value.as_str().is_some_and(|s| self.regex.as_ref().is_some_and(|r| r.is_match(s)))
-            }
+            Op::Matches | Op::NotMatches => value
+                .as_str()
+                .is_some_and(|s| self.regex.as_ref().is_some_and(|r| r.is_match(s))),
         };
         is_match != self.op.is_negated()
     }
@@ -259,7 +291,10 @@ impl<'a> Parser<'a> {
     }
 
     fn syntax_error(&self, expected: &'static str) -> FilterError {
-        FilterError::Syntax { offset: self.offset, expected }
+        FilterError::Syntax {
+            offset: self.offset,
+            expected,
+        }
     }
 
     /// Skips white space, and returns whether there was any.
@@ -278,15 +313,15 @@ impl<'a> Parser<'a> {
         found
     }
 
-    /// Takes words, each preceded by white space and followed by white space, a parenthesis or the end. Takes nothing if one is missing.
+    /// Takes words, each preceded by white space and followed by white space, a parenthesis or the
+    /// end. Takes nothing if one is missing.
     fn take_words(&mut self, words: &[&str]) -> bool {
         let start = self.offset;
         for word in words {
             let spaced = self.skip_space();
-            let ends = self
-                .rest()
-                .strip_prefix(word)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n', '(', ')']));
+            let ends = self.rest().strip_prefix(word).is_some_and(|rest| {
+                rest.is_empty() || rest.starts_with([' ', '\t', '\r', '\n', '(', ')'])
+            });
             if !spaced || !ends {
                 self.offset = start;
                 return false;
@@ -302,7 +337,11 @@ impl<'a> Parser<'a> {
             self.require_space()?;
             any.push(self.and(depth)?);
         }
-        Ok(if any.len() == 1 { any.remove(0) } else { Expr::Or(any) })
+        Ok(if any.len() == 1 {
+            any.remove(0)
+        } else {
+            Expr::Or(any)
+        })
     }
 
     fn and(&mut self, depth: u32) -> Result<Expr, FilterError> {
@@ -311,11 +350,19 @@ impl<'a> Parser<'a> {
             self.require_space()?;
             all.push(self.not(depth)?);
         }
-        Ok(if all.len() == 1 { all.remove(0) } else { Expr::And(all) })
+        Ok(if all.len() == 1 {
+            all.remove(0)
+        } else {
+            Expr::And(all)
+        })
     }
 
     fn require_space(&mut self) -> Result<(), FilterError> {
-        if self.skip_space() || self.rest().starts_with('(') { Ok(()) } else { Err(self.syntax_error("[ \\t\\r\\n]")) }
+        if self.skip_space() || self.rest().starts_with('(') {
+            Ok(())
+        } else {
+            Err(self.syntax_error("[ \\t\\r\\n]"))
+        }
     }
 
     fn not(&mut self, depth: u32) -> Result<Expr, FilterError> {
@@ -323,7 +370,11 @@ impl<'a> Parser<'a> {
             return Err(FilterError::TooDeep);
         }
 
-        if self.rest().strip_prefix("not").is_some_and(|r| r.starts_with([' ', '\t', '\r', '\n', '('])) {
+        if self
+            .rest()
+            .strip_prefix("not")
+            .is_some_and(|r| r.starts_with([' ', '\t', '\r', '\n', '(']))
+        {
             self.offset += 3;
             self.skip_space();
             return Ok(Expr::Not(Box::new(self.not(depth + 1)?)));
@@ -366,7 +417,9 @@ impl<'a> Parser<'a> {
         } else if self.take_words(&["not", "in"]) {
             Op::NotIn
         } else {
-            return Err(self.syntax_error("\"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]"));
+            return Err(
+                self.syntax_error("\"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]")
+            );
         };
 
         self.skip_space();
@@ -398,7 +451,9 @@ impl<'a> Parser<'a> {
 
     fn identifier(&mut self) -> Option<&'a str> {
         let rest = self.rest();
-        let len = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(rest.len());
+        let len = rest
+            .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
+            .unwrap_or(rest.len());
         let name = rest.get(..len)?;
         if !name.starts_with(|c: char| c.is_ascii_alphabetic()) {
             return None;
@@ -409,7 +464,9 @@ impl<'a> Parser<'a> {
 
     /// Parses `Name.Name["any text"]`; `None` if there is no selector here.
     fn selector(&mut self) -> Result<Option<Vec<String>>, FilterError> {
-        let Some(first) = self.identifier() else { return Ok(None) };
+        let Some(first) = self.identifier() else {
+            return Ok(None);
+        };
         let mut path = vec![first.to_owned()];
         loop {
             if self.take(".") {
@@ -437,12 +494,16 @@ impl<'a> Parser<'a> {
     fn quoted(&mut self) -> Result<Option<String>, FilterError> {
         let rest = self.rest();
         if let Some(inner) = rest.strip_prefix('`') {
-            let Some(len) = inner.find('`') else { return Err(self.syntax_error("\"`\"")) };
+            let Some(len) = inner.find('`') else {
+                return Err(self.syntax_error("\"`\""));
+            };
             self.offset += len + 2;
             return Ok(inner.get(..len).map(str::to_owned));
         }
 
-        let Some(inner) = rest.strip_prefix('"') else { return Ok(None) };
+        let Some(inner) = rest.strip_prefix('"') else {
+            return Ok(None);
+        };
         let mut out = String::new();
         let mut chars = inner.char_indices();
         while let Some((i, c)) = chars.next() {
@@ -475,10 +536,14 @@ impl<'a> Parser<'a> {
             return Ok(path.join("."));
         }
         let rest = self.rest();
-        let len = rest.find(|c: char| !(c.is_ascii_digit() || c == '-' || c == '.')).unwrap_or(rest.len());
+        let len = rest
+            .find(|c: char| !(c.is_ascii_digit() || c == '-' || c == '.'))
+            .unwrap_or(rest.len());
         let number = rest.get(..len).unwrap_or_default();
         if number.parse::<f64>().is_err() {
-            return Err(self.syntax_error("\"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]"));
+            return Err(
+                self.syntax_error("\"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]")
+            );
         }
         self.offset += len;
         Ok(number.to_owned())
@@ -488,15 +553,23 @@ impl<'a> Parser<'a> {
 fn build(path: Vec<String>, op: Op, value: String) -> Result<Match, FilterError> {
     let regex = match op {
         // At most a megabyte of memory for each expression.
-        Op::Matches | Op::NotMatches => {
-            Some(RegexBuilder::new(&value).size_limit(1 << 20).build().map_err(|e| FilterError::Regex {
-                text: value.clone(),
-                reason: e.to_string().lines().last().unwrap_or_default().to_owned(),
-            })?)
-        }
+        Op::Matches | Op::NotMatches => Some(
+            RegexBuilder::new(&value)
+                .size_limit(1 << 20)
+                .build()
+                .map_err(|e| FilterError::Regex {
+                    text: value.clone(),
+                    reason: e.to_string().lines().last().unwrap_or_default().to_owned(),
+                })?,
+        ),
         _ => None,
     };
-    Ok(Match { path, op, value, regex })
+    Ok(Match {
+        path,
+        op,
+        value,
+        regex,
+    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Parser for HCL 1, the language of Consul's configuration files and ACL rules. HCL 2 is another language: it refuses quoted keys, two
-//! members on one line and blocks in a list, which files written for Consul have.
+//! Parser for HCL 1, the language of Consul's configuration files and ACL rules. HCL 2 is another
+//! language: it refuses quoted keys, two members on one line and blocks in a list, which files
+//! written for Consul have.
 
 use serde_json::{Map, Number, Value};
 
@@ -21,7 +22,8 @@ pub struct HclError {
     pub what: String,
 }
 
-/// Parses a configuration file into a JSON value. A file that begins with `{` is JSON, as for Consul.
+/// Parses a configuration file into a JSON value. A file that begins with `{` is JSON, as for
+/// Consul.
 ///
 /// Repeated keys: objects become a list, lists are appended, otherwise the last value wins.
 pub fn parse(text: &str) -> Result<Value, HclError> {
@@ -53,7 +55,9 @@ pub fn parse_rules(text: &str) -> Result<Vec<Member>, HclError> {
     let members = parser.members(Some(opened), 0)?;
     match parser.next()? {
         (Token::End, _) => Ok(members),
-        (token, offset) => Err(parser.lexer.error(offset, format!("the rules end before {}", token.describe()))),
+        (token, offset) => Err(parser
+            .lexer
+            .error(offset, format!("the rules end before {}", token.describe()))),
     }
 }
 
@@ -84,8 +88,8 @@ pub enum Node {
 enum Dialect {
     /// As Consul accepts it in configuration files.
     File,
-    /// More lenient, since stored rules must remain readable: `:` may replace `=`, as in JSON, and values that no rule uses may be any
-    /// word.
+    /// More lenient, since stored rules must remain readable: `:` may replace `=`, as in JSON, and
+    /// values that no rule uses may be any word.
     Rules,
 }
 
@@ -155,8 +159,18 @@ impl<'a> Lexer<'a> {
     fn error(&self, offset: usize, what: impl Into<String>) -> HclError {
         let before = self.text.get(..offset).unwrap_or(self.text);
         let line = before.matches(['\r', '\n']).count() - before.matches("\r\n").count() + 1;
-        let column = before.rsplit(['\r', '\n']).next().unwrap_or_default().chars().count() + 1;
-        HclError { line, column, what: what.into() }
+        let column = before
+            .rsplit(['\r', '\n'])
+            .next()
+            .unwrap_or_default()
+            .chars()
+            .count()
+            + 1;
+        HclError {
+            line,
+            column,
+            what: what.into(),
+        }
     }
 
     fn skip_blank(&mut self) -> Result<(), HclError> {
@@ -167,8 +181,9 @@ impl<'a> Lexer<'a> {
                 self.take_while(|c| !matches!(c, '\r' | '\n'));
             } else if rest.starts_with("/*") {
                 let body = rest.get(2..).unwrap_or_default();
-                let length =
-                    body.find("*/").ok_or_else(|| self.error(self.offset, "this comment is not ended with */"))?;
+                let length = body
+                    .find("*/")
+                    .ok_or_else(|| self.error(self.offset, "this comment is not ended with */"))?;
                 self.offset += length + 4;
             } else {
                 return Ok(());
@@ -180,7 +195,9 @@ impl<'a> Lexer<'a> {
     fn next(&mut self) -> Result<(Token, usize), HclError> {
         self.skip_blank()?;
         let start = self.offset;
-        let Some(c) = self.peek() else { return Ok((Token::End, start)) };
+        let Some(c) = self.peek() else {
+            return Ok((Token::End, start));
+        };
 
         let simple = match c {
             '=' => Some(Token::Assign),
@@ -201,14 +218,24 @@ impl<'a> Lexer<'a> {
             '"' => Token::Text(self.string()?),
             '<' => Token::Text(self.heredoc()?),
             '0'..='9' | '-' | '.' => Token::Number(self.number().to_owned()),
-            c if c == '_' || c.is_alphabetic() => {
-                Token::Word(self.take_while(|c| matches!(c, '_' | '-' | '.') || c.is_alphanumeric()).to_owned())
-            }
+            c if c == '_' || c.is_alphabetic() => Token::Word(
+                self.take_while(|c| matches!(c, '_' | '-' | '.') || c.is_alphanumeric())
+                    .to_owned(),
+            ),
             c if CURLY_QUOTES.contains(&c) => {
-                return Err(self
-                    .error(start, format!("{c} is a quote of word processors: write text in straight double quotes")));
+                return Err(self.error(
+                    start,
+                    format!(
+                        "{c} is a quote of word processors: write text in straight double quotes"
+                    ),
+                ));
             }
-            c => return Err(self.error(start, format!("{c:?} means nothing here; text is written in double quotes"))),
+            c => {
+                return Err(self.error(
+                    start,
+                    format!("{c:?} means nothing here; text is written in double quotes"),
+                ));
+            }
         };
         Ok((token, start))
     }
@@ -236,7 +263,9 @@ impl<'a> Lexer<'a> {
 
         // Bytes, since `\x` and octal escapes denote single ones.
         let mut out: Vec<u8> = Vec::new();
-        let push = |c: char, out: &mut Vec<u8>| out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
+        let push = |c: char, out: &mut Vec<u8>| {
+            out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes())
+        };
         // Inside `${ }` all characters are literal, including quotes and line ends.
         let mut braces = 0usize;
 
@@ -257,7 +286,12 @@ impl<'a> Lexer<'a> {
 
             match c {
                 '"' => break,
-                '\n' => return Err(self.error(start, "this text is not ended with a double quote on its line")),
+                '\n' => {
+                    return Err(self.error(
+                        start,
+                        "this text is not ended with a double quote on its line",
+                    ));
+                }
                 '$' if self.dialect == Dialect::File && self.peek() == Some('{') => {
                     self.take();
                     braces = 1;
@@ -268,12 +302,17 @@ impl<'a> Lexer<'a> {
             }
         }
 
-        String::from_utf8(out).map_err(|_| self.error(start, "the escapes in this text make no UTF-8"))
+        String::from_utf8(out)
+            .map_err(|_| self.error(start, "the escapes in this text make no UTF-8"))
     }
 
     fn escape(&mut self, offset: usize, out: &mut Vec<u8>) -> Result<(), HclError> {
-        let invalid_escape =
-            |lexer: &Self| lexer.error(offset, "an escape is \\n, \\t, \\\", \\\\, \\xHH, \\uHHHH or of that kind");
+        let invalid_escape = |lexer: &Self| {
+            lexer.error(
+                offset,
+                "an escape is \\n, \\t, \\\", \\\\, \\xHH, \\uHHHH or of that kind",
+            )
+        };
         let c = self.take().ok_or_else(|| invalid_escape(self))?;
 
         let simple = match c {
@@ -302,7 +341,9 @@ impl<'a> Lexer<'a> {
             'U' => (16, 8),
             _ => return Err(invalid_escape(self)),
         };
-        let mut n = self.digits(radix, digits).ok_or_else(|| invalid_escape(self))?;
+        let mut n = self
+            .digits(radix, digits)
+            .ok_or_else(|| invalid_escape(self))?;
         if digits <= 3 {
             out.push(u8::try_from(n).map_err(|_| invalid_escape(self))?);
             return Ok(());
@@ -311,8 +352,12 @@ impl<'a> Lexer<'a> {
         // JSON encodes characters beyond 16 bits as surrogate pairs.
         if c == 'u' && (0xD800..0xDC00).contains(&n) && self.rest().starts_with("\\u") {
             self.offset += 2;
-            let low = self.digits(radix, digits).filter(|low| (0xDC00..0xE000).contains(low));
-            n = 0x1_0000 + ((n - 0xD800) << 10) + (low.ok_or_else(|| invalid_escape(self))? - 0xDC00);
+            let low = self
+                .digits(radix, digits)
+                .filter(|low| (0xDC00..0xE000).contains(low));
+            n = 0x1_0000
+                + ((n - 0xD800) << 10)
+                + (low.ok_or_else(|| invalid_escape(self))? - 0xDC00);
         }
         let c = char::from_u32(n).ok_or_else(|| invalid_escape(self))?;
         out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
@@ -329,16 +374,21 @@ impl<'a> Lexer<'a> {
         Some(n)
     }
 
-    /// Parses a heredoc: `<<NAME`, lines, and a line with the name alone. With `<<-` the indentation of the last line is removed from all
-    /// lines, if they all have it.
+    /// Parses a heredoc: `<<NAME`, lines, and a line with the name alone. With `<<-` the
+    /// indentation of the last line is removed from all lines, if they all have it.
     fn heredoc(&mut self) -> Result<String, HclError> {
         let start = self.offset;
         let Some(rest) = self.rest().strip_prefix("<<") else {
-            return Err(self.error(start, "'<' means nothing here; text of many lines begins with <<NAME"));
+            return Err(self.error(
+                start,
+                "'<' means nothing here; text of many lines begins with <<NAME",
+            ));
         };
 
         let (first, body) = rest.split_once('\n').unwrap_or((rest, ""));
-        let (indented, name) = first.strip_prefix('-').map_or((false, first), |name| (true, name));
+        let (indented, name) = first
+            .strip_prefix('-')
+            .map_or((false, first), |name| (true, name));
         let name = name.trim_end_matches('\r');
         if name.is_empty() || !name.chars().all(|c| c == '_' || c.is_alphanumeric()) {
             return Err(self.error(start, "<< is followed by a name and the end of the line"));
@@ -347,7 +397,9 @@ impl<'a> Lexer<'a> {
         let mut length = 0;
         for line in body.split_inclusive('\n') {
             let bare = line.trim_end_matches(['\n', '\r']);
-            let prefix = bare.strip_suffix(name).filter(|prefix| prefix.chars().all(char::is_whitespace));
+            let prefix = bare
+                .strip_suffix(name)
+                .filter(|prefix| prefix.chars().all(char::is_whitespace));
             let Some(prefix) = prefix else {
                 length += line.len();
                 continue;
@@ -355,14 +407,24 @@ impl<'a> Lexer<'a> {
             let text = body.get(..length).unwrap_or_default();
             let whole = body.get(..length + prefix.len()).unwrap_or_default();
             self.offset += 2 + first.len() + 1 + length + bare.len();
-            if indented && text.split_inclusive('\n').all(|line| line.starts_with(prefix)) {
-                return Ok(text.split_inclusive('\n').filter_map(|line| line.strip_prefix(prefix)).collect());
+            if indented
+                && text
+                    .split_inclusive('\n')
+                    .all(|line| line.starts_with(prefix))
+            {
+                return Ok(text
+                    .split_inclusive('\n')
+                    .filter_map(|line| line.strip_prefix(prefix))
+                    .collect());
             }
             // Includes the indentation before the name, as Consul does.
             return Ok(if indented { text } else { whole }.to_owned());
         }
 
-        Err(self.error(start, format!("this text is not ended with a line that says {name}")))
+        Err(self.error(
+            start,
+            format!("this text is not ended with a line that says {name}"),
+        ))
     }
 }
 
@@ -373,7 +435,14 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn new(text: &'a str, dialect: Dialect) -> Self {
-        Self { lexer: Lexer { text, dialect, offset: 0 }, lookahead: None }
+        Self {
+            lexer: Lexer {
+                text,
+                dialect,
+                offset: 0,
+            },
+            lookahead: None,
+        }
     }
 
     fn next(&mut self) -> Result<(Token, usize), HclError> {
@@ -385,7 +454,10 @@ impl<'a> Parser<'a> {
 
     fn descend(&self, depth: usize, offset: usize) -> Result<usize, HclError> {
         if depth >= MAX_DEPTH {
-            return Err(self.lexer.error(offset, format!("more than {MAX_DEPTH} objects and lists in each other")));
+            return Err(self.lexer.error(
+                offset,
+                format!("more than {MAX_DEPTH} objects and lists in each other"),
+            ));
         }
         Ok(depth + 1)
     }
@@ -408,12 +480,17 @@ impl<'a> Parser<'a> {
             let (token, offset) = self.next()?;
             match (&token, opened) {
                 (Token::End, None) | (Token::CloseObject, Some(_)) => return Ok(members),
-                (Token::End, Some(opened)) => return Err(self.lexer.error(opened, "this { has no }")),
+                (Token::End, Some(opened)) => {
+                    return Err(self.lexer.error(opened, "this { has no }"));
+                }
                 _ => {}
             }
             let key = self.key(token);
             let key = key.map_err(|token| {
-                self.lexer.error(offset, format!("a key is expected here, not {}", token.describe()))
+                self.lexer.error(
+                    offset,
+                    format!("a key is expected here, not {}", token.describe()),
+                )
             })?;
             members.push(self.member(key, depth)?);
             let next = self.next()?;
@@ -433,12 +510,20 @@ impl<'a> Parser<'a> {
                 Token::Assign if rules || keys.len() == 1 => self.value(depth)?,
                 Token::Colon if rules => self.value(depth)?,
                 Token::Colon => {
-                    return Err(self.lexer.error(offset, "a key and its value are joined by =, not by a colon"));
+                    return Err(self.lexer.error(
+                        offset,
+                        "a key and its value are joined by =, not by a colon",
+                    ));
                 }
-                Token::OpenObject => Node::Object(self.members(Some(offset), self.descend(depth, offset)?)?),
+                Token::OpenObject => {
+                    Node::Object(self.members(Some(offset), self.descend(depth, offset)?)?)
+                }
                 token => {
                     let key = self.key(token).map_err(|token| {
-                        self.lexer.error(offset, format!("= or {{ is expected after a key, not {}", token.describe()))
+                        self.lexer.error(
+                            offset,
+                            format!("= or {{ is expected after a key, not {}", token.describe()),
+                        )
                     })?;
                     self.descend(depth + keys.len() - 1, offset)?;
                     keys.push(key);
@@ -457,22 +542,31 @@ impl<'a> Parser<'a> {
     fn value_of(&mut self, token: Token, offset: usize, depth: usize) -> Result<Node, HclError> {
         match token {
             Token::Text(text) => Ok(Node::Text(text)),
-            Token::OpenObject => Ok(Node::Object(self.members(Some(offset), self.descend(depth, offset)?)?)),
+            Token::OpenObject => Ok(Node::Object(
+                self.members(Some(offset), self.descend(depth, offset)?)?,
+            )),
             Token::OpenList => self.list(offset, self.descend(depth, offset)?),
             Token::Word(word) if matches!(word.as_str(), "true" | "false") => {
                 Ok(Node::Plain(Value::Bool(word == "true")))
             }
-            Token::Word(_) | Token::Number(_) if self.lexer.dialect == Dialect::Rules => Ok(Node::Plain(Value::Null)),
-            Token::Word(word) => {
-                Err(self.lexer.error(offset, format!("{word} is no value; text is written in double quotes")))
+            Token::Word(_) | Token::Number(_) if self.lexer.dialect == Dialect::Rules => {
+                Ok(Node::Plain(Value::Null))
             }
+            Token::Word(word) => Err(self.lexer.error(
+                offset,
+                format!("{word} is no value; text is written in double quotes"),
+            )),
             Token::Number(text) => match number(&text) {
                 Some(number) => Ok(Node::Plain(number)),
-                None => {
-                    Err(self.lexer.error(offset, format!("{text} is not a number; text is written in double quotes")))
-                }
+                None => Err(self.lexer.error(
+                    offset,
+                    format!("{text} is not a number; text is written in double quotes"),
+                )),
             },
-            token => Err(self.lexer.error(offset, format!("a value is expected here, not {}", token.describe()))),
+            token => Err(self.lexer.error(
+                offset,
+                format!("a value is expected here, not {}", token.describe()),
+            )),
         }
     }
 
@@ -486,9 +580,10 @@ impl<'a> Parser<'a> {
                 Token::Comma => comma_needed = false,
                 Token::End => return Err(self.lexer.error(opened, "this [ has no ]")),
                 Token::Text(_) | Token::Number(_) | Token::Word(_) if comma_needed => {
-                    return Err(self
-                        .lexer
-                        .error(offset, format!("a comma or ] is expected here, not {}", token.describe())));
+                    return Err(self.lexer.error(
+                        offset,
+                        format!("a comma or ] is expected here, not {}", token.describe()),
+                    ));
                 }
                 token => {
                     items.push(self.value_of(token, offset, depth)?);
@@ -501,7 +596,9 @@ impl<'a> Parser<'a> {
 
 /// Parses a number: hexadecimal, octal, decimal, or with a fraction or an exponent.
 fn number(text: &str) -> Option<Value> {
-    let (minus, digits) = text.strip_prefix('-').map_or((false, text), |digits| (true, digits));
+    let (minus, digits) = text
+        .strip_prefix('-')
+        .map_or((false, text), |digits| (true, digits));
     let radix = match digits.as_bytes() {
         [b'0', b'x' | b'X', ..] => Some((16, digits.get(2..).unwrap_or_default())),
         [b'0', rest @ ..] if !rest.is_empty() && rest.iter().all(u8::is_ascii_digit) => {
@@ -513,14 +610,25 @@ fn number(text: &str) -> Option<Value> {
 
     if let Some((radix, digits)) = radix {
         // Parsed with its sign, to accept the smallest number. A second sign is refused.
-        let signed = if minus { format!("-{digits}") } else { digits.to_owned() };
+        let signed = if minus {
+            format!("-{digits}")
+        } else {
+            digits.to_owned()
+        };
         let is_plain = digits.bytes().all(|b| b.is_ascii_alphanumeric());
-        let n = i64::from_str_radix(&signed, radix).ok().filter(|_| is_plain);
+        let n = i64::from_str_radix(&signed, radix)
+            .ok()
+            .filter(|_| is_plain);
         return n.map(Value::from);
     }
 
-    let is_plain = digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
-    let n: f64 = text.parse().ok().filter(|n: &f64| is_plain && n.is_finite())?;
+    let is_plain = digits
+        .bytes()
+        .all(|b| matches!(b, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'));
+    let n: f64 = text
+        .parse()
+        .ok()
+        .filter(|n: &f64| is_plain && n.is_finite())?;
     // Whole numbers become integers; beyond 2^53 a float is not exact.
     if n.fract() == 0.0 && n.abs() < 9e15 {
         return Some(Value::from(n as i64));
@@ -559,7 +667,9 @@ fn merge_member(object: &mut Map<String, Value>, key: String, value: Value) {
             existing.push(more);
             Value::Array(existing)
         }
-        (Some(existing @ Value::Object(_)), more @ Value::Object(_)) => Value::Array(vec![existing, more]),
+        (Some(existing @ Value::Object(_)), more @ Value::Object(_)) => {
+            Value::Array(vec![existing, more])
+        }
         (_, value) => value,
     };
     object.insert(key, merged);

@@ -2,14 +2,15 @@
 //! crate of the workspace.
 //!
 //! * Parsers and formatters that are compatible with Go and Consul: [`base64`], [`boolean`],
-//!   [`duration`], [`filter`] expressions, [`hcl`], CIDR notation ([`network`]), [`percent`]-encoding,
-//!   RFC 3339 ([`time`]) and [`uuid`]. They do no I/O, and return an error for invalid input.
+//!   [`duration`], [`filter`] expressions, [`hcl`], CIDR notation ([`network`]),
+//!   [`percent`]-encoding, RFC 3339 ([`time`]) and [`uuid`]. They do no I/O, and return an error
+//!   for invalid input.
 //! * Text for users: [`text`] decodes files, and [`redact`] removes secrets from URLs and options.
 //! * Limits: exponential [`backoff`], a token bucket ([`rate`]), a [`quota`] for each holder of a
 //!   resource, a [`response_budget`] for slow clients, and a limit that a reload can change
 //!   ([`bound`]).
-//! * The operating system: atomic replacement of [`files`], tracked [`tasks`], Unix time ([`clock`]),
-//!   and a clock that counts suspensions ([`boot_clock`]).
+//! * The operating system: atomic replacement of [`files`], tracked [`tasks`], Unix time
+//!   ([`clock`]), and a clock that counts suspensions ([`boot_clock`]).
 
 pub mod backoff;
 pub mod base64;

@@ -5,7 +5,9 @@ pub fn encode(text: &str, is_path: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for b in text.bytes() {
         match b {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(char::from(b)),
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
+                out.push(char::from(b))
+            }
             b'/' if is_path => out.push('/'),
             _ => out.push_str(&format!("%{b:02X}")),
         }
@@ -20,7 +22,11 @@ pub fn decode(text: &str, is_query: bool) -> Option<Vec<u8>> {
     }
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());
-    let digit = |b: u8| char::from(b).to_digit(16).and_then(|d| u8::try_from(d).ok());
+    let digit = |b: u8| {
+        char::from(b)
+            .to_digit(16)
+            .and_then(|d| u8::try_from(d).ok())
+    };
     while let Some(b) = bytes.next() {
         out.push(match b {
             b'%' => (digit(bytes.next()?)? << 4) | digit(bytes.next()?)?,
@@ -41,8 +47,14 @@ mod tests {
 
     #[test]
     fn damaged_escapes_are_refused() {
-        assert_eq!(super::decode("a%2Fb+c", true).as_deref(), Some(&b"a/b c"[..]));
-        assert_eq!(super::decode("a+%fF", false).as_deref(), Some(&b"a+\xff"[..]));
+        assert_eq!(
+            super::decode("a%2Fb+c", true).as_deref(),
+            Some(&b"a/b c"[..])
+        );
+        assert_eq!(
+            super::decode("a+%fF", false).as_deref(),
+            Some(&b"a+\xff"[..])
+        );
         for bad in ["%", "%4", "%4x", "%+1", "a%zz"] {
             assert_eq!(super::decode(bad, false), None, "{bad}");
         }

@@ -1,4 +1,5 @@
-//! Quotas for shared resources such as connections, calls or bytes: a limit for each holder, and one for all.
+//! Quotas for shared resources such as connections, calls or bytes: a limit for each holder, and
+//! one for all.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -18,7 +19,10 @@ struct Usage<K> {
 
 impl<K> Default for Quotas<K> {
     fn default() -> Self {
-        Self(Mutex::new(Usage { total: 0, by_holder: HashMap::new() }))
+        Self(Mutex::new(Usage {
+            total: 0,
+            by_holder: HashMap::new(),
+        }))
     }
 }
 
@@ -31,7 +35,8 @@ pub struct QuotaGuard<K: Eq + Hash> {
 }
 
 impl<K: Eq + Hash + Clone> Quotas<K> {
-    /// Reserves an amount; `None` if the holder would exceed `max_per_holder`, or all holders `max_total`.
+    /// Reserves an amount; `None` if the holder would exceed `max_per_holder`, or all holders
+    /// `max_total`.
     pub fn try_reserve(
         self: &Arc<Self>,
         holder: K,
@@ -39,11 +44,18 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
         max_per_holder: usize,
         max_total: usize,
     ) -> Option<QuotaGuard<K>> {
-        let mut guard = QuotaGuard { quotas: Arc::clone(self), holder, amount: 0 };
-        guard.try_grow(amount, max_per_holder, max_total).then_some(guard)
+        let mut guard = QuotaGuard {
+            quotas: Arc::clone(self),
+            holder,
+            amount: 0,
+        };
+        guard
+            .try_grow(amount, max_per_holder, max_total)
+            .then_some(guard)
     }
 
-    /// Reserves any amount for a holder that has nothing yet, whatever the limits; `None` for others.
+    /// Reserves any amount for a holder that has nothing yet, whatever the limits; `None` for
+    /// others.
     pub fn reserve_first(self: &Arc<Self>, holder: K, amount: usize) -> Option<QuotaGuard<K>> {
         let mut usage = self.0.lock();
         if usage.by_holder.contains_key(&holder) {
@@ -51,7 +63,11 @@ impl<K: Eq + Hash + Clone> Quotas<K> {
         }
         usage.total = usage.total.saturating_add(amount);
         usage.by_holder.insert(holder.clone(), amount);
-        Some(QuotaGuard { quotas: Arc::clone(self), holder, amount })
+        Some(QuotaGuard {
+            quotas: Arc::clone(self),
+            holder,
+            amount,
+        })
     }
 
     /// Usage of all holders.
@@ -69,7 +85,12 @@ impl<K: Eq + Hash + Clone> QuotaGuard<K> {
     /// Reserves more; `false`, without a change, if that would exceed a limit.
     pub fn try_grow(&mut self, amount: usize, max_per_holder: usize, max_total: usize) -> bool {
         let mut usage = self.quotas.0.lock();
-        let own = usage.by_holder.get(&self.holder).copied().unwrap_or(0).saturating_add(amount);
+        let own = usage
+            .by_holder
+            .get(&self.holder)
+            .copied()
+            .unwrap_or(0)
+            .saturating_add(amount);
         let sum = usage.total.saturating_add(amount);
         if own > max_per_holder || sum > max_total {
             return false;
@@ -108,18 +129,32 @@ pub struct RequestBytes<K> {
 impl<K: Eq + Hash + Clone> RequestBytes<K> {
     /// Limits in bytes: for each sender, and for all.
     pub fn new(max_per_holder: usize, max_total: usize) -> Self {
-        Self { quotas: Arc::default(), max_per_holder, max_total }
+        Self {
+            quotas: Arc::default(),
+            max_per_holder,
+            max_total,
+        }
     }
 
-    /// Accounts for a request while it arrives: `size` is its length so far, `guard` its reservation. `false`: over a limit.
+    /// Accounts for a request while it arrives: `size` is its length so far, `guard` its
+    /// reservation. `false`: over a limit.
     pub fn grow(&self, holder: &K, size: usize, guard: &mut Option<QuotaGuard<K>>) -> bool {
         if size < MIN_COUNTED_BYTES {
             return true;
         }
         match guard {
-            Some(guard) => guard.try_grow(size.saturating_sub(guard.amount()), self.max_per_holder, self.max_total),
+            Some(guard) => guard.try_grow(
+                size.saturating_sub(guard.amount()),
+                self.max_per_holder,
+                self.max_total,
+            ),
             None => {
-                *guard = self.quotas.try_reserve(holder.clone(), size, self.max_per_holder, self.max_total);
+                *guard = self.quotas.try_reserve(
+                    holder.clone(),
+                    size,
+                    self.max_per_holder,
+                    self.max_total,
+                );
                 guard.is_some()
             }
         }
@@ -143,7 +178,10 @@ mod tests {
         let one = "dc3".to_owned();
         let two = "dc2".to_owned();
         let mut requests: Vec<Option<QuotaGuard<String>>> = (0..400).map(|_| None).collect();
-        let taken = requests.iter_mut().filter_map(|guard| bytes.grow(&one, 6 << 20, guard).then_some(())).count();
+        let taken = requests
+            .iter_mut()
+            .filter_map(|guard| bytes.grow(&one, 6 << 20, guard).then_some(()))
+            .count();
         assert_eq!(taken, 5, "of 32 MiB");
         let mut other = None;
         assert!(bytes.grow(&two, MIN_COUNTED_BYTES - 1, &mut other) && other.is_none());
@@ -156,14 +194,22 @@ mod tests {
     #[test]
     fn one_cannot_take_all_there_is() {
         let quotas: Arc<Quotas<&str>> = Arc::default();
-        let guard: Vec<_> = (0..2).map(|_| quotas.try_reserve("a", 1, 2, 3).unwrap()).collect();
+        let guard: Vec<_> = (0..2)
+            .map(|_| quotas.try_reserve("a", 1, 2, 3).unwrap())
+            .collect();
         assert!(quotas.try_reserve("a", 1, 2, 3).is_none());
         let mut other = quotas.try_reserve("b", 1, 2, 3).unwrap();
-        assert!(quotas.try_reserve("c", 1, 2, 3).is_none() && !other.try_grow(1, 2, 3), "all there is");
+        assert!(
+            quotas.try_reserve("c", 1, 2, 3).is_none() && !other.try_grow(1, 2, 3),
+            "all there is"
+        );
         drop(guard);
         assert!(other.try_grow(1, 2, 3) && !other.try_grow(1, 2, 3));
         assert!(quotas.try_reserve("a", 1, 2, 3).is_some() && quotas.total() == 2);
         drop(other);
-        assert!(quotas.total() == 0 && quotas.0.lock().by_holder.is_empty(), "holders without usage are removed");
+        assert!(
+            quotas.total() == 0 && quotas.0.lock().by_holder.is_empty(),
+            "holders without usage are removed"
+        );
     }
 }

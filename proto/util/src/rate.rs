@@ -14,7 +14,14 @@ pub struct Rate {
 impl Rate {
     /// From Consul's settings, where a negative rate means unlimited.
     pub fn new(per_second: f64, burst: u32) -> Self {
-        Self { per_second: if per_second < 0.0 { f64::INFINITY } else { per_second }, burst }
+        Self {
+            per_second: if per_second < 0.0 {
+                f64::INFINITY
+            } else {
+                per_second
+            },
+            burst,
+        }
     }
 }
 
@@ -29,7 +36,11 @@ pub struct Bucket {
 impl Bucket {
     /// A full bucket.
     pub fn new(rate: Rate) -> Self {
-        Self { rate, tokens: f64::from(rate.burst), refilled_at: None }
+        Self {
+            rate,
+            tokens: f64::from(rate.burst),
+            refilled_at: None,
+        }
     }
 
     /// Changes the rate; tokens remain, up to the new size of the bucket.
@@ -43,7 +54,9 @@ impl Bucket {
         if self.rate.per_second.is_infinite() {
             return true;
         }
-        let elapsed = self.refilled_at.map_or(Duration::ZERO, |refilled_at| now.saturating_duration_since(refilled_at));
+        let elapsed = self.refilled_at.map_or(Duration::ZERO, |refilled_at| {
+            now.saturating_duration_since(refilled_at)
+        });
         self.refilled_at = Some(now);
         let filled = self.tokens + elapsed.as_secs_f64() * self.rate.per_second;
         self.tokens = filled.min(f64::from(self.rate.burst));
@@ -64,7 +77,8 @@ mod tests {
     fn as_many_as_the_rate_and_a_burst() {
         let start = Instant::now();
         let mut bucket = Bucket::new(Rate::new(10.0, 3));
-        let let_through = |bucket: &mut Bucket, ms| bucket.try_acquire(start + Duration::from_millis(ms));
+        let let_through =
+            |bucket: &mut Bucket, ms| bucket.try_acquire(start + Duration::from_millis(ms));
         assert_eq!((0..5).filter(|_| let_through(&mut bucket, 0)).count(), 3);
         assert!(!let_through(&mut bucket, 90) && let_through(&mut bucket, 110));
         assert_eq!(
@@ -75,6 +89,10 @@ mod tests {
         bucket.set_rate(Rate::new(-1.0, 1));
         assert!((0..1000).all(|_| let_through(&mut bucket, 60_000)));
         bucket.set_rate(Rate::new(0.0, 1));
-        assert_eq!((0..9).filter(|_| let_through(&mut bucket, 120_000)).count(), 0, "what was taken stays taken");
+        assert_eq!(
+            (0..9).filter(|_| let_through(&mut bucket, 120_000)).count(),
+            0,
+            "what was taken stays taken"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Limits the response bytes buffered for clients that do not read them: for each address or datacenter, and for all. A client's first
-//! response is accepted whatever its size.
+//! Limits the response bytes buffered for clients that do not read them: for each address or
+//! datacenter, and for all. A client's first response is accepted whatever its size.
 
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -11,7 +11,8 @@ use super::quota::{QuotaGuard, Quotas};
 
 /// Smaller responses are not counted here: connections and calls are limited elsewhere.
 const MIN_COUNTED_BYTES: usize = 64 * 1024;
-/// Maximum bytes for each client, beyond its first response: a change may wake two hundred readers with a megabyte for each.
+/// Maximum bytes for each client, beyond its first response: a change may wake two hundred readers
+/// with a megabyte for each.
 const MAX_BYTES_PER_CLIENT: usize = 256 * 1024 * 1024;
 /// Maximum bytes for all clients, beyond the first response of each.
 const MAX_TOTAL_BYTES: usize = 1024 * 1024 * 1024;
@@ -45,19 +46,32 @@ impl<K: Eq + Hash> AsRef<[u8]> for ReservedBytes<K> {
 impl<K> ResponseBudget<K> {
     /// Limits in bytes: for each client, and for all.
     pub fn new(max_per_client: usize, max_total: usize) -> Self {
-        Self { max_per_client, max_total, quotas: Arc::default() }
+        Self {
+            max_per_client,
+            max_total,
+            quotas: Arc::default(),
+        }
     }
 }
 
 impl<K: Eq + Hash + Clone + Send + 'static> ResponseBudget<K> {
-    /// Accounts for a response until all of it is dropped; `None`: the client, or all together, must first read earlier responses.
+    /// Accounts for a response until all of it is dropped; `None`: the client, or all together,
+    /// must first read earlier responses.
     pub fn reserve(&self, client: K, bytes: Bytes) -> Option<Bytes> {
         if bytes.len() < MIN_COUNTED_BYTES {
             return Some(bytes);
         }
-        let counted = self.quotas.try_reserve(client.clone(), bytes.len(), self.max_per_client, self.max_total);
+        let counted = self.quotas.try_reserve(
+            client.clone(),
+            bytes.len(),
+            self.max_per_client,
+            self.max_total,
+        );
         let guard = counted.or_else(|| self.quotas.reserve_first(client, bytes.len()))?;
-        Some(Bytes::from_owner(ReservedBytes { bytes, _guard: guard }))
+        Some(Bytes::from_owner(ReservedBytes {
+            bytes,
+            _guard: guard,
+        }))
     }
 }
 
@@ -71,13 +85,28 @@ mod tests {
         let of = |n: u8| Some(IpAddr::from([10, 0, 0, n]));
         let large = Bytes::from(vec![7; 900 << 10]);
         let first = budget.reserve(of(1), large.clone()).unwrap();
-        assert!(budget.reserve(of(1), large.clone()).is_none(), "twice as much as one may be owed");
-        assert!(budget.reserve(of(1), Bytes::from_static(b"small")).is_some());
-        let guard: Vec<_> = (2..11).map(|n| budget.reserve(of(n), large.clone()).unwrap()).collect();
-        assert!(budget.reserve(of(20), large.clone()).is_some(), "a first answer is given");
+        assert!(
+            budget.reserve(of(1), large.clone()).is_none(),
+            "twice as much as one may be owed"
+        );
+        assert!(
+            budget
+                .reserve(of(1), Bytes::from_static(b"small"))
+                .is_some()
+        );
+        let guard: Vec<_> = (2..11)
+            .map(|n| budget.reserve(of(n), large.clone()).unwrap())
+            .collect();
+        assert!(
+            budget.reserve(of(20), large.clone()).is_some(),
+            "a first answer is given"
+        );
         let part = first.slice(..9);
         drop(first);
-        assert!(budget.reserve(of(1), large.clone()).is_none(), "some of it is still to be taken");
+        assert!(
+            budget.reserve(of(1), large.clone()).is_none(),
+            "some of it is still to be taken"
+        );
         drop((part, guard));
         assert!(budget.reserve(of(1), large).is_some());
         assert_eq!(budget.quotas.total(), 0);

@@ -7,8 +7,8 @@ use futures::FutureExt;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// A tracker that boxes its tasks, so that the code for running one is compiled once in a crate and not for each task: that was an eighth
-/// of the gateway's code. Clones track the same tasks.
+/// A tracker that boxes its tasks, so that the code for running one is compiled once in a crate and
+/// not for each task: that was an eighth of the gateway's code. Clones track the same tasks.
 #[derive(Debug, Clone, Default)]
 pub struct Tasks(TaskTracker);
 
@@ -23,7 +23,8 @@ impl Tasks {
     where
         F: Future + Send + 'static,
     {
-        // Not an async block, which would hold the future twice: as its capture, and while it awaits it.
+        // Not an async block, which would hold the future twice: as its capture, and while it
+        // awaits it.
         self.0.spawn(work.map(drop).boxed())
     }
 }

@@ -28,7 +28,14 @@ fn date(days: i64) -> (i64, i64, i64) {
 pub fn date_time(seconds: u64) -> [i64; 6] {
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     let (year, month, day) = date(seconds / 86_400);
-    [year, month, day, seconds / 3600 % 24, seconds / 60 % 60, seconds % 60]
+    [
+        year,
+        month,
+        day,
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60,
+    ]
 }
 
 /// A time as text, without an allocation.
@@ -43,14 +50,18 @@ impl TimeText {
     /// The text of nanoseconds of Unix time; 0 becomes Go's zero time.
     pub fn from_unix_nanos(ns: u64) -> Self {
         if ns == 0 {
-            return Self { text: *b"0001-01-01T00:00:00Z..........", len: 20 };
+            return Self {
+                text: *b"0001-01-01T00:00:00Z..........",
+                len: 20,
+            };
         }
 
         let seconds = ns / 1_000_000_000;
         let nanos = ns % 1_000_000_000;
         let [year, month, day, h, m, s] = date_time(seconds).map(i64::unsigned_abs);
 
-        // Without `format!`, which would dominate the cost of rendering lists: each entry has four times.
+        // Without `format!`, which would dominate the cost of rendering lists: each entry has four
+        // times.
         let mut text = *b"0000-00-00T00:00:00.000000000Z";
         let mut put = |place: Range<usize>, mut number: u64| {
             for digit in text.get_mut(place).into_iter().flatten().rev() {
@@ -58,7 +69,14 @@ impl TimeText {
                 number /= 10;
             }
         };
-        for (place, number) in [(0..4, year), (5..7, month), (8..10, day), (11..13, h), (14..16, m), (17..19, s)] {
+        for (place, number) in [
+            (0..4, year),
+            (5..7, month),
+            (8..10, day),
+            (11..13, h),
+            (14..16, m),
+            (17..19, s),
+        ] {
             put(place, number);
         }
 
@@ -71,7 +89,12 @@ impl TimeText {
             29
         };
 
-        let last = || text.iter().take(places).rposition(|digit| *digit != b'0').unwrap_or(places);
+        let last = || {
+            text.iter()
+                .take(places)
+                .rposition(|digit| *digit != b'0')
+                .unwrap_or(places)
+        };
         let end = if nanos == 0 { 19 } else { 1 + last() };
         if let Some(zone) = text.get_mut(end) {
             *zone = b'Z';
@@ -81,7 +104,10 @@ impl TimeText {
 
     /// The text.
     pub fn as_str(&self) -> &str {
-        self.text.get(..self.len).and_then(|text| str::from_utf8(text).ok()).unwrap_or_default()
+        self.text
+            .get(..self.len)
+            .and_then(|text| str::from_utf8(text).ok())
+            .unwrap_or_default()
     }
 }
 
@@ -90,14 +116,16 @@ pub fn format(ns: u64) -> String {
     TimeText::from_unix_nanos(ns).as_str().to_owned()
 }
 
-/// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262 (63 bits).
+/// Parses a time into nanoseconds of Unix time; `None`: malformed, before 1970, or after April 2262
+/// (63 bits).
 pub fn parse(text: &str) -> Option<u64> {
     let number = |digits: Option<&str>, max: i64| -> Option<i64> {
         let digits = digits.filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()))?;
         digits.parse().ok().filter(|number| *number <= max)
     };
 
-    let at = |at: usize, allowed: &[u8]| text.as_bytes().get(at).is_some_and(|b| allowed.contains(b));
+    let at =
+        |at: usize, allowed: &[u8]| text.as_bytes().get(at).is_some_and(|b| allowed.contains(b));
     if !(at(4, b"-") && at(7, b"-") && at(10, b"Tt") && at(13, b":") && at(16, b":")) {
         return None;
     }
@@ -118,7 +146,9 @@ pub fn parse(text: &str) -> Option<u64> {
     let mut nanos = 0_i64;
     if let Some(fraction) = rest.strip_prefix('.') {
         let len = fraction.bytes().take_while(u8::is_ascii_digit).count();
-        let digits = fraction.get(..len.min(9)).filter(|digits| !digits.is_empty())?;
+        let digits = fraction
+            .get(..len.min(9))
+            .filter(|digits| !digits.is_empty())?;
         nanos = format!("{digits:0<9}").parse().ok()?;
         rest = fraction.get(len..)?;
     }
@@ -155,7 +185,10 @@ mod tests {
             assert_eq!(parse(text), Some(ns));
         }
         assert_eq!(format(0), "0001-01-01T00:00:00Z");
-        assert_eq!(parse("2030-01-01T02:00:00+02:00"), parse("2030-01-01T00:00:00Z"));
+        assert_eq!(
+            parse("2030-01-01T02:00:00+02:00"),
+            parse("2030-01-01T00:00:00Z")
+        );
         for bad in [
             "",
             "x",

@@ -6,7 +6,10 @@ pub fn format(id: u128) -> String {
     let b = id >> 80 & 0xffff;
     let c = id >> 64 & 0xffff;
     let d = id >> 48 & 0xffff;
-    format!("{a:08x}-{b:04x}-{c:04x}-{d:04x}-{:012x}", id & 0xffff_ffff_ffff)
+    format!(
+        "{a:08x}-{b:04x}-{c:04x}-{d:04x}-{:012x}",
+        id & 0xffff_ffff_ffff
+    )
 }
 
 /// A UUID of version 4, made of these random bits.
@@ -38,8 +41,16 @@ mod tests {
         assert_eq!(parse(text).map(format).as_deref(), Some(text));
         assert_eq!(parse(&text.to_uppercase()), parse(text));
         assert_eq!(v4_from_bits(0), "00000000-0000-4000-8000-000000000000");
-        assert_eq!(v4_from_bits(u128::MAX), "ffffffff-ffff-4fff-bfff-ffffffffffff");
-        for bad in ["", "43253f6dd6391de53e2c513cd5fc5d48", "+3253f6d-d639-1de5-3e2c-513cd5fc5d48", &text[1..]] {
+        assert_eq!(
+            v4_from_bits(u128::MAX),
+            "ffffffff-ffff-4fff-bfff-ffffffffffff"
+        );
+        for bad in [
+            "",
+            "43253f6dd6391de53e2c513cd5fc5d48",
+            "+3253f6d-d639-1de5-3e2c-513cd5fc5d48",
+            &text[1..],
+        ] {
             assert_eq!(parse(bad), None, "{bad}");
         }
     }

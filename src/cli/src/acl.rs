@@ -1,4 +1,5 @@
-//! `acl bootstrap`, `acl token`, `acl policy`, `acl role`, `acl set-agent-token`. Texts, columns and exit codes are Consul's.
+//! `acl bootstrap`, `acl token`, `acl policy`, `acl role`, `acl set-agent-token`. Texts, columns
+//! and exit codes are Consul's.
 
 mod format;
 pub mod login;
@@ -26,10 +27,22 @@ const POLICY_ID: Flag = flag("policy-id", "string", "ID of a policy; repeatable.
 const POLICY_NAME: Flag = flag("policy-name", "string", "Name of a policy; repeatable.");
 const ROLE_ID: Flag = flag("role-id", "string", "ID of a role; repeatable.");
 const ROLE_NAME: Flag = flag("role-name", "string", "Name of a role; repeatable.");
-const SERVICE: Flag = flag("service-identity", "NAME[:DC,DC...]", "Service identity; repeatable.");
+const SERVICE: Flag = flag(
+    "service-identity",
+    "NAME[:DC,DC...]",
+    "Service identity; repeatable.",
+);
 const NODE: Flag = flag("node-identity", "NAME:DC", "Node identity; repeatable.");
-const RULES: Flag = flag("rules", "text", "Rules; @FILE reads a file, - standard input.");
-const VALID: Flag = flag("valid-datacenter", "name", "Datacenter in which it is valid; repeatable. Default: all.");
+const RULES: Flag = flag(
+    "rules",
+    "text",
+    "Rules; @FILE reads a file, - standard input.",
+);
+const VALID: Flag = flag(
+    "valid-datacenter",
+    "name",
+    "Datacenter in which it is valid; repeatable. Default: all.",
+);
 pub(super) const NO_MERGE: Flag = flag("no-merge", "", "Clear fields that are not given.");
 
 macro_rules! rows {
@@ -97,12 +110,18 @@ fn format_response<T: Document>(
             Ok(printable(&format(&object)).into_owned())
         }
         "json" => Ok(format!("{}\n", pretty(response, b"    "))),
-        other => Err(format!("Unknown format: {other}\n\nValid formats are: pretty, json")),
+        other => Err(format!(
+            "Unknown format: {other}\n\nValid formats are: pretty, json"
+        )),
     }
 }
 
 /// Prints a response in the requested format.
-fn print_response<T: Document>(input: &Input, response: &Value, format: impl Fn(&T) -> String) -> ExitCode {
+fn print_response<T: Document>(
+    input: &Input,
+    response: &Value,
+    format: impl Fn(&T) -> String,
+) -> ExitCode {
     match format_response(input, response, format) {
         Ok(text) => print_out(&text),
         Err(text) => return fail(&text),
@@ -112,9 +131,16 @@ fn print_response<T: Document>(input: &Input, response: &Value, format: impl Fn(
 
 /// Formats the entries of a list.
 fn format_list<T: AclObject>(objects: &[T], meta: bool) -> String {
-    let text: String = objects.iter().map(|object| object.format(true, meta)).collect();
+    let text: String = objects
+        .iter()
+        .map(|object| object.format(true, meta))
+        .collect();
     // Each token already ends with an empty line.
-    if T::SINGULAR == Token::SINGULAR || text.is_empty() { text } else { text + "\n" }
+    if T::SINGULAR == Token::SINGULAR || text.is_empty() {
+        text
+    } else {
+        text + "\n"
+    }
 }
 
 fn bootstrap(input: &Input) -> ExitCode {
@@ -128,23 +154,37 @@ fn bootstrap(input: &Input) -> ExitCode {
             Ok(secret) => json!({ "BootstrapSecret": secret.trim() }).to_string(),
             Err(e) => return fail(&format!("Error loading the secret: {e}")),
         },
-        more => return fail(&format!("Too many arguments (expected at most 1, got {})", more.len())),
+        more => {
+            return fail(&format!(
+                "Too many arguments (expected at most 1, got {})",
+                more.len()
+            ));
+        }
     };
     client::run(input, "Failed ACL bootstrapping", |api| {
         let made = api.request("PUT", "/v1/acl/bootstrap", body)?.json()?;
-        Ok(print_response(input, &made, |token: &Token| token.format(false, false)))
+        Ok(print_response(input, &made, |token: &Token| {
+            token.format(false, false)
+        }))
     })
 }
 
 fn set_agent_token(input: &Input) -> ExitCode {
-    let [of, secret] = input.operands.as_slice() else { return fail("Incorrect number of arguments") };
+    let [of, secret] = input.operands.as_slice() else {
+        return fail("Incorrect number of arguments");
+    };
     let path = match of.as_str() {
-        "default" | "agent" | "replication" | "dns" | "config_file_service_registration" => of.as_str(),
+        "default" | "agent" | "replication" | "dns" | "config_file_service_registration" => {
+            of.as_str()
+        }
         "master" | "recovery" => "agent_master",
         _ => return fail("Unknown token type"),
     };
     client::run(input, &format!("Failed to set ACL token {of:?}"), |api| {
-        api.put(&format!("/v1/agent/token/{path}"), json!({ "Token": secret }).to_string())?;
+        api.put(
+            &format!("/v1/agent/token/{path}"),
+            json!({ "Token": secret }).to_string(),
+        )?;
         print_out(&format!("ACL token {of:?} set successfully\n"));
         Ok(ExitCode::SUCCESS)
     })
@@ -152,15 +192,26 @@ fn set_agent_token(input: &Input) -> ExitCode {
 
 /// Links to policies or roles from flags, by ID and by name.
 fn links(input: &Input, what: &str) -> Vec<Value> {
-    let (id, name) = if what == "role" { ("role-id", "role-name") } else { ("policy-id", "policy-name") };
-    let names = input.values(name).iter().map(|name| json!({ "Name": name }));
-    names.chain(input.values(id).iter().map(|id| json!({ "ID": id }))).collect()
+    let (id, name) = if what == "role" {
+        ("role-id", "role-name")
+    } else {
+        ("policy-id", "policy-name")
+    };
+    let names = input
+        .values(name)
+        .iter()
+        .map(|name| json!({ "Name": name }));
+    names
+        .chain(input.values(id).iter().map(|id| json!({ "ID": id })))
+        .collect()
 }
 
 fn services(input: &Input) -> Vec<Value> {
     let one = |text: &String| match text.split_once(':') {
         None => json!({ "ServiceName": text }),
-        Some((name, dcs)) => json!({ "ServiceName": name, "Datacenters": dcs.split(',').collect::<Vec<_>>() }),
+        Some((name, dcs)) => {
+            json!({ "ServiceName": name, "Datacenters": dcs.split(',').collect::<Vec<_>>() })
+        }
     };
     input.values("service-identity").iter().map(one).collect()
 }
@@ -188,10 +239,16 @@ pub(super) fn read_rules(text: &str) -> Result<String, String> {
 }
 
 fn list<T: AclObject>(input: &Input) -> ExitCode {
-    client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
-        let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
-        Ok(print_response(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
-    })
+    client::run(
+        input,
+        &format!("Failed to retrieve the {} list", T::SINGULAR),
+        |api| {
+            let all = api.get(&format!("/v1/acl/{}", T::PLURAL))?;
+            Ok(print_response(input, &all, |objects: &Vec<T>| {
+                format_list(objects, input.bool("meta"))
+            }))
+        },
+    )
 }
 
 /// Error when resolving an ID or name.
@@ -202,7 +259,11 @@ enum LookupError {
 
 /// A complete ID; for tokens also the word `anonymous`, as in Consul.
 fn known_id<T: AclObject>(id: &str) -> Option<&str> {
-    if T::SINGULAR == "token" && id == "anonymous" { Some(ANONYMOUS) } else { Some(id).filter(|id| id.len() == 36) }
+    if T::SINGULAR == "token" && id == "anonymous" {
+        Some(ANONYMOUS)
+    } else {
+        Some(id).filter(|id| id.len() == 36)
+    }
 }
 
 /// Resolves an ID, a unique prefix of one, or a name.
@@ -211,17 +272,30 @@ fn find<T: AclObject>(api: &Api, input: &Input) -> Result<String, LookupError> {
         if let Some(id) = known_id::<T>(id) {
             return Ok(id.to_owned());
         }
-        let all: Vec<T> = api.read(&format!("/v1/acl/{}", T::PLURAL)).map_err(LookupError::Api)?;
+        let all: Vec<T> = api
+            .read(&format!("/v1/acl/{}", T::PLURAL))
+            .map_err(LookupError::Api)?;
         let mut found = all.iter().map(T::id).filter(|found| found.starts_with(id));
         return match (found.next(), found.next()) {
             (Some(only), None) => Ok(only.to_owned()),
-            (None, _) => Err(LookupError::Words(format!("No such {} ID with prefix: {id}", T::SINGULAR))),
-            _ => Err(LookupError::Words(format!("{} ID is not unique", T::SINGULAR))),
+            (None, _) => Err(LookupError::Words(format!(
+                "No such {} ID with prefix: {id}",
+                T::SINGULAR
+            ))),
+            _ => Err(LookupError::Words(format!(
+                "{} ID is not unique",
+                T::SINGULAR
+            ))),
         };
     }
     let name = input.value("name").unwrap_or_default();
-    let all: Vec<T> = api.read(&format!("/v1/acl/{}", T::PLURAL)).map_err(LookupError::Api)?;
-    let found = all.iter().find(|object| object.name() == name).map(|object| object.id().to_owned());
+    let all: Vec<T> = api
+        .read(&format!("/v1/acl/{}", T::PLURAL))
+        .map_err(LookupError::Api)?;
+    let found = all
+        .iter()
+        .find(|object| object.name() == name)
+        .map(|object| object.id().to_owned());
     found.ok_or_else(|| LookupError::Words(format!("No such {} with name {name}", T::SINGULAR)))
 }
 
@@ -241,31 +315,66 @@ fn with_object<T: AclObject>(
     client::run(input, words, |api| match find::<T>(api, input) {
         Ok(id) => body(api, &id),
         Err(LookupError::Api(error)) => Err(error),
-        Err(LookupError::Words(text)) => Ok(fail(&format!("Error determining {} ID: {text}", T::SINGULAR))),
+        Err(LookupError::Words(text)) => Ok(fail(&format!(
+            "Error determining {} ID: {text}",
+            T::SINGULAR
+        ))),
     })
 }
 
 fn read<T: AclObject>(input: &Input) -> ExitCode {
-    with_object::<T>(input, &format!("Error reading {}", T::SINGULAR), |api, id| {
-        let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
-        Ok(print_response(input, &it, |object: &T| object.format(false, input.bool("meta"))))
-    })
+    with_object::<T>(
+        input,
+        &format!("Error reading {}", T::SINGULAR),
+        |api, id| {
+            let it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
+            Ok(print_response(input, &it, |object: &T| {
+                object.format(false, input.bool("meta"))
+            }))
+        },
+    )
 }
 
 fn delete<T: AclObject>(input: &Input) -> ExitCode {
-    with_object::<T>(input, &format!("Error deleting {}", T::SINGULAR), |api, id| {
-        api.request("DELETE", &format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)), "")?.ok()?;
-        let mut what = T::SINGULAR.to_owned();
-        what[..1].make_ascii_uppercase();
-        print_out(&format!("{what} {id:?} deleted successfully\n"));
-        Ok(ExitCode::SUCCESS)
-    })
+    with_object::<T>(
+        input,
+        &format!("Error deleting {}", T::SINGULAR),
+        |api, id| {
+            api.request(
+                "DELETE",
+                &format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)),
+                "",
+            )?
+            .ok()?;
+            let mut what = T::SINGULAR.to_owned();
+            what[..1].make_ascii_uppercase();
+            print_out(&format!("{what} {id:?} deleted successfully\n"));
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
-fn put<T: AclObject>(input: &Input, api: &Api, id: &str, body: &Value) -> Result<ExitCode, ApiError> {
-    let path = if id.is_empty() { String::new() } else { format!("/{}", escape(id, false)) };
-    let made = api.request("PUT", &format!("/v1/acl/{}{path}", T::SINGULAR), body.to_string())?.json()?;
-    Ok(print_response(input, &made, |object: &T| object.format(false, input.bool("meta"))))
+fn put<T: AclObject>(
+    input: &Input,
+    api: &Api,
+    id: &str,
+    body: &Value,
+) -> Result<ExitCode, ApiError> {
+    let path = if id.is_empty() {
+        String::new()
+    } else {
+        format!("/{}", escape(id, false))
+    };
+    let made = api
+        .request(
+            "PUT",
+            &format!("/v1/acl/{}{path}", T::SINGULAR),
+            body.to_string(),
+        )?
+        .json()?;
+    Ok(print_response(input, &made, |object: &T| {
+        object.format(false, input.bool("meta"))
+    }))
 }
 
 fn token_create(input: &Input) -> ExitCode {
@@ -281,7 +390,10 @@ fn token_create(input: &Input) -> ExitCode {
     let policies = links(input, "policy");
     let roles = links(input, "role");
     let services = services(input);
-    if [&policies, &roles, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
+    if [&policies, &roles, &services, &nodes, &templated]
+        .iter()
+        .all(|grants| grants.is_empty())
+    {
         return fail(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
         );
@@ -291,17 +403,27 @@ fn token_create(input: &Input) -> ExitCode {
         "Description": input.value("description").unwrap_or_default(), "Local": input.bool("local"), "Policies": policies,
         "Roles": roles, "ServiceIdentities": services, "NodeIdentities": nodes, "TemplatedPolicies": templated,
     });
-    for (flag, key) in [("accessor", "AccessorID"), ("secret", "SecretID"), ("expires-ttl", "ExpirationTTL")] {
+    for (flag, key) in [
+        ("accessor", "AccessorID"),
+        ("secret", "SecretID"),
+        ("expires-ttl", "ExpirationTTL"),
+    ] {
         if let Some(value) = input.value(flag) {
             body[key] = json!(value);
         }
     }
 
-    client::run(input, "Failed to create new token", |api| put::<Token>(input, api, "", &body))
+    client::run(input, "Failed to create new token", |api| {
+        put::<Token>(input, api, "", &body)
+    })
 }
 
 fn token_read(input: &Input) -> ExitCode {
-    let expanded = if input.bool("expanded") { "?expanded=true" } else { "" };
+    let expanded = if input.bool("expanded") {
+        "?expanded=true"
+    } else {
+        ""
+    };
     let show = |response: &ExpandedToken| {
         let mut out = response.token.format(false, input.bool("meta"));
         let mut append = |title: &str, name: &str, text: String| {
@@ -318,17 +440,29 @@ fn token_read(input: &Input) -> ExitCode {
 
     if input.bool("self") {
         return client::run(input, "Error reading token", |api| {
-            Ok(print_response(input, &api.get(&format!("/v1/acl/token/self{expanded}"))?, show))
+            Ok(print_response(
+                input,
+                &api.get(&format!("/v1/acl/token/self{expanded}"))?,
+                show,
+            ))
         });
     }
     with_object::<Token>(input, "Error reading token", |api, id| {
-        Ok(print_response(input, &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?, show))
+        Ok(print_response(
+            input,
+            &api.get(&format!("/v1/acl/token/{}{expanded}", escape(id, false)))?,
+            show,
+        ))
     })
 }
 
 /// Replaces a list in an object, or appends to it (`merge`).
 fn update_list(value: &mut Value, key: &str, items: Vec<Value>, merge: bool) {
-    let mut all = if merge { value[key].as_array().cloned().unwrap_or_default() } else { Vec::new() };
+    let mut all = if merge {
+        value[key].as_array().cloned().unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     all.extend(items);
     value[key] = Value::Array(all);
 }
@@ -352,10 +486,30 @@ fn token_update(input: &Input) -> ExitCode {
         if let Some(text) = input.value("description") {
             it["Description"] = json!(text);
         }
-        update_list(&mut it, "Policies", links(input, "policy"), input.bool("merge-policies"));
-        update_list(&mut it, "Roles", links(input, "role"), input.bool("merge-roles"));
-        update_list(&mut it, "ServiceIdentities", services(input), input.bool("merge-service-identities"));
-        update_list(&mut it, "NodeIdentities", nodes, input.bool("merge-node-identities"));
+        update_list(
+            &mut it,
+            "Policies",
+            links(input, "policy"),
+            input.bool("merge-policies"),
+        );
+        update_list(
+            &mut it,
+            "Roles",
+            links(input, "role"),
+            input.bool("merge-roles"),
+        );
+        update_list(
+            &mut it,
+            "ServiceIdentities",
+            services(input),
+            input.bool("merge-service-identities"),
+        );
+        update_list(
+            &mut it,
+            "NodeIdentities",
+            nodes,
+            input.bool("merge-node-identities"),
+        );
         if !templated.is_empty() {
             update_list(&mut it, "TemplatedPolicies", templated, false);
         }
@@ -368,7 +522,9 @@ fn token_clone(input: &Input) -> ExitCode {
         let body = json!({ "Description": input.value("description").unwrap_or_default() });
         let path = format!("/v1/acl/token/{}/clone", escape(id, false));
         let made = api.request("PUT", &path, body.to_string())?.json()?;
-        Ok(print_response(input, &made, |token: &Token| token.format(false, input.bool("meta"))))
+        Ok(print_response(input, &made, |token: &Token| {
+            token.format(false, input.bool("meta"))
+        }))
     })
 }
 
@@ -377,7 +533,10 @@ fn policy_create(input: &Input) -> ExitCode {
         return fail("Missing require '-name' flag");
     };
     if input.value("from-token").is_some() || input.bool("token-secret") {
-        return fail(&format!("Error loading rules: {}", self::translate::NO_RULES));
+        return fail(&format!(
+            "Error loading rules: {}",
+            self::translate::NO_RULES
+        ));
     }
     let rules = match rules(input) {
         Ok(rules) => rules.unwrap_or_default(),
@@ -387,10 +546,13 @@ fn policy_create(input: &Input) -> ExitCode {
         "Name": name, "Description": input.value("description").unwrap_or_default(), "Rules": rules,
         "Datacenters": input.values("valid-datacenter"),
     });
-    client::run(input, "Failed to create new policy", |api| put::<Policy>(input, api, "", &body))
+    client::run(input, "Failed to create new policy", |api| {
+        put::<Policy>(input, api, "", &body)
+    })
 }
 
-/// The current object, or with `-no-merge` an empty one, with the name and description from the flags.
+/// The current object, or with `-no-merge` an empty one, with the name and description from the
+/// flags.
 fn read_for_update<T: AclObject>(input: &Input, api: &Api, id: &str) -> Result<Value, ApiError> {
     let mut it = api.get(&format!("/v1/acl/{}/{}", T::SINGULAR, escape(id, false)))?;
     if input.bool("no-merge") {
@@ -435,7 +597,10 @@ fn role_create(input: &Input) -> ExitCode {
     };
     let policies = links(input, "policy");
     let services = services(input);
-    if [&policies, &services, &nodes, &templated].iter().all(|grants| grants.is_empty()) {
+    if [&policies, &services, &nodes, &templated]
+        .iter()
+        .all(|grants| grants.is_empty())
+    {
         return fail(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
         );
@@ -444,7 +609,9 @@ fn role_create(input: &Input) -> ExitCode {
         "Name": name, "Description": input.value("description").unwrap_or_default(), "Policies": policies,
         "ServiceIdentities": services, "NodeIdentities": nodes, "TemplatedPolicies": templated,
     });
-    client::run(input, "Failed to create new role", |api| put::<Role>(input, api, "", &body))
+    client::run(input, "Failed to create new role", |api| {
+        put::<Role>(input, api, "", &body)
+    })
 }
 
 fn role_update(input: &Input) -> ExitCode {
@@ -476,24 +643,40 @@ mod tests {
 
     #[test]
     fn the_anonymous_token_is_known_by_its_name() {
-        assert_eq!(known_id::<Token>("anonymous"), Some("00000000-0000-0000-0000-000000000002"));
-        assert_eq!((known_id::<Policy>("anonymous"), known_id::<Token>("0000")), (None, None));
+        assert_eq!(
+            known_id::<Token>("anonymous"),
+            Some("00000000-0000-0000-0000-000000000002")
+        );
+        assert_eq!(
+            (known_id::<Policy>("anonymous"), known_id::<Token>("0000")),
+            (None, None)
+        );
     }
 
     /// Rules may not hide a part of themselves from the reader.
     #[test]
     fn rules_steer_no_terminal() {
         let policy = json!({ "Name": "web", "Rules": "operator = \"write\"\rkey \"\" {}\r\n" });
-        let text = format_response(&Input::default(), &policy, |policy: &Policy| policy.format(false, false)).unwrap();
-        assert!(text.ends_with("operator = \"write\"\\x0dkey \"\" {}\r\n\n"), "{text}");
+        let text = format_response(&Input::default(), &policy, |policy: &Policy| {
+            policy.format(false, false)
+        })
+        .unwrap();
+        assert!(
+            text.ends_with("operator = \"write\"\\x0dkey \"\" {}\r\n\n"),
+            "{text}"
+        );
     }
 
     /// The exact output of Consul 1.8.7.
     #[test]
     fn shown_as_consul_shows_them() {
         let policy = json!({ "ID": "1", "Name": "cli", "Description": "d", "Datacenters": ["dc1"], "Rules": "r" });
-        let whole = "ID:           1\nName:         cli\nDescription:  d\nDatacenters:  dc1\nRules:\nr\n";
-        assert_eq!(document::<Policy>(&policy).unwrap().format(false, false), whole);
+        let whole =
+            "ID:           1\nName:         cli\nDescription:  d\nDatacenters:  dc1\nRules:\nr\n";
+        assert_eq!(
+            document::<Policy>(&policy).unwrap().format(false, false),
+            whole
+        );
         assert_eq!(
             document::<Policy>(&policy).unwrap().format(true, false),
             "cli:\n   ID:           1\n   Description:  d\n   Datacenters:  dc1\n"

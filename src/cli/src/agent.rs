@@ -17,8 +17,16 @@ pub static COMMAND: Command = Command {
     more: "Read configuration files and directories in the order given, then flags; later values win. The agent runs until SIGINT or\n\
            SIGTERM; SIGHUP reloads the configuration.",
     flags: &[
-        flag("config-file", "path", "JSON or HCL file, or directory; repeatable."),
-        flag("config-dir", "path", "Directory of .json and .hcl files; repeatable."),
+        flag(
+            "config-file",
+            "path",
+            "JSON or HCL file, or directory; repeatable.",
+        ),
+        flag(
+            "config-dir",
+            "path",
+            "Directory of .json and .hcl files; repeatable.",
+        ),
         CONFIG_FORMAT,
         flag("hcl", "text", "Configuration in HCL; repeatable."),
     ],
@@ -35,7 +43,11 @@ pub(super) const CONFIG_FORMAT: Flag = flag(
 
 /// Collects files and flags of a command line.
 fn sources(input: &Input) -> Result<Sources, ConfigError> {
-    let paths = input.in_order(&["config-file", "config-dir"]).into_iter().map(PathBuf::from).collect();
+    let paths = input
+        .in_order(&["config-file", "config-dir"])
+        .into_iter()
+        .map(PathBuf::from)
+        .collect();
     let mut flags = Vec::new();
     for (name, values) in input.all_flags() {
         if find_flag(name).is_some() {
@@ -44,13 +56,24 @@ fn sources(input: &Input) -> Result<Sources, ConfigError> {
     }
     let format = config_format(input)?;
     let fragments = input.values("hcl").to_vec();
-    Ok(Sources { paths, format, inline_hcl: fragments, flags, partial: false })
+    Ok(Sources {
+        paths,
+        format,
+        inline_hcl: fragments,
+        flags,
+        partial: false,
+    })
 }
 
 /// Parses the value of [`CONFIG_FORMAT`].
 pub(super) fn config_format(input: &Input) -> Result<Option<Format>, ConfigError> {
     let read = |text| {
-        let wrong = || ConfigError::new("flag -config-format", format!("must be json or hcl, not {text:?}"));
+        let wrong = || {
+            ConfigError::new(
+                "flag -config-format",
+                format!("must be json or hcl, not {text:?}"),
+            )
+        };
         Format::parse(text).ok_or_else(wrong)
     };
     input.value("config-format").map(read).transpose()
@@ -58,16 +81,19 @@ pub(super) fn config_format(input: &Input) -> Result<Option<Format>, ConfigError
 
 fn run(input: &Input) -> ExitCode {
     if let Some(stray) = input.operands.first() {
-        eprintln!("==> Unexpected extra argument {stray:?}: flags begin with a dash (`causeway agent -help`)");
+        eprintln!(
+            "==> Unexpected extra argument {stray:?}: flags begin with a dash (`causeway agent -help`)"
+        );
         return ExitCode::FAILURE;
     }
-    let (sources, plan) = match sources(input).and_then(|sources| Ok((sources.clone(), sources.read()?))) {
-        Ok(read) => read,
-        Err(e) => {
-            eprintln!("==> {e}");
-            return ExitCode::FAILURE;
-        }
-    };
+    let (sources, plan) =
+        match sources(input).and_then(|sources| Ok((sources.clone(), sources.read()?))) {
+            Ok(read) => read,
+            Err(e) => {
+                eprintln!("==> {e}");
+                return ExitCode::FAILURE;
+            }
+        };
     causeway_node::main(plan, sources)
 }
 
@@ -87,11 +113,28 @@ mod tests {
         let file = file.display().to_string();
         let directory = directory.display().to_string();
         for (flags, expected) in [
-            ([("config-dir", directory.as_str()), ("config-file", file.as_str())], "of-file"),
-            ([("config-file", file.as_str()), ("config-dir", directory.as_str())], "of-folder"),
+            (
+                [
+                    ("config-dir", directory.as_str()),
+                    ("config-file", file.as_str()),
+                ],
+                "of-file",
+            ),
+            (
+                [
+                    ("config-file", file.as_str()),
+                    ("config-dir", directory.as_str()),
+                ],
+                "of-folder",
+            ),
         ] {
             let sources = sources(&Input::of(&flags, &[])).unwrap();
-            let plan = Sources { partial: true, ..sources }.read().unwrap();
+            let plan = Sources {
+                partial: true,
+                ..sources
+            }
+            .read()
+            .unwrap();
             assert_eq!(plan.datacenter, expected, "{flags:?}");
         }
     }
@@ -99,6 +142,9 @@ mod tests {
     #[test]
     fn a_format_is_one_of_two() {
         let refused = sources(&Input::of(&[("config-format", "yaml")], &[])).unwrap_err();
-        assert_eq!(refused.to_string(), "flag -config-format: must be json or hcl, not \"yaml\"");
+        assert_eq!(
+            refused.to_string(),
+            "flag -config-format: must be json or hcl, not \"yaml\""
+        );
     }
 }

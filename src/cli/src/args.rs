@@ -1,4 +1,5 @@
-//! Flags, help and output of all commands. Flags follow Go's syntax, like Consul's: `-flag value`, `-flag=value`, one dash or two.
+//! Flags, help and output of all commands. Flags follow Go's syntax, like Consul's: `-flag value`,
+//! `-flag=value`, one dash or two.
 
 pub mod child;
 pub mod completion;
@@ -34,8 +35,13 @@ pub const fn flag(name: &'static str, value: &'static str, doc: &'static str) ->
 /// For commands that print a table or JSON.
 pub const FORMAT: Flag = flag("format", "pretty|json", "Output format. Default: pretty.");
 
-/// For commands that support namespaces in Consul Enterprise. The agent rejects it with Consul's error.
-pub const NAMESPACE: Flag = flag("namespace", "name", "Rejected; a feature of Consul Enterprise (CONSUL_NAMESPACE).");
+/// For commands that support namespaces in Consul Enterprise. The agent rejects it with Consul's
+/// error.
+pub const NAMESPACE: Flag = flag(
+    "namespace",
+    "name",
+    "Rejected; a feature of Consul Enterprise (CONSUL_NAMESPACE).",
+);
 
 /// A command.
 pub struct Command {
@@ -61,15 +67,35 @@ impl Command {
     /// Names of all flags: its own, the [`HTTP_FLAGS`] that it offers, and the options of `agent`.
     pub fn flag_names(&self) -> Vec<&'static str> {
         let common = if self.http { HTTP_FLAGS } else { &[] };
-        let own = self.flags.iter().chain(common.iter().filter(|f| self.offers(f.name))).map(|f| f.name);
-        own.chain(if self.takes_options() { options::flags() } else { Vec::new() }).collect()
+        let own = self
+            .flags
+            .iter()
+            .chain(common.iter().filter(|f| self.offers(f.name)))
+            .map(|f| f.name);
+        own.chain(if self.takes_options() {
+            options::flags()
+        } else {
+            Vec::new()
+        })
+        .collect()
     }
 
     /// Looks a flag up; the result says whether it is a boolean.
     pub fn find_flag(&self, name: &str) -> Option<(&'static str, bool)> {
         let common = if self.http { HTTP_FLAGS } else { &[] };
-        let own = self.flags.iter().chain(common).find(|f| f.name == name).map(|f| (f.name, f.value.is_empty()));
-        own.or_else(|| if self.takes_options() { options::flag(name) } else { None })
+        let own = self
+            .flags
+            .iter()
+            .chain(common)
+            .find(|f| f.name == name)
+            .map(|f| (f.name, f.value.is_empty()));
+        own.or_else(|| {
+            if self.takes_options() {
+                options::flag(name)
+            } else {
+                None
+            }
+        })
     }
 
     /// Whether it has a flag for each configuration option.
@@ -77,7 +103,8 @@ impl Command {
         self.name == "agent"
     }
 
-    /// Rejects invalid durations, including empty ones: an unset shell variable must not mean "no limit".
+    /// Rejects invalid durations, including empty ones: an unset shell variable must not mean "no
+    /// limit".
     pub fn check_durations(&self, input: &Input) -> Result<(), String> {
         self.flags
             .iter()
@@ -93,8 +120,16 @@ pub static HTTP_FLAGS: &[Flag] = &[
         "address",
         "Address of the agent: host:port, http://, https:// or unix:// (CONSUL_HTTP_ADDR). Default: 127.0.0.1:8500.",
     ),
-    flag("token", "value", "ACL token (CONSUL_HTTP_TOKEN). Takes precedence over both variables."),
-    flag("token-file", "path", "File with the ACL token (CONSUL_HTTP_TOKEN_FILE). Takes precedence over -token."),
+    flag(
+        "token",
+        "value",
+        "ACL token (CONSUL_HTTP_TOKEN). Takes precedence over both variables.",
+    ),
+    flag(
+        "token-file",
+        "path",
+        "File with the ACL token (CONSUL_HTTP_TOKEN_FILE). Takes precedence over -token.",
+    ),
     flag(
         "datacenter",
         "name",
@@ -110,9 +145,21 @@ pub static HTTP_FLAGS: &[Flag] = &[
         "path",
         "PEM file with the authority of the agent (CONSUL_CACERT). Default: those of the operating system. CONSUL_HTTP_SSL_VERIFY=false disables verification.",
     ),
-    flag("ca-path", "path", "Directory of PEM files with authorities (CONSUL_CAPATH)."),
-    flag("client-cert", "path", "Client certificate, PEM (CONSUL_CLIENT_CERT)."),
-    flag("client-key", "path", "Private key of the client certificate, PEM (CONSUL_CLIENT_KEY)."),
+    flag(
+        "ca-path",
+        "path",
+        "Directory of PEM files with authorities (CONSUL_CAPATH).",
+    ),
+    flag(
+        "client-cert",
+        "path",
+        "Client certificate, PEM (CONSUL_CLIENT_CERT).",
+    ),
+    flag(
+        "client-key",
+        "path",
+        "Private key of the client certificate, PEM (CONSUL_CLIENT_KEY).",
+    ),
     flag(
         "tls-server-name",
         "name",
@@ -148,7 +195,10 @@ pub struct Input {
 impl Input {
     /// The last value of a flag.
     pub fn value(&self, name: &str) -> Option<&str> {
-        self.flags.get(name).and_then(|v| v.last()).map(String::as_str)
+        self.flags
+            .get(name)
+            .and_then(|v| v.last())
+            .map(String::as_str)
     }
 
     /// All values of a flag, in order.
@@ -158,8 +208,14 @@ impl Input {
 
     /// The values of several flags, in the given order.
     pub fn in_order(&self, names: &[&str]) -> Vec<&str> {
-        let mut values: BTreeMap<&str, _> = names.iter().map(|name| (*name, self.values(name).iter())).collect();
-        self.order.iter().filter_map(|name| values.get_mut(name)?.next().map(String::as_str)).collect()
+        let mut values: BTreeMap<&str, _> = names
+            .iter()
+            .map(|name| (*name, self.values(name).iter()))
+            .collect();
+        self.order
+            .iter()
+            .filter_map(|name| values.get_mut(name)?.next().map(String::as_str))
+            .collect()
     }
 
     fn push(&mut self, name: &'static str, value: String) {
@@ -176,7 +232,9 @@ impl Input {
     pub fn integer(&self, name: &str, default: i64) -> Result<i64, String> {
         match self.value(name) {
             None => Ok(default),
-            Some(text) => text.parse().map_err(|_| format!("invalid value {text:?} for flag -{name}: parse error")),
+            Some(text) => text
+                .parse()
+                .map_err(|_| format!("invalid value {text:?} for flag -{name}: parse error")),
         }
     }
 
@@ -184,9 +242,8 @@ impl Input {
     pub fn duration(&self, name: &str, default: i64) -> Result<i64, String> {
         match self.value(name) {
             None => Ok(default),
-            Some(text) => {
-                duration::parse_nanos(text).map_err(|_| format!("invalid value {text:?} for flag -{name}: parse error"))
-            }
+            Some(text) => duration::parse_nanos(text)
+                .map_err(|_| format!("invalid value {text:?} for flag -{name}: parse error")),
         }
     }
 
@@ -218,13 +275,19 @@ pub(super) enum UsageError {
 
 pub(super) type FlagLookup<'a> = dyn Fn(&str) -> Option<(&'static str, bool)> + 'a;
 
-/// Parses the arguments after a command's name. `known` looks a flag up, and says whether it is a boolean.
-pub(super) fn parse(known: &FlagLookup<'_>, rest: Rest, args: &[String]) -> Result<Input, UsageError> {
+/// Parses the arguments after a command's name. `known` looks a flag up, and says whether it is a
+/// boolean.
+pub(super) fn parse(
+    known: &FlagLookup<'_>,
+    rest: Rest,
+    args: &[String],
+) -> Result<Input, UsageError> {
     let mut input = Input::default();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let Some(body) = arg.strip_prefix('-').filter(|b| !b.is_empty()) else {
-            // In Go flags end at the first operand; they are accepted after it, too, since Consul's users put them there.
+            // In Go flags end at the first operand; they are accepted after it, too, since Consul's
+            // users put them there.
             input.operands.push(arg.clone());
             if rest == Rest::Child {
                 input.operands.extend(args.cloned());
@@ -256,7 +319,10 @@ pub(super) fn parse(known: &FlagLookup<'_>, rest: Rest, args: &[String]) -> Resu
         let value = match value {
             Some(value) => value,
             None if is_switch => "true".to_owned(),
-            None => args.next().cloned().ok_or_else(|| UsageError::NoValue(name.to_owned()))?,
+            None => args
+                .next()
+                .cloned()
+                .ok_or_else(|| UsageError::NoValue(name.to_owned()))?,
         };
         if is_switch && boolean::parse(&value).is_none() {
             return Err(UsageError::NoBoolean { name, value });
@@ -284,23 +350,54 @@ mod tests {
         };
         let flags = Rest::Flags;
         let child = Rest::Child;
-        let input = parse(&known, flags, &words("-wan --token=a -token b key -- -x")).ok().unwrap();
+        let input = parse(&known, flags, &words("-wan --token=a -token b key -- -x"))
+            .ok()
+            .unwrap();
         assert!(input.bool("wan"));
         assert_eq!(input.values("token"), ["a", "b"]);
         assert_eq!(input.operands, ["key", "-x"]);
-        assert!(!parse(&known, flags, &words("-wan=false")).ok().unwrap().bool("wan"));
-        assert_eq!(parse(&known, flags, &words("-nope")).err(), Some(UsageError::Unknown("nope".into())));
-        assert_eq!(parse(&known, flags, &words("-token")).err(), Some(UsageError::NoValue("token".into())));
-        assert_eq!(parse(&known, flags, &words("--help")).err(), Some(UsageError::Help));
-        assert_eq!(parse(&known, flags, &words("a -")).ok().unwrap().operands, ["a", "-"]);
-        let input = parse(&known, child, &words("-wan grep -token -- x")).ok().unwrap();
+        assert!(
+            !parse(&known, flags, &words("-wan=false"))
+                .ok()
+                .unwrap()
+                .bool("wan")
+        );
+        assert_eq!(
+            parse(&known, flags, &words("-nope")).err(),
+            Some(UsageError::Unknown("nope".into()))
+        );
+        assert_eq!(
+            parse(&known, flags, &words("-token")).err(),
+            Some(UsageError::NoValue("token".into()))
+        );
+        assert_eq!(
+            parse(&known, flags, &words("--help")).err(),
+            Some(UsageError::Help)
+        );
+        assert_eq!(
+            parse(&known, flags, &words("a -")).ok().unwrap().operands,
+            ["a", "-"]
+        );
+        let input = parse(&known, child, &words("-wan grep -token -- x"))
+            .ok()
+            .unwrap();
         assert!(input.bool("wan"));
-        assert_eq!(input.operands, ["grep", "-token", "--", "x"], "what follows a child command is the child's");
+        assert_eq!(
+            input.operands,
+            ["grep", "-token", "--", "x"],
+            "what follows a child command is the child's"
+        );
         let input = parse(&known, child, &words("-token t -- -x")).ok().unwrap();
         assert_eq!((input.value("token"), input.operands.len()), (Some("t"), 1));
         for value in ["yes", "on", "TrUe", ""] {
             let refused = parse(&known, flags, &[format!("-wan={value}")]).err();
-            assert_eq!(refused, Some(UsageError::NoBoolean { name: "wan", value: value.into() }));
+            assert_eq!(
+                refused,
+                Some(UsageError::NoBoolean {
+                    name: "wan",
+                    value: value.into()
+                })
+            );
         }
     }
 
@@ -308,13 +405,30 @@ mod tests {
     fn data_may_begin_with_a_dash() {
         let known = |name: &str| (name == "cas").then_some(("cas", true));
         for value in ["-5", "-----BEGIN PRIVATE KEY-----\nMIIE=\n", "--x=y", "-"] {
-            let input = parse(&known, Rest::Data, &["-cas".into(), "key".into(), value.into()]).ok().unwrap();
+            let input = parse(
+                &known,
+                Rest::Data,
+                &["-cas".into(), "key".into(), value.into()],
+            )
+            .ok()
+            .unwrap();
             assert_eq!(input.operands, ["key", value]);
         }
-        let input = parse(&known, Rest::Data, &words("key value -cas")).ok().unwrap();
-        assert!(input.bool("cas") && input.operands == ["key", "value"], "its own flags may come last");
-        assert_eq!(parse(&known, Rest::Data, &words("-5 key")).err(), Some(UsageError::Unknown("5".into())));
-        assert_eq!(beginning("-----BEGIN PRIVATE KEY-----\nMIIE"), "-----BEGIN PRIVATE KEY-----…");
+        let input = parse(&known, Rest::Data, &words("key value -cas"))
+            .ok()
+            .unwrap();
+        assert!(
+            input.bool("cas") && input.operands == ["key", "value"],
+            "its own flags may come last"
+        );
+        assert_eq!(
+            parse(&known, Rest::Data, &words("-5 key")).err(),
+            Some(UsageError::Unknown("5".into()))
+        );
+        assert_eq!(
+            beginning("-----BEGIN PRIVATE KEY-----\nMIIE"),
+            "-----BEGIN PRIVATE KEY-----…"
+        );
         assert_eq!(beginning("detialed"), "detialed");
     }
 

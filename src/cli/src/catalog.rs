@@ -27,11 +27,19 @@ pub static NODES: Command = Command {
     about: "List nodes",
     more: "",
     flags: &[
-        flag("changes", "", "Show when each node changed last; with -service, when its instance did."),
+        flag(
+            "changes",
+            "",
+            "Show when each node changed last; with -service, when its instance did.",
+        ),
         flag("detailed", "", "Show addresses and metadata."),
         flag("filter", "expression", "Filter expression."),
         flag("near", "node", "Sort by round-trip time from this node."),
-        flag("node-meta", "key=value", "List only nodes with this metadata; repeatable."),
+        flag(
+            "node-meta",
+            "key=value",
+            "List only nodes with this metadata; repeatable.",
+        ),
         flag("service", "name", "List only nodes with this service."),
     ],
     http: true,
@@ -45,10 +53,18 @@ pub static SERVICES: Command = Command {
     about: "List services",
     more: "",
     flags: &[
-        flag("changes", "", "Show when the registration of each service changed last."),
+        flag(
+            "changes",
+            "",
+            "Show when the registration of each service changed last.",
+        ),
         flag("filter", "expression", "Filter expression."),
         flag("node", "id or name", "List only services on this node."),
-        flag("node-meta", "key=value", "List only services on nodes with this metadata; repeatable."),
+        flag(
+            "node-meta",
+            "key=value",
+            "List only services on nodes with this metadata; repeatable.",
+        ),
         flag("tags", "", "Show tags."),
         NAMESPACE,
     ],
@@ -62,13 +78,19 @@ fn datacenters(input: &Input) -> ExitCode {
     }
     client::run(input, "Error listing datacenters", |api| {
         let datacenters: Vec<String> = api.read("/v1/catalog/datacenters")?;
-        print_out(&names(datacenters.iter().map(String::as_str), is_terminal()));
+        print_out(&names(
+            datacenters.iter().map(String::as_str),
+            is_terminal(),
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
 
 fn too_many(input: &Input) -> ExitCode {
-    eprintln!("Too many arguments (expected 0, got {})", input.operands.len());
+    eprintln!(
+        "Too many arguments (expected 0, got {})",
+        input.operands.len()
+    );
     ExitCode::FAILURE
 }
 
@@ -94,7 +116,10 @@ fn nodes(input: &Input) -> ExitCode {
         let found: Vec<Node> = match input.value("service") {
             Some(service) => {
                 let path = format!("/v1/catalog/service/{}?{query}", escape(service, false));
-                api.read::<Vec<ServiceNode>>(&path)?.into_iter().map(node_of_instance).collect()
+                api.read::<Vec<ServiceNode>>(&path)?
+                    .into_iter()
+                    .map(node_of_instance)
+                    .collect()
             }
             None => api.read(&format!("/v1/catalog/nodes?{query}"))?,
         };
@@ -114,7 +139,11 @@ fn nodes(input: &Input) -> ExitCode {
         }
 
         for node in found {
-            let id = if detailed { node.id } else { node.id.split('-').next().unwrap_or_default().to_owned() };
+            let id = if detailed {
+                node.id
+            } else {
+                node.id.split('-').next().unwrap_or_default().to_owned()
+            };
             let mut row = vec![node.node, id, node.address, node.datacenter];
             if detailed {
                 row.push(pairs(&node.tagged_addresses));
@@ -149,7 +178,10 @@ fn node_of_instance(instance: ServiceNode) -> Node {
 }
 
 fn pairs(map: &BTreeMap<String, String>) -> String {
-    let mut pairs: Vec<String> = map.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let mut pairs: Vec<String> = map
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
     pairs.sort();
     pairs.join(", ")
 }
@@ -158,7 +190,11 @@ fn pairs(map: &BTreeMap<String, String>) -> String {
 fn later(a: &str, b: &str) -> String {
     // Without the Z, times with a fraction sort after the full second.
     let order = |time: &str| time.trim_end_matches('Z').to_owned();
-    if order(a) < order(b) { b.to_owned() } else { a.to_owned() }
+    if order(a) < order(b) {
+        b.to_owned()
+    } else {
+        a.to_owned()
+    }
 }
 
 fn services(input: &Input) -> ExitCode {
@@ -179,9 +215,15 @@ fn services(input: &Input) -> ExitCode {
             let path = format!("/v1/catalog/services?filter={filter}{}", meta_query(input));
             let services: BTreeMap<String, Option<Vec<String>>> = api.read(&path)?;
             // That list has no times.
-            let summaries: Vec<ServiceSummary> = if changes { api.read("/v1/health/services")? } else { Vec::new() };
-            let mut times: BTreeMap<String, String> =
-                summaries.into_iter().map(|service| (service.name, service.modify_time)).collect();
+            let summaries: Vec<ServiceSummary> = if changes {
+                api.read("/v1/health/services")?
+            } else {
+                Vec::new()
+            };
+            let mut times: BTreeMap<String, String> = summaries
+                .into_iter()
+                .map(|service| (service.name, service.modify_time))
+                .collect();
             for (name, tags) in services {
                 let time = times.remove(&name).unwrap_or_default();
                 found.push((name, tags.unwrap_or_default(), time));

@@ -1,4 +1,5 @@
-//! `changes`: shows the journal of a datacenter and the history of its links, optionally following them.
+//! `changes`: shows the journal of a datacenter and the history of its links, optionally following
+//! them.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -20,8 +21,16 @@ pub static COMMAND: Command = Command {
            keep the last few thousand changes; each gateway keeps those of its links for a day.",
     flags: &[
         flag("follow", "", "Go on with new changes. Stop with Ctrl-C."),
-        flag("kind", "kind", "Only changes of this kind: health, registration, key, leader or link; repeatable."),
-        flag("limit", "number", "Newest changes to begin with; 0: all that are kept. Default: 100."),
+        flag(
+            "kind",
+            "kind",
+            "Only changes of this kind: health, registration, key, leader or link; repeatable.",
+        ),
+        flag(
+            "limit",
+            "number",
+            "Newest changes to begin with; 0: all that are kept. Default: 100.",
+        ),
     ],
     http: true,
     run,
@@ -34,7 +43,10 @@ const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duratio
 
 fn run(input: &Input) -> ExitCode {
     if !input.operands.is_empty() {
-        eprintln!("Too many arguments (expected 0, got {})", input.operands.len());
+        eprintln!(
+            "Too many arguments (expected 0, got {})",
+            input.operands.len()
+        );
         return ExitCode::FAILURE;
     }
     let limit = match input.integer("limit", 100) {
@@ -49,7 +61,12 @@ fn run(input: &Input) -> ExitCode {
     let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
     let mut queries = Vec::new();
     if kinds.is_empty() || !others.is_empty() {
-        queries.push(others.iter().map(|kind| format!("&kind={}", client::escape(kind, false))).collect::<String>());
+        queries.push(
+            others
+                .iter()
+                .map(|kind| format!("&kind={}", client::escape(kind, false)))
+                .collect::<String>(),
+        );
     }
     // Gateways keep the history of links, with its own index.
     if kinds.is_empty() || !links.is_empty() {
@@ -67,7 +84,9 @@ fn run(input: &Input) -> ExitCode {
                         changes.extend(found);
                     }
                     // Links were not requested explicitly, so the other changes are shown.
-                    Err(ApiError::Refused { code, body }) if !followed.is_empty() && kinds.is_empty() => {
+                    Err(ApiError::Refused { code, body })
+                        if !followed.is_empty() && kinds.is_empty() =>
+                    {
                         eprintln!("Links are not shown: {body}");
                         // The gateway may be restarting.
                         if code >= 500 {
@@ -80,14 +99,21 @@ fn run(input: &Input) -> ExitCode {
 
             let changes = merge_by_time(changes);
             // 0: unlimited.
-            let max_changes = usize::try_from(limit).ok().filter(|max_changes| *max_changes > 0).unwrap_or(usize::MAX);
+            let max_changes = usize::try_from(limit)
+                .ok()
+                .filter(|max_changes| *max_changes > 0)
+                .unwrap_or(usize::MAX);
             let older = changes.len().saturating_sub(max_changes);
-            print_out(&columns(&changes.iter().skip(older).map(row).collect::<Vec<_>>()));
+            print_out(&columns(
+                &changes.iter().skip(older).map(row).collect::<Vec<_>>(),
+            ));
 
             if !input.bool("follow") {
                 return Ok(ExitCode::SUCCESS);
             }
-            let follows = followed.iter().map(|(query, index)| Box::pin(follow(api, query, *index, limit)));
+            let follows = followed
+                .iter()
+                .map(|(query, index)| Box::pin(follow(api, query, *index, limit)));
             Err(futures::future::select_all(follows).await.0)
         })
     })
@@ -109,7 +135,8 @@ fn merge_by_time(changes: Vec<Change>) -> Vec<Change> {
     dated.into_iter().map(|(_, change)| change).collect()
 }
 
-/// Delay after a response that took this long. `none`: number of responses in a row without an index, since no gateway keeps a history.
+/// Delay after a response that took this long. `none`: number of responses in a row without an
+/// index, since no gateway keeps a history.
 fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
     // An agent that cannot reach the datacenter may repeat its last response at once.
     let least = if next == index {
@@ -120,8 +147,8 @@ fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
     least.saturating_sub(took)
 }
 
-/// Prints new changes until a request is refused. Retries during outages. `limit`: number of changes to start with, as long as there is
-/// no index.
+/// Prints new changes until a request is refused. Retries during outages. `limit`: number of
+/// changes to start with, as long as there is no index.
 async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError {
     let mut failures = 0_u32;
     let mut none = 0_u32;
@@ -151,35 +178,68 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
     }
 }
 
-/// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is kept yet), and the changes since.
+/// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is
+/// kept yet), and the changes since.
 async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), ApiError> {
-    let answer = api.request_async("GET", &format!("/v1/changes?{query}"), "").await?;
+    let answer = api
+        .request_async("GET", &format!("/v1/changes?{query}"), "")
+        .await?;
     let index = answer.index;
-    let Journal { complete_after, mut changes }: Journal = answer.document()?;
+    let Journal {
+        complete_after,
+        mut changes,
+    }: Journal = answer.document()?;
     if after > 0 && complete_after > after {
         eprintln!("Some changes are missing: there were more than are kept");
     }
     changes.retain(|change| change.index > after);
     // Agents return 1 if there is no index.
-    Ok((if index == 1 && changes.is_empty() { 0 } else { index }, changes))
+    Ok((
+        if index == 1 && changes.is_empty() {
+            0
+        } else {
+            index
+        },
+        changes,
+    ))
 }
 
-/// Formats a change as cells: time, action, object. The first two have a fixed width, so that later tables align.
+/// Formats a change as cells: time, action, object. The first two have a fixed width, so that later
+/// tables align.
 fn row(change: &Change) -> Vec<String> {
     let Change { node, action, .. } = change;
     let place = match change.service_name.as_str() {
         "" => format!("node {node}"),
         service => format!("service {service} on {node}"),
     };
-    let optional = |prefix: &str, text: &str| if text.is_empty() { String::new() } else { format!("{prefix}{text}") };
+    let optional = |prefix: &str, text: &str| {
+        if text.is_empty() {
+            String::new()
+        } else {
+            format!("{prefix}{text}")
+        }
+    };
 
     let (event, subject) = match change.kind.as_str() {
         "health" => {
-            let name = if change.check_name.is_empty() { &change.check_id } else { &change.check_name };
-            let output = change.output.lines().next().map(|line| format!(": {line}")).unwrap_or_default();
+            let name = if change.check_name.is_empty() {
+                &change.check_id
+            } else {
+                &change.check_name
+            };
+            let output = change
+                .output
+                .lines()
+                .next()
+                .map(|line| format!(": {line}"))
+                .unwrap_or_default();
             // New checks have no previous status, and removed ones no current one.
             let was = optional(", was ", &change.was);
-            let status = if change.status.is_empty() { "removed" } else { &change.status };
+            let status = if change.status.is_empty() {
+                "removed"
+            } else {
+                &change.status
+            };
             (status.to_owned(), format!("{place}{was}; {name}{output}"))
         }
         "registration" => (action.clone(), place),
@@ -192,13 +252,20 @@ fn row(change: &Change) -> Vec<String> {
             };
             let was = optional(", was ", &path_or_state(&change.was_path, &change.was));
             let reason = optional("; ", &change.reason);
-            let subject = format!("link of {} to {}{was}{reason}", change.gateway, change.datacenter);
+            let subject = format!(
+                "link of {} to {}{was}{reason}",
+                change.gateway, change.datacenter
+            );
             (path_or_state(&change.path, &change.state), subject)
         }
         unknown => (unknown.to_owned(), String::new()),
     };
 
-    vec![format!("{:<24}", change.time), format!("{event:<8}"), subject]
+    vec![
+        format!("{:<24}", change.time),
+        format!("{event:<8}"),
+        subject,
+    ]
 }
 
 #[cfg(test)]
@@ -210,9 +277,21 @@ mod tests {
     /// A datacenter without a gateway has no history of links, and no index.
     #[test]
     fn polls_back_off_while_there_is_no_history() {
-        let seconds = |index, next, none, took| poll_delay(index, next, none, Duration::from_secs(took)).as_secs();
-        assert_eq!([1, 2, 3, 9].map(|none| seconds(0, 0, none, 0)), [1, 2, 4, 15]);
-        assert_eq!([seconds(7, 7, 0, 0), seconds(7, 8, 0, 0), seconds(0, 8, 0, 0)], [1, 0, 0]);
+        let seconds = |index, next, none, took| {
+            poll_delay(index, next, none, Duration::from_secs(took)).as_secs()
+        };
+        assert_eq!(
+            [1, 2, 3, 9].map(|none| seconds(0, 0, none, 0)),
+            [1, 2, 4, 15]
+        );
+        assert_eq!(
+            [
+                seconds(7, 7, 0, 0),
+                seconds(7, 8, 0, 0),
+                seconds(0, 8, 0, 0)
+            ],
+            [1, 0, 0]
+        );
         // No delay after a response that was held.
         assert_eq!(seconds(0, 0, 9, 45), 0);
     }

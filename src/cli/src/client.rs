@@ -71,7 +71,10 @@ impl Answer {
         if (200..300).contains(&self.code) {
             return Ok(self.body);
         }
-        Err(ApiError::Refused { code: self.code, body: printable(&String::from_utf8_lossy(&self.body)).into_owned() })
+        Err(ApiError::Refused {
+            code: self.code,
+            body: printable(&String::from_utf8_lossy(&self.body)).into_owned(),
+        })
     }
 
     /// The body as JSON, if the status is 2xx.
@@ -120,10 +123,18 @@ impl Target {
         };
         let host = host.trim_end_matches('/');
         // `:8500` means localhost.
-        let own = host.strip_prefix(':').map(|port| format!("127.0.0.1:{port}"));
+        let own = host
+            .strip_prefix(':')
+            .map(|port| format!("127.0.0.1:{port}"));
         let host = own.as_deref().unwrap_or(host);
-        let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let host = if has_port { host.to_owned() } else { format!("{host}:{}", if tls { 443 } else { 80 }) };
+        let has_port = host
+            .rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let host = if has_port {
+            host.to_owned()
+        } else {
+            format!("{host}:{}", if tls { 443 } else { 80 })
+        };
         Ok(Self::Tcp { host, tls })
     }
 }
@@ -166,8 +177,10 @@ impl Api {
     /// Reads flags and environment.
     pub fn new(input: &Input) -> Result<Self, ApiError> {
         let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
-        let choose = |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
-        let addr = choose("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
+        let choose =
+            |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
+        let addr =
+            choose("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
 
         let token = match TokenSource::of(input, env) {
             Some(TokenSource::File(path)) => Some(
@@ -181,7 +194,10 @@ impl Api {
         };
         let auth = env("CONSUL_HTTP_AUTH").map(|pair| {
             use base64::Engine;
-            format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair))
+            format!(
+                "Basic {}",
+                base64::engine::general_purpose::STANDARD.encode(pair)
+            )
         });
 
         let mut query = String::new();
@@ -195,17 +211,22 @@ impl Api {
             query.push_str(&format!("&ns={}", escape(&name, false)));
         }
 
-        Ok(Self { auth, query, ..Self::other(input, &addr, token)? })
+        Ok(Self {
+            auth,
+            query,
+            ..Self::other(input, &addr, token)?
+        })
     }
 
     /// A client for another agent than the one in the flags, with the same TLS settings.
     pub fn other(input: &Input, addr: &str, token: Option<String>) -> Result<Self, ApiError> {
         let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
-        let choose = |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
+        let choose =
+            |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
         let switch = |name: &str| match env(name) {
-            Some(text) => boolean::parse(&text)
-                .map(Some)
-                .ok_or_else(|| ApiError::Settings(format!("{name} is {text:?}; it must be true or false"))),
+            Some(text) => boolean::parse(&text).map(Some).ok_or_else(|| {
+                ApiError::Settings(format!("{name} is {text:?}; it must be true or false"))
+            }),
             None => Ok(None),
         };
 
@@ -215,13 +236,20 @@ impl Api {
         let mut trusted = None;
         let tls = match &target {
             Target::Tcp { host, tls: true } => {
-                let ca = [choose("ca-file", "CONSUL_CACERT"), choose("ca-path", "CONSUL_CAPATH")];
+                let ca = [
+                    choose("ca-file", "CONSUL_CACERT"),
+                    choose("ca-path", "CONSUL_CAPATH"),
+                ];
                 let ca: Vec<PathBuf> = ca.into_iter().flatten().map(PathBuf::from).collect();
                 let cert = choose("client-cert", "CONSUL_CLIENT_CERT").map(PathBuf::from);
                 let key = choose("client-key", "CONSUL_CLIENT_KEY").map(PathBuf::from);
                 let failed = |e: &dyn std::fmt::Display| ApiError::Settings(e.to_string());
-                let name = choose("tls-server-name", "CONSUL_TLS_SERVER_NAME")
-                    .unwrap_or_else(|| host.rsplit_once(':').map_or(host.as_str(), |(h, _)| h).to_owned());
+                let name =
+                    choose("tls-server-name", "CONSUL_TLS_SERVER_NAME").unwrap_or_else(|| {
+                        host.rsplit_once(':')
+                            .map_or(host.as_str(), |(h, _)| h)
+                            .to_owned()
+                    });
                 let config = if switch("CONSUL_HTTP_SSL_VERIFY")? == Some(false) {
                     causeway_certs::tls_config::https_client_unverified().map_err(|e| failed(&e))?
                 } else {
@@ -233,7 +261,9 @@ impl Api {
                     } else {
                         Material::load(Files { ca, cert, key }, "consul").map_err(|e| failed(&e))?
                     };
-                    let own = material.expiry_notice(SystemTime::now()).filter(|_| material.has_certificate());
+                    let own = material
+                        .expiry_notice(SystemTime::now())
+                        .filter(|_| material.has_certificate());
                     notice = own.map(|text| format!("-client-cert (CONSUL_CLIENT_CERT): {text}"));
                     trusted = Some(Arc::clone(&material));
                     causeway_certs::tls_config::https_client(&material, Some(name.as_str()))
@@ -266,13 +296,24 @@ impl Api {
     }
 
     /// Sends a request; `path` starts with `/v1/` and may have a query.
-    pub fn request(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
+    pub fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Answer, ApiError> {
         self.block_on(self.request_async(method, path, body))
     }
 
     /// As [`Api::request`], asynchronous.
-    pub async fn request_async(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Result<Answer, ApiError> {
-        self.send_buffered(self.build(method, path, body.into())?).await
+    pub async fn request_async(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<Answer, ApiError> {
+        self.send_buffered(self.build(method, path, body.into())?)
+            .await
     }
 
     /// Reloads certificate files, after a command replaced them.
@@ -294,32 +335,47 @@ impl Api {
     /// A request without a body, with another token.
     pub fn request_as(&self, token: &str, method: &str, path: &str) -> Result<Answer, ApiError> {
         let mut request = self.build(method, path, Bytes::new())?;
-        let token = http::HeaderValue::try_from(token)
-            .map_err(|_| ApiError::Settings("a token has characters that cannot be sent".to_owned()))?;
+        let token = http::HeaderValue::try_from(token).map_err(|_| {
+            ApiError::Settings("a token has characters that cannot be sent".to_owned())
+        })?;
         request.headers_mut().insert("x-consul-token", token);
         self.block_on(self.send_buffered(request))
     }
 
     async fn send_buffered(&self, request: http::Request<Full<Bytes>>) -> Result<Answer, ApiError> {
-        let answer = async { buffer_response(self.exchange(request).await?).await.map_err(|e| self.unreachable(e)) };
+        let answer = async {
+            buffer_response(self.exchange(request).await?)
+                .await
+                .map_err(|e| self.unreachable(e))
+        };
         match tokio::time::timeout(Duration::from_secs(60), answer).await {
             Ok(answer) => answer,
             Err(_) => Err(self.unreachable("no answer within 60 s")),
         }
     }
 
-    fn build(&self, method: &str, path: &str, body: Bytes) -> Result<http::Request<Full<Bytes>>, ApiError> {
+    fn build(
+        &self,
+        method: &str,
+        path: &str,
+        body: Bytes,
+    ) -> Result<http::Request<Full<Bytes>>, ApiError> {
         let joiner = if path.contains('?') { "" } else { "?" };
         let uri = format!("{path}{joiner}{}", self.query);
         let uri = uri.trim_end_matches('?').replacen("?&", "?", 1);
-        let mut request = http::Request::builder().method(method).uri(&uri).header(http::header::HOST, self.host());
+        let mut request = http::Request::builder()
+            .method(method)
+            .uri(&uri)
+            .header(http::header::HOST, self.host());
         if let Some(token) = &self.token {
             request = request.header("X-Consul-Token", token);
         }
         if let Some(auth) = &self.auth {
             request = request.header(http::header::AUTHORIZATION, auth);
         }
-        request.body(Full::new(body)).map_err(|e| ApiError::Settings(format!("{uri:?} cannot be asked for: {e}")))
+        request
+            .body(Full::new(body))
+            .map_err(|e| ApiError::Settings(format!("{uri:?} cannot be asked for: {e}")))
     }
 
     /// `GET` of a streamed response; calls `chunk` for each chunk.
@@ -331,10 +387,17 @@ impl Api {
     pub async fn stream(&self, path: &str, chunk: &mut dyn FnMut(&[u8])) -> Result<(), ApiError> {
         let request = self.build("GET", path, Bytes::new())?;
         let answer = tokio::time::timeout(Duration::from_secs(60), self.exchange(request));
-        let answer = answer.await.map_err(|_| self.unreachable("no answer within 60 s"))??;
+        let answer = answer
+            .await
+            .map_err(|_| self.unreachable("no answer within 60 s"))??;
         if answer.status() != http::StatusCode::OK {
-            let refused = buffer_response(answer).await.map_err(|e| self.unreachable(e))?;
-            return Err(refused.ok().err().unwrap_or(ApiError::Unreadable("no log".into())));
+            let refused = buffer_response(answer)
+                .await
+                .map_err(|e| self.unreachable(e))?;
+            return Err(refused
+                .ok()
+                .err()
+                .unwrap_or(ApiError::Unreadable("no log".into())));
         }
         let mut body = answer.into_body();
         while let Some(Ok(frame)) = body.frame().await {
@@ -347,7 +410,10 @@ impl Api {
 
     /// Credentials in use, which output must not contain.
     pub fn secrets(&self) -> Vec<String> {
-        let auth = self.auth.iter().filter_map(|a| a.strip_prefix("Basic ").map(str::to_owned));
+        let auth = self
+            .auth
+            .iter()
+            .filter_map(|a| a.strip_prefix("Basic ").map(str::to_owned));
         self.token.iter().cloned().chain(auth).collect()
     }
 
@@ -366,8 +432,9 @@ impl Api {
         Ok(self.read::<AgentSelf>("/v1/agent/self")?.config)
     }
 
-    /// Names of all datacenters, for operations that must not miss one. Without a reachable gateway, servers list only their own
-    /// datacenter. Then this asks the gateways, and fails if they do not respond.
+    /// Names of all datacenters, for operations that must not miss one. Without a reachable
+    /// gateway, servers list only their own datacenter. Then this asks the gateways, and fails if
+    /// they do not respond.
     pub fn datacenters(&self) -> Result<Vec<String>, ApiError> {
         let listed: Vec<String> = self.read("/v1/catalog/datacenters")?;
         if listed.len() > 1 {
@@ -375,15 +442,22 @@ impl Api {
         }
 
         let members: Vec<Member> = self.read("/v1/agent/members")?;
-        let is_gateway =
-            |member: &Member| member.tags.contains_key(tag::GATEWAY) && member.status() != Some(MemberStatus::Left);
+        let is_gateway = |member: &Member| {
+            member.tags.contains_key(tag::GATEWAY) && member.status() != Some(MemberStatus::Left)
+        };
         if !members.iter().any(is_gateway) {
             return Ok(listed);
         }
 
         let federation: FederationStatus = self.read("/v1/internal/federation")?;
-        let known = federation.datacenters.into_iter().map(|datacenter| datacenter.status);
-        Ok(known.filter(|status| status.state != "left").map(|status| status.datacenter).collect())
+        let known = federation
+            .datacenters
+            .into_iter()
+            .map(|datacenter| datacenter.status);
+        Ok(known
+            .filter(|status| status.state != "left")
+            .map(|status| status.datacenter)
+            .collect())
     }
 
     /// `PUT`.
@@ -399,34 +473,58 @@ impl Api {
     }
 
     fn unreachable(&self, reason: impl std::fmt::Display) -> ApiError {
-        ApiError::Unreachable { addr: self.shown.clone(), reason: reason.to_string() }
+        ApiError::Unreachable {
+            addr: self.shown.clone(),
+            reason: reason.to_string(),
+        }
     }
 
-    async fn exchange(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {
+    async fn exchange(
+        &self,
+        request: http::Request<Full<Bytes>>,
+    ) -> Result<StreamedResponse, ApiError> {
         let begun = self.dial(request).await?;
-        if let Some(notice) = begun.headers().get("x-causeway-notice").and_then(|text| text.to_str().ok()) {
+        if let Some(notice) = begun
+            .headers()
+            .get("x-causeway-notice")
+            .and_then(|text| text.to_str().ok())
+        {
             *self.notice.lock() = Some(printable(notice).into_owned());
         }
         Ok(begun)
     }
 
-    async fn dial(&self, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError> {
+    async fn dial(
+        &self,
+        request: http::Request<Full<Bytes>>,
+    ) -> Result<StreamedResponse, ApiError> {
         let fail = |e: &dyn std::fmt::Display| self.unreachable(e);
         match &self.target {
             Target::Unix(path) => {
-                let stream = tokio::net::UnixStream::connect(path).await.map_err(|e| fail(&e))?;
+                let stream = tokio::net::UnixStream::connect(path)
+                    .await
+                    .map_err(|e| fail(&e))?;
                 self.send(stream, request).await
             }
             Target::Tcp { host, .. } => {
-                let stream = tokio::net::TcpStream::connect(host).await.map_err(|e| fail(&e))?;
+                let stream = tokio::net::TcpStream::connect(host)
+                    .await
+                    .map_err(|e| fail(&e))?;
                 match &self.tls {
                     None => self.send(stream, request).await,
                     Some((config, name)) => {
-                        let name = rustls::pki_types::ServerName::try_from(name.clone()).map_err(|e| fail(&e))?;
+                        let name = rustls::pki_types::ServerName::try_from(name.clone())
+                            .map_err(|e| fail(&e))?;
                         let stream = tokio_rustls::TlsConnector::from(config.clone())
                             .connect(name, stream)
                             .await
-                            .map_err(|e| if speaks_no_tls(&e) { fail(&NO_TLS) } else { fail(&e) })?;
+                            .map_err(|e| {
+                                if speaks_no_tls(&e) {
+                                    fail(&NO_TLS)
+                                } else {
+                                    fail(&e)
+                                }
+                            })?;
                         self.send(stream, request).await
                     }
                 }
@@ -434,14 +532,20 @@ impl Api {
         }
     }
 
-    async fn send<S>(&self, stream: S, request: http::Request<Full<Bytes>>) -> Result<StreamedResponse, ApiError>
+    async fn send<S>(
+        &self,
+        stream: S,
+        request: http::Request<Full<Bytes>>,
+    ) -> Result<StreamedResponse, ApiError>
     where
         S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
     {
         http1::request(stream, request).await.map_err(|e| {
-            let cause = std::error::Error::source(&e).map_or_else(|| e.to_string(), ToString::to_string);
+            let cause =
+                std::error::Error::source(&e).map_or_else(|| e.to_string(), ToString::to_string);
             match self.tls {
-                // The alert arrives after the handshake, and may be lost when the agent closes the connection.
+                // The alert arrives after the handshake, and may be lost when the agent closes the
+                // connection.
                 Some(_) => self.unreachable(format!("{cause}: {}", certificate_advice(&e))),
                 None => self.unreachable(e),
             }
@@ -449,16 +553,23 @@ impl Api {
     }
 }
 
-const NO_TLS: &str =
-    "the agent does not speak TLS on this port: use http:// (CONSUL_HTTP_SSL=false), or its HTTPS port";
+const NO_TLS: &str = "the agent does not speak TLS on this port: use http:// (CONSUL_HTTP_SSL=false), or its HTTPS port";
 
-/// Hint for a connection that the agent closed after the handshake, as it does for unacceptable certificates.
+/// Hint for a connection that the agent closed after the handshake, as it does for unacceptable
+/// certificates.
 fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     let is_unknown_authority = causes.any(|cause| {
-        let inner = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+        let inner = cause
+            .downcast_ref::<std::io::Error>()
+            .and_then(std::io::Error::get_ref);
         let tls = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        matches!(tls, Some(rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA)))
+        matches!(
+            tls,
+            Some(rustls::Error::AlertReceived(
+                rustls::AlertDescription::UnknownCA
+            ))
+        )
     });
     if is_unknown_authority {
         "the agent does not know the authority of the client certificate. If certificates were just replaced, it may not have loaded them yet: try again in 10 s. Otherwise compare the authority that issued -client-cert (CONSUL_CLIENT_CERT) with those in the agent's ca_file"
@@ -469,8 +580,15 @@ fn certificate_advice(error: &(dyn std::error::Error + 'static)) -> &'static str
 
 /// Whether the response was not TLS.
 fn speaks_no_tls(error: &std::io::Error) -> bool {
-    let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
+    let cause = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    matches!(
+        cause,
+        Some(rustls::Error::InvalidMessage(
+            rustls::InvalidMessage::InvalidContentType
+        ))
+    )
 }
 
 /// A response with a streamed body.
@@ -478,13 +596,29 @@ type StreamedResponse = http::Response<http1::ResponseBody>;
 
 async fn buffer_response(begun: StreamedResponse) -> Result<Answer, hyper::Error> {
     let (head, body) = begun.into_parts();
-    let index = head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
-    let is_filtered = head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|value| value == "true");
-    Ok(Answer { code: head.status.as_u16(), index, is_filtered, body: body.collect().await?.to_bytes() })
+    let index = head
+        .headers
+        .get("x-consul-index")
+        .and_then(|v| v.to_str().ok()?.parse().ok())
+        .unwrap_or(0);
+    let is_filtered = head
+        .headers
+        .get("x-consul-results-filtered-by-acls")
+        .is_some_and(|value| value == "true");
+    Ok(Answer {
+        code: head.status.as_u16(),
+        index,
+        is_filtered,
+        body: body.collect().await?.to_bytes(),
+    })
 }
 
 /// Runs a command's body. An error is printed after `words`, with exit code 1.
-pub fn run(input: &Input, words: &str, body: impl FnOnce(&Api) -> Result<ExitCode, ApiError>) -> ExitCode {
+pub fn run(
+    input: &Input,
+    words: &str,
+    body: impl FnOnce(&Api) -> Result<ExitCode, ApiError>,
+) -> ExitCode {
     run_any(input, words, Box::new(body))
 }
 
@@ -532,13 +666,21 @@ mod tests {
         for (flags, set, expected) in [
             (&[("token", "typed")][..], both, value("typed")),
             (&[("token-file", "typed")], both, file("typed")),
-            (&[("token", "typed"), ("token-file", "typed too")], both, file("typed too")),
+            (
+                &[("token", "typed"), ("token-file", "typed too")],
+                both,
+                file("typed too"),
+            ),
             (&[], both, file("CONSUL_HTTP_TOKEN_FILE")),
             (&[], &both[1..], value("CONSUL_HTTP_TOKEN")),
             (&[], &[], None),
         ] {
             let env = |name: &str| set.contains(&name).then(|| name.to_owned());
-            assert_eq!(TokenSource::of(&Input::of(flags, &[]), env), expected, "{flags:?} {set:?}");
+            assert_eq!(
+                TokenSource::of(&Input::of(flags, &[]), env),
+                expected,
+                "{flags:?} {set:?}"
+            );
         }
     }
 
@@ -553,10 +695,16 @@ mod tests {
             ("[::1]:8500", false, Some(("[::1]:8500", false))),
             ("ftp://agent", false, None),
         ] {
-            let expected = expected.map(|(host, tls)| Target::Tcp { host: host.to_owned(), tls });
+            let expected = expected.map(|(host, tls)| Target::Tcp {
+                host: host.to_owned(),
+                tls,
+            });
             assert_eq!(Target::parse(addr, ssl).ok(), expected, "{addr}");
         }
-        assert_eq!(Target::parse("unix:///run/agent", false).ok(), Some(Target::Unix("/run/agent".into())));
+        assert_eq!(
+            Target::parse("unix:///run/agent", false).ok(),
+            Some(Target::Unix("/run/agent".into()))
+        );
     }
 
     /// A connection on which the agent sends only this alert.
@@ -570,19 +718,29 @@ mod tests {
         ) -> Poll<std::io::Result<()>> {
             // Wrapped like errors of `tokio_rustls`.
             let error = rustls::Error::AlertReceived(self.0);
-            Poll::Ready(Err(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
+            Poll::Ready(Err(std::io::Error::new(
+                std::io::ErrorKind::InvalidData,
+                error,
+            )))
         }
     }
 
     #[test]
     fn an_unknown_authority_is_told_from_a_missing_certificate() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         for (alert, words) in [
             (rustls::AlertDescription::UnknownCA, "try again in 10 s"),
-            (rustls::AlertDescription::CertificateRequired, "set -client-cert and -client-key"),
+            (
+                rustls::AlertDescription::CertificateRequired,
+                "set -client-cert and -client-key",
+            ),
         ] {
             let stream = tokio::io::join(AlertStream(alert), tokio::io::sink());
-            let error = runtime.block_on(http1::request(stream, http::Request::default())).unwrap_err();
+            let error = runtime
+                .block_on(http1::request(stream, http::Request::default()))
+                .unwrap_err();
             let advice = certificate_advice(&error);
             assert!(advice.contains(words), "{error:?}: {advice}");
         }

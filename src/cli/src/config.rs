@@ -1,4 +1,5 @@
-//! `config write | read | list | delete`: manages config entries. Texts and exit codes are Consul's.
+//! `config write | read | list | delete`: manages config entries. Texts and exit codes are
+//! Consul's.
 
 use std::io::Read;
 use std::process::ExitCode;
@@ -7,12 +8,21 @@ use causeway_api::documents::catalog::ConfigEntryName;
 use causeway_util::text;
 use serde_json::Value;
 
-use super::args::{Command, Flag, Input, NAMESPACE, Rest, fail, flag, is_terminal, name, pretty, print_out};
+use super::args::{
+    Command, Flag, Input, NAMESPACE, Rest, fail, flag, is_terminal, name, pretty, print_out,
+};
 use super::client::{self, escape};
 
-const KIND: Flag =
-    flag("kind", "string", "Kind of the entry: service-resolver; entries of Consul's mesh are kept without effect.");
-const NAME: Flag = flag("name", "string", "Name of the entry: a service, or * for all that have none of their own.");
+const KIND: Flag = flag(
+    "kind",
+    "string",
+    "Kind of the entry: service-resolver; entries of Consul's mesh are kept without effect.",
+);
+const NAME: Flag = flag(
+    "name",
+    "string",
+    "Name of the entry: a service, or * for all that have none of their own.",
+);
 
 /// `config write`.
 pub static WRITE: Command = Command {
@@ -28,8 +38,16 @@ pub static WRITE: Command = Command {
            Hysteresis = \"10s\"\n\n\
            Datacenters = [\"dc2\", \"dc3\"] lists them in order; with Nearest = true, the order is that of the round trip.",
     flags: &[
-        flag("cas", "", "Write only if the ModifyIndex of the entry is -modify-index."),
-        flag("modify-index", "number", "Expected ModifyIndex for -cas; 0: the entry must not exist."),
+        flag(
+            "cas",
+            "",
+            "Write only if the ModifyIndex of the entry is -modify-index.",
+        ),
+        flag(
+            "modify-index",
+            "number",
+            "Expected ModifyIndex for -cas; 0: the entry must not exist.",
+        ),
         NAMESPACE,
     ],
     http: true,
@@ -87,7 +105,9 @@ fn entry(text: &str) -> Result<Value, String> {
 
 fn write(input: &Input) -> ExitCode {
     let [file] = input.operands.as_slice() else {
-        return fail("Must provide exactly one positional argument to specify the config entry to write");
+        return fail(
+            "Must provide exactly one positional argument to specify the config entry to write",
+        );
     };
 
     let data = match file.as_str() {
@@ -102,7 +122,10 @@ fn write(input: &Input) -> ExitCode {
         Err(e) => return fail(&format!("Failed to load data: {file}: {e}")),
     };
 
-    let value = match text::decode(&data).map_err(|e| format!("{file} {e}")).and_then(entry) {
+    let value = match text::decode(&data)
+        .map_err(|e| format!("{file} {e}"))
+        .and_then(entry)
+    {
         Ok(value) => value,
         Err(e) => return fail(&format!("Failed to decode config entry input: {e}")),
     };
@@ -114,7 +137,10 @@ fn write(input: &Input) -> ExitCode {
     let words = format!("Error writing config entry {kind}/{name}");
     client::run(input, &words, |api| {
         let cas = match input.bool("cas") {
-            true => format!("?cas={}", escape(input.value("modify-index").unwrap_or("0"), false)),
+            true => format!(
+                "?cas={}",
+                escape(input.value("modify-index").unwrap_or("0"), false)
+            ),
             false => String::new(),
         };
         let done = api.put(&format!("/v1/config{cas}"), value.to_string())?;
@@ -132,11 +158,19 @@ fn read(input: &Input) -> ExitCode {
         (Ok(kind), Ok(name)) => (kind, name),
         (Err(code), _) | (_, Err(code)) => return code,
     };
-    client::run(input, &format!("Error reading config entry {kind}/{name}"), |api| {
-        let entry = api.get(&format!("/v1/config/{}/{}", escape(kind, false), escape(name, false)))?;
-        print_out(&format!("{}\n", pretty(&entry, b"    ")));
-        Ok(ExitCode::SUCCESS)
-    })
+    client::run(
+        input,
+        &format!("Error reading config entry {kind}/{name}"),
+        |api| {
+            let entry = api.get(&format!(
+                "/v1/config/{}/{}",
+                escape(kind, false),
+                escape(name, false)
+            ))?;
+            print_out(&format!("{}\n", pretty(&entry, b"    ")));
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
 fn list(input: &Input) -> ExitCode {
@@ -144,13 +178,18 @@ fn list(input: &Input) -> ExitCode {
         Ok(kind) => kind,
         Err(code) => return code,
     };
-    client::run(input, &format!("Error listing config entries for kind {kind:?}"), |api| {
-        let entries: Vec<ConfigEntryName> = api.read(&format!("/v1/config/{}", escape(kind, false)))?;
-        for entry in entries {
-            print_out(&format!("{}\n", name(&entry.name, is_terminal())));
-        }
-        Ok(ExitCode::SUCCESS)
-    })
+    client::run(
+        input,
+        &format!("Error listing config entries for kind {kind:?}"),
+        |api| {
+            let entries: Vec<ConfigEntryName> =
+                api.read(&format!("/v1/config/{}", escape(kind, false)))?;
+            for entry in entries {
+                print_out(&format!("{}\n", name(&entry.name, is_terminal())));
+            }
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
 fn delete(input: &Input) -> ExitCode {
@@ -158,12 +197,16 @@ fn delete(input: &Input) -> ExitCode {
         (Ok(kind), Ok(name)) => (kind, name),
         (Err(code), _) | (_, Err(code)) => return code,
     };
-    client::run(input, &format!("Error deleting config entry {kind}/{name}"), |api| {
-        let path = format!("/v1/config/{}/{}", escape(kind, false), escape(name, false));
-        api.request("DELETE", &path, "")?.ok()?;
-        print_out(&format!("Config entry deleted: {kind}/{name}\n"));
-        Ok(ExitCode::SUCCESS)
-    })
+    client::run(
+        input,
+        &format!("Error deleting config entry {kind}/{name}"),
+        |api| {
+            let path = format!("/v1/config/{}/{}", escape(kind, false), escape(name, false));
+            api.request("DELETE", &path, "")?.ok()?;
+            print_out(&format!("Config entry deleted: {kind}/{name}\n"));
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
 #[cfg(test)]
@@ -174,8 +217,10 @@ mod tests {
     fn either_language() {
         let hcl = "Kind = \"service-resolver\"\nName = \"web\"\nFailover = { \"*\" = { Datacenters = [\"dc2\"] } }\n";
         let block = "Kind = \"service-resolver\"\nName = \"web\"\nFailover {\n  \"*\" = {\n    Datacenters = [\"dc2\"]\n  }\n}\n";
-        let json = r#"{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Datacenters":["dc2"]}}}"#;
-        let read = |text: &str| causeway_api::config_entry::config_entry(&entry(text).unwrap()).unwrap();
+        let json =
+            r#"{"Kind":"service-resolver","Name":"web","Failover":{"*":{"Datacenters":["dc2"]}}}"#;
+        let read =
+            |text: &str| causeway_api::config_entry::config_entry(&entry(text).unwrap()).unwrap();
         assert_eq!(read(hcl), read(json));
         assert_eq!(read(block), read(json));
         assert!(entry("{\"Kind\":").is_err() && entry("Kind = ").is_err());

@@ -1,6 +1,6 @@
-//! `debug`: records diagnostic data of an agent over time into an archive with Consul's layout: `agent.json`, `host.json`,
-//! `cluster.json`, `index.json`, and a directory for each interval with `metrics.json` and `consul.log`. Secrets are removed: see
-//! [`scrub`].
+//! `debug`: records diagnostic data of an agent over time into an archive with Consul's layout:
+//! `agent.json`, `host.json`, `cluster.json`, `index.json`, and a directory for each interval with
+//! `metrics.json` and `consul.log`. Secrets are removed: see [`scrub`].
 
 mod scrub;
 
@@ -30,15 +30,31 @@ pub static COMMAND: Command = Command {
     more: "Writes information about the agent, its host and its datacenter, with metrics and log over time, to OUTPUT.tar.gz. Tokens, keys and\n\
            passwords are removed. Profiles (pprof) are recorded from Consul agents only.",
     flags: &[
-        flag("archive", "", "Create an archive; otherwise, leave the directory. Default: true."),
+        flag(
+            "archive",
+            "",
+            "Create an archive; otherwise, leave the directory. Default: true.",
+        ),
         flag(
             "capture",
             "value",
             "Data to record: metrics, logs, pprof, host, agent, cluster; repeatable. Default: all.",
         ),
-        flag("duration", "duration", "Duration of the recording, at least 10s. Default: 2m0s."),
-        flag("interval", "duration", "Interval between metrics, at least 5s. Default: 30s."),
-        flag("output", "path", "Output path, without .tar.gz. Default: consul-debug-TIME."),
+        flag(
+            "duration",
+            "duration",
+            "Duration of the recording, at least 10s. Default: 2m0s.",
+        ),
+        flag(
+            "interval",
+            "duration",
+            "Interval between metrics, at least 5s. Default: 30s.",
+        ),
+        flag(
+            "output",
+            "path",
+            "Output path, without .tar.gz. Default: consul-debug-TIME.",
+        ),
     ],
     http: true,
     run,
@@ -88,7 +104,11 @@ impl DebugOptions {
             return Err(invalid("interval must be longer than 10s".to_owned()));
         }
         if duration < interval {
-            let text = format!("duration ({}) must be longer than interval ({})", as_go(duration), as_go(interval));
+            let text = format!(
+                "duration ({}) must be longer than interval ({})",
+                as_go(duration),
+                as_go(interval)
+            );
             return Err(invalid(text));
         }
 
@@ -100,7 +120,9 @@ impl DebugOptions {
             return Err(invalid(format!("target not found: {other}")));
         }
 
-        let output = input.value("output").map_or_else(|| format!("consul-debug-{now}"), str::to_owned);
+        let output = input
+            .value("output")
+            .map_or_else(|| format!("consul-debug-{now}"), str::to_owned);
         Ok(Self {
             duration: Duration::from_nanos(duration.unsigned_abs()),
             interval: Duration::from_nanos(interval.unsigned_abs()),
@@ -116,12 +138,19 @@ impl DebugOptions {
 
     /// Name of the result, for messages.
     fn target(&self) -> String {
-        format!("{}{}", self.output.display(), if self.archive { ".tar.gz" } else { "" })
+        format!(
+            "{}{}",
+            self.output.display(),
+            if self.archive { ".tar.gz" } else { "" }
+        )
     }
 }
 
 fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 fn complain(text: &str) -> ExitCode {
@@ -148,9 +177,13 @@ fn run(input: &Input) -> ExitCode {
 
 fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
     let mut options = DebugOptions::read(input, unix_now())?;
-    let response = api.get("/v1/agent/self").and_then(|own| Ok((document::<AgentSelf>(&own)?, own)));
+    let response = api
+        .get("/v1/agent/self")
+        .and_then(|own| Ok((document::<AgentSelf>(&own)?, own)));
     let (agent, own) = response.map_err(|e| {
-        DebugError::Invalid(format!("error querying target agent: {e}. verify connectivity and agent address"))
+        DebugError::Invalid(format!(
+            "error querying target agent: {e}. verify connectivity and agent address"
+        ))
     })?;
 
     let profiles = options.captures("pprof").then(|| profiled(api, &agent));
@@ -161,7 +194,10 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
 
     // The directory must be new, so that no other files are overwritten or archived.
     if options.output.exists() {
-        let text = format!("output directory already exists: {}", options.output.display());
+        let text = format!(
+            "output directory already exists: {}",
+            options.output.display()
+        );
         return Err(DebugError::Invalid(text));
     }
     // Even without secrets, the data is only for those whom the operator gives it to.
@@ -180,9 +216,16 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         options.capture.join(", "),
     ));
 
-    let recorder = Recorder { api, options: &options, scrub: Scrub::new(api.secrets()) };
+    let recorder = Recorder {
+        api,
+        options: &options,
+        scrub: Scrub::new(api.secrets()),
+    };
     recorder.record_static(own);
-    if ["metrics", "logs", "pprof"].iter().any(|w| options.captures(w)) {
+    if ["metrics", "logs", "pprof"]
+        .iter()
+        .any(|w| options.captures(w))
+    {
         api.block_on(async {
             match Signals::listen() {
                 Ok(mut signals) => Box::pin(recorder.record_intervals(&mut signals)).await,
@@ -195,9 +238,12 @@ fn record(api: &Api, input: &Input) -> Result<String, DebugError> {
         "Version": LAYOUT_VERSION, "AgentVersion": version, "Interval": go(options.interval), "Duration": go(options.duration),
         "Targets": options.capture,
     });
-    recorder.json(&options.output.join("index.json"), index).map_err(DebugError::Index)?;
+    recorder
+        .json(&options.output.join("index.json"), index)
+        .map_err(DebugError::Index)?;
     if options.archive {
-        pack(&options.output).map_err(|e| DebugError::Archive(e, options.output.display().to_string()))?;
+        pack(&options.output)
+            .map_err(|e| DebugError::Archive(e, options.output.display().to_string()))?;
     }
     Ok(options.target())
 }
@@ -228,14 +274,26 @@ impl Recorder<'_> {
 
     /// Records data that does not change.
     fn record_static(&self, own: Value) {
-        let of =
-            |what: &str, path: &str| self.options.captures(what).then(|| (format!("{what}.json"), self.api.get(path)));
-        let own = self.options.captures("agent").then(|| ("agent.json".to_owned(), Ok(own)));
-        let all = [of("host", "/v1/agent/host"), own, of("cluster", "/v1/agent/members?wan=1")];
+        let of = |what: &str, path: &str| {
+            self.options
+                .captures(what)
+                .then(|| (format!("{what}.json"), self.api.get(path)))
+        };
+        let own = self
+            .options
+            .captures("agent")
+            .then(|| ("agent.json".to_owned(), Ok(own)));
+        let all = [
+            of("host", "/v1/agent/host"),
+            own,
+            of("cluster", "/v1/agent/members?wan=1"),
+        ];
         for (name, value) in all.into_iter().flatten() {
             let written = value.map_err(|e| e.to_string());
-            let written =
-                written.and_then(|v| self.json(&self.options.output.join(name), v).map_err(|e| e.to_string()));
+            let written = written.and_then(|v| {
+                self.json(&self.options.output.join(name), v)
+                    .map_err(|e| e.to_string())
+            });
             if let Err(e) = written {
                 eprintln!("Static capture failed: {e}");
             }
@@ -272,14 +330,29 @@ impl Recorder<'_> {
             if !self.options.captures("metrics") {
                 return Ok(());
             }
-            let metrics = self.api.request_async("GET", "/v1/agent/metrics", "").await?.json()?;
+            let metrics = self
+                .api
+                .request_async("GET", "/v1/agent/metrics", "")
+                .await?
+                .json()?;
             Ok::<_, DebugFault>(self.json(&dir.join("metrics.json"), metrics)?)
         };
-        let profiles = async { if self.options.captures("pprof") { self.profiles(&dir, until).await } else { Ok(()) } };
-        let logs = async {
-            if self.options.captures("logs") { self.log(&dir.join("consul.log"), until).await } else { Ok(()) }
+        let profiles = async {
+            if self.options.captures("pprof") {
+                self.profiles(&dir, until).await
+            } else {
+                Ok(())
+            }
         };
-        let (metrics, profiles, logs, ()) = tokio::join!(metrics, profiles, logs, sleep_until(until));
+        let logs = async {
+            if self.options.captures("logs") {
+                self.log(&dir.join("consul.log"), until).await
+            } else {
+                Ok(())
+            }
+        };
+        let (metrics, profiles, logs, ()) =
+            tokio::join!(metrics, profiles, logs, sleep_until(until));
         metrics.and(profiles).and(logs)
     }
 
@@ -287,14 +360,26 @@ impl Recorder<'_> {
         let mut lines = Vec::new();
         let left = until.saturating_duration_since(Instant::now());
         let mut keep = |chunk: &[u8]| lines.extend_from_slice(chunk);
-        let followed = timeout(left, self.api.stream("/v1/agent/monitor?loglevel=debug", &mut keep)).await;
+        let followed = timeout(
+            left,
+            self.api
+                .stream("/v1/agent/monitor?loglevel=debug", &mut keep),
+        )
+        .await;
         // The log is streamed until the timeout.
         followed.unwrap_or(Ok(()))?;
-        Ok(fs::write(path, self.scrub.text(&String::from_utf8_lossy(&lines)))?)
+        Ok(fs::write(
+            path,
+            self.scrub.text(&String::from_utf8_lossy(&lines)),
+        )?)
     }
 
     async fn profiles(&self, dir: &Path, until: Instant) -> Result<(), DebugFault> {
-        let seconds = until.saturating_duration_since(Instant::now()).min(MAX_PROFILE_DURATION).as_secs().max(1);
+        let seconds = until
+            .saturating_duration_since(Instant::now())
+            .min(MAX_PROFILE_DURATION)
+            .as_secs()
+            .max(1);
         let take = async |name: &str, path: String| {
             let profile = self.api.request_async("GET", &path, "").await?.ok()?;
             Ok::<_, DebugFault>(fs::write(dir.join(name), profile)?)
@@ -302,7 +387,10 @@ impl Recorder<'_> {
         take("heap.prof", "/debug/pprof/heap".to_owned()).await?;
         take("goroutine.prof", "/debug/pprof/goroutine".to_owned()).await?;
         let (cpu, trace) = tokio::join!(
-            take("profile.prof", format!("/debug/pprof/profile?seconds={seconds}")),
+            take(
+                "profile.prof",
+                format!("/debug/pprof/profile?seconds={seconds}")
+            ),
             take("trace.out", format!("/debug/pprof/trace?seconds={seconds}"))
         );
         cpu.and(trace)
@@ -320,11 +408,17 @@ enum DebugFault {
 
 /// Packs the directory into an archive beside it, and removes the directory.
 fn pack(dir: &Path) -> io::Result<()> {
-    let name = dir.file_name().ok_or_else(|| io::Error::other("the output has no name"))?;
+    let name = dir
+        .file_name()
+        .ok_or_else(|| io::Error::other("the output has no name"))?;
     let mut target = dir.as_os_str().to_owned();
     target.push(".tar.gz");
     let target = PathBuf::from(target);
-    let file = fs::File::options().write(true).create_new(true).mode(files::PRIVATE).open(&target)?;
+    let file = fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(files::PRIVATE)
+        .open(&target)?;
     let packed = (|| {
         let gzip = flate2::write::GzEncoder::new(file, flate2::Compression::default());
         let mut archive = tar::Builder::new(gzip);
@@ -348,15 +442,30 @@ mod tests {
     fn flags_are_judged_in_consuls_words() {
         let read = |flags: &[(&'static str, &str)]| DebugOptions::read(&Input::of(flags, &[]), 7);
         for (flags, text) in [
-            (&[("duration", "9s")][..], "duration must be longer than 10s"),
+            (
+                &[("duration", "9s")][..],
+                "duration must be longer than 10s",
+            ),
             (&[("interval", "4s")], "interval must be longer than 10s"),
-            (&[("duration", "20s"), ("interval", "25s")], "duration (20s) must be longer than interval (25s)"),
+            (
+                &[("duration", "20s"), ("interval", "25s")],
+                "duration (20s) must be longer than interval (25s)",
+            ),
             (&[("capture", "x")], "target not found: x"),
         ] {
-            assert_eq!(read(flags).unwrap_err().to_string(), format!("Capture validation failed: {text}"));
+            assert_eq!(
+                read(flags).unwrap_err().to_string(),
+                format!("Capture validation failed: {text}")
+            );
         }
         let options = read(&[]).unwrap();
-        assert_eq!((options.target().as_str(), options.capture.len()), ("consul-debug-7.tar.gz", 6));
-        assert_eq!(read(&[("archive", "false")]).unwrap().target(), "consul-debug-7");
+        assert_eq!(
+            (options.target().as_str(), options.capture.len()),
+            ("consul-debug-7.tar.gz", 6)
+        );
+        assert_eq!(
+            read(&[("archive", "false")]).unwrap().target(),
+            "consul-debug-7"
+        );
     }
 }

@@ -21,15 +21,31 @@ pub static COMMAND: Command = Command {
     more: "Each datacenter has three servers, a gateway and an agent, each in its own process. Agents answer DNS at 8600, 8601, ... and HTTP\n\
            at 8500, 8501, ... Stop with Ctrl-C.",
     flags: &[
-        flag("datacenters", "number", "Number of datacenters, 1 to 9. Default: 2."),
+        flag(
+            "datacenters",
+            "number",
+            "Number of datacenters, 1 to 9. Default: 2.",
+        ),
         flag(
             "data-dir",
             "path",
             "Directory for state, found again by the next start. Default: a directory that is removed at the end.",
         ),
-        flag("port-base", "number", "First port for everything but HTTP and DNS. Default: 21000."),
-        flag("http-port", "number", "HTTP port of the first agent. Default: 8500."),
-        flag("dns-port", "number", "DNS port of the first agent. Default: 8600."),
+        flag(
+            "port-base",
+            "number",
+            "First port for everything but HTTP and DNS. Default: 21000.",
+        ),
+        flag(
+            "http-port",
+            "number",
+            "HTTP port of the first agent. Default: 8500.",
+        ),
+        flag(
+            "dns-port",
+            "number",
+            "DNS port of the first agent. Default: 8600.",
+        ),
         flag("quiet", "", "Do not print changes of health."),
     ],
     http: false,

@@ -18,8 +18,16 @@ pub static COMMAND: Command = Command {
     flags: &[
         flag("name", "string", "Name of the event."),
         flag("node", "regexp", "Send only to nodes with a matching name."),
-        flag("service", "regexp", "Send only to nodes with a service that has a matching ID."),
-        flag("tag", "regexp", "Send only where such a service has a matching tag; requires -service."),
+        flag(
+            "service",
+            "regexp",
+            "Send only to nodes with a service that has a matching ID.",
+        ),
+        flag(
+            "tag",
+            "regexp",
+            "Send only where such a service has a matching tag; requires -service.",
+        ),
     ],
     http: true,
     run: fire,
@@ -27,7 +35,10 @@ pub static COMMAND: Command = Command {
 
 fn fire(input: &Input) -> ExitCode {
     let Some(name) = input.value("name").filter(|v| !v.is_empty()) else {
-        return fail(&format!("Event name must be specified\n\n{}", help(&COMMAND)));
+        return fail(&format!(
+            "Event name must be specified\n\n{}",
+            help(&COMMAND)
+        ));
     };
     let flag_value = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
     if flag_value("tag").is_some() && flag_value("service").is_none() {

@@ -1,5 +1,5 @@
-//! `exec`: runs a command on many nodes. The job is a key held by a session; an event notifies the agents, which write their results
-//! beside the job. Keys, texts and exit codes are Consul's.
+//! `exec`: runs a command on many nodes. The job is a key held by a session; an event notifies the
+//! agents, which write their results beside the job. Keys, texts and exit codes are Consul's.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -30,13 +30,33 @@ pub static COMMAND: Command = Command {
            standard input. Exit code 2: the command failed on a node, or did not finish.",
     flags: &[
         flag("node", "regexp", "Run only on nodes with a matching name."),
-        flag("prefix", "string", "KV prefix for the job. Default: _rexec."),
-        flag("service", "regexp", "Run only on nodes with a service that has a matching ID."),
+        flag(
+            "prefix",
+            "string",
+            "KV prefix for the job. Default: _rexec.",
+        ),
+        flag(
+            "service",
+            "regexp",
+            "Run only on nodes with a service that has a matching ID.",
+        ),
         flag("shell", "", "Run the command in a shell. Default: true."),
-        flag("tag", "regexp", "Run only where such a service has a matching tag; requires -service."),
+        flag(
+            "tag",
+            "regexp",
+            "Run only where such a service has a matching tag; requires -service.",
+        ),
         flag("verbose", "", "Print progress."),
-        flag("wait", "duration", "Time without output after which the job counts as finished. Default: 2s."),
-        flag("wait-repl", "duration", "Time to wait for the job to replicate to all servers. Default: 200ms."),
+        flag(
+            "wait",
+            "duration",
+            "Time without output after which the job counts as finished. Default: 2s.",
+        ),
+        flag(
+            "wait-repl",
+            "duration",
+            "Time to wait for the job to replicate to all servers. Default: 200ms.",
+        ),
     ],
     http: true,
     run,
@@ -67,7 +87,10 @@ impl Job {
             let nanos = input.duration(name, default)?;
             Ok::<_, String>(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
         };
-        let (wait, replication) = (time("wait", 2_000_000_000)?, time("wait-repl", 200_000_000)?);
+        let (wait, replication) = (
+            time("wait", 2_000_000_000)?,
+            time("wait-repl", 200_000_000)?,
+        );
 
         let shell = input.value("shell").is_none() || input.bool("shell");
         let mut command = input.operands.join(" ");
@@ -78,13 +101,18 @@ impl Job {
                 return Err("Cannot configure -shell=false when reading from stdin".to_owned());
             }
             command.clear();
-            stdin.read_to_end(&mut script).map_err(|e| format!("Failed to read stdin: {e}"))?;
+            stdin
+                .read_to_end(&mut script)
+                .map_err(|e| format!("Failed to read stdin: {e}"))?;
         } else if !shell {
             command.clear();
             args.clone_from(&input.operands);
         }
         if command.is_empty() && script.is_empty() && args.is_empty() {
-            return Err(format!("Must specify a command to execute\n\n{}", help(&COMMAND)));
+            return Err(format!(
+                "Must specify a command to execute\n\n{}",
+                help(&COMMAND)
+            ));
         }
 
         Ok(Self {
@@ -123,11 +151,20 @@ fn filters(input: &Input) -> Result<String, String> {
             return Err("Cannot provide tag filter without service filter.".to_owned());
         }
         Err(FilterError::Invalid { which, reason }) => {
-            return Err(format!("Failed to compile {which} filter regexp: error parsing regexp: {reason}"));
+            return Err(format!(
+                "Failed to compile {which} filter regexp: error parsing regexp: {reason}"
+            ));
         }
     }
-    let named = [("node", &event.node_filter), ("service", &event.service_filter), ("tag", &event.tag_filter)];
-    let pairs = named.iter().filter(|(_, v)| !v.is_empty()).map(|(k, v)| format!("{k}={}", escape(v, false)));
+    let named = [
+        ("node", &event.node_filter),
+        ("service", &event.service_filter),
+        ("tag", &event.tag_filter),
+    ];
+    let pairs = named
+        .iter()
+        .filter(|(_, v)| !v.is_empty())
+        .map(|(k, v)| format!("{k}={}", escape(v, false)));
     Ok(pairs.collect::<Vec<_>>().join("&"))
 }
 
@@ -163,7 +200,10 @@ fn parse_key(key: &str) -> JobEvent<'_> {
 fn lines(node: &str, arrow: bool, text: &str) -> String {
     let mark = if arrow { "==>" } else { "   " };
     let node = cell(node);
-    let all: String = text.split('\n').map(|line| format!("{mark} {node}: {line}\n")).collect();
+    let all: String = text
+        .split('\n')
+        .map(|line| format!("{mark} {node}: {line}\n"))
+        .collect();
     format!("{}\n", all.trim_end())
 }
 
@@ -181,7 +221,9 @@ fn run(input: &Input) -> ExitCode {
         Ok(own) => own,
         Err(e) => return fail(&format!("Error querying Consul agent: {e}")),
     };
-    let elsewhere = input.value("datacenter").filter(|dc| !dc.is_empty() && own.datacenter != **dc);
+    let elsewhere = input
+        .value("datacenter")
+        .filter(|dc| !dc.is_empty() && own.datacenter != **dc);
 
     api.block_on(async {
         let mut signals = match Signals::listen() {
@@ -205,20 +247,31 @@ fn run(input: &Input) -> ExitCode {
 
         // The session first: without it agents can no longer write keys.
         let _ = timeout(CLEANUP_TIMEOUT, store::destroy_session(&api, &session)).await;
-        let _ = timeout(CLEANUP_TIMEOUT, store::delete_tree(&api, &join(&[&job.prefix, &session]))).await;
+        let _ = timeout(
+            CLEANUP_TIMEOUT,
+            store::delete_tree(&api, &join(&[&job.prefix, &session])),
+        )
+        .await;
         outcome.unwrap_or_else(|text| fail(&text))
     })
 }
 
 /// Creates a session on the agent's node, or on a server in another datacenter.
-async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str>) -> Result<String, ApiError> {
+async fn session(
+    api: &Api,
+    job: &Job,
+    own: &AgentConfig,
+    elsewhere: Option<&str>,
+) -> Result<String, ApiError> {
     let mut session = json!({"Name": "Remote Exec", "Behavior": "delete", "TTL": store::TTL});
     if let Some(dc) = elsewhere {
         if job.verbose {
             print_out("Remote exec in foreign datacenter, using Session TTL\n");
         }
-        let servers: Vec<ServiceHealth> =
-            api.request_async("GET", "/v1/health/service/consul?passing=1", "").await?.document()?;
+        let servers: Vec<ServiceHealth> = api
+            .request_async("GET", "/v1/health/service/consul?passing=1", "")
+            .await?
+            .document()?;
         let node = servers.into_iter().next().unwrap_or_default().node.node;
         if node.is_empty() {
             let text = "Failed to find Consul server in remote datacenter";
@@ -227,7 +280,10 @@ async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str
         if job.verbose {
             print_out(&format!("Binding session to remote node {node}@{dc}\n"));
         }
-        session["Name"] = Value::from(format!("Remote Exec via {}@{}", own.node_name, own.datacenter));
+        session["Name"] = Value::from(format!(
+            "Remote Exec via {}@{}",
+            own.node_name, own.datacenter
+        ));
         session["Node"] = Value::from(node);
         session["Checks"] = json!([]);
     }
@@ -237,9 +293,21 @@ async fn session(api: &Api, job: &Job, own: &AgentConfig, elsewhere: Option<&str
 async fn run_job(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String> {
     let dir = join(&[&job.prefix, session]);
     let spec = job.spec().to_string().into_bytes();
-    match store::put(api, &format!("{dir}/job"), 0, Condition::Acquire(session), spec).await {
+    match store::put(
+        api,
+        &format!("{dir}/job"),
+        0,
+        Condition::Acquire(session),
+        spec,
+    )
+    .await
+    {
         Ok(true) => {}
-        Ok(false) => return Err(format!("Failed to create job file: failed to acquire key {dir}/job")),
+        Ok(false) => {
+            return Err(format!(
+                "Failed to create job file: failed to acquire key {dir}/job"
+            ));
+        }
         Err(e) => return Err(format!("Failed to create job file: {e}")),
     }
     if job.verbose {
@@ -248,7 +316,13 @@ async fn run_job(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String
     // Waits until the job is replicated to all servers, which the agents may ask.
     sleep(job.replication).await;
     let payload = json!({"Prefix": job.prefix, "Session": session}).to_string();
-    let fired = api.request_async("PUT", &format!("/v1/event/fire/{EVENT}?{}", job.filters), payload).await;
+    let fired = api
+        .request_async(
+            "PUT",
+            &format!("/v1/event/fire/{EVENT}?{}", job.filters),
+            payload,
+        )
+        .await;
     let event = fired
         .and_then(super::client::Answer::document::<FiredEvent>)
         .map_err(|e| format!("Failed to fire event: {e}"))?;
@@ -257,7 +331,11 @@ async fn run_job(api: &Api, job: &Job, session: &str) -> Result<ExitCode, String
     }
     let mut tally = Tally::default();
     follow(api, job, &dir, &mut tally).await?;
-    Ok(if tally.bad > 0 || tally.ended < tally.taken { ExitCode::from(2) } else { ExitCode::SUCCESS })
+    Ok(if tally.bad > 0 || tally.ended < tally.taken {
+        ExitCode::from(2)
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// Number of nodes that accepted the job, finished it, and failed.
@@ -278,8 +356,16 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
 
     loop {
         // Waits longer while nodes are still running the job.
-        let limit = if tally.taken > tally.ended { job.wait * 2 } else { job.wait };
-        let when = BlockingOptions { index, wait: job.wait, consistent: false };
+        let limit = if tally.taken > tally.ended {
+            job.wait * 2
+        } else {
+            job.wait
+        };
+        let when = BlockingOptions {
+            index,
+            wait: job.wait,
+            consistent: false,
+        };
         let keys = tokio::select! {
             keys = store::keys(api, &dir, when) => keys,
             () = sleep_until(last + limit) => break,
@@ -292,16 +378,29 @@ async fn follow(api: &Api, job: &Job, dir: &str, tally: &mut Tally) -> Result<()
         index = now;
         for key in keys {
             if seen.insert(key.clone())
-                && print_result(api, job, &key, key.strip_prefix(&dir).unwrap_or(&key), tally).await
+                && print_result(
+                    api,
+                    job,
+                    &key,
+                    key.strip_prefix(&dir).unwrap_or(&key),
+                    tally,
+                )
+                .await
             {
                 last = Instant::now();
             }
         }
     }
 
-    print_out(&format!("{} / {} node(s) completed / acknowledged\n", tally.ended, tally.taken));
+    print_out(&format!(
+        "{} / {} node(s) completed / acknowledged\n",
+        tally.ended, tally.taken
+    ));
     if job.verbose {
-        print_out(&format!("Completed in {:.2} seconds\n", began.elapsed().as_secs_f64()));
+        print_out(&format!(
+            "Completed in {:.2} seconds\n",
+            began.elapsed().as_secs_f64()
+        ));
     }
     Ok(())
 }
@@ -335,7 +434,9 @@ async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut 
             true
         }
         JobEvent::Ended(node) => {
-            let Some(value) = value().await else { return false };
+            let Some(value) = value().await else {
+                return false;
+            };
             let value = String::from_utf8_lossy(&value);
             let Ok(code) = value.parse::<i32>() else {
                 eprintln!("Failed to parse exit code '{}'", cell(&value));
@@ -343,11 +444,17 @@ async fn print_result(api: &Api, job: &Job, key: &str, short: &str, tally: &mut 
             };
             tally.ended += 1;
             tally.bad += usize::from(code != 0);
-            print_out(&lines(node, true, &format!("finished with exit code {code}")));
+            print_out(&lines(
+                node,
+                true,
+                &format!("finished with exit code {code}"),
+            ));
             true
         }
         JobEvent::Output(node) => {
-            let Some(value) = value().await else { return false };
+            let Some(value) = value().await else {
+                return false;
+            };
             if !value.is_empty() {
                 print_out(&lines(node, false, &String::from_utf8_lossy(&value)));
             } else if job.verbose {
@@ -378,7 +485,11 @@ mod tests {
             r#"{"Command":"uptime -p","Args":null,"Script":null,"Wait":2000000000}"#
         );
         assert_eq!(
-            spec(job(&[("shell", "false"), ("wait", "1s")], &["uptime", "-p"], "")),
+            spec(job(
+                &[("shell", "false"), ("wait", "1s")],
+                &["uptime", "-p"],
+                ""
+            )),
             r#"{"Command":"","Args":["uptime","-p"],"Script":null,"Wait":1000000000}"#
         );
         assert_eq!(
@@ -391,20 +502,34 @@ mod tests {
     fn what_is_refused() {
         for (flags, operands, text) in [
             (&[][..], &[][..], "Must specify a command to execute"),
-            (&[("shell", "false")], &["-"], "Cannot configure -shell=false when reading from stdin"),
-            (&[("tag", "a")], &["x"], "Cannot provide tag filter without service filter."),
+            (
+                &[("shell", "false")],
+                &["-"],
+                "Cannot configure -shell=false when reading from stdin",
+            ),
+            (
+                &[("tag", "a")],
+                &["x"],
+                "Cannot provide tag filter without service filter.",
+            ),
             (
                 &[("node", "(")],
                 &["x"],
                 "Failed to compile node filter regexp: error parsing regexp: missing closing ): `(`",
             ),
-            (&[("wait", "x")], &["x"], "invalid value \"x\" for flag -wait: parse error"),
+            (
+                &[("wait", "x")],
+                &["x"],
+                "invalid value \"x\" for flag -wait: parse error",
+            ),
         ] {
             let error = job(flags, operands, "").unwrap_err();
             assert_eq!(error.lines().next(), Some(text));
         }
         assert_eq!(
-            job(&[("node", "^a b"), ("service", "web")], &["x"], "").unwrap().filters,
+            job(&[("node", "^a b"), ("service", "web")], &["x"], "")
+                .unwrap()
+                .filters,
             "node=%5Ea%20b&service=web"
         );
     }
@@ -424,9 +549,18 @@ mod tests {
 
     #[test]
     fn lines_are_marked_as_consul_marks_them() {
-        assert_eq!(lines("real", true, "acknowledged"), "==> real: acknowledged\n");
+        assert_eq!(
+            lines("real", true, "acknowledged"),
+            "==> real: acknowledged\n"
+        );
         assert_eq!(lines("real", false, "hi\n"), "    real: hi\n    real:\n");
-        assert_eq!(lines("a\u{1b}[2K", true, "acknowledged"), "==> a\\x1b[2K: acknowledged\n");
-        assert_eq!(unread("a\u{1b}[2K/exit", &"it is gone"), "Failed to read key 'a\\x1b[2K/exit': it is gone");
+        assert_eq!(
+            lines("a\u{1b}[2K", true, "acknowledged"),
+            "==> a\\x1b[2K: acknowledged\n"
+        );
+        assert_eq!(
+            unread("a\u{1b}[2K/exit", &"it is gone"),
+            "Failed to read key 'a\\x1b[2K/exit': it is gone"
+        );
     }
 }

@@ -12,7 +12,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use causeway_api::documents::federation::{DatacenterStatus, FederationStatus, Finding, JoinToken, MembershipChange};
+use causeway_api::documents::federation::{
+    DatacenterStatus, FederationStatus, Finding, JoinToken, MembershipChange,
+};
 use causeway_config::plan::sources::Sources;
 use causeway_gateway::federation::join::JoinError;
 use causeway_util::{files, time};
@@ -33,14 +35,26 @@ pub static TOKEN: Command = Command {
            (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
     flags: &[
         flag("datacenter", "name", "Name of the new datacenter."),
-        flag("gateway", "", "The datacenter exists: the token is for another gateway of it."),
-        flag("renew", "", "The datacenter exists: the token is for new certificates of its machines."),
+        flag(
+            "gateway",
+            "",
+            "The datacenter exists: the token is for another gateway of it.",
+        ),
+        flag(
+            "renew",
+            "",
+            "The datacenter exists: the token is for new certificates of its machines.",
+        ),
         flag(
             "forgotten",
             "",
             "With -gateway or -renew: the datacenter exists, though it was cut off for more than 72 hours and is unknown here.",
         ),
-        flag("expires", "duration", "Validity of the token, at most 168h. Default: 15m."),
+        flag(
+            "expires",
+            "duration",
+            "Validity of the token, at most 168h. Default: 15m.",
+        ),
         flag(
             "address",
             "host:port",
@@ -101,7 +115,11 @@ pub static REMOVE: Command = Command {
     more: "With the key of the authority (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
            that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
     flags: &[
-        flag("undo", "", "Readmit the datacenter. Only certificates issued from then on are accepted."),
+        flag(
+            "undo",
+            "",
+            "Readmit the datacenter. Only certificates issued from then on are accepted.",
+        ),
         flag(
             "old-certificates",
             "",
@@ -155,7 +173,9 @@ fn token(input: &Input) -> ExitCode {
     let named = match input.operands.as_slice() {
         [word] if word == "create" => input.value("datacenter"),
         // Accepts `-renew dc3`.
-        [word, name] if word == "create" && input.value("datacenter").is_none() => Some(name.as_str()),
+        [word, name] if word == "create" && input.value("datacenter").is_none() => {
+            Some(name.as_str())
+        }
         _ => return fail("Usage: causeway federation token create --datacenter NAME [options]"),
     };
     let Some(datacenter) = named else {
@@ -170,7 +190,11 @@ fn token(input: &Input) -> ExitCode {
         (false, false) => "",
         (true, false) => "gateway",
         (false, true) => "renewal",
-        (true, true) => return fail("A token is for another gateway or for new certificates: -gateway or -renew"),
+        (true, true) => {
+            return fail(
+                "A token is for another gateway or for new certificates: -gateway or -renew",
+            );
+        }
     };
     if input.bool("forgotten") && purpose.is_empty() {
         return fail("-forgotten goes with -gateway or -renew");
@@ -192,7 +216,8 @@ fn token(input: &Input) -> ExitCode {
                 "Tokens": own,
             });
             let answer = api.put("/v1/federation/token?dc=", body.to_string())?;
-            serde_json::from_slice::<Value>(&answer).map_err(|e| client::ApiError::Unreadable(e.to_string()))
+            serde_json::from_slice::<Value>(&answer)
+                .map_err(|e| client::ApiError::Unreadable(e.to_string()))
         };
 
         let own = match purpose {
@@ -220,7 +245,10 @@ fn token(input: &Input) -> ExitCode {
         if purpose.is_empty()
             && let Ok(found) = api.read("/v1/internal/exports?dc=")
         {
-            eprintln!("{datacenter} may ask of this datacenter: {}", exports::summary(&found, &datacenter));
+            eprintln!(
+                "{datacenter} may ask of this datacenter: {}",
+                exports::summary(&found, &datacenter)
+            );
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -235,11 +263,19 @@ fn or_dash(text: &str) -> String {
 
 /// Reason why a datacenter is unreachable.
 fn last_error(status: &DatacenterStatus) -> &str {
-    if status.last_error.is_empty() { "no reason is known yet" } else { &status.last_error }
+    if status.last_error.is_empty() {
+        "no reason is known yet"
+    } else {
+        &status.last_error
+    }
 }
 
 fn path(status: &DatacenterStatus) -> String {
-    if status.local { "here".to_owned() } else { or_dash(&status.path) }
+    if status.local {
+        "here".to_owned()
+    } else {
+        or_dash(&status.path)
+    }
 }
 
 /// Prints warnings to standard error, since programs parse the table.
@@ -258,10 +294,21 @@ fn list(input: &Input) -> ExitCode {
 
         let datacenters: Vec<DatacenterStatus> = document(&response)?;
         let granted = api.read("/v1/internal/exports").ok();
-        let head = ["Datacenter", "State", "Path", "RTT", "Gateways", "May ask here"];
+        let head = [
+            "Datacenter",
+            "State",
+            "Path",
+            "RTT",
+            "Gateways",
+            "May ask here",
+        ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         for status in &datacenters {
-            let gateways: Vec<&str> = status.gateways.iter().map(|gateway| gateway.name.as_str()).collect();
+            let gateways: Vec<&str> = status
+                .gateways
+                .iter()
+                .map(|gateway| gateway.name.as_str())
+                .collect();
             rows.push(vec![
                 status.datacenter.clone(),
                 status.state.clone(),
@@ -285,23 +332,48 @@ fn status(input: &Input) -> ExitCode {
     client::run(input, "Error asking for the datacenters", |api| {
         let response = api.get("/v1/internal/federation")?;
         if wants_json(input) {
-            return Ok(print_json(if input.bool("detailed") { &response } else { &response["Sites"] }));
+            return Ok(print_json(if input.bool("detailed") {
+                &response
+            } else {
+                &response["Sites"]
+            }));
         }
 
         let federation: FederationStatus = document(&response)?;
-        let datacenters = || federation.datacenters.iter().map(|datacenter| &datacenter.status);
-        let head = ["Datacenter", "State", "Since", "Path", "RTT", "Skew", "Services", "Index", "Last error"];
+        let datacenters = || {
+            federation
+                .datacenters
+                .iter()
+                .map(|datacenter| &datacenter.status)
+        };
+        let head = [
+            "Datacenter",
+            "State",
+            "Since",
+            "Path",
+            "RTT",
+            "Skew",
+            "Services",
+            "Index",
+            "Last error",
+        ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         rows.extend(datacenters().map(status_row));
         print_out(&columns(&rows));
 
         // The local datacenter carries the error of a peer whose datacenter is not known.
         for status in datacenters().filter(|status| status.local && !status.last_error.is_empty()) {
-            eprintln!("Warning: an address in gateway.peers has never answered: {}", printable(&status.last_error));
+            eprintln!(
+                "Warning: an address in gateway.peers has never answered: {}",
+                printable(&status.last_error)
+            );
         }
         if input.bool("detailed") {
             let gateway = or_dash(&federation.gateway);
-            print_out(&format!("\nLinks of the gateway {gateway}:\n{}", links::tables(&federation.datacenters)));
+            print_out(&format!(
+                "\nLinks of the gateway {gateway}:\n{}",
+                links::tables(&federation.datacenters)
+            ));
         }
         warn(datacenters());
         Ok(ExitCode::SUCCESS)
@@ -317,21 +389,37 @@ fn status_row(status: &DatacenterStatus) -> Vec<String> {
         links::age(status.since_ms),
         path(status),
         links::milliseconds(status.rtt_us),
-        if status.local { dash() } else { format!("{} ms", status.clock_skew_ms) },
+        if status.local {
+            dash()
+        } else {
+            format!("{} ms", status.clock_skew_ms)
+        },
         catalog.map_or_else(dash, |catalog| catalog.services.to_string()),
         catalog.map_or_else(dash, |catalog| catalog.index.to_string()),
-        if status.local { dash() } else { or_dash(&status.last_error) },
+        if status.local {
+            dash()
+        } else {
+            or_dash(&status.last_error)
+        },
     ]
 }
 
 /// Runs `federation why`.
 fn explain(input: &Input) -> ExitCode {
-    let [name] = input.operands.as_slice() else { return fail("Usage: causeway federation why DATACENTER") };
+    let [name] = input.operands.as_slice() else {
+        return fail("Usage: causeway federation why DATACENTER");
+    };
     client::run(input, "Error asking for the datacenter", |api| {
         let response = api.get(DATACENTERS_PATH)?;
         let datacenters: Vec<DatacenterStatus> = document(&response)?;
-        let Some(position) = datacenters.iter().position(|status| status.datacenter.eq_ignore_ascii_case(name)) else {
-            let known: Vec<&str> = datacenters.iter().map(|status| status.datacenter.as_str()).collect();
+        let Some(position) = datacenters
+            .iter()
+            .position(|status| status.datacenter.eq_ignore_ascii_case(name))
+        else {
+            let known: Vec<&str> = datacenters
+                .iter()
+                .map(|status| status.datacenter.as_str())
+                .collect();
             return Ok(fail(&format!(
                 "No path to datacenter {name}: never heard of, or removed, as `causeway federation doctor {name}` says. Known: {}",
                 known.join(", ")
@@ -348,10 +436,19 @@ fn explain(input: &Input) -> ExitCode {
                 Ok(granted) => exports::summary(&granted, grantee),
                 Err(_) => "not known: no server of it answers".to_owned(),
             };
-            text.push_str(&format!("  it may ask here: {}\n", permissions("/v1/internal/exports", name)));
-            let own = datacenters.iter().find(|status| status.local).map_or("", |own| &own.datacenter);
+            text.push_str(&format!(
+                "  it may ask here: {}\n",
+                permissions("/v1/internal/exports", name)
+            ));
+            let own = datacenters
+                .iter()
+                .find(|status| status.local)
+                .map_or("", |own| &own.datacenter);
             let there = format!("/v1/internal/exports?dc={}", client::escape(name, false));
-            text.push_str(&format!("  this datacenter may ask there: {}\n", permissions(&there, own)));
+            text.push_str(&format!(
+                "  this datacenter may ask there: {}\n",
+                permissions(&there, own)
+            ));
         }
 
         let is_unreachable = status.state == "unreachable";
@@ -359,7 +456,11 @@ fn explain(input: &Input) -> ExitCode {
             text.push_str(&format!("  next: causeway federation doctor {name}\n"));
         }
         print_out(&printable(&text));
-        Ok(if is_unreachable { ExitCode::from(2) } else { ExitCode::SUCCESS })
+        Ok(if is_unreachable {
+            ExitCode::from(2)
+        } else {
+            ExitCode::SUCCESS
+        })
     })
 }
 
@@ -369,22 +470,42 @@ fn describe_paths(name: &str, status: &DatacenterStatus) -> String {
     let headline = match (status.local, status.state.as_str()) {
         (true, _) => format!("{name} is this datacenter"),
         (_, "linked") => {
-            format!("{name} is reached by {} in {}, for {since}", path(status), links::milliseconds(status.rtt_us))
+            format!(
+                "{name} is reached by {} in {}, for {since}",
+                path(status),
+                links::milliseconds(status.rtt_us)
+            )
         }
         (_, "left") => format!("{name} left of its own will {since} ago"),
-        _ => format!("{name} has not been reached for {since}: {}", last_error(status)),
+        _ => format!(
+            "{name} has not been reached for {since}: {}",
+            last_error(status)
+        ),
     };
 
-    let addresses: Vec<&str> =
-        status.gateways.iter().flat_map(|gateway| &gateway.addresses).map(String::as_str).collect();
-    let addresses = if addresses.is_empty() { "none told: it dials out only".to_owned() } else { addresses.join(", ") };
+    let addresses: Vec<&str> = status
+        .gateways
+        .iter()
+        .flat_map(|gateway| &gateway.addresses)
+        .map(String::as_str)
+        .collect();
+    let addresses = if addresses.is_empty() {
+        "none told: it dials out only".to_owned()
+    } else {
+        addresses.join(", ")
+    };
     let neighbours = or_dash(&status.neighbours.join(", "));
-    let mut text = format!("{headline}\n  its gateways: {addresses}\n  it has links to: {neighbours}\n");
+    let mut text =
+        format!("{headline}\n  its gateways: {addresses}\n  it has links to: {neighbours}\n");
 
     if !status.candidates.is_empty() {
         let rows = status.candidates.iter().map(|candidate| {
             let mark = if candidate.chosen { "  *" } else { "   " };
-            vec![format!("{mark} {}", candidate.path), links::milliseconds(candidate.rtt_us), candidate.reason.clone()]
+            vec![
+                format!("{mark} {}", candidate.path),
+                links::milliseconds(candidate.rtt_us),
+                candidate.reason.clone(),
+            ]
         });
         text.push_str("  ways considered:\n");
         text.push_str(&columns(&rows.collect::<Vec<_>>()));
@@ -405,17 +526,31 @@ fn remove(input: &Input) -> ExitCode {
     client::run(input, "Error changing the federation", |api| {
         let verb = if undo { "readmit" } else { "remove" };
         let which = if old { "?old-certificates" } else { "" };
-        let answer = api.put(&format!("/v1/federation/{verb}/{}{which}", client::escape(name, false)), "")?;
+        let answer = api.put(
+            &format!(
+                "/v1/federation/{verb}/{}{which}",
+                client::escape(name, false)
+            ),
+            "",
+        )?;
         let answer: MembershipChange = serde_json::from_slice(&answer).unwrap_or_default();
 
-        let done = if undo { "is admitted again" } else { "is removed" };
+        let done = if undo {
+            "is admitted again"
+        } else {
+            "is removed"
+        };
         let everywhere = answer.everywhere;
         let scope = if everywhere {
             "from the federation; all gateways of all datacenters learn it from each other"
         } else {
             "at this gateway alone, which has not the authority's key (\"gateway.ca_key_file\")"
         };
-        let scope = if undo { scope.replacen("from the federation", "to the federation", 1) } else { scope.to_owned() };
+        let scope = if undo {
+            scope.replacen("from the federation", "to the federation", 1)
+        } else {
+            scope.to_owned()
+        };
         print_out(&format!("{name} {done} {scope}\n"));
 
         match (everywhere, undo) {
@@ -425,7 +560,9 @@ fn remove(input: &Input) -> ExitCode {
             (true, false) => remove_tokens(api, name),
         }
 
-        let since = answer.issued_after.map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
+        let since = answer
+            .issued_after
+            .map(|seconds| time::format(seconds.saturating_mul(1_000_000_000)));
         let renew = format!("causeway federation token create -renew -datacenter {name}");
         match since {
             _ if !undo => {}
@@ -447,7 +584,9 @@ fn remove(input: &Input) -> ExitCode {
 fn remove_tokens(api: &client::Api, name: &str) {
     match access::delete(api, &name.to_ascii_lowercase()) {
         Ok(0) => {}
-        Ok(count) => print_out(&format!("Deleted {count} ACL tokens that were made for it\n")),
+        Ok(count) => print_out(&format!(
+            "Deleted {count} ACL tokens that were made for it\n"
+        )),
         Err(error) => eprintln!(
             "ACL tokens that were made for it may still be valid: {error}. Run the command again, with a token that may write ACLs"
         ),
@@ -478,31 +617,56 @@ fn gateway(input: &Input) -> ExitCode {
         return fail("Usage: causeway federation gateway remove NAME");
     }
     client::run(input, "Error removing the gateway", |api| {
-        api.put(&format!("/v1/federation/gateway/remove/{}", client::escape(name, false)), "")?;
-        print_out(&format!("The record of {name} is removed; the other datacenters learn it from each other\n"));
+        api.put(
+            &format!(
+                "/v1/federation/gateway/remove/{}",
+                client::escape(name, false)
+            ),
+            "",
+        )?;
+        print_out(&format!(
+            "The record of {name} is removed; the other datacenters learn it from each other\n"
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
 
 fn doctor(input: &Input) -> ExitCode {
-    let name = input.operands.first().map(String::as_str).unwrap_or_default();
+    let name = input
+        .operands
+        .first()
+        .map(String::as_str)
+        .unwrap_or_default();
     if let Some(dir) = input.value("config-dir") {
         if !name.is_empty() {
             return fail("With -config-dir, gateway.peers are checked: leave out the datacenter");
         }
-        let plan = Sources { paths: vec![dir.into()], partial: true, ..Sources::default() }.read();
+        let plan = Sources {
+            paths: vec![dir.into()],
+            partial: true,
+            ..Sources::default()
+        }
+        .read();
         return match plan
             .map_err(|e| e.to_string())
             .and_then(|plan| causeway_node::examine_peers(&plan).map_err(|e| e.to_string()))
         {
-            Ok(found) => report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string())),
+            Ok(found) => {
+                report(input, &json!(found)).unwrap_or_else(|error| fail(&error.to_string()))
+            }
             Err(error) => fail(&format!("Cannot check {dir}: {error}")),
         };
     }
     let mut is_shut_out = false;
     let code = client::run(input, "Error asking the gateway", |api| {
-        let found = api.get(&format!("/v1/federation/doctor/{}", client::escape(name, false)));
-        is_shut_out = matches!(found, Err(ApiError::Unreachable { .. } | ApiError::Refused { code: 403, .. }));
+        let found = api.get(&format!(
+            "/v1/federation/doctor/{}",
+            client::escape(name, false)
+        ));
+        is_shut_out = matches!(
+            found,
+            Err(ApiError::Unreachable { .. } | ApiError::Refused { code: 403, .. })
+        );
         report(input, &found?)
     });
     if is_shut_out {
@@ -521,7 +685,11 @@ fn report(input: &Input, found: &Value) -> Result<ExitCode, ApiError> {
     } else {
         print_out(&checkup(&all));
     }
-    Ok(if all.iter().any(|finding| finding.verdict == "FAIL") { ExitCode::from(2) } else { ExitCode::SUCCESS })
+    Ok(if all.iter().any(|finding| finding.verdict == "FAIL") {
+        ExitCode::from(2)
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// Formats findings, grouped by the datacenter that made them.
@@ -541,10 +709,23 @@ fn checkup(all: &[Finding]) -> String {
         let mut rows = Vec::new();
         let mut printed = BTreeSet::new();
         for finding in all.iter().filter(|finding| finding.at == *end) {
-            rows.push([&finding.verdict, &finding.check, &finding.subject, &finding.found].map(String::clone).to_vec());
+            rows.push(
+                [
+                    &finding.verdict,
+                    &finding.check,
+                    &finding.subject,
+                    &finding.found,
+                ]
+                .map(String::clone)
+                .to_vec(),
+            );
             let advice = finding.advice.as_str();
             if !advice.is_empty() {
-                let text = if printed.contains(&advice) { "-> as above".to_owned() } else { format!("-> {advice}") };
+                let text = if printed.contains(&advice) {
+                    "-> as above".to_owned()
+                } else {
+                    format!("-> {advice}")
+                };
                 rows.push(vec![String::new(), String::new(), String::new(), text]);
                 printed.insert(advice);
             }
@@ -554,11 +735,19 @@ fn checkup(all: &[Finding]) -> String {
     }
 
     // The summary is last, since a terminal shows the end of a long text.
-    let count = |verdict: &str| all.iter().filter(|finding| finding.verdict == verdict).count();
+    let count = |verdict: &str| {
+        all.iter()
+            .filter(|finding| finding.verdict == verdict)
+            .count()
+    };
     out.push_str(&match (count("FAIL"), count("WARN")) {
         (0, 0) => "No check failed\n".to_owned(),
-        (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n".to_owned(),
-        (failed, _) => format!("{failed} of {} checks failed: what to do stands below each FAIL\n", all.len()),
+        (0, _) => "No check failed, but there are warnings: what to do stands below each WARN\n"
+            .to_owned(),
+        (failed, _) => format!(
+            "{failed} of {} checks failed: what to do stands below each FAIL\n",
+            all.len()
+        ),
     });
     out
 }
@@ -571,7 +760,10 @@ pub(super) enum FederationError {
     #[error("{} already exists: this machine has joined; or choose another directory with -out", .0.display())]
     Exists(PathBuf),
     #[error("{path}: {source}")]
-    Disk { path: String, source: std::io::Error },
+    Disk {
+        path: String,
+        source: std::io::Error,
+    },
     #[error("{0}")]
     Usage(String),
 }
@@ -598,19 +790,33 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_is_not_reached_has_a_reason_or_none_yet() {
-        let reason = |text: &str| last_error(&document(&json!({ "LastError": text })).unwrap()).to_owned();
-        assert_eq!([reason("timed out"), reason("")], ["timed out", "no reason is known yet"]);
+        let reason =
+            |text: &str| last_error(&document(&json!({ "LastError": text })).unwrap()).to_owned();
+        assert_eq!(
+            [reason("timed out"), reason("")],
+            ["timed out", "no reason is known yet"]
+        );
     }
 
     /// One remedy for three gateways of a datacenter that refuse us.
     #[test]
     fn the_doctor_says_what_to_do_once() {
         let finding = |at: &str, subject: &str| {
-            document(&json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" })).unwrap()
+            document(
+                &json!({ "At": at, "Verdict": "FAIL", "Subject": subject, "Advice": "renew it" }),
+            )
+            .unwrap()
         };
-        let printed = checkup(&[finding("dc1", "a:1"), finding("dc1", "b:1"), finding("dc2\u{7}", "a:1")]);
+        let printed = checkup(&[
+            finding("dc1", "a:1"),
+            finding("dc1", "b:1"),
+            finding("dc2\u{7}", "a:1"),
+        ]);
         assert_eq!(
-            (printed.matches("-> renew it").count(), printed.matches("-> as above").count()),
+            (
+                printed.matches("-> renew it").count(),
+                printed.matches("-> as above").count()
+            ),
             (2, 1),
             "{printed}"
         );

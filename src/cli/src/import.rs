@@ -1,8 +1,10 @@
-//! `import`: copies the data of a datacenter's servers from Consul to Causeway or back, by their common HTTP API.
+//! `import`: copies the data of a datacenter's servers from Consul to Causeway or back, by their
+//! common HTTP API.
 //!
-//! It can be repeated until clients are switched over, and it never replaces or deletes what others wrote, unless a flag says so.
-//! [`end`] proves that both tokens see everything, [`read`] lists the items, [`permissions`] adapts the ACL items, [`decide`] compares
-//! each item with the [`record`] of earlier imports, and [`copy`] runs these steps.
+//! It can be repeated until clients are switched over, and it never replaces or deletes what others
+//! wrote, unless a flag says so. [`end`] proves that both tokens see everything, [`read`] lists the
+//! items, [`permissions`] adapts the ACL items, [`decide`] compares each item with the [`record`]
+//! of earlier imports, and [`copy`] runs these steps.
 
 mod copy;
 mod decide;
@@ -40,16 +42,32 @@ pub static COMMAND: Command = Command {
 };
 
 const FLAGS: &[Flag] = &[
-    flag("from", "address", "HTTP API of the agent to copy from, such as http://consul:8500."),
-    flag("to", "address", "HTTP API of an agent to copy to, from the agent of -http-addr: the rollback."),
+    flag(
+        "from",
+        "address",
+        "HTTP API of the agent to copy from, such as http://consul:8500.",
+    ),
+    flag(
+        "to",
+        "address",
+        "HTTP API of an agent to copy to, from the agent of -http-addr: the rollback.",
+    ),
     flag(
         "other-token",
         "value",
         "ACL token for the agent that -from or -to names, usually one with global-management.",
     ),
     flag("other-token-file", "path", "File that holds it."),
-    flag("diff", "", "Show each difference and conflict, and write nothing."),
-    flag("delete", "", "Also delete what an earlier import wrote and the source no longer has."),
+    flag(
+        "diff",
+        "",
+        "Show each difference and conflict, and write nothing.",
+    ),
+    flag(
+        "delete",
+        "",
+        "Also delete what an earlier import wrote and the source no longer has.",
+    ),
     flag(
         "overwrite",
         "",
@@ -83,7 +101,10 @@ fn run(input: &Input) -> ExitCode {
     if input.bool("stale") && input.bool("delete") {
         return fail("-delete needs current lists, so it cannot be used with -stale");
     }
-    let token = match input.value("other-token-file").map(|path| (path, std::fs::read_to_string(path))) {
+    let token = match input
+        .value("other-token-file")
+        .map(|path| (path, std::fs::read_to_string(path)))
+    {
         Some((_, Ok(text))) => Some(text.trim().to_owned()),
         Some((path, Err(error))) => return fail(&format!("token file {path}: {error}")),
         None => input.value("other-token").map(str::to_owned),
@@ -95,16 +116,34 @@ fn run(input: &Input) -> ExitCode {
     })
 }
 
-fn import(input: &Input, own: &Api, other: &Api, from_other: bool) -> Result<ExitCode, ImportError> {
+fn import(
+    input: &Input,
+    own: &Api,
+    other: &Api,
+    from_other: bool,
+) -> Result<ExitCode, ImportError> {
     let options = Options {
         diff: input.bool("diff"),
         delete: input.bool("delete"),
         overwrite: input.bool("overwrite"),
         overwrite_shared: input.bool("overwrite-shared"),
-        valid: input.values("valid-datacenter").iter().map(|name| name.to_lowercase()).collect(),
+        valid: input
+            .values("valid-datacenter")
+            .iter()
+            .map(|name| name.to_lowercase())
+            .collect(),
     };
     let other = End::open(other, from_other, "-other-token", None)?;
-    let own = End::open(own, !from_other, "-token or -token-file", input.value("datacenter"))?;
+    let own = End::open(
+        own,
+        !from_other,
+        "-token or -token-file",
+        input.value("datacenter"),
+    )?;
 
-    if from_other { Import::run(&other, &own, &options) } else { Import::run(&own, &other, &options) }
+    if from_other {
+        Import::run(&other, &own, &options)
+    } else {
+        Import::run(&own, &other, &options)
+    }
 }

@@ -31,6 +31,8 @@ pub static COMMAND: Command = Command {
 /// 32 random bytes in base64.
 pub fn key() -> Result<String, String> {
     let mut bytes = [0u8; 32];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| "the system gave no random bytes".to_owned())?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| "the system gave no random bytes".to_owned())?;
     Ok(base64::engine::general_purpose::STANDARD.encode(bytes))
 }

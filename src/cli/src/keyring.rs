@@ -23,7 +23,11 @@ pub static COMMAND: Command = Command {
            did not answer, is down or has left, and says which; the same command with the same file goes on from there. By hand: -install the new\n\
            key, then -use it, then -remove the old one.",
     flags: &[
-        flag("install", "key", "Install a key on all members, for decryption."),
+        flag(
+            "install",
+            "key",
+            "Install a key on all members, for decryption.",
+        ),
         flag(
             "list",
             "",
@@ -31,14 +35,26 @@ pub static COMMAND: Command = Command {
         ),
         flag("list-primary", "", "List the keys used for encryption."),
         flag("local-only", "", "List the keys of this datacenter only."),
-        flag("relay-factor", "number", "Number of members that relay to one that does not answer; 0 to 5."),
-        flag("remove", "key", "Remove a key from all members; not the one in use."),
+        flag(
+            "relay-factor",
+            "number",
+            "Number of members that relay to one that does not answer; 0 to 5.",
+        ),
+        flag(
+            "remove",
+            "key",
+            "Remove a key from all members; not the one in use.",
+        ),
         flag(
             "rotate",
             "file",
             "Replace the gossip key of a datacenter. The file keeps the new key, and is created if it is missing.",
         ),
-        flag("use", "key", "Use an installed key for encryption on all members."),
+        flag(
+            "use",
+            "key",
+            "Use an installed key for encryption on all members.",
+        ),
     ],
     http: true,
     run,
@@ -51,7 +67,11 @@ fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {
     let mut out = String::new();
     let mut errors = String::new();
     for keyring in keyrings {
-        let name = if keyring.wan { "WAN".to_owned() } else { format!("{} (LAN)", keyring.datacenter) };
+        let name = if keyring.wan {
+            "WAN".to_owned()
+        } else {
+            format!("{} (LAN)", keyring.datacenter)
+        };
         if !keyring.error.is_empty() {
             errors.push_str(&format!("{name} error: {}\n", keyring.error));
             for (node, reason) in &keyring.messages {
@@ -59,7 +79,11 @@ fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {
             }
         }
 
-        let keys = if primary { &keyring.primary_keys } else { &keyring.keys };
+        let keys = if primary {
+            &keyring.primary_keys
+        } else {
+            &keyring.keys
+        };
         if keys.is_empty() && !keyring.error.is_empty() {
             continue;
         }
@@ -68,14 +92,29 @@ fn format_keys(keyrings: &[Keyring], primary: bool) -> (String, String) {
             out.push_str(&format!("  {key} [{count}/{}]\n", keyring.num_nodes));
         }
     }
-    (printable(&out).into_owned(), printable(&errors).into_owned())
+    (
+        printable(&out).into_owned(),
+        printable(&errors).into_owned(),
+    )
 }
 
 /// The operation selected by the flags, and its key. `Err`: there are several (`true`) or none.
 fn action(input: &Input) -> Result<(&'static str, String), bool> {
-    let key = |flag: &'static str| input.value(flag).filter(|v| !v.is_empty()).map(|v| (flag, v.to_owned()));
+    let key = |flag: &'static str| {
+        input
+            .value(flag)
+            .filter(|v| !v.is_empty())
+            .map(|v| (flag, v.to_owned()))
+    };
     let list = |flag: &'static str| input.bool(flag).then(|| (flag, String::new()));
-    let all = [key("install"), list("list"), list("list-primary"), key("remove"), key("rotate"), key("use")];
+    let all = [
+        key("install"),
+        list("list"),
+        list("list-primary"),
+        key("remove"),
+        key("rotate"),
+        key("use"),
+    ];
     let mut actions = all.into_iter().flatten();
     match (actions.next(), actions.next()) {
         (Some(only), None) => Ok(only),
@@ -98,7 +137,11 @@ fn run(input: &Input) -> ExitCode {
     match factor.parse::<i64>() {
         Ok(0..=5) => {}
         Ok(_) => return fail("Error parsing relay factor: Relay factor must be in range: [0, 5]"),
-        Err(_) => return fail(&format!("invalid value {factor:?} for flag -relay-factor: parse error")),
+        Err(_) => {
+            return fail(&format!(
+                "invalid value {factor:?} for flag -relay-factor: parse error"
+            ));
+        }
     }
     let lists = action.starts_with("list");
     if input.bool("local-only") && !lists {
@@ -107,7 +150,9 @@ fn run(input: &Input) -> ExitCode {
 
     if action == "rotate" {
         print_out("==> Rotating gossip encryption keys...\n");
-        return client::run(input, "error", |api| rotate::run(api, &key, input.values("datacenter")));
+        return client::run(input, "error", |api| {
+            rotate::run(api, &key, input.values("datacenter"))
+        });
     }
 
     let (words, method) = match action {
@@ -118,18 +163,30 @@ fn run(input: &Input) -> ExitCode {
         _ => ("Gathering installed encryption keys...", "GET"),
     };
     print_out(&format!("==> {words}\n"));
-    let local = if input.bool("local-only") { "&local-only=true" } else { "" };
+    let local = if input.bool("local-only") {
+        "&local-only=true"
+    } else {
+        ""
+    };
     let path = format!("{PATH}?relay-factor={}{local}", escape(factor, false));
 
     client::run(input, "error", |api| {
-        let body = if lists { String::new() } else { json!({ "Key": key }).to_string() };
+        let body = if lists {
+            String::new()
+        } else {
+            json!({ "Key": key }).to_string()
+        };
         let answer = api.request(method, &path, body)?;
         if !lists {
             return answer.ok().map(|_| ExitCode::SUCCESS);
         }
         let (out, missing) = format_keys(&answer.document::<Vec<Keyring>>()?, action != "list");
         print_out(&out);
-        Ok(if missing.is_empty() { ExitCode::SUCCESS } else { fail(&format!("\n{}", missing.trim_end())) })
+        Ok(if missing.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            fail(&format!("\n{}", missing.trim_end()))
+        })
     })
 }
 

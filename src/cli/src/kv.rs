@@ -8,7 +8,9 @@ use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_util::{base64, text};
 use serde_json::{Value, json};
 
-use super::args::{Command, Input, NAMESPACE, Rest, flag, is_terminal, name, names, pretty, print_out};
+use super::args::{
+    Command, Input, NAMESPACE, Rest, flag, is_terminal, name, names, pretty, print_out,
+};
 use super::client::{self, escape};
 
 /// `kv get`.
@@ -23,7 +25,11 @@ pub static GET: Command = Command {
         flag("detailed", "", "Print the value with its metadata."),
         flag("keys", "", "List the keys under a prefix."),
         flag("recurse", "", "List keys and values under a prefix."),
-        flag("separator", "string", "Separator at which -keys cuts names. Default: \"/\"."),
+        flag(
+            "separator",
+            "string",
+            "Separator at which -keys cuts names. Default: \"/\".",
+        ),
         NAMESPACE,
     ],
     http: true,
@@ -37,11 +43,23 @@ pub static PUT: Command = Command {
     about: "Write a key",
     more: "DATA may be @FILE, or - for standard input.",
     flags: &[
-        flag("acquire", "", "Acquire the lock on the key; requires -session."),
+        flag(
+            "acquire",
+            "",
+            "Acquire the lock on the key; requires -session.",
+        ),
         flag("base64", "", "Decode DATA from base64."),
-        flag("cas", "", "Write only if the ModifyIndex of the key is -modify-index."),
+        flag(
+            "cas",
+            "",
+            "Write only if the ModifyIndex of the key is -modify-index.",
+        ),
         flag("flags", "number", "Number to store with the key."),
-        flag("modify-index", "number", "Expected ModifyIndex for -cas; 0: the key must not exist."),
+        flag(
+            "modify-index",
+            "number",
+            "Expected ModifyIndex for -cas; 0: the key must not exist.",
+        ),
         flag("release", "", "Release the lock; requires -session."),
         flag("session", "id", "Session for -acquire and -release."),
         NAMESPACE,
@@ -57,7 +75,11 @@ pub static DELETE: Command = Command {
     about: "Delete keys",
     more: "",
     flags: &[
-        flag("cas", "", "Delete only if the ModifyIndex of the key is -modify-index."),
+        flag(
+            "cas",
+            "",
+            "Delete only if the ModifyIndex of the key is -modify-index.",
+        ),
         flag("modify-index", "number", "Expected ModifyIndex for -cas."),
         flag("recurse", "", "Delete every key below the prefix."),
         NAMESPACE,
@@ -83,14 +105,20 @@ pub static IMPORT: Command = Command {
     rest: Rest::Flags,
     about: "Import keys from JSON",
     more: "DATA may be @FILE, or - (or nothing) for standard input.",
-    flags: &[flag("prefix", "string", "Prefix to put before each key."), NAMESPACE],
+    flags: &[
+        flag("prefix", "string", "Prefix to put before each key."),
+        NAMESPACE,
+    ],
     http: true,
     run: import,
 };
 
 /// The key, without a leading slash, as in Consul's commands.
 fn key_of(input: &Input) -> &str {
-    input.operands.first().map_or("", |k| k.strip_prefix('/').unwrap_or(k))
+    input
+        .operands
+        .first()
+        .map_or("", |k| k.strip_prefix('/').unwrap_or(k))
 }
 
 fn misuse(text: &str) -> ExitCode {
@@ -108,7 +136,10 @@ fn value_text(entry: &Entry, keep_base64: bool) -> Vec<u8> {
 
 fn get(input: &Input) -> ExitCode {
     if input.operands.len() > 1 {
-        eprintln!("Too many arguments (expected 1, got {})", input.operands.len());
+        eprintln!(
+            "Too many arguments (expected 1, got {})",
+            input.operands.len()
+        );
         return ExitCode::FAILURE;
     }
     let key = key_of(input);
@@ -129,7 +160,15 @@ fn get(input: &Input) -> ExitCode {
         }
 
         let recurse = input.bool("recurse");
-        let answer = api.request("GET", &if recurse { format!("{path}?recurse") } else { path }, "")?;
+        let answer = api.request(
+            "GET",
+            &if recurse {
+                format!("{path}?recurse")
+            } else {
+                path
+            },
+            "",
+        )?;
         if answer.code == 404 {
             if recurse {
                 return Ok(ExitCode::SUCCESS);
@@ -173,7 +212,14 @@ fn listed(entries: &[Entry], form: &Form) -> Vec<u8> {
                 ("Key", name(&entry.key, form.on_terminal).into_owned()),
                 ("LockIndex", entry.lock_index.to_string()),
                 ("ModifyIndex", entry.modify_index.to_string()),
-                ("Session", if entry.session.is_empty() { "-".to_owned() } else { entry.session.clone() }),
+                (
+                    "Session",
+                    if entry.session.is_empty() {
+                        "-".to_owned()
+                    } else {
+                        entry.session.clone()
+                    },
+                ),
                 ("Value", String::from_utf8_lossy(&value).into_owned()),
             ];
             for (title, text) in rows {
@@ -195,7 +241,9 @@ fn listed(entries: &[Entry], form: &Form) -> Vec<u8> {
 fn read_data(data: &str) -> Result<Vec<u8>, String> {
     if data == "-" {
         let mut bytes = Vec::new();
-        std::io::stdin().read_to_end(&mut bytes).map_err(|e| format!("Failed to read stdin: {e}"))?;
+        std::io::stdin()
+            .read_to_end(&mut bytes)
+            .map_err(|e| format!("Failed to read stdin: {e}"))?;
         return Ok(bytes);
     }
     match data.strip_prefix('@') {
@@ -210,7 +258,10 @@ fn put(input: &Input) -> ExitCode {
         return misuse("Missing KEY argument");
     }
     if input.operands.len() > 2 {
-        return misuse(&format!("Too many arguments (expected 1 or 2, got {})", input.operands.len()));
+        return misuse(&format!(
+            "Too many arguments (expected 1 or 2, got {})",
+            input.operands.len()
+        ));
     }
 
     let cas = input.bool("cas");
@@ -241,7 +292,10 @@ fn put(input: &Input) -> ExitCode {
             path.push_str(&format!("&flags={}", escape(flags, false)));
         }
         if cas {
-            path.push_str(&format!("&cas={}", escape(input.value("modify-index").unwrap_or("0"), false)));
+            path.push_str(&format!(
+                "&cas={}",
+                escape(input.value("modify-index").unwrap_or("0"), false)
+            ));
         }
         if acquire {
             path.push_str(&format!("&acquire={}", escape(session, false)));
@@ -270,7 +324,10 @@ fn success(text: &str) -> ExitCode {
 
 fn delete(input: &Input) -> ExitCode {
     if input.operands.len() > 1 {
-        eprintln!("Too many arguments (expected 1, got {})", input.operands.len());
+        eprintln!(
+            "Too many arguments (expected 1, got {})",
+            input.operands.len()
+        );
         return ExitCode::FAILURE;
     }
     let key = key_of(input);
@@ -286,7 +343,9 @@ fn delete(input: &Input) -> ExitCode {
         }
         if input.bool("cas") {
             let Some(index) = input.value("modify-index").filter(|i| *i != "0") else {
-                return Ok(misuse("Must specify a -modify-index greater than 0 with -cas"));
+                return Ok(misuse(
+                    "Must specify a -modify-index greater than 0 with -cas",
+                ));
             };
             path.push_str(&format!("&cas={}", escape(index, false)));
         }
@@ -303,7 +362,11 @@ fn export(input: &Input) -> ExitCode {
     let key = key_of(input);
     client::run(input, "Error querying Consul agent", |api| {
         let answer = api.request("GET", &format!("/v1/kv/{}?recurse", escape(key, true)), "")?;
-        let entries: Vec<Entry> = if answer.code == 404 { Vec::new() } else { answer.document()? };
+        let entries: Vec<Entry> = if answer.code == 404 {
+            Vec::new()
+        } else {
+            answer.document()?
+        };
         print_out(&format!("{}\n", exported(&entries)));
         Ok(ExitCode::SUCCESS)
     })
@@ -311,8 +374,10 @@ fn export(input: &Input) -> ExitCode {
 
 /// Formats entries of the API for `kv import`.
 fn exported(entries: &[Entry]) -> String {
-    let out =
-        entries.iter().map(|entry| json!({"key": entry.key, "flags": entry.flags, "value": entry.value})).collect();
+    let out = entries
+        .iter()
+        .map(|entry| json!({"key": entry.key, "flags": entry.flags, "value": entry.value}))
+        .collect();
     pretty(&Value::Array(out), b"\t")
 }
 
@@ -341,10 +406,17 @@ const IMPORTED: [&str; 10] = [
 impl ImportedKey {
     /// Parses an entry. Field names are case-insensitive, as in the API.
     fn read(entry: &Value) -> Result<Self, String> {
-        let Value::Object(fields) = entry else { return Err(format!("{entry} is not an object")) };
-        if let Some(field) = fields.keys().find(|field| !IMPORTED.iter().any(|known| known.eq_ignore_ascii_case(field)))
-        {
-            return Err(format!("unknown field {field:?}: an entry has \"key\", \"flags\" and \"value\""));
+        let Value::Object(fields) = entry else {
+            return Err(format!("{entry} is not an object"));
+        };
+        if let Some(field) = fields.keys().find(|field| {
+            !IMPORTED
+                .iter()
+                .any(|known| known.eq_ignore_ascii_case(field))
+        }) {
+            return Err(format!(
+                "unknown field {field:?}: an entry has \"key\", \"flags\" and \"value\""
+            ));
         }
 
         let field = |name: &str| {
@@ -354,8 +426,9 @@ impl ImportedKey {
                 .map(|(_, value)| value)
                 .filter(|v| !v.is_null())
         };
-        let wrong =
-            |name: &str, value: &Value, expected: &str| format!("field {name:?} is {value}; it must be {expected}");
+        let wrong = |name: &str, value: &Value, expected: &str| {
+            format!("field {name:?} is {value}; it must be {expected}")
+        };
 
         let key = match field("key") {
             Some(Value::String(key)) if !key.is_empty() => key.clone(),
@@ -369,13 +442,14 @@ impl ImportedKey {
 
         let flags = match field("flags") {
             None => 0,
-            Some(value) => value.as_u64().ok_or_else(|| wrong("flags", value, "a whole number"))?,
+            Some(value) => value
+                .as_u64()
+                .ok_or_else(|| wrong("flags", value, "a whole number"))?,
         };
         let value = match field("value") {
             None => Vec::new(),
-            Some(Value::String(text)) => {
-                base64::decode(text).map_err(|e| format!("Error base 64 decoding value for key {key}: {e}"))?
-            }
+            Some(Value::String(text)) => base64::decode(text)
+                .map_err(|e| format!("Error base 64 decoding value for key {key}: {e}"))?,
             Some(other) => return Err(wrong("value", other, "a text in base64")),
         };
         Ok(Self { key, flags, value })
@@ -383,8 +457,10 @@ impl ImportedKey {
 
     /// Parses the whole input before anything is written.
     fn all(data: &[u8]) -> Result<Vec<Self>, String> {
-        let data = text::decode(data).map_err(|e| format!("Cannot unmarshal data: the input {e}"))?;
-        let entries: Vec<Value> = serde_json::from_str(data).map_err(|e| format!("Cannot unmarshal data: {e}"))?;
+        let data =
+            text::decode(data).map_err(|e| format!("Cannot unmarshal data: the input {e}"))?;
+        let entries: Vec<Value> =
+            serde_json::from_str(data).map_err(|e| format!("Cannot unmarshal data: {e}"))?;
         entries.iter().map(Self::read).collect()
     }
 }
@@ -401,18 +477,29 @@ fn import(input: &Input) -> ExitCode {
     let prefix = input.value("prefix").unwrap_or_default();
 
     // Exports of releases 0.1.0 and 0.2.0 contain the federation's state of their datacenter.
-    let (left_out, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| is_reserved_key(&entry.key));
-    if let Some(key) = entries.iter().map(|entry| format!("{prefix}{}", entry.key)).find(|key| is_reserved_key(key)) {
+    let (left_out, entries): (Vec<_>, Vec<_>) = entries
+        .into_iter()
+        .partition(|entry| is_reserved_key(&entry.key));
+    if let Some(key) = entries
+        .iter()
+        .map(|entry| format!("{prefix}{}", entry.key))
+        .find(|key| is_reserved_key(key))
+    {
         return misuse(&format!("Nothing was imported: {}", ReservedKey(key)));
     }
     for ImportedKey { key, .. } in &left_out {
-        eprintln!("Left out: {key:?} is the federation's state of the datacenter that was exported");
+        eprintln!(
+            "Left out: {key:?} is the federation's state of the datacenter that was exported"
+        );
     }
 
     client::run(input, "Error! Failed writing data", |api| {
         for ImportedKey { key, flags, value } in entries {
             let key = format!("{prefix}{key}");
-            api.put(&format!("/v1/kv/{}?flags={flags}", escape(&key, true)), value)?;
+            api.put(
+                &format!("/v1/kv/{}?flags={flags}", escape(&key, true)),
+                value,
+            )?;
             print_out(&format!("Imported: {key}\n"));
         }
         Ok(ExitCode::SUCCESS)
@@ -425,50 +512,94 @@ mod tests {
 
     #[test]
     fn what_is_exported_can_be_imported() {
-        let entries = json!([{"Key": "a  b", "Flags": 7, "Value": "aGVsbG8="}, {"Key": "c", "Flags": 0}]);
+        let entries =
+            json!([{"Key": "a  b", "Flags": 7, "Value": "aGVsbG8="}, {"Key": "c", "Flags": 0}]);
         let text = exported(&client::document::<Vec<Entry>>(&entries).unwrap());
         assert!(text.starts_with("[\n\t{\n\t\t\""), "{text}");
-        let entry = |key: &str, flags, value: &str| ImportedKey { key: key.into(), flags, value: value.into() };
-        assert_eq!(ImportedKey::all(text.as_bytes()), Ok(vec![entry("a  b", 7, "hello"), entry("c", 0, "")]));
+        let entry = |key: &str, flags, value: &str| ImportedKey {
+            key: key.into(),
+            flags,
+            value: value.into(),
+        };
+        assert_eq!(
+            ImportedKey::all(text.as_bytes()),
+            Ok(vec![entry("a  b", 7, "hello"), entry("c", 0, "")])
+        );
         assert_eq!(exported(&[]), "[]");
     }
 
     #[test]
     fn keys_steer_no_terminal_and_values_are_as_they_were_written() {
-        let entries: Vec<Entry> = client::document(&json!([{"Key": "a\x1b[2J\nb", "Value": "G1sybQ=="}])).unwrap();
+        let entries: Vec<Entry> =
+            client::document(&json!([{"Key": "a\x1b[2J\nb", "Value": "G1sybQ=="}])).unwrap();
         for (on_terminal, key) in [(true, "a\\x1b[2J\\x0ab"), (false, "a\x1b[2J\nb")] {
-            let form = Form { with_key: true, on_terminal, ..Form::default() };
-            assert_eq!(String::from_utf8(listed(&entries, &form)).unwrap(), format!("{key}:\x1b[2m\n"));
+            let form = Form {
+                with_key: true,
+                on_terminal,
+                ..Form::default()
+            };
+            assert_eq!(
+                String::from_utf8(listed(&entries, &form)).unwrap(),
+                format!("{key}:\x1b[2m\n")
+            );
         }
     }
 
     #[test]
     fn imports_are_read_whole_or_refused() {
-        let entry = |flags, value: &str| Ok(vec![ImportedKey { key: "a".into(), flags, value: value.into() }]);
+        let entry = |flags, value: &str| {
+            Ok(vec![ImportedKey {
+                key: "a".into(),
+                flags,
+                value: value.into(),
+            }])
+        };
         for (text, expected) in [
-            (r#"[{"key":"a","flags":42,"value":"aGVsbG8="}]"#, entry(42, "hello")),
-            (r#"[{"key":"a","flags":0,"value":"aGVs\nbG8=\n"}]"#, entry(0, "hello")),
+            (
+                r#"[{"key":"a","flags":42,"value":"aGVsbG8="}]"#,
+                entry(42, "hello"),
+            ),
+            (
+                r#"[{"key":"a","flags":0,"value":"aGVs\nbG8=\n"}]"#,
+                entry(0, "hello"),
+            ),
             (r#"[{"key":"a","flags":0,"value":""}]"#, entry(0, "")),
             (
                 r#"[{"LockIndex":0,"Key":"a","Flags":7,"Value":null,"CreateIndex":9,"ModifyIndex":9,"ModifyTime":"2026-01-02T03:04:05Z"}]"#,
                 entry(7, ""),
             ),
             ("\u{feff}[]", Ok(vec![])),
-            (r#"[{"key":"a","flags":"42"}]"#, Err("field \"flags\" is \"42\"; it must be a whole number")),
-            (r#"[{"key":"a","flags":4.5}]"#, Err("field \"flags\" is 4.5; it must be a whole number")),
-            (r#"[{"key":"a","value":5}]"#, Err("field \"value\" is 5; it must be a text in base64")),
+            (
+                r#"[{"key":"a","flags":"42"}]"#,
+                Err("field \"flags\" is \"42\"; it must be a whole number"),
+            ),
+            (
+                r#"[{"key":"a","flags":4.5}]"#,
+                Err("field \"flags\" is 4.5; it must be a whole number"),
+            ),
+            (
+                r#"[{"key":"a","value":5}]"#,
+                Err("field \"value\" is 5; it must be a text in base64"),
+            ),
             (
                 r#"[{"key":"a","val":"eA=="}]"#,
                 Err("unknown field \"val\": an entry has \"key\", \"flags\" and \"value\""),
             ),
             (r#"[{"value":"eA=="}]"#, Err("an entry has no \"key\"")),
-            (r#"[{"key":"/app/a"}]"#, Err("Invalid key. Key must not begin with a '/': /app/a")),
+            (
+                r#"[{"key":"/app/a"}]"#,
+                Err("Invalid key. Key must not begin with a '/': /app/a"),
+            ),
             (
                 r#"[{"key":"a","value":"!"}]"#,
                 Err("Error base 64 decoding value for key a: illegal base64 data at input byte 0"),
             ),
         ] {
-            assert_eq!(ImportedKey::all(text.as_bytes()), expected.map_err(str::to_owned), "{text}");
+            assert_eq!(
+                ImportedKey::all(text.as_bytes()),
+                expected.map_err(str::to_owned),
+                "{text}"
+            );
         }
     }
 }

@@ -1,6 +1,10 @@
-//! The command line: one file or directory for each subcommand. Most commands are clients of an agent's HTTP API.
+//! The command line: one file or directory for each subcommand. Most commands are clients of an
+//! agent's HTTP API.
 #![allow(clippy::disallowed_methods, reason = "commands read files and clocks")]
-#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
+#![allow(
+    unreachable_pub,
+    reason = "pub marks what a module offers to the others"
+)]
 
 mod acl;
 mod agent;
@@ -171,8 +175,8 @@ pub static COMMANDS: &[&Command] = &[
     &watch::COMMAND,
 ];
 
-/// Finds and runs the command. Exit codes are Consul's: 0 success, 1 failure or invalid usage, 2 a negative result (where a command
-/// documents it), 127 unknown command.
+/// Finds and runs the command. Exit codes are Consul's: 0 success, 1 failure or invalid usage, 2 a
+/// negative result (where a command documents it), 127 unknown command.
 pub fn main(args: &[String]) -> ExitCode {
     if let Some(code) = completion::answer(COMMANDS) {
         return code;
@@ -180,11 +184,19 @@ pub fn main(args: &[String]) -> ExitCode {
 
     let first = args.first().map(String::as_str).unwrap_or_default();
     match first {
-        "-autocomplete-install" | "--autocomplete-install" if args.len() == 1 => return completion::install(true),
-        "-autocomplete-uninstall" | "--autocomplete-uninstall" if args.len() == 1 => return completion::install(false),
+        "-autocomplete-install" | "--autocomplete-install" if args.len() == 1 => {
+            return completion::install(true);
+        }
+        "-autocomplete-uninstall" | "--autocomplete-uninstall" if args.len() == 1 => {
+            return completion::install(false);
+        }
         "" | "help" | "-h" | "-help" | "--help" => {
             print_out(&args::overview(COMMANDS));
-            return if first.is_empty() { ExitCode::from(127) } else { ExitCode::SUCCESS };
+            return if first.is_empty() {
+                ExitCode::from(127)
+            } else {
+                ExitCode::SUCCESS
+            };
         }
         "-v" | "-version" | "--version" => return (version::COMMAND.run)(&Input::default()),
         _ => {}
@@ -193,13 +205,23 @@ pub fn main(args: &[String]) -> ExitCode {
     let named = |words: usize| args.get(..words).map(|words| words.join(" "));
     let found = (1..=3_usize).rev().find_map(|words| {
         let name = named(words)?;
-        COMMANDS.iter().find(|c| c.name == name).map(|c| (*c, words))
+        COMMANDS
+            .iter()
+            .find(|c| c.name == name)
+            .map(|c| (*c, words))
     });
     let Some((command, words)) = found else {
-        let is_family = |name: &String| COMMANDS.iter().any(|c| c.name.starts_with(&format!("{name} ")));
+        let is_family = |name: &String| {
+            COMMANDS
+                .iter()
+                .any(|c| c.name.starts_with(&format!("{name} ")))
+        };
         if let Some(family) = (1..=2).rev().filter_map(named).find(is_family) {
             let text = args::family(COMMANDS, &family);
-            if args.iter().any(|a| matches!(a.as_str(), "-h" | "-help" | "--help" | "--h")) {
+            if args
+                .iter()
+                .any(|a| matches!(a.as_str(), "-h" | "-help" | "--help" | "--h"))
+            {
                 print_out(&text);
                 return ExitCode::SUCCESS;
             }
@@ -214,7 +236,11 @@ pub fn main(args: &[String]) -> ExitCode {
         return ExitCode::from(127);
     };
 
-    match args::parse(&|name| command.find_flag(name), command.rest, &args[words..]) {
+    match args::parse(
+        &|name| command.find_flag(name),
+        command.rest,
+        &args[words..],
+    ) {
         Ok(mut input) => {
             if let Err(refused) = command.check_durations(&input) {
                 eprintln!("{refused}");
@@ -233,7 +259,9 @@ pub fn main(args: &[String]) -> ExitCode {
         }
         Err(UsageError::Unknown(name)) => {
             let near = closest_match(&name, command.flag_names().into_iter());
-            let hint = near.map(|n| format!(" (did you mean -{n}?)")).unwrap_or_default();
+            let hint = near
+                .map(|n| format!(" (did you mean -{n}?)"))
+                .unwrap_or_default();
             eprintln!(
                 "flag provided but not defined: -{}{hint}\n`causeway {} -help` lists the flags.",
                 args::beginning(&name),
@@ -252,9 +280,16 @@ pub fn main(args: &[String]) -> ExitCode {
     }
 }
 
-/// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the token may not read it.
+/// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the
+/// token may not read it.
 fn own_datacenter(input: &Input) -> Option<String> {
-    Some(client::Api::new(input).ok()?.agent_config().ok()?.datacenter)
+    Some(
+        client::Api::new(input)
+            .ok()?
+            .agent_config()
+            .ok()?
+            .datacenter,
+    )
 }
 
 #[cfg(test)]
@@ -270,7 +305,10 @@ mod tests {
             ("acl auth-method create", "max-token-ttl", "", false),
             ("federation token", "expires", "", false),
         ] {
-            let command = COMMANDS.iter().find(|command| command.name == name).unwrap();
+            let command = COMMANDS
+                .iter()
+                .find(|command| command.name == name)
+                .unwrap();
             let checked = command.check_durations(&args::Input::of(&[(flag, value)], &[]));
             let refused = format!("invalid value {value:?} for flag -{flag}: parse error");
             assert_eq!(checked, if taken { Ok(()) } else { Err(refused) }, "{name}");
@@ -280,7 +318,11 @@ mod tests {
     #[test]
     fn every_command_has_help() {
         for command in COMMANDS {
-            assert!(args::help(command).contains(command.about), "{}", command.name);
+            assert!(
+                args::help(command).contains(command.about),
+                "{}",
+                command.name
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `lock`: runs a child process while it holds a lock or a slot of a semaphore. Keys, flags, sessions, texts and exit codes are Consul's,
-//! so both products' commands exclude each other.
+//! `lock`: runs a child process while it holds a lock or a slot of a semaphore. Keys, flags,
+//! sessions, texts and exit codes are Consul's, so both products' commands exclude each other.
 
 mod mutex;
 mod semaphore;
@@ -25,13 +25,33 @@ pub static COMMAND: Command = Command {
     more: "Waits for the lock at PREFIX, runs the command, and releases the lock. If the lock is lost, the command gets SIGTERM, and SIGKILL\n\
            after 5 s. Flags behind PREFIX belong to the command.",
     flags: &[
-        flag("child-exit-code", "", "Exit with 2 if the command fails. Default: false."),
-        flag("monitor-retry", "int", "Errors of the agent in sequence, a second apart, that are no loss. Default: 3."),
+        flag(
+            "child-exit-code",
+            "",
+            "Exit with 2 if the command fails. Default: false.",
+        ),
+        flag(
+            "monitor-retry",
+            "int",
+            "Errors of the agent in sequence, a second apart, that are no loss. Default: 3.",
+        ),
         flag("n", "int", "Number of concurrent holders. Default: 1."),
-        flag("name", "string", "Name of the session. Default: derived from the command and the prefix."),
+        flag(
+            "name",
+            "string",
+            "Name of the session. Default: derived from the command and the prefix.",
+        ),
         flag("pass-stdin", "", "Pass standard input to the command."),
-        flag("shell", "", "Run the command in a shell ($SHELL or /bin/sh). Default: true."),
-        flag("timeout", "duration", "Timeout for acquiring the lock. Default: 0, unlimited."),
+        flag(
+            "shell",
+            "",
+            "Run the command in a shell ($SHELL or /bin/sh). Default: true.",
+        ),
+        flag(
+            "timeout",
+            "duration",
+            "Timeout for acquiring the lock. Default: 0, unlimited.",
+        ),
         flag("try", "duration", "Old spelling of -timeout."),
         flag("verbose", "", "Print progress."),
     ],
@@ -39,7 +59,8 @@ pub static COMMAND: Command = Command {
     run,
 };
 
-/// Last part of the key that locks and semaphores share, so that using one as the other is detected.
+/// Last part of the key that locks and semaphores share, so that using one as the other is
+/// detected.
 const KEY: &str = ".lock";
 /// Maximum wait of a blocking query while acquiring.
 const ACQUIRE_QUERY_WAIT: Duration = Duration::from_secs(15);
@@ -74,7 +95,13 @@ enum LockError {
 impl LockError {
     /// Whether the error is temporary: of a server or the network.
     fn is_transient(&self) -> bool {
-        matches!(self, Self::Api(_, ApiError::Refused { code: 500.., .. } | ApiError::Unreachable { .. }))
+        matches!(
+            self,
+            Self::Api(
+                _,
+                ApiError::Refused { code: 500.., .. } | ApiError::Unreachable { .. }
+            )
+        )
     }
 }
 
@@ -121,7 +148,8 @@ impl LockOptions {
 
         Ok(Self {
             limit: limit.unsigned_abs(),
-            retries: u64::try_from(retries).map_err(|_| "Number for 'monitor-retry' must be >= 0".to_owned())?,
+            retries: u64::try_from(retries)
+                .map_err(|_| "Number for 'monitor-retry' must be >= 0".to_owned())?,
             name,
             shell: input.value("shell").is_none() || input.bool("shell"),
             pass_stdin: input.bool("pass-stdin"),
@@ -137,7 +165,11 @@ impl LockOptions {
     fn wait(&self, attempt: u64, elapsed: Duration) -> Option<Duration> {
         match self.timeout {
             Some(timeout) if attempt > 0 && elapsed >= timeout => None,
-            Some(timeout) => Some(timeout.saturating_sub(elapsed).clamp(Duration::from_millis(1), ACQUIRE_QUERY_WAIT)),
+            Some(timeout) => Some(
+                timeout
+                    .saturating_sub(elapsed)
+                    .clamp(Duration::from_millis(1), ACQUIRE_QUERY_WAIT),
+            ),
             None => Some(ACQUIRE_QUERY_WAIT),
         }
     }
@@ -185,7 +217,12 @@ impl<'a> Lock<'a> {
             session["Behavior"] = Value::from("delete");
         }
         let session = store::create_session(api, &session).await?;
-        Ok(Self { api, options, key: join(&[&options.prefix, KEY]), session })
+        Ok(Self {
+            api,
+            options,
+            key: join(&[&options.prefix, KEY]),
+            session,
+        })
     }
 
     fn single(&self) -> bool {
@@ -197,7 +234,10 @@ impl<'a> Lock<'a> {
         let options = self.options;
         match self.single() {
             true => mutex::acquire(api, &self.key, &self.session, options).await,
-            false => semaphore::acquire(api, &options.prefix, options.limit, &self.session, options).await,
+            false => {
+                semaphore::acquire(api, &options.prefix, options.limit, &self.session, options)
+                    .await
+            }
         }
     }
 
@@ -205,7 +245,14 @@ impl<'a> Lock<'a> {
         match self.single() {
             true => mutex::check_held(self.api, &self.key, &self.session, when).await,
             false => {
-                semaphore::check_held(self.api, &self.options.prefix, self.options.limit, &self.session, when).await
+                semaphore::check_held(
+                    self.api,
+                    &self.options.prefix,
+                    self.options.limit,
+                    &self.session,
+                    when,
+                )
+                .await
             }
         }
     }
@@ -215,7 +262,14 @@ impl<'a> Lock<'a> {
         let mut index = 0;
         let mut retries = self.options.retries;
         loop {
-            match self.check_held(BlockingOptions { index, wait: MONITOR_QUERY_WAIT, consistent: true }).await {
+            match self
+                .check_held(BlockingOptions {
+                    index,
+                    wait: MONITOR_QUERY_WAIT,
+                    consistent: true,
+                })
+                .await
+            {
                 Ok((false, _)) => return,
                 Ok((true, now)) => (index, retries) = (now, self.options.retries),
                 Err(e) if e.is_transient() && retries > 0 => {
@@ -233,10 +287,14 @@ impl<'a> Lock<'a> {
         let released = async {
             match self.single() {
                 true => mutex::release(api, &self.key, &self.session).await,
-                false => semaphore::release(api, &options.prefix, options.limit, &self.session).await,
+                false => {
+                    semaphore::release(api, &options.prefix, options.limit, &self.session).await
+                }
             }
         };
-        let released = timeout(RELEASE_TIMEOUT, released).await.unwrap_or(Err(LockError::Late));
+        let released = timeout(RELEASE_TIMEOUT, released)
+            .await
+            .unwrap_or(Err(LockError::Late));
         // Also releases a lock that could not be released otherwise.
         let _ = timeout(RELEASE_TIMEOUT, store::destroy_session(api, &self.session)).await;
         released
@@ -249,20 +307,32 @@ impl<'a> Lock<'a> {
                 false => semaphore::clean(self.api, &self.options.prefix, self.options.limit).await,
             }
         };
-        timeout(RELEASE_TIMEOUT, cleaned).await.unwrap_or(Err(LockError::Late))
+        timeout(RELEASE_TIMEOUT, cleaned)
+            .await
+            .unwrap_or(Err(LockError::Late))
     }
 }
 
 async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCode {
     match options.limit {
-        1 => options.print_verbose(&format!("Setting up lock at path: {}", join(&[&options.prefix, KEY]))),
-        n => options.print_verbose(&format!("Setting up semaphore (limit {n}) at prefix: {}", options.prefix)),
+        1 => options.print_verbose(&format!(
+            "Setting up lock at path: {}",
+            join(&[&options.prefix, KEY])
+        )),
+        n => options.print_verbose(&format!(
+            "Setting up semaphore (limit {n}) at prefix: {}",
+            options.prefix
+        )),
     }
     options.print_verbose("Attempting lock acquisition");
 
     let lock = match Lock::prepare(api, options).await {
         Ok(lock) => lock,
-        Err(e) => return fail(&format!("Lock acquisition failed: failed to create session: {e}")),
+        Err(e) => {
+            return fail(&format!(
+                "Lock acquisition failed: failed to create session: {e}"
+            ));
+        }
     };
     let renewed = store::keep_session(api, &lock.session);
     tokio::pin!(renewed);
@@ -302,7 +372,11 @@ async fn hold(api: &Api, options: &LockOptions, mut signals: Signals) -> ExitCod
         Err(LockError::InUse) => options.print_verbose("Cleanup aborted, lock in use"),
         Err(e) => return fail(&format!("Lock cleanup failed: {e}")),
     }
-    if failed && options.child_code { ExitCode::from(2) } else { ExitCode::SUCCESS }
+    if failed && options.child_code {
+        ExitCode::from(2)
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 /// Runs the child; returns whether it failed by itself. Kills it if the lock is lost.
@@ -373,7 +447,9 @@ fn forward(target: Option<Target>, number: rustix::process::Signal) {
 
 /// Sends SIGTERM, and SIGKILL after a grace period.
 async fn end(options: &LockOptions, child: &mut Child, target: Option<Target>) {
-    let Some(target) = target else { return options.print_verbose("No child process to kill") };
+    let Some(target) = target else {
+        return options.print_verbose("No child process to kill");
+    };
     options.print_verbose(&format!("Terminating child pid {}", target.pid()));
     if let Err(e) = target.send(rustix::process::Signal::TERM) {
         eprintln!("Failed to terminate {}: {e}", target.pid());
@@ -384,7 +460,10 @@ async fn end(options: &LockOptions, child: &mut Child, target: Option<Target>) {
         let _ = target.send(rustix::process::Signal::KILL);
         return;
     }
-    options.print_verbose(&format!("Child did not exit after grace period of {}s", KILL_GRACE_PERIOD.as_secs()));
+    options.print_verbose(&format!(
+        "Child did not exit after grace period of {}s",
+        KILL_GRACE_PERIOD.as_secs()
+    ));
     options.print_verbose(&format!("Killing child pid {}", target.pid()));
     if let Err(e) = target.send(rustix::process::Signal::KILL) {
         eprintln!("Failed to kill {}: {e}", target.pid());
@@ -403,19 +482,49 @@ mod tests {
     #[test]
     fn flags_are_judged_in_consuls_words() {
         for (flags, operands, text) in [
-            (&[("n", "0")][..], &["k", "true"][..], "Lock holder limit must be positive"),
-            (&[], &["k"], "Key prefix and child command must be specified"),
-            (&[("timeout", "-1s")], &["k", "true"], "Timeout must be positive"),
-            (&[("monitor-retry", "-1")], &["k", "true"], "Number for 'monitor-retry' must be >= 0"),
-            (&[("n", "x")], &["k", "true"], "invalid value \"x\" for flag -n: parse error"),
-            (&[("try", "x")], &["k", "true"], "invalid value \"x\" for flag -try: parse error"),
+            (
+                &[("n", "0")][..],
+                &["k", "true"][..],
+                "Lock holder limit must be positive",
+            ),
+            (
+                &[],
+                &["k"],
+                "Key prefix and child command must be specified",
+            ),
+            (
+                &[("timeout", "-1s")],
+                &["k", "true"],
+                "Timeout must be positive",
+            ),
+            (
+                &[("monitor-retry", "-1")],
+                &["k", "true"],
+                "Number for 'monitor-retry' must be >= 0",
+            ),
+            (
+                &[("n", "x")],
+                &["k", "true"],
+                "invalid value \"x\" for flag -n: parse error",
+            ),
+            (
+                &[("try", "x")],
+                &["k", "true"],
+                "invalid value \"x\" for flag -try: parse error",
+            ),
         ] {
             assert_eq!(options(flags, operands).err().as_deref(), Some(text));
         }
-        let lock = options(&[("try", "2s")], &["/a/b", "sh", "-c", "x"]).ok().unwrap();
+        let lock = options(&[("try", "2s")], &["/a/b", "sh", "-c", "x"])
+            .ok()
+            .unwrap();
         assert_eq!(
             (lock.name.as_str(), lock.prefix.as_str(), lock.timeout),
-            ("Consul lock for 'sh -c x' at 'a/b'", "a/b", Some(Duration::from_secs(2)))
+            (
+                "Consul lock for 'sh -c x' at 'a/b'",
+                "a/b",
+                Some(Duration::from_secs(2))
+            )
         );
         assert!(lock.shell && !lock.child_code && lock.retries == 3);
     }
@@ -428,13 +537,28 @@ mod tests {
         assert_eq!(lock.wait(1, ms(500)), Some(ms(1500)));
         assert_eq!(lock.wait(1, ms(2000)), None);
         let patient = options(&[], &["k", "true"]).ok().unwrap();
-        assert_eq!(patient.wait(9, Duration::from_secs(9999)), Some(ACQUIRE_QUERY_WAIT));
+        assert_eq!(
+            patient.wait(9, Duration::from_secs(9999)),
+            Some(ACQUIRE_QUERY_WAIT)
+        );
     }
 
     #[test]
     fn only_server_and_network_errors_are_transient() {
-        let refused = |code| LockError::Api("read lock", ApiError::Refused { code, body: String::new() });
-        assert!(refused(500).is_transient() && refused(503).is_transient() && !refused(403).is_transient());
+        let refused = |code| {
+            LockError::Api(
+                "read lock",
+                ApiError::Refused {
+                    code,
+                    body: String::new(),
+                },
+            )
+        };
+        assert!(
+            refused(500).is_transient()
+                && refused(503).is_transient()
+                && !refused(403).is_transient()
+        );
         assert!(!LockError::NoLock.is_transient());
     }
 }

@@ -53,38 +53,62 @@ fn page(commands: &[&Command]) -> String {
         page.push_str(&section(command));
     }
     page.push_str(".SH HTTP API OPTIONS\nOf every command that asks an agent.\n");
-    HTTP_FLAGS.iter().for_each(|flag| page.push_str(&paragraph(&shown(flag), flag.doc)));
+    HTTP_FLAGS
+        .iter()
+        .for_each(|flag| page.push_str(&paragraph(&shown(flag), flag.doc)));
     page
 }
 
 fn section(command: &Command) -> String {
-    let operands = if command.operands.is_empty() { String::new() } else { format!(" {}", command.operands) };
-    let mut out = format!(".SS {}{}\n{}\n", text(command.name), text(&operands), text(command.about));
+    let operands = if command.operands.is_empty() {
+        String::new()
+    } else {
+        format!(" {}", command.operands)
+    };
+    let mut out = format!(
+        ".SS {}{}\n{}\n",
+        text(command.name),
+        text(&operands),
+        text(command.about)
+    );
     if !command.more.is_empty() {
         out.push_str(&format!(".PP\n.nf\n{}\n.fi\n", text(command.more)));
     }
-    command.flags.iter().for_each(|flag| out.push_str(&paragraph(&shown(flag), flag.doc)));
+    command
+        .flags
+        .iter()
+        .for_each(|flag| out.push_str(&paragraph(&shown(flag), flag.doc)));
     if command.takes_options() {
-        options::help().iter().for_each(|(name, doc)| out.push_str(&paragraph(name, doc)));
+        options::help()
+            .iter()
+            .for_each(|(name, doc)| out.push_str(&paragraph(name, doc)));
     }
     out
 }
 
 /// Formats a flag as in the help.
 fn shown(flag: &Flag) -> String {
-    if flag.value.is_empty() { format!("-{}", flag.name) } else { format!("-{}=<{}>", flag.name, flag.value) }
+    if flag.value.is_empty() {
+        format!("-{}", flag.name)
+    } else {
+        format!("-{}=<{}>", flag.name, flag.value)
+    }
 }
 
 fn paragraph(name: &str, doc: &str) -> String {
     format!(".TP\n.B {}\n{}\n", text(name), text(doc))
 }
 
-/// Escapes text for roff, where backslashes start escapes, leading dots and apostrophes are requests, and plain hyphens are not minus
-/// signs.
+/// Escapes text for roff, where backslashes start escapes, leading dots and apostrophes are
+/// requests, and plain hyphens are not minus signs.
 fn text(text: &str) -> String {
     let line = |line: &str| {
         let escaped = line.replace('\\', "\\e").replace('-', "\\-");
-        if escaped.starts_with(['.', '\'']) { format!("\\&{escaped}") } else { escaped }
+        if escaped.starts_with(['.', '\'']) {
+            format!("\\&{escaped}")
+        } else {
+            escaped
+        }
     };
     text.lines().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -103,15 +127,27 @@ mod tests {
     fn page_has_every_command_with_its_flags() {
         let page = page(COMMANDS);
         for command in COMMANDS {
-            let found = page.split("\n.SS ").find(|section| section.starts_with(&text(command.name)));
+            let found = page
+                .split("\n.SS ")
+                .find(|section| section.starts_with(&text(command.name)));
             let section = found.unwrap_or_else(|| panic!("{} is missing", command.name));
             for flag in command.flags {
-                assert!(section.contains(&text(&shown(flag))), "{} -{}", command.name, flag.name);
+                assert!(
+                    section.contains(&text(&shown(flag))),
+                    "{} -{}",
+                    command.name,
+                    flag.name
+                );
             }
         }
-        let requests = [".TH", ".SH", ".SS", ".TP", ".PP", ".B ", ".I ", ".nf", ".fi"];
+        let requests = [
+            ".TH", ".SH", ".SS", ".TP", ".PP", ".B ", ".I ", ".nf", ".fi",
+        ];
         for line in page.lines().filter(|line| line.starts_with(['.', '\''])) {
-            assert!(requests.iter().any(|request| line.starts_with(request)), "{line}");
+            assert!(
+                requests.iter().any(|request| line.starts_with(request)),
+                "{line}"
+            );
         }
     }
 }

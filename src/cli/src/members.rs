@@ -20,9 +20,17 @@ pub static COMMAND: Command = Command {
     flags: &[
         flag("wan", "", "List gateways and servers of every datacenter."),
         flag("detailed", "", "Show all tags."),
-        flag("status", "regexp", "Show only members with a matching status."),
+        flag(
+            "status",
+            "regexp",
+            "Show only members with a matching status.",
+        ),
         flag("filter", "expression", "Filter expression."),
-        flag("segment", "name", "Rejected, except for _all; a feature of Consul Enterprise."),
+        flag(
+            "segment",
+            "name",
+            "Rejected, except for _all; a feature of Consul Enterprise.",
+        ),
     ],
     http: true,
     run,
@@ -32,7 +40,8 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error retrieving members", |api| {
         let wan = if input.bool("wan") { "wan=1" } else { "" };
         let filter = client::escape(input.value("filter").unwrap_or_default(), false);
-        let mut members: Vec<Member> = api.read(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
+        let mut members: Vec<Member> =
+            api.read(&format!("/v1/agent/members?{wan}&filter={filter}"))?;
 
         let pattern = input.value("status").unwrap_or(".*");
         let status_filter = match regex::Regex::new(pattern) {
@@ -49,10 +58,14 @@ fn run(input: &Input) -> ExitCode {
 
         // Sorted by segment, as in Consul, with servers first.
         members.sort_by_key(|member| (!is_server(member), member.name.clone()));
-        print_out(&if input.bool("detailed") { detailed_table(&members) } else { table(&members) });
+        print_out(&if input.bool("detailed") {
+            detailed_table(&members)
+        } else {
+            table(&members)
+        });
 
-        // Warns of known reasons why a datacenter is missing. Without the permission to read them, and for scripts, only the table is
-        // printed: scripts may take other output for an error.
+        // Warns of known reasons why a datacenter is missing. Without the permission to read them,
+        // and for scripts, only the table is printed: scripts may take other output for an error.
         if input.bool("wan")
             && std::io::stderr().is_terminal()
             && let Ok(datacenters) = api.read::<Vec<DatacenterStatus>>("/v1/federation/sites")
@@ -64,7 +77,9 @@ fn run(input: &Input) -> ExitCode {
 }
 
 fn table(members: &[Member]) -> String {
-    let head = ["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"];
+    let head = [
+        "Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment",
+    ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for member in members {
         let kind = match member.tag(tag::ROLE) {
@@ -74,21 +89,40 @@ fn table(members: &[Member]) -> String {
         };
         let build = member.tag(tag::BUILD).split(':').next().unwrap_or_default();
         let address = address(member);
-        let row: [&str; 8] =
-            [&member.name, &address, status(member), kind, build, "2", member.tag(tag::DC), segment(member)];
+        let row: [&str; 8] = [
+            &member.name,
+            &address,
+            status(member),
+            kind,
+            build,
+            "2",
+            member.tag(tag::DC),
+            segment(member),
+        ];
         rows.push(row.map(str::to_owned).to_vec());
     }
     columns(&rows)
 }
 
 fn detailed_table(members: &[Member]) -> String {
-    let mut rows = vec![["Node", "Address", "Status", "Tags"].map(str::to_owned).to_vec()];
+    let mut rows = vec![
+        ["Node", "Address", "Status", "Tags"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
     for member in members {
         let others = member.tags.iter().filter(|(name, _)| *name != "segment");
-        let mut tags: Vec<String> = others.map(|(name, value)| format!("{name}={value}")).collect();
+        let mut tags: Vec<String> = others
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
         tags.push(format!("segment={}", segment(member)));
         tags.sort();
-        rows.push(vec![member.name.clone(), address(member), status(member).to_owned(), tags.join(",")]);
+        rows.push(vec![
+            member.name.clone(),
+            address(member),
+            status(member).to_owned(),
+            tags.join(","),
+        ]);
     }
     columns(&rows)
 }
@@ -99,12 +133,20 @@ fn is_server(member: &Member) -> bool {
 
 /// The segment, as Consul shows it: servers are in all segments, and there is only one.
 fn segment(member: &Member) -> &'static str {
-    if is_server(member) { "<all>" } else { "<default>" }
+    if is_server(member) {
+        "<all>"
+    } else {
+        "<default>"
+    }
 }
 
 fn address(member: &Member) -> String {
     let Member { addr, port, .. } = member;
-    if addr.contains(':') { format!("[{addr}]:{port}") } else { format!("{addr}:{port}") }
+    if addr.contains(':') {
+        format!("[{addr}]:{port}")
+    } else {
+        format!("{addr}:{port}")
+    }
 }
 
 fn status(member: &Member) -> &'static str {

@@ -12,7 +12,11 @@ pub static JOIN: Command = Command {
     rest: Rest::Flags,
     about: "Join members of a datacenter",
     more: "",
-    flags: &[flag("wan", "", "Rejected: datacenters are linked by gateways (`gateway.peers`).")],
+    flags: &[flag(
+        "wan",
+        "",
+        "Rejected: datacenters are linked by gateways (`gateway.peers`).",
+    )],
     http: true,
     run: join,
 };
@@ -62,7 +66,10 @@ fn join(input: &Input) -> ExitCode {
         let mut joined = 0;
         for address in &input.operands {
             let wan = if input.bool("wan") { "?wan=1" } else { "" };
-            match api.put(&format!("/v1/agent/join/{}{wan}", escape(address, false)), "") {
+            match api.put(
+                &format!("/v1/agent/join/{}{wan}", escape(address, false)),
+                "",
+            ) {
                 Ok(_) => joined += 1,
                 Err(e) => eprintln!("Error joining address '{address}': {e}"),
             }
@@ -71,7 +78,9 @@ fn join(input: &Input) -> ExitCode {
             eprintln!("Failed to join any nodes.");
             return Ok(ExitCode::FAILURE);
         }
-        print_out(&format!("Successfully joined cluster by contacting {joined} nodes.\n"));
+        print_out(&format!(
+            "Successfully joined cluster by contacting {joined} nodes.\n"
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -96,8 +105,19 @@ fn force_leave(input: &Input) -> ExitCode {
     };
     client::run(input, "Error force leaving", |api| {
         let is_set = |name: &&str| input.bool(name);
-        let query = ["prune", "wan"].into_iter().filter(is_set).map(|name| format!("{name}=1")).collect::<Vec<_>>();
-        api.put(&format!("/v1/agent/force-leave/{}?{}", escape(node, false), query.join("&")), "")?;
+        let query = ["prune", "wan"]
+            .into_iter()
+            .filter(is_set)
+            .map(|name| format!("{name}=1"))
+            .collect::<Vec<_>>();
+        api.put(
+            &format!(
+                "/v1/agent/force-leave/{}?{}",
+                escape(node, false),
+                query.join("&")
+            ),
+            "",
+        )?;
         Ok(ExitCode::SUCCESS)
     })
 }

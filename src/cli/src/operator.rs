@@ -1,4 +1,5 @@
-//! `operator raft`, `operator autopilot`, `operator feature-level`, `operator jobs`. Texts and exit codes are Consul's.
+//! `operator raft`, `operator autopilot`, `operator feature-level`, `operator jobs`. Texts and exit
+//! codes are Consul's.
 
 use std::process::ExitCode;
 
@@ -31,7 +32,10 @@ pub static REMOVE_PEER: Command = Command {
     about: "Remove a server from the Raft configuration",
     more: "For a server that is gone for good. A live server is added again after a minute: let it leave, or use force-leave. Rejected if\n\
            the live servers would not be a quorum of those that remain.",
-    flags: &[flag("address", "string", "RPC address of the server."), flag("id", "string", "Node ID of the server.")],
+    flags: &[
+        flag("address", "string", "RPC address of the server."),
+        flag("id", "string", "Node ID of the server."),
+    ],
     http: true,
     run: remove_peer,
 };
@@ -42,7 +46,11 @@ pub static TRANSFER_LEADER: Command = Command {
     rest: Rest::Flags,
     about: "Transfer leadership to another server",
     more: "",
-    flags: &[flag("id", "string", "Node ID of the new leader. Default: the most up-to-date server.")],
+    flags: &[flag(
+        "id",
+        "string",
+        "Node ID of the new leader. Default: the most up-to-date server.",
+    )],
     http: true,
     run: transfer_leader,
 };
@@ -65,13 +73,37 @@ pub static AUTOPILOT_SET: Command = Command {
     about: "Change the autopilot configuration",
     more: "Settings without a flag stay as they are.",
     flags: &[
-        flag("cleanup-dead-servers", "true|false", "Remove failed servers once others have replaced them."),
-        flag("disable-upgrade-migration", "true|false", "Stored, without effect."),
-        flag("last-contact-threshold", "200ms", "Maximum time since a healthy server heard from the leader."),
-        flag("max-trailing-logs", "number", "Maximum number of log entries that a healthy server may lag behind."),
-        flag("min-quorum", "number", "Minimum number of voters; failed servers are not removed below it."),
+        flag(
+            "cleanup-dead-servers",
+            "true|false",
+            "Remove failed servers once others have replaced them.",
+        ),
+        flag(
+            "disable-upgrade-migration",
+            "true|false",
+            "Stored, without effect.",
+        ),
+        flag(
+            "last-contact-threshold",
+            "200ms",
+            "Maximum time since a healthy server heard from the leader.",
+        ),
+        flag(
+            "max-trailing-logs",
+            "number",
+            "Maximum number of log entries that a healthy server may lag behind.",
+        ),
+        flag(
+            "min-quorum",
+            "number",
+            "Minimum number of voters; failed servers are not removed below it.",
+        ),
         flag("redundancy-zone-tag", "string", "Stored, without effect."),
-        flag("server-stabilization-time", "10s", "Time for which a new server must be healthy before it votes."),
+        flag(
+            "server-stabilization-time",
+            "10s",
+            "Time for which a new server must be healthy before it votes.",
+        ),
         flag("upgrade-version-tag", "string", "Stored, without effect."),
     ],
     http: true,
@@ -129,8 +161,16 @@ pub static USAGE: Command = Command {
     more: "",
     flags: &[
         flag("all-datacenters", "", "Show all datacenters."),
-        flag("billable", "", "Show the instances that Consul Enterprise bills for."),
-        flag("connect", "", "Show the instances of the service mesh: none."),
+        flag(
+            "billable",
+            "",
+            "Show the instances that Consul Enterprise bills for.",
+        ),
+        flag(
+            "connect",
+            "",
+            "Show the instances of the service mesh: none.",
+        ),
     ],
     http: true,
     run: usage,
@@ -138,7 +178,11 @@ pub static USAGE: Command = Command {
 
 fn usage(input: &Input) -> ExitCode {
     client::run(input, "Error fetching usage information", |api| {
-        let all = if input.bool("all-datacenters") { "?global" } else { "" };
+        let all = if input.bool("all-datacenters") {
+            "?global"
+        } else {
+            ""
+        };
         let found: Usage = api.read(&format!("/v1/operator/usage{all}"))?;
         if input.bool("connect") {
             print_out("No Connect enabled service instances: Causeway has no service mesh\n");
@@ -146,17 +190,39 @@ fn usage(input: &Input) -> ExitCode {
         }
 
         let billable = input.bool("billable");
-        let title = if billable { "Billable Service Instances" } else { "Service instances" };
-        let mut rows = vec![["Datacenter", "Services", title].map(str::to_owned).to_vec()];
+        let title = if billable {
+            "Billable Service Instances"
+        } else {
+            "Service instances"
+        };
+        let mut rows = vec![
+            ["Datacenter", "Services", title]
+                .map(str::to_owned)
+                .to_vec(),
+        ];
         let mut total = [0, 0];
         for (datacenter, usage) in &found.usage {
-            let counts =
-                [usage.services, if billable { usage.billable_service_instances } else { usage.service_instances }];
-            rows.push(vec![datacenter.clone(), counts[0].to_string(), counts[1].to_string()]);
+            let counts = [
+                usage.services,
+                if billable {
+                    usage.billable_service_instances
+                } else {
+                    usage.service_instances
+                },
+            ];
+            rows.push(vec![
+                datacenter.clone(),
+                counts[0].to_string(),
+                counts[1].to_string(),
+            ]);
             total = [total[0] + counts[0], total[1] + counts[1]];
         }
         if rows.len() > 2 {
-            rows.push(vec!["Total".to_owned(), total[0].to_string(), total[1].to_string()]);
+            rows.push(vec![
+                "Total".to_owned(),
+                total[0].to_string(),
+                total[1].to_string(),
+            ]);
         }
         print_out(&columns(&rows));
         Ok(ExitCode::SUCCESS)
@@ -174,8 +240,19 @@ fn jobs(input: &Input) -> ExitCode {
             return Ok(ExitCode::SUCCESS);
         }
 
-        let mut rows =
-            vec![["Job", "State", "Runs", "Failures", "Last run", "Queue", "Last error"].map(str::to_owned).to_vec()];
+        let mut rows = vec![
+            [
+                "Job",
+                "State",
+                "Runs",
+                "Failures",
+                "Last run",
+                "Queue",
+                "Last error",
+            ]
+            .map(str::to_owned)
+            .to_vec(),
+        ];
         for job in document::<Vec<Job>>(&found)? {
             let ago = |ms: u64| format!("{:.1}s ago", ms as f64 / 1000.0);
             let queue = match (job.queue, job.bound) {
@@ -183,7 +260,9 @@ fn jobs(input: &Input) -> ExitCode {
                 (queue, 0) => queue.to_string(),
                 (queue, bound) => format!("{queue}/{bound}"),
             };
-            let error = job.last_error_ms.map(|ms| format!("{}: {}", ago(ms), job.last_error));
+            let error = job
+                .last_error_ms
+                .map(|ms| format!("{}: {}", ago(ms), job.last_error));
             rows.push(vec![
                 job.name,
                 job.state,
@@ -211,11 +290,24 @@ fn feature_level(input: &Input) -> ExitCode {
         }
 
         let levels: FeatureLevels = document(&found)?;
-        let mut rows = vec![["Node", "ID", "Address", "Knows"].map(str::to_owned).to_vec()];
+        let mut rows = vec![
+            ["Node", "ID", "Address", "Knows"]
+                .map(str::to_owned)
+                .to_vec(),
+        ];
         for server in levels.servers {
-            rows.push(vec![server.name, server.id, server.address, server.feature_level.to_string()]);
+            rows.push(vec![
+                server.name,
+                server.id,
+                server.address,
+                server.feature_level.to_string(),
+            ]);
         }
-        print_out(&format!("Feature level: {}\n\n{}", levels.feature_level, columns(&rows)));
+        print_out(&format!(
+            "Feature level: {}\n\n{}",
+            levels.feature_level,
+            columns(&rows)
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -223,7 +315,11 @@ fn feature_level(input: &Input) -> ExitCode {
 fn list_peers(input: &Input) -> ExitCode {
     client::run(input, "Error getting peers", |api| {
         let configuration: RaftConfiguration = api.read("/v1/operator/raft/configuration")?;
-        let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
+        let mut rows = vec![
+            ["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]
+                .map(str::to_owned)
+                .to_vec(),
+        ];
         for server in configuration.servers {
             let state = if server.leader { "leader" } else { "follower" };
             rows.push(vec![
@@ -243,22 +339,40 @@ fn list_peers(input: &Input) -> ExitCode {
 fn remove_peer(input: &Input) -> ExitCode {
     let flag_value = |flag: &str| input.value(flag).filter(|v| !v.is_empty());
     let (what, value) = match (flag_value("id"), flag_value("address")) {
-        (None, None) => return fail("Error removing peer: an address or id is required for the peer to remove"),
-        (Some(_), Some(_)) => return fail("Error removing peer: cannot give both an address and id"),
+        (None, None) => {
+            return fail(
+                "Error removing peer: an address or id is required for the peer to remove",
+            );
+        }
+        (Some(_), Some(_)) => {
+            return fail("Error removing peer: cannot give both an address and id");
+        }
         (Some(id), None) => ("id", id),
         (None, Some(address)) => ("address", address),
     };
     client::run(input, "Error removing peer", |api| {
-        api.request("DELETE", &format!("/v1/operator/raft/peer?{what}={}", escape(value, false)), "")?.ok()?;
+        api.request(
+            "DELETE",
+            &format!("/v1/operator/raft/peer?{what}={}", escape(value, false)),
+            "",
+        )?
+        .ok()?;
         print_out(&format!("Removed peer with {what} {value:?}\n"));
         Ok(ExitCode::SUCCESS)
     })
 }
 
 fn transfer_leader(input: &Input) -> ExitCode {
-    let id = input.value("id").map_or(String::new(), |id| format!("?id={}", escape(id, false)));
+    let id = input
+        .value("id")
+        .map_or(String::new(), |id| format!("?id={}", escape(id, false)));
     client::run(input, "Error transfering leadership", |api| {
-        api.request("POST", &format!("/v1/operator/raft/transfer-leader{id}"), "")?.ok()?;
+        api.request(
+            "POST",
+            &format!("/v1/operator/raft/transfer-leader{id}"),
+            "",
+        )?
+        .ok()?;
         print_out("Success\n");
         Ok(ExitCode::SUCCESS)
     })
@@ -268,29 +382,60 @@ fn get_config(input: &Input) -> ExitCode {
     client::run(input, "Error querying Autopilot configuration", |api| {
         let config: AutopilotConfig = api.read(CONFIG)?;
         let settings = [
-            ("CleanupDeadServers", config.cleanup_dead_servers.to_string()),
+            (
+                "CleanupDeadServers",
+                config.cleanup_dead_servers.to_string(),
+            ),
             ("LastContactThreshold", config.last_contact_threshold),
             ("MaxTrailingLogs", config.max_trailing_logs.to_string()),
             ("MinQuorum", config.min_quorum.to_string()),
             ("ServerStabilizationTime", config.server_stabilization_time),
-            ("RedundancyZoneTag", format!("{:?}", config.redundancy_zone_tag)),
-            ("DisableUpgradeMigration", config.disable_upgrade_migration.to_string()),
-            ("UpgradeVersionTag", format!("{:?}", config.upgrade_version_tag)),
+            (
+                "RedundancyZoneTag",
+                format!("{:?}", config.redundancy_zone_tag),
+            ),
+            (
+                "DisableUpgradeMigration",
+                config.disable_upgrade_migration.to_string(),
+            ),
+            (
+                "UpgradeVersionTag",
+                format!("{:?}", config.upgrade_version_tag),
+            ),
         ];
-        print_out(&settings.map(|(name, value)| format!("{name} = {value}\n")).concat());
+        print_out(
+            &settings
+                .map(|(name, value)| format!("{name} = {value}\n"))
+                .concat(),
+        );
         Ok(ExitCode::SUCCESS)
     })
 }
 
 /// Converts a flag to a field of the API.
 fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
-    let bad = |reason: &str| format!("Failed to parse args: invalid value {value:?} for flag -{flag}: {reason}");
+    let bad = |reason: &str| {
+        format!("Failed to parse args: invalid value {value:?} for flag -{flag}: {reason}")
+    };
     let yes_no = || {
-        let wrong = || bad(&format!("strconv.ParseBool: parsing {value:?}: invalid syntax"));
+        let wrong = || {
+            bad(&format!(
+                "strconv.ParseBool: parsing {value:?}: invalid syntax"
+            ))
+        };
         boolean::parse(value).map(Value::Bool).ok_or_else(wrong)
     };
-    let number = || value.parse::<u32>().map(Value::from).map_err(|_| bad("a number is wanted"));
-    let time = || duration::parse(value).map(|_| Value::from(value)).map_err(|e| bad(&e.to_string()));
+    let number = || {
+        value
+            .parse::<u32>()
+            .map(Value::from)
+            .map_err(|_| bad("a number is wanted"))
+    };
+    let time = || {
+        duration::parse(value)
+            .map(|_| Value::from(value))
+            .map_err(|e| bad(&e.to_string()))
+    };
     Ok(match flag {
         "cleanup-dead-servers" => ("CleanupDeadServers", yes_no()?),
         "disable-upgrade-migration" => ("DisableUpgradeMigration", yes_no()?),
@@ -304,7 +449,10 @@ fn change(flag: &str, value: &str) -> Result<(&'static str, Value), String> {
 }
 
 fn set_config(input: &Input) -> ExitCode {
-    let changes = AUTOPILOT_SET.flags.iter().filter_map(|f| Some(change(f.name, input.value(f.name)?)));
+    let changes = AUTOPILOT_SET
+        .flags
+        .iter()
+        .filter_map(|f| Some(change(f.name, input.value(f.name)?)));
     let changes: Vec<_> = match changes.collect() {
         Ok(changes) => changes,
         Err(reason) => return fail(&reason),
@@ -317,7 +465,9 @@ fn set_config(input: &Input) -> ExitCode {
         }
         let done = api.put(&format!("{CONFIG}?cas={index}"), config.to_string())?;
         if done.trim_ascii() != b"true" {
-            return Ok(fail("Configuration could not be atomically updated, please try again"));
+            return Ok(fail(
+                "Configuration could not be atomically updated, please try again",
+            ));
         }
         print_out("Configuration updated!\n");
         Ok(ExitCode::SUCCESS)
@@ -329,7 +479,10 @@ fn format_state(state: &AutopilotState) -> String {
     for (title, value) in [
         ("Healthy:", &state.healthy.to_string()),
         ("Failure Tolerance:", &state.failure_tolerance.to_string()),
-        ("Optimistic Failure Tolerance:", &state.optimistic_failure_tolerance.to_string()),
+        (
+            "Optimistic Failure Tolerance:",
+            &state.optimistic_failure_tolerance.to_string(),
+        ),
         ("Leader:", &state.leader),
     ] {
         out.push_str(&format!("{title:<30}{}\n", cell(value)));
@@ -370,7 +523,8 @@ fn state(input: &Input) -> ExitCode {
     client::run(input, "Error querying Autopilot state", |api| {
         let state = api.get("/v1/operator/autopilot/state")?;
         let text = if json {
-            let text = serde_json::to_string_pretty(&state).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+            let text = serde_json::to_string_pretty(&state)
+                .map_err(|e| ApiError::Unreadable(e.to_string()))?;
             format!("{text}\n")
         } else {
             format_state(&document(&state)?)
@@ -390,17 +544,28 @@ mod tests {
     #[test]
     fn names_of_servers_steer_no_terminal() {
         let evil = "evil\u{1b}[2K\nServers:";
-        let state = json!({ "Leader": evil, "Voters": [evil], "Servers": { evil: { "Name": evil } } });
+        let state =
+            json!({ "Leader": evil, "Voters": [evil], "Servers": { evil: { "Name": evil } } });
         let text = format_state(&document(&state).unwrap());
-        assert_eq!(text.matches("evil\\x1b[2K\\x0aServers:\n").count(), 4, "{text:?}");
+        assert_eq!(
+            text.matches("evil\\x1b[2K\\x0aServers:\n").count(),
+            4,
+            "{text:?}"
+        );
         assert!(!text.contains('\u{1b}'), "{text:?}");
     }
 
     #[test]
     fn flags_become_fields() {
         assert_eq!(change("min-quorum", "3"), Ok(("MinQuorum", 3.into())));
-        assert_eq!(change("cleanup-dead-servers", "false"), Ok(("CleanupDeadServers", false.into())));
+        assert_eq!(
+            change("cleanup-dead-servers", "false"),
+            Ok(("CleanupDeadServers", false.into()))
+        );
         let refused = change("last-contact-threshold", "x").unwrap_err();
-        assert!(refused.ends_with("for flag -last-contact-threshold: time: invalid duration \"x\""), "{refused}");
+        assert!(
+            refused.ends_with("for flag -last-contact-threshold: time: invalid duration \"x\""),
+            "{refused}"
+        );
     }
 }

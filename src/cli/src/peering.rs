@@ -1,5 +1,5 @@
-//! `peering list | read`, `services exported-services | imported-services`: shows linked datacenters in the terms of Consul's cluster
-//! peering.
+//! `peering list | read`, `services exported-services | imported-services`: shows linked
+//! datacenters in the terms of Consul's cluster peering.
 
 use std::process::ExitCode;
 
@@ -59,7 +59,9 @@ pub static IMPORTED: Command = Command {
 fn services(input: &Input, which: &str) -> ExitCode {
     client::run(input, &format!("Error reading {which} services"), |api| {
         let found = api.get(&format!("/v1/{which}-services"))?;
-        let names = document::<Vec<PeerService>>(&found)?.into_iter().map(|entry| format!("{}\n", entry.service));
+        let names = document::<Vec<PeerService>>(&found)?
+            .into_iter()
+            .map(|entry| format!("{}\n", entry.service));
         let text = match (input.value("format"), names.collect::<String>()) {
             (Some("json"), _) => format!("{found:#}\n"),
             (_, names) if names.is_empty() => format!("No {which} services found\n"),
@@ -77,7 +79,11 @@ fn print(input: &Input, found: &Value, peers: Vec<Peering>) -> ExitCode {
     }
     let mut rows = vec![["Name", "State", "Addresses"].map(str::to_owned).to_vec()];
     for peer in peers {
-        rows.push(vec![peer.name, peer.state, peer.peer_server_addresses.join(", ")]);
+        rows.push(vec![
+            peer.name,
+            peer.state,
+            peer.peer_server_addresses.join(", "),
+        ]);
     }
     print_out(&columns(&rows));
     ExitCode::SUCCESS

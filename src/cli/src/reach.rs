@@ -1,5 +1,6 @@
-//! `reach list`, `enable` and `disable`: shows the services and nodes of other datacenters that are reachable from this machine, and
-//! manages the firewall rule that redirects connections to the agent.
+//! `reach list`, `enable` and `disable`: shows the services and nodes of other datacenters that are
+//! reachable from this machine, and manages the firewall rule that redirects connections to the
+//! agent.
 
 use std::io::Write;
 use std::process::{ExitCode, Stdio};
@@ -63,7 +64,10 @@ fn enable(input: &Input) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     // Declared first, since deleting a missing table fails.
-    apply(&format!("table ip {TABLE}\ndelete table ip {TABLE}\n{}", rule()))
+    apply(&format!(
+        "table ip {TABLE}\ndelete table ip {TABLE}\n{}",
+        rule()
+    ))
 }
 
 fn disable(_input: &Input) -> ExitCode {
@@ -76,11 +80,18 @@ fn apply(rules: &str) -> ExitCode {
         eprintln!("Error setting the rule: {reason}");
         ExitCode::FAILURE
     };
-    let child =
-        std::process::Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = std::process::Command::new("nft")
+        .args(["-f", "-"])
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
     let mut child = match child {
         Ok(child) => child,
-        Err(e) => return fail(format!("nft cannot be run: {e}; install nftables, or add the rule that -print shows")),
+        Err(e) => {
+            return fail(format!(
+                "nft cannot be run: {e}; install nftables, or add the rule that -print shows"
+            ));
+        }
     };
     if let Some(mut stdin) = child.stdin.take() {
         // If nft exits early, its own error tells the reason.
@@ -88,7 +99,10 @@ fn apply(rules: &str) -> ExitCode {
     }
     match child.wait_with_output() {
         Ok(out) if out.status.success() => ExitCode::SUCCESS,
-        Ok(out) => fail(format!("nft: {} (this needs root)", String::from_utf8_lossy(&out.stderr).trim())),
+        Ok(out) => fail(format!(
+            "nft: {} (this needs root)",
+            String::from_utf8_lossy(&out.stderr).trim()
+        )),
         Err(e) => fail(e.to_string()),
     }
 }
@@ -103,12 +117,18 @@ fn list(input: &Input) -> ExitCode {
         } else {
             print_out(&table(&hosts));
         }
-        Ok(if failed { ExitCode::from(2) } else { ExitCode::SUCCESS })
+        Ok(if failed {
+            ExitCode::from(2)
+        } else {
+            ExitCode::SUCCESS
+        })
     })
 }
 
 fn table(hosts: &[TunnelHost]) -> String {
-    let head = ["Name", "Address", "Ports", "Open", "Total", "Refused", "Sent", "Received"];
+    let head = [
+        "Name", "Address", "Ports", "Open", "Total", "Refused", "Sent", "Received",
+    ];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     let mut reasons = String::new();
     for host in hosts {
@@ -118,7 +138,11 @@ fn table(hosts: &[TunnelHost]) -> String {
         };
         let mut ports: Vec<String> = host.ports.iter().map(u16::to_string).collect();
         ports.extend(host.udp_ports.iter().map(|port| format!("{port}/udp")));
-        let ports = if ports.is_empty() { "-".to_owned() } else { ports.join(",") };
+        let ports = if ports.is_empty() {
+            "-".to_owned()
+        } else {
+            ports.join(",")
+        };
 
         let mut row = vec![name.clone(), host.address.clone(), ports];
         row.extend([host.open, host.total, host.refused].map(|count| count.to_string()));
@@ -131,7 +155,11 @@ fn table(hosts: &[TunnelHost]) -> String {
         }
     }
     let table = columns(&rows);
-    if reasons.is_empty() { table } else { format!("{table}\n{reasons}") }
+    if reasons.is_empty() {
+        table
+    } else {
+        format!("{table}\n{reasons}")
+    }
 }
 
 #[cfg(test)]
@@ -152,9 +180,17 @@ mod tests {
         let text = table(&[client::document(&service).unwrap()]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
-            lines[1].starts_with("db.service.dc2") && lines[1].contains("20k") && lines[1].contains(" 514/udp "),
+            lines[1].starts_with("db.service.dc2")
+                && lines[1].contains("20k")
+                && lines[1].contains(" 514/udp "),
             "{text}"
         );
-        assert_eq!(lines[3..], ["db.service.dc2: cannot listen", "db.service.dc2: not exported\\x07"]);
+        assert_eq!(
+            lines[3..],
+            [
+                "db.service.dc2: cannot listen",
+                "db.service.dc2: not exported\\x07"
+            ]
+        );
     }
 }

@@ -70,7 +70,10 @@ pub static DNS: Command = Command {
 fn dns_page() -> String {
     let is_dns = |key: &str| {
         key.starts_with("dns_config.")
-            || matches!(key, "domain" | "alt_domain" | "recursors" | "recursor" | "addresses.dns" | "ports.dns")
+            || matches!(
+                key,
+                "domain" | "alt_domain" | "recursors" | "recursor" | "addresses.dns" | "ports.dns"
+            )
     };
     let rows = options::rows(|def| is_dns(def.key));
     format!("{}\n## Keys\n\n{rows}", causeway_dns::reference())
@@ -84,8 +87,15 @@ fn page(commands: &[&Command]) -> String {
     page.push_str(&table(HTTP_FLAGS));
     for command in commands {
         let http = if command.http { " *" } else { "" };
-        let operands = if command.operands.is_empty() { String::new() } else { format!(" {}", command.operands) };
-        page.push_str(&format!("\n## `causeway {}{operands}`{http}\n\n{}.\n", command.name, command.about));
+        let operands = if command.operands.is_empty() {
+            String::new()
+        } else {
+            format!(" {}", command.operands)
+        };
+        page.push_str(&format!(
+            "\n## `causeway {}{operands}`{http}\n\n{}.\n",
+            command.name, command.about
+        ));
         if !command.more.is_empty() {
             page.push_str(&format!("\n```text\n{}\n```\n", command.more));
         }
@@ -93,7 +103,9 @@ fn page(commands: &[&Command]) -> String {
             page.push_str(&format!("\n{}", table(command.flags)));
         }
         if command.takes_options() {
-            page.push_str("\nEvery [configuration key](config.md) with a flag is an option, too.\n");
+            page.push_str(
+                "\nEvery [configuration key](config.md) with a flag is an option, too.\n",
+            );
         }
     }
     page
@@ -103,9 +115,18 @@ fn page(commands: &[&Command]) -> String {
 fn table(flags: &[Flag]) -> String {
     let mut table = String::from("| option | description |\n|---|---|\n");
     for flag in flags {
-        let value = if flag.value.is_empty() { String::new() } else { format!("={}", flag.value) };
+        let value = if flag.value.is_empty() {
+            String::new()
+        } else {
+            format!("={}", flag.value)
+        };
         let cell = |text: &str| text.replace('|', "\\|");
-        table.push_str(&format!("| `-{}{}` | {} |\n", flag.name, cell(&value), cell(flag.doc)));
+        table.push_str(&format!(
+            "| `-{}{}` | {} |\n",
+            flag.name,
+            cell(&value),
+            cell(flag.doc)
+        ));
     }
     table
 }
@@ -123,7 +144,10 @@ mod tests {
             ("http", causeway_http::router::reference::page()),
         ];
         for (name, page) in pages {
-            let path = format!("{}/../../docs/reference/{name}.md", env!("CARGO_MANIFEST_DIR"));
+            let path = format!(
+                "{}/../../docs/reference/{name}.md",
+                env!("CARGO_MANIFEST_DIR")
+            );
             let stored = std::fs::read_to_string(&path).unwrap_or_default();
             assert!(
                 stored == page,

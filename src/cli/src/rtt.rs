@@ -1,4 +1,5 @@
-//! `rtt`: estimates the round trip between two nodes from their network coordinates. Texts and exit codes are Consul's.
+//! `rtt`: estimates the round trip between two nodes from their network coordinates. Texts and exit
+//! codes are Consul's.
 
 use std::process::ExitCode;
 
@@ -32,7 +33,10 @@ fn entries(nodes: Vec<NodeCoordinate>) -> Vec<(String, String, Coordinate)> {
 }
 
 /// Selects comparable coordinates of two nodes, which must have the same segment.
-fn pair(all: &[(String, String, Coordinate)], nodes: &[String; 2]) -> Result<(Coordinate, Coordinate), String> {
+fn pair(
+    all: &[(String, String, Coordinate)],
+    nodes: &[String; 2],
+) -> Result<(Coordinate, Coordinate), String> {
     let of = |node: &String| all.iter().filter(|e| e.0 == *node).collect::<Vec<_>>();
     let [a, b] = nodes.each_ref().map(of);
     for (found, node) in [(&a, &nodes[0]), (&b, &nodes[1])] {
@@ -40,14 +44,18 @@ fn pair(all: &[(String, String, Coordinate)], nodes: &[String; 2]) -> Result<(Co
             return Err(format!("Could not find a coordinate for node {node:?}"));
         }
     }
-    let common = a.iter().find_map(|x| Some((x, b.iter().find(|y| y.1 == x.1)?)));
-    let (x, y) = common.ok_or_else(|| format!("{:?} and {:?} are in no common segment", nodes[0], nodes[1]))?;
+    let common = a
+        .iter()
+        .find_map(|x| Some((x, b.iter().find(|y| y.1 == x.1)?)));
+    let (x, y) = common
+        .ok_or_else(|| format!("{:?} and {:?} are in no common segment", nodes[0], nodes[1]))?;
     Ok((x.2.clone(), y.2.clone()))
 }
 
 /// Splits `name.datacenter` at the last dot.
 fn split(node: &str) -> Option<(&str, &str)> {
-    node.rsplit_once('.').filter(|(name, dc)| !name.is_empty() && !dc.is_empty())
+    node.rsplit_once('.')
+        .filter(|(name, dc)| !name.is_empty() && !dc.is_empty())
 }
 
 /// Reads the [`entries`] of the nodes of this datacenter, or of the servers of all (`wan`).
@@ -59,7 +67,10 @@ fn read_coordinates(api: &Api, wan: bool) -> Result<Vec<(String, String, Coordin
     let mut servers = Vec::new();
     for entry in api.read::<Vec<DatacenterCoordinates>>("/v1/coordinate/datacenters")? {
         for server in entry.coordinates {
-            servers.push(NodeCoordinate { node: format!("{}.{}", server.node, entry.datacenter), ..server });
+            servers.push(NodeCoordinate {
+                node: format!("{}.{}", server.node, entry.datacenter),
+                ..server
+            });
         }
     }
     Ok(entries(servers))
@@ -68,7 +79,10 @@ fn read_coordinates(api: &Api, wan: bool) -> Result<Vec<(String, String, Coordin
 fn run(input: &Input) -> ExitCode {
     let wan = input.bool("wan");
     if !(1..=2).contains(&input.operands.len()) {
-        eprint!("One or two node names must be specified\n\n{}", help(&COMMAND));
+        eprint!(
+            "One or two node names must be specified\n\n{}",
+            help(&COMMAND)
+        );
         return ExitCode::FAILURE;
     }
     if wan && input.operands.iter().any(|node| split(node).is_none()) {
@@ -100,7 +114,9 @@ fn run(input: &Input) -> ExitCode {
         let [first, second] = nodes;
         let space = if wan { "WAN" } else { "LAN" };
         let ms = seconds * 1000.0;
-        print_out(&format!("Estimated {first} <-> {second} rtt: {ms:.3} ms (using {space} coordinates)\n"));
+        print_out(&format!(
+            "Estimated {first} <-> {second} rtt: {ms:.3} ms (using {space} coordinates)\n"
+        ));
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -115,13 +131,25 @@ mod tests {
     fn two_of_one_segment() {
         let coord = |x: f64| json!({"Vec": [x, 0], "Error": 1.5, "Adjustment": 0, "Height": 0.001});
         let entry = |node: &str, segment: &str, x| json!({"Node": node, "Segment": segment, "Coord": coord(x)});
-        let nodes = json!([entry("a", "", 0.1), entry("a", "s", 0.5), entry("b", "s", 0.9), entry("c", "t", 0.0)]);
+        let nodes = json!([
+            entry("a", "", 0.1),
+            entry("a", "s", 0.5),
+            entry("b", "s", 0.9),
+            entry("c", "t", 0.0)
+        ]);
         let all = entries(client::document(&nodes).unwrap());
         let name = |a: &str, b: &str| [a.to_owned(), b.to_owned()];
         let (a, b) = pair(&all, &name("a", "b")).unwrap();
         assert!((vivaldi::distance(&a, &b).unwrap() - 0.402).abs() < 1e-9);
-        assert_eq!(pair(&all, &name("a", "x")).unwrap_err(), "Could not find a coordinate for node \"x\"");
-        assert!(pair(&all, &name("a", "c")).unwrap_err().contains("no common segment"));
+        assert_eq!(
+            pair(&all, &name("a", "x")).unwrap_err(),
+            "Could not find a coordinate for node \"x\""
+        );
+        assert!(
+            pair(&all, &name("a", "c"))
+                .unwrap_err()
+                .contains("no common segment")
+        );
         assert_eq!(split("a.b.dc1"), Some(("a.b", "dc1")));
         assert_eq!([split("a"), split("a."), split(".dc1")], [None, None, None]);
     }

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use causeway_api::definition::{CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort};
+use causeway_api::definition::{
+    CheckDefinition, CheckKind, CheckTls, ScriptCheck, ServiceDefinition, ServicePort,
+};
 use causeway_api::documents::catalog::Check;
 use causeway_config::options::{ConfigError, Settings};
 use causeway_config::plan::definitions;
@@ -26,12 +28,24 @@ pub static REGISTER: Command = Command {
     flags: &[
         flag("id", "id", "ID of the service. Default: its name."),
         flag("name", "name", "Name."),
-        flag("address", "address", "Address of the service. Default: that of the node."),
+        flag(
+            "address",
+            "address",
+            "Address of the service. Default: that of the node.",
+        ),
         flag("port", "number", "Port of the service."),
         flag("tag", "tag", "Tag; repeatable."),
         flag("meta", "key=value", "Metadata; repeatable."),
-        flag("tagged-address", "name=address:port", "Tagged address; repeatable."),
-        flag("kind", "kind", "Kind of the service; stored, without effect."),
+        flag(
+            "tagged-address",
+            "name=address:port",
+            "Tagged address; repeatable.",
+        ),
+        flag(
+            "kind",
+            "kind",
+            "Kind of the service; stored, without effect.",
+        ),
         NAMESPACE,
     ],
     http: true,
@@ -82,7 +96,8 @@ fn from_files(files: &[String]) -> Result<Vec<ServiceDefinition>, ConfigError> {
     Ok(definitions.services)
 }
 
-/// Fields of an API request. Omits empty, zero and false ones, so that older agents know all fields.
+/// Fields of an API request. Omits empty, zero and false ones, so that older agents know all
+/// fields.
 struct Fields(Map<String, Value>);
 
 impl Fields {
@@ -130,7 +145,11 @@ fn check_json(check: &CheckDefinition) -> Value {
     match &check.kind {
         CheckKind::Ttl | CheckKind::Maintenance => {}
         CheckKind::Script(script) => f.put("Args", args(script)),
-        CheckKind::Docker { container, shell, script } => {
+        CheckKind::Docker {
+            container,
+            shell,
+            script,
+        } => {
             f.put("DockerContainerID", container.as_str());
             f.put("Shell", shell.as_str());
             f.put("Args", args(script));
@@ -171,8 +190,17 @@ fn check_json(check: &CheckDefinition) -> Value {
     f.time("Interval", check.interval);
     f.time("Timeout", check.timeout);
     f.time("TTL", check.ttl);
-    f.time("DeregisterCriticalServiceAfter", check.deregister_critical_service_after);
-    f.put("Status", check.status.map(|status| status.as_str()).unwrap_or_default());
+    f.time(
+        "DeregisterCriticalServiceAfter",
+        check.deregister_critical_service_after,
+    );
+    f.put(
+        "Status",
+        check
+            .status
+            .map(|status| status.as_str())
+            .unwrap_or_default(),
+    );
     f.put("SuccessBeforePassing", check.success_before_passing);
     f.put("FailuresBeforeWarning", check.failures_before_warning);
     f.put("FailuresBeforeCritical", check.failures_before_critical);
@@ -189,27 +217,50 @@ fn service_json(service: &ServiceDefinition) -> Value {
     f.put("Address", service.address.as_str());
     f.put("Port", service.port);
     let addresses = service.tagged_addresses.iter();
-    let addresses: Map<String, Value> =
-        addresses.map(|(name, at)| (name.clone(), json!({ "Address": at.address, "Port": at.port }))).collect();
+    let addresses: Map<String, Value> = addresses
+        .map(|(name, at)| {
+            (
+                name.clone(),
+                json!({ "Address": at.address, "Port": at.port }),
+            )
+        })
+        .collect();
     f.put("TaggedAddresses", addresses);
     f.put("Meta", json!(service.meta));
-    f.put("Weights", service.weights.map(|w| json!({ "Passing": w.passing, "Warning": w.warning })));
+    f.put(
+        "Weights",
+        service
+            .weights
+            .map(|w| json!({ "Passing": w.passing, "Warning": w.warning })),
+    );
     f.put("EnableTagOverride", service.enable_tag_override);
     f.put("Kind", service.kind.as_str());
     f.put("SocketPath", service.socket_path.as_str());
     let port = |port: &ServicePort| json!({ "Name": port.name, "Port": port.port, "Default": port.default });
     f.put("Ports", service.ports.iter().map(port).collect::<Vec<_>>());
-    f.put("Locality", service.locality.as_ref().map(|at| json!({ "Region": at.region, "Zone": at.zone })));
+    f.put(
+        "Locality",
+        service
+            .locality
+            .as_ref()
+            .map(|at| json!({ "Region": at.region, "Zone": at.zone })),
+    );
     f.put("Token", service.token.get().unwrap_or_default());
-    f.put("Checks", service.checks.iter().map(check_json).collect::<Vec<_>>());
+    f.put(
+        "Checks",
+        service.checks.iter().map(check_json).collect::<Vec<_>>(),
+    );
     Value::Object(f.0)
 }
 
 /// Parses flags of the form `key=value`.
 fn pairs<'a>(input: &'a Input, flag: &str) -> Result<Vec<(&'a str, &'a str)>, String> {
     let pair = |text: &'a String| {
-        text.split_once('=')
-            .ok_or_else(|| format!("invalid value {text:?} for flag -{flag}: Missing \"=\" value in argument: {text}"))
+        text.split_once('=').ok_or_else(|| {
+            format!(
+                "invalid value {text:?} for flag -{flag}: Missing \"=\" value in argument: {text}"
+            )
+        })
     };
     input.values(flag).iter().map(pair).collect()
 }
@@ -225,13 +276,20 @@ fn from_flags(input: &Input, name: &str) -> Result<Value, String> {
     }
     service.insert("Port".into(), input.integer("port", 0)?.into());
     service.insert("Tags".into(), json!(input.values("tag")));
-    let meta: Map<String, Value> = pairs(input, "meta")?.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
+    let meta: Map<String, Value> = pairs(input, "meta")?
+        .into_iter()
+        .map(|(k, v)| (k.to_owned(), v.into()))
+        .collect();
     service.insert("Meta".into(), Value::Object(meta));
     let mut tagged = Map::new();
     for (name, text) in pairs(input, "tagged-address")? {
         let wrong = |reason: &str| format!("Invalid Tagged Address: address {text}: {reason}");
-        let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("missing port in address"))?;
-        let port: u16 = port.parse().map_err(|_| wrong("its port is no number from 0 to 65535"))?;
+        let (host, port) = text
+            .rsplit_once(':')
+            .ok_or_else(|| wrong("missing port in address"))?;
+        let port: u16 = port
+            .parse()
+            .map_err(|_| wrong("its port is no number from 0 to 65535"))?;
         let host = host.trim_start_matches('[').trim_end_matches(']');
         tagged.insert(name.to_owned(), json!({"Address": host, "Port": port}));
     }
@@ -279,7 +337,16 @@ fn deregister(input: &Input) -> ExitCode {
             return fail("Service deregistration requires at least one argument or -id.");
         }
         None => from_files(&input.operands).map(|services| {
-            services.into_iter().map(|service| if service.id.is_empty() { service.name } else { service.id }).collect()
+            services
+                .into_iter()
+                .map(|service| {
+                    if service.id.is_empty() {
+                        service.name
+                    } else {
+                        service.id
+                    }
+                })
+                .collect()
         }),
     };
     let ids: Vec<String> = match ids {
@@ -288,7 +355,10 @@ fn deregister(input: &Input) -> ExitCode {
     };
     client::run(input, "Error connecting to Consul agent", |api| {
         for id in &ids {
-            if let Err(e) = api.put(&format!("/v1/agent/service/deregister/{}", escape(id, false)), "") {
+            if let Err(e) = api.put(
+                &format!("/v1/agent/service/deregister/{}", escape(id, false)),
+                "",
+            ) {
                 return Ok(fail(&format!("Error deregistering service {id:?}: {e}")));
             }
             print_out(&format!("Deregistered service: {id}\n"));
@@ -305,7 +375,11 @@ fn maint(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
 
-    let failed = match (enable, disable, input.value("service").is_some_and(|s| !s.is_empty())) {
+    let failed = match (
+        enable,
+        disable,
+        input.value("service").is_some_and(|s| !s.is_empty()),
+    ) {
         (true, _, true) => "Error enabling service maintenance",
         (true, _, false) => "Error enabling node maintenance",
         (_, true, true) => "Error disabling service maintenance",
@@ -332,7 +406,10 @@ fn maint(input: &Input) -> ExitCode {
 
         let reason = escape(input.value("reason").unwrap_or_default(), false);
         let path = match input.value("service") {
-            Some(id) => format!("/v1/agent/service/maintenance/{}?enable={enable}&reason={reason}", escape(id, false)),
+            Some(id) => format!(
+                "/v1/agent/service/maintenance/{}?enable={enable}&reason={reason}",
+                escape(id, false)
+            ),
             None => format!("/v1/agent/maintenance?enable={enable}&reason={reason}"),
         };
         api.put(&path, "")?;
@@ -383,6 +460,9 @@ mod tests {
         let path = dir.path().join("none.json");
         std::fs::write(&path, "{}").unwrap();
         let refused = from_files(&[path.display().to_string()]).unwrap_err();
-        assert!(refused.what.starts_with("no service definition found"), "{refused}");
+        assert!(
+            refused.what.starts_with("no service definition found"),
+            "{refused}"
+        );
     }
 }

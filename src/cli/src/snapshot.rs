@@ -47,8 +47,16 @@ pub static INSPECT: Command = Command {
     about: "Show the contents of a snapshot file",
     more: "",
     flags: &[
-        flag("kvdetails", "", "Show the number and size of keys by prefix."),
-        flag("kvdepth", "number", "Parts of a key that make a prefix. Default: 2."),
+        flag(
+            "kvdetails",
+            "",
+            "Show the number and size of keys by prefix.",
+        ),
+        flag(
+            "kvdepth",
+            "number",
+            "Parts of a key that make a prefix. Default: 2.",
+        ),
         flag("kvfilter", "prefix", "Show only keys with this prefix."),
     ],
     http: false,
@@ -72,7 +80,10 @@ fn file(input: &Input) -> Result<&Path, ExitCode> {
     match input.operands.as_slice() {
         [file] => Ok(Path::new(file)),
         [] => Err(fail("Missing FILE argument")),
-        more => Err(fail(&format!("Too many arguments (expected 1, got {})", more.len()))),
+        more => Err(fail(&format!(
+            "Too many arguments (expected 1, got {})",
+            more.len()
+        ))),
     }
 }
 
@@ -88,7 +99,10 @@ fn save(input: &Input) -> ExitCode {
             Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
         };
         if let Err(error) = files::replace(path, &body, files::PRIVATE) {
-            return Ok(fail(&format!("Error writing snapshot file {}: {error}", path.display())));
+            return Ok(fail(&format!(
+                "Error writing snapshot file {}: {error}",
+                path.display()
+            )));
         }
         print_out(&format!("Saved and verified snapshot to index {index}\n"));
         Ok(ExitCode::SUCCESS)
@@ -130,7 +144,12 @@ fn inspect(input: &Input) -> ExitCode {
                 ("Term", meta.term.to_string()),
                 ("Version", meta.version.to_string()),
             ];
-            print_out(&rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect::<String>());
+            print_out(
+                &rows
+                    .iter()
+                    .map(|(name, value)| format!("{name:<12} {value}\n"))
+                    .collect::<String>(),
+            );
             if !input.bool("kvdetails") {
                 return ExitCode::SUCCESS;
             }
@@ -172,8 +191,11 @@ fn decode(input: &Input) -> ExitCode {
 /// Formats each record as a line of JSON.
 fn lines(mut state: &[u8], give: impl Fn(&str)) -> Result<(), String> {
     while !state.is_empty() {
-        let Some(record) = next(&mut state)? else { continue };
-        let document = snapshot_document(&record).map_err(|error| format!("Error encoding a record: {error}"))?;
+        let Some(record) = next(&mut state)? else {
+            continue;
+        };
+        let document = snapshot_document(&record)
+            .map_err(|error| format!("Error encoding a record: {error}"))?;
         if let Some((kind, data)) = document {
             give(&format!("{}\n", json!({ "Type": kind, "Data": data })));
         }
@@ -183,7 +205,8 @@ fn lines(mut state: &[u8], give: impl Fn(&str)) -> Result<(), String> {
 
 fn next(state: &mut &[u8]) -> Result<Option<Record>, String> {
     let record = SnapshotRecord::decode_length_delimited(&mut *state).map_err(|_| {
-        "The state cannot be read: this is no snapshot of Causeway, or one of a later release".to_owned()
+        "The state cannot be read: this is no snapshot of Causeway, or one of a later release"
+            .to_owned()
     })?;
     if let Some(Record::End(_)) = record.record {
         // The rest is a checksum; those of the archive were already verified.
@@ -193,24 +216,45 @@ fn next(state: &mut &[u8]) -> Result<Option<Record>, String> {
 }
 
 /// Number and size of keys by prefix, up to this depth.
-fn prefixes(mut state: &[u8], depth: usize, only: &str) -> Result<BTreeMap<String, (u64, u64)>, String> {
+fn prefixes(
+    mut state: &[u8],
+    depth: usize,
+    only: &str,
+) -> Result<BTreeMap<String, (u64, u64)>, String> {
     let mut found: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     while !state.is_empty() {
-        let Some(Record::Kv(entry)) = next(&mut state)? else { continue };
+        let Some(Record::Kv(entry)) = next(&mut state)? else {
+            continue;
+        };
         if entry.key.starts_with(only) && !causeway_proto::name::is_reserved_key(&entry.key) {
-            let prefix = entry.key.split('/').take(depth).collect::<Vec<_>>().join("/");
+            let prefix = entry
+                .key
+                .split('/')
+                .take(depth)
+                .collect::<Vec<_>>()
+                .join("/");
             let of = found.entry(prefix).or_default();
-            *of = (of.0 + 1, of.1 + (entry.key.len() + entry.value.len()) as u64);
+            *of = (
+                of.0 + 1,
+                of.1 + (entry.key.len() + entry.value.len()) as u64,
+            );
         }
     }
     Ok(found)
 }
 
 fn table(found: &BTreeMap<String, (u64, u64)>) -> String {
-    let row = |name: &str, (count, size): (u64, u64)| vec![name.to_owned(), count.to_string(), size.to_string()];
+    let row = |name: &str, (count, size): (u64, u64)| {
+        vec![name.to_owned(), count.to_string(), size.to_string()]
+    };
     let mut rows = vec![["Key Name", "Count", "Size"].map(str::to_owned).to_vec()];
     rows.extend(found.iter().map(|(name, of)| row(name, *of)));
-    rows.push(row("Total", found.values().fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1))));
+    rows.push(row(
+        "Total",
+        found
+            .values()
+            .fold((0, 0), |sum, of| (sum.0 + of.0, sum.1 + of.1)),
+    ));
     columns(&rows)
 }
 
@@ -221,7 +265,10 @@ fn unopened(path: &std::path::Path, error: &std::io::Error) -> String {
     let mut letters = reason.chars();
     let first = letters.next().map(|c| c.to_ascii_lowercase());
     let reason: String = first.into_iter().chain(letters).collect();
-    format!("Error opening snapshot file: open {}: {reason}", path.display())
+    format!(
+        "Error opening snapshot file: open {}: {reason}",
+        path.display()
+    )
 }
 
 #[cfg(test)]
@@ -234,21 +281,42 @@ mod tests {
     #[test]
     fn keys_are_counted_by_prefix() {
         let record = |key: &str| {
-            let entry = Entry { key: key.into(), value: vec![0; 10], ..Entry::default() };
-            SnapshotRecord { record: Some(Record::Kv(entry)) }.encode_length_delimited_to_vec()
+            let entry = Entry {
+                key: key.into(),
+                value: vec![0; 10],
+                ..Entry::default()
+            };
+            SnapshotRecord {
+                record: Some(Record::Kv(entry)),
+            }
+            .encode_length_delimited_to_vec()
         };
         let mut state = ["app/a/1", "app/a/2", "app/b", "top"].map(record).concat();
-        let end = SnapshotRecord { record: Some(Record::End(SnapshotEnd::default())) };
+        let end = SnapshotRecord {
+            record: Some(Record::End(SnapshotEnd::default())),
+        };
         state.extend(end.encode_length_delimited_to_vec());
         state.extend(b"\x07\xff\xff\xff");
-        let of = |depth, only| prefixes(&state, depth, only).unwrap().into_iter().collect::<Vec<_>>();
-        assert_eq!(of(1, ""), [("app".to_owned(), (3, 49)), ("top".to_owned(), (1, 13))]);
+        let of = |depth, only| {
+            prefixes(&state, depth, only)
+                .unwrap()
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            of(1, ""),
+            [("app".to_owned(), (3, 49)), ("top".to_owned(), (1, 13))]
+        );
         assert_eq!(of(2, "app/a"), [("app/a".to_owned(), (2, 34))]);
         assert!(prefixes(b"\xff\xff\xff", 2, "").is_err());
         assert!(table(&prefixes(&state, 1, "").unwrap()).contains("Total"));
         let printed = std::cell::RefCell::new(String::new());
         lines(&state, |line| printed.borrow_mut().push_str(line)).unwrap();
-        let first: serde_json::Value = serde_json::from_str(printed.borrow().lines().next().unwrap()).unwrap();
-        assert_eq!((first["Type"].as_str(), first["Data"]["Key"].as_str()), (Some("KVS"), Some("app/a/1")));
+        let first: serde_json::Value =
+            serde_json::from_str(printed.borrow().lines().next().unwrap()).unwrap();
+        assert_eq!(
+            (first["Type"].as_str(), first["Data"]["Key"].as_str()),
+            (Some("KVS"), Some("app/a/1"))
+        );
     }
 }

@@ -16,10 +16,22 @@ pub static CA_CREATE: Command = Command {
     about: "Create a certificate authority",
     more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One authority serves all datacenters.",
     flags: &[
-        flag("domain", "name", "Domain of the federation. Default: consul."),
+        flag(
+            "domain",
+            "name",
+            "Domain of the federation. Default: consul.",
+        ),
         flag("days", "number", "Validity in days. Default: 1825."),
-        flag("name-constraint", "", "Restrict the authority to names below the domain, and localhost."),
-        flag("additional-name-constraint", "domain", "Additional domain for -name-constraint; repeatable."),
+        flag(
+            "name-constraint",
+            "",
+            "Restrict the authority to names below the domain, and localhost.",
+        ),
+        flag(
+            "additional-name-constraint",
+            "domain",
+            "Additional domain for -name-constraint; repeatable.",
+        ),
     ],
     http: false,
     run: ca_create,
@@ -38,12 +50,32 @@ pub static CERT_CREATE: Command = Command {
         flag("cli", "", "Create it for the command line."),
         flag("dc", "name", "Datacenter. Default: dc1."),
         flag("domain", "name", "Domain. Default: consul."),
-        flag("ca", "path", "PEM file with the authority. Default: DOMAIN-agent-ca.pem."),
-        flag("key", "path", "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem."),
+        flag(
+            "ca",
+            "path",
+            "PEM file with the authority. Default: DOMAIN-agent-ca.pem.",
+        ),
+        flag(
+            "key",
+            "path",
+            "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem.",
+        ),
         flag("days", "number", "Validity in days. Default: 365."),
-        flag("additional-dnsname", "name", "Additional DNS name; repeatable."),
-        flag("additional-ipaddress", "ip", "Additional IP address; repeatable."),
-        flag("node", "name", "Node name, added as a DNS name; requires -server."),
+        flag(
+            "additional-dnsname",
+            "name",
+            "Additional DNS name; repeatable.",
+        ),
+        flag(
+            "additional-ipaddress",
+            "ip",
+            "Additional IP address; repeatable.",
+        ),
+        flag(
+            "node",
+            "name",
+            "Node name, added as a DNS name; requires -server.",
+        ),
     ],
     http: false,
     run: cert_create,
@@ -59,8 +91,16 @@ pub static CERT_REVOKE: Command = Command {
            seconds, the certificates are rejected and their connections closed. Revocation lists of other tools (PEM) work, too.",
     flags: &[
         flag("domain", "name", "Domain. Default: consul."),
-        flag("ca", "path", "PEM file with the authority. Default: DOMAIN-agent-ca.pem."),
-        flag("key", "path", "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem."),
+        flag(
+            "ca",
+            "path",
+            "PEM file with the authority. Default: DOMAIN-agent-ca.pem.",
+        ),
+        flag(
+            "key",
+            "path",
+            "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem.",
+        ),
     ],
     http: false,
     run: cert_revoke,
@@ -82,16 +122,24 @@ fn finish(outcome: Result<Vec<String>, TlsError>) -> ExitCode {
 fn only_flags(input: &Input) -> Result<(), TlsError> {
     match input.operands.as_slice() {
         [] => Ok(()),
-        [word, ..] => Err(TlsError::Usage(format!("{word:?} is too much: this command takes flags alone"))),
+        [word, ..] => Err(TlsError::Usage(format!(
+            "{word:?} is too much: this command takes flags alone"
+        ))),
     }
 }
 
 fn days(input: &Input, default: u32) -> Result<u32, TlsError> {
-    let Some(text) = input.value("days") else { return Ok(default) };
+    let Some(text) = input.value("days") else {
+        return Ok(default);
+    };
     text.parse()
         .ok()
         .filter(|d| (1..=36_500).contains(d))
-        .ok_or_else(|| TlsError::Usage(format!("-days {text:?}: a number from 1 to 36500 is needed")))
+        .ok_or_else(|| {
+            TlsError::Usage(format!(
+                "-days {text:?}: a number from 1 to 36500 is needed"
+            ))
+        })
 }
 
 fn ca_create(input: &Input) -> ExitCode {
@@ -109,21 +157,29 @@ fn ca_create(input: &Input) -> ExitCode {
 
 fn cert_create(input: &Input) -> ExitCode {
     let options = only_flags(input).and_then(|()| {
-        let kind =
-            certs_tls::kind(input.bool("server"), input.bool("client"), input.bool("cli"), input.bool("gateway"))?;
+        let kind = certs_tls::kind(
+            input.bool("server"),
+            input.bool("client"),
+            input.bool("cli"),
+            input.bool("gateway"),
+        )?;
         let defaults = CertOptions::new(kind);
 
         let mut ips = Vec::new();
         for text in input.values("additional-ipaddress") {
-            let ip = text
-                .parse()
-                .map_err(|_| TlsError::Usage(format!("-additional-ipaddress {text:?} is no IP address")))?;
+            let ip = text.parse().map_err(|_| {
+                TlsError::Usage(format!("-additional-ipaddress {text:?} is no IP address"))
+            })?;
             ips.push(ip);
         }
 
         Ok(CertOptions {
-            datacenter: input.value("dc").map_or_else(|| defaults.datacenter.clone(), str::to_owned),
-            domain: input.value("domain").map_or_else(|| defaults.domain.clone(), str::to_owned),
+            datacenter: input
+                .value("dc")
+                .map_or_else(|| defaults.datacenter.clone(), str::to_owned),
+            domain: input
+                .value("domain")
+                .map_or_else(|| defaults.domain.clone(), str::to_owned),
             ca: input.value("ca").map(PathBuf::from),
             key: input.value("key").map(PathBuf::from),
             days: days(input, defaults.days)?,
@@ -138,11 +194,15 @@ fn cert_create(input: &Input) -> ExitCode {
 
 fn cert_revoke(input: &Input) -> ExitCode {
     if input.operands.is_empty() {
-        return finish(Err(TlsError::Usage("name the certificates: causeway tls cert revoke FILE...".to_owned())));
+        return finish(Err(TlsError::Usage(
+            "name the certificates: causeway tls cert revoke FILE...".to_owned(),
+        )));
     }
     let defaults = CertOptions::new(certs_tls::Kind::Client);
     let options = CertOptions {
-        domain: input.value("domain").map_or_else(|| defaults.domain.clone(), str::to_owned),
+        domain: input
+            .value("domain")
+            .map_or_else(|| defaults.domain.clone(), str::to_owned),
         ca: input.value("ca").map(PathBuf::from),
         key: input.value("key").map(PathBuf::from),
         ..defaults

@@ -14,8 +14,16 @@ pub static PORTS: Command = Command {
     about: "Show which ports of a server accept TCP connections",
     more: "`causeway federation doctor` checks the links to other datacenters.",
     flags: &[
-        flag("host", "name", "Host name or address of the server. Default: localhost."),
-        flag("ports", "number,number...", "Ports. Default: those of Consul's servers."),
+        flag(
+            "host",
+            "name",
+            "Host name or address of the server. Default: localhost.",
+        ),
+        flag(
+            "ports",
+            "number,number...",
+            "Ports. Default: those of Consul's servers.",
+        ),
     ],
     http: false,
     run: ports,
@@ -29,17 +37,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 fn ports(input: &Input) -> ExitCode {
     let host = input.value("host").unwrap_or("localhost");
     let mut ports = Vec::new();
-    for text in input.value("ports").unwrap_or(DEFAULT_PORTS).split(',').map(str::trim) {
+    for text in input
+        .value("ports")
+        .unwrap_or(DEFAULT_PORTS)
+        .split(',')
+        .map(str::trim)
+    {
         match text.parse::<u16>() {
             Ok(port) if port > 0 => ports.push(port),
             _ => {
-                eprintln!("invalid port {text:?} in -ports: write numbers from 1 to 65535, with commas between them");
+                eprintln!(
+                    "invalid port {text:?} in -ports: write numbers from 1 to 65535, with commas between them"
+                );
                 return ExitCode::FAILURE;
             }
         }
     }
     for port in ports {
-        let how = if is_open(host, port) { "open" } else { "closed, unreachable, or the connection timed out" };
+        let how = if is_open(host, port) {
+            "open"
+        } else {
+            "closed, unreachable, or the connection timed out"
+        };
         print_out(&format!("TCP: Port {port} on {host} is {how}.\n"));
     }
     ExitCode::SUCCESS

@@ -15,7 +15,10 @@ pub static COMMAND: Command = Command {
     rest: Rest::Flags,
     about: "Validate configuration files and directories",
     more: "",
-    flags: &[flag("quiet", "", "Print nothing if the configuration is valid."), CONFIG_FORMAT],
+    flags: &[
+        flag("quiet", "", "Print nothing if the configuration is valid."),
+        CONFIG_FORMAT,
+    ],
     http: false,
     run,
 };
@@ -28,8 +31,15 @@ fn run(input: &Input) -> ExitCode {
 
     let paths: Vec<PathBuf> = input.operands.iter().map(PathBuf::from).collect();
     // `data_dir` is often set by a flag.
-    let outcome =
-        config_format(input).and_then(|format| Sources { paths, format, partial: true, ..Sources::default() }.read());
+    let outcome = config_format(input).and_then(|format| {
+        Sources {
+            paths,
+            format,
+            partial: true,
+            ..Sources::default()
+        }
+        .read()
+    });
     let outcome = outcome.and_then(|mut plan| {
         let mut warnings = causeway_node::check(&plan)?;
         warnings.extend(causeway_node::check_machine(&mut plan)?);

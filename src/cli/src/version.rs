@@ -29,13 +29,17 @@ pub static COMMAND: Command = Command {
             }
         }
         let name = std::env::args().next().unwrap_or_default();
-        let as_consul = std::path::Path::new(&name).file_stem().is_some_and(|s| s == "consul");
+        let as_consul = std::path::Path::new(&name)
+            .file_stem()
+            .is_some_and(|s| s == "consul");
         if as_consul {
             print_out(&format!(
                 "Consul v{CONSUL}\nProtocol 2 spoken by default, understands 2 to 3 (Causeway v{CAUSEWAY}, speaking Consul's interfaces)\n"
             ));
         } else {
-            print_out(&format!("Causeway v{CAUSEWAY}\nSpeaks the interfaces of Consul v{CONSUL}\n"));
+            print_out(&format!(
+                "Causeway v{CAUSEWAY}\nSpeaks the interfaces of Consul v{CONSUL}\n"
+            ));
         }
         ExitCode::SUCCESS
     },
@@ -44,5 +48,8 @@ pub static COMMAND: Command = Command {
 /// Consul's format, which scripts parse, with Causeway's version added.
 fn machine() -> String {
     let rpc = json!({"Default": 2, "Min": 2, "Max": 3});
-    pretty(&json!({"Version": CONSUL, "Revision": "", "Prerelease": "", "RPC": rpc, "Causeway": CAUSEWAY}), b"   ")
+    pretty(
+        &json!({"Version": CONSUL, "Revision": "", "Prerelease": "", "RPC": rpc, "Causeway": CAUSEWAY}),
+        b"   ",
+    )
 }

@@ -1,4 +1,5 @@
-//! `watch`: runs a command on each change, or prints the current state without one. Texts and exit codes are Consul's.
+//! `watch`: runs a command on each change, or prints the current state without one. Texts and exit
+//! codes are Consul's.
 #![allow(clippy::disallowed_methods, reason = "a command line tool waits")]
 
 use std::process::{ExitCode, Stdio};
@@ -23,16 +24,48 @@ pub static COMMAND: Command = Command {
     more: "The command runs at the start and after each change, with the state as JSON on standard input and the index in CONSUL_INDEX. Flags\n\
            behind its name belong to it. If it fails, the watch ends. Without a command, the state is printed once.",
     flags: &[
-        flag("type", "string", "One of key, keyprefix, services, nodes, service, checks, event."),
+        flag(
+            "type",
+            "string",
+            "One of key, keyprefix, services, nodes, service, checks, event.",
+        ),
         flag("key", "string", "Key to watch, for type key."),
-        flag("prefix", "string", "Key prefix to watch, for type keyprefix."),
-        flag("service", "string", "Service to watch, for types service and checks."),
+        flag(
+            "prefix",
+            "string",
+            "Key prefix to watch, for type keyprefix.",
+        ),
+        flag(
+            "service",
+            "string",
+            "Service to watch, for types service and checks.",
+        ),
         flag("tag", "string", "Tag of the instances; repeatable."),
-        flag("passingonly", "true|false", "Watch only instances whose checks pass."),
-        flag("state", "string", "State of the checks, for type checks. Default: any."),
-        flag("name", "string", "Name of the events, for type event. Default: all."),
-        flag("filter", "expression", "Filter expression, for types services, nodes, service and checks."),
-        flag("shell", "", "Run the command in a shell ($SHELL or /bin/sh). Default: true."),
+        flag(
+            "passingonly",
+            "true|false",
+            "Watch only instances whose checks pass.",
+        ),
+        flag(
+            "state",
+            "string",
+            "State of the checks, for type checks. Default: any.",
+        ),
+        flag(
+            "name",
+            "string",
+            "Name of the events, for type event. Default: all.",
+        ),
+        flag(
+            "filter",
+            "expression",
+            "Filter expression, for types services, nodes, service and checks.",
+        ),
+        flag(
+            "shell",
+            "",
+            "Run the command in a shell ($SHELL or /bin/sh). Default: true.",
+        ),
     ],
     http: true,
     run,
@@ -50,11 +83,16 @@ fn run(input: &Input) -> ExitCode {
     };
 
     if input.value("type").is_none_or(str::is_empty) {
-        return fail(&format!("Watch type must be specified\n\n{}", help(&COMMAND)));
+        return fail(&format!(
+            "Watch type must be specified\n\n{}",
+            help(&COMMAND)
+        ));
     }
     let watch = match watch(input) {
         Ok(watch) => watch,
-        Err(PlanError::Connect(name)) => return fail(&format!("Type {name} is not supported in the CLI tool")),
+        Err(PlanError::Connect(name)) => {
+            return fail(&format!("Type {name} is not supported in the CLI tool"));
+        }
         Err(PlanError::Invalid(text)) => return fail(&text),
     };
 
@@ -74,10 +112,13 @@ fn run(input: &Input) -> ExitCode {
     })
 }
 
-/// Converts the flags to a watch as in configuration files. Datacenter, token and `stale` are added to each request anyway.
+/// Converts the flags to a watch as in configuration files. Datacenter, token and `stale` are added
+/// to each request anyway.
 fn watch(input: &Input) -> Result<Watch, PlanError> {
     let mut object = Map::new();
-    for key in ["type", "key", "prefix", "service", "state", "name", "filter"] {
+    for key in [
+        "type", "key", "prefix", "service", "state", "name", "filter",
+    ] {
         if let Some(text) = input.value(key).filter(|v| !v.is_empty()) {
             object.insert(key.to_owned(), text.into());
         }
@@ -107,7 +148,9 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
             answer = api.request_async("GET", &path, "") => answer,
         };
         let data = answer.and_then(|a| {
-            let data = watch.data(a.code, &a.body).map_err(|error| ApiError::Unreadable(error.to_string()))?;
+            let data = watch
+                .data(a.code, &a.body)
+                .map_err(|error| ApiError::Unreadable(error.to_string()))?;
             Ok((a.index, data))
         });
 
@@ -142,12 +185,22 @@ async fn follow(api: &Api, watch: &Watch, input: &Input, mut signals: Signals) -
 }
 
 /// Runs the child; `false`: a signal came, which was forwarded to it.
-async fn run_child(input: &Input, index: u64, data: &Value, signals: &mut Signals) -> Result<bool, String> {
+async fn run_child(
+    input: &Input,
+    index: u64,
+    data: &Value,
+    signals: &mut Signals,
+) -> Result<bool, String> {
     let shell = input.value("shell").is_none() || input.bool("shell");
-    let mut command = child::command(&input.operands, shell).map_err(|e| format!("Error executing handler: {e}"))?;
-    command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
+    let mut command = child::command(&input.operands, shell)
+        .map_err(|e| format!("Error executing handler: {e}"))?;
+    command
+        .env("CONSUL_INDEX", index.to_string())
+        .stdin(Stdio::piped());
 
-    let mut child = command.spawn().map_err(|e| format!("Error starting handler: {e}"))?;
+    let mut child = command
+        .spawn()
+        .map_err(|e| format!("Error starting handler: {e}"))?;
     let target = Target::of(&child, false);
 
     let stdin = child.stdin.take();

@@ -22,18 +22,28 @@ pub fn hcl(data: &[u8]) {
             // A carriage return alone ends a line, too.
             let lines = text.replace("\r\n", "\n").split(['\r', '\n']).count();
             assert!((1..=lines).contains(&error.line), "line {}", error.line);
-            assert!(error.to_string().len() <= 300 + 12 * text.len(), "{} bytes of error", error.to_string().len());
+            assert!(
+                error.to_string().len() <= 300 + 12 * text.len(),
+                "{} bytes of error",
+                error.to_string().len()
+            );
         }
     }
 }
 
 fn members(object: &Map<String, Value>) -> String {
-    object.iter().map(|(key, value)| format!("{} = {}\n", Value::from(key.as_str()), written(value))).collect()
+    object
+        .iter()
+        .map(|(key, value)| format!("{} = {}\n", Value::from(key.as_str()), written(value)))
+        .collect()
 }
 
 fn written(value: &Value) -> String {
     match value {
-        Value::Array(list) => format!("[{}]", list.iter().map(written).collect::<Vec<_>>().join(", ")),
+        Value::Array(list) => format!(
+            "[{}]",
+            list.iter().map(written).collect::<Vec<_>>().join(", ")
+        ),
         Value::Object(object) => format!("{{\n{}}}", members(object)),
         plain => plain.to_string(),
     }
@@ -50,7 +60,10 @@ fn interfaces() -> [Interface; 3] {
     [
         of("lo", [127, 0, 0, 1], 8, false),
         of("eth0", [10, 1, 2, 3], 16, true),
-        Interface { ip: "fe80::1".parse().unwrap_or([0; 4].into()), ..of("eth1", [0; 4], 64, false) },
+        Interface {
+            ip: "fe80::1".parse().unwrap_or([0; 4].into()),
+            ..of("eth1", [0; 4], 64, false)
+        },
     ]
 }
 

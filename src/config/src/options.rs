@@ -1,5 +1,6 @@
-//! Options: each is defined once, in [`table`], with its key, type, default, flag and description, from which help, reference page and
-//! errors are generated. [`load`] reads files and flags into [`Settings`].
+//! Options: each is defined once, in [`table`], with its key, type, default, flag and description,
+//! from which help, reference page and errors are generated. [`load`] reads files and flags into
+//! [`Settings`].
 
 pub mod def;
 pub mod load;
@@ -26,7 +27,8 @@ mod tests {
                 assert!(flags.insert(flag), "-{flag} twice");
             }
             if !def.default.is_empty() && !matches!(def.kind, Kind::Raw | Kind::Map) {
-                value::from_text(def.kind, def.default).unwrap_or_else(|e| panic!("{}: {e}", def.key));
+                value::from_text(def.kind, def.default)
+                    .unwrap_or_else(|e| panic!("{}: {e}", def.key));
             }
             assert!(!def.doc.is_empty(), "{} says nothing", def.key);
         }
@@ -38,7 +40,12 @@ mod tests {
         for def in table::ALL {
             match def.support {
                 Support::NoEffect | Support::Unsupported => {
-                    assert!(def.doc.len() >= 10, "{}: {:?} is no reason", def.key, def.doc)
+                    assert!(
+                        def.doc.len() >= 10,
+                        "{}: {:?} is no reason",
+                        def.key,
+                        def.doc
+                    )
                 }
                 Support::Used | Support::Reloadable => {}
             }

@@ -147,7 +147,8 @@ pub struct Plan {
     pub verify_incoming_rpc: bool,
     /// Whether HTTPS requires client certificates.
     pub verify_incoming_https: bool,
-    /// Whether RPC may be unencrypted despite certificates: for a single server with HTTPS, if no option requires TLS for RPC.
+    /// Whether RPC may be unencrypted despite certificates: for a single server with HTTPS, if no
+    /// option requires TLS for RPC.
     pub rpc_may_be_plaintext: bool,
     /// The certificate that this agent requests from the servers.
     pub certificate_request: Option<CertificateRequest>,
@@ -175,20 +176,41 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
     let s = settings;
     let check = Checker(s);
     let server = s.bool(&t::SERVER) || s.bool(&t::DEV_MODE);
-    let Identity { datacenter, node_name, node_id, data_dir } = identity::identity(s)?;
+    let Identity {
+        datacenter,
+        node_name,
+        node_id,
+        data_dir,
+    } = identity::identity(s)?;
     let (bootstrap, bootstrap_expect) = self::bootstrap(s, server)?;
     s.integer_in(&t::PERF_RAFT_MULTIPLIER, 1..=10)?;
 
-    let Network { bind, gossip_bind, advertise, finds_address, advertise_wan, tagged_addresses, rpc_port } =
-        network::network(&check)?;
+    let Network {
+        bind,
+        gossip_bind,
+        advertise,
+        finds_address,
+        advertise_wan,
+        tagged_addresses,
+        rpc_port,
+    } = network::network(&check)?;
     let domain = self::domain(s, &t::DOMAIN)?.unwrap_or_else(|| "consul".to_owned());
 
     let mut warned = s.clone();
-    let encryption = encryption::encryption(&check, server, (&datacenter, &domain), data_dir.as_ref(), &mut warned)?;
+    let encryption = encryption::encryption(
+        &check,
+        server,
+        (&datacenter, &domain),
+        data_dir.as_ref(),
+        &mut warned,
+    )?;
 
     let primary_datacenter = s
         .optional_string(&t::PRIMARY_DATACENTER)
-        .map(|dc| causeway_proto::name::own_datacenter(&dc).map_err(|e| s.error(&t::PRIMARY_DATACENTER, e)))
+        .map(|dc| {
+            causeway_proto::name::own_datacenter(&dc)
+                .map_err(|e| s.error(&t::PRIMARY_DATACENTER, e))
+        })
         .transpose()?;
     exports::servers_only(s, server)?;
 
@@ -249,7 +271,9 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         gateway: gateway::plan(s, advertise_wan, encryption.tls.as_ref())?,
         tls: encryption.tls,
         leave_on_terminate: s.optional_bool(&t::LEAVE_ON_TERMINATE).unwrap_or(!server),
-        leave_on_interrupt: !s.optional_bool(&t::SKIP_LEAVE_ON_INTERRUPT).unwrap_or(server),
+        leave_on_interrupt: !s
+            .optional_bool(&t::SKIP_LEAVE_ON_INTERRUPT)
+            .unwrap_or(server),
         datacenter,
         node_name,
         node_id,
@@ -265,12 +289,19 @@ fn bootstrap(s: &Settings, server: bool) -> Result<(bool, usize), ConfigError> {
         return Err(s.error(&t::BOOTSTRAP_EXPECT, "needs \"server\": true"));
     }
     if expect > 0 && s.bool(&t::BOOTSTRAP) {
-        return Err(s.error(&t::BOOTSTRAP_EXPECT, "and \"bootstrap\" exclude each other: keep bootstrap_expect"));
+        return Err(s.error(
+            &t::BOOTSTRAP_EXPECT,
+            "and \"bootstrap\" exclude each other: keep bootstrap_expect",
+        ));
     }
-    Ok((s.bool(&t::BOOTSTRAP) && server || s.bool(&t::DEV_MODE), expect))
+    Ok((
+        s.bool(&t::BOOTSTRAP) && server || s.bool(&t::DEV_MODE),
+        expect,
+    ))
 }
 
-/// Warns of `bootstrap` without a server. Consul refuses it, but release 0.1.0 did not, and files that it read must go on working.
+/// Warns of `bootstrap` without a server. Consul refuses it, but release 0.1.0 did not, and files
+/// that it read must go on working.
 fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
     let text = "has no effect without \"server\": true";
     (s.bool(&t::BOOTSTRAP) && !server).then(|| s.error(&t::BOOTSTRAP, text).to_string())
@@ -280,14 +311,23 @@ fn bootstrap_warning(s: &Settings, server: bool) -> Option<String> {
 fn script_checks_warning(s: &Settings) -> Option<String> {
     let open = !s.bool(&t::ACL_ENABLED) && s.list(&t::HTTP_ALLOW_WRITE_FROM).is_empty();
     let text = "without access control and without \"http_config.allow_write_http_from\" lets any client of the HTTP API run commands on this machine; use \"enable_local_script_checks\", which is for files alone";
-    (s.bool(&t::ENABLE_SCRIPT_CHECKS) && open && s.optional_string(&t::LEGACY_ACL_DATACENTER).is_none())
-        .then(|| s.error(&t::ENABLE_SCRIPT_CHECKS, text).to_string())
+    (s.bool(&t::ENABLE_SCRIPT_CHECKS)
+        && open
+        && s.optional_string(&t::LEGACY_ACL_DATACENTER).is_none())
+    .then(|| s.error(&t::ENABLE_SCRIPT_CHECKS, text).to_string())
 }
 
 fn unix(s: &Settings) -> Result<UnixPlan, ConfigError> {
     let mode = s.optional_string(&t::UNIX_SOCKETS_MODE).map(|text| {
-        let mode = u32::from_str_radix(&text, 8).ok().filter(|mode| *mode <= 0o7777);
-        mode.ok_or_else(|| s.error(&t::UNIX_SOCKETS_MODE, format!("is {text:?}; write it in octal, as \"0770\"")))
+        let mode = u32::from_str_radix(&text, 8)
+            .ok()
+            .filter(|mode| *mode <= 0o7777);
+        mode.ok_or_else(|| {
+            s.error(
+                &t::UNIX_SOCKETS_MODE,
+                format!("is {text:?}; write it in octal, as \"0770\""),
+            )
+        })
     });
     Ok(UnixPlan {
         user: s.string(&t::UNIX_SOCKETS_USER),
@@ -297,7 +337,9 @@ fn unix(s: &Settings) -> Result<UnixPlan, ConfigError> {
 }
 
 fn domain(s: &Settings, def: &Def) -> Result<Option<String>, ConfigError> {
-    let Some(text) = s.optional_string(def) else { return Ok(None) };
+    let Some(text) = s.optional_string(def) else {
+        return Ok(None);
+    };
     let name = text.trim_matches('.').to_ascii_lowercase();
     if !causeway_proto::name::is_dns(&name) {
         return Err(s.error(def, format!("is {text:?}, which is no domain name")));

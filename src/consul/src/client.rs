@@ -29,7 +29,9 @@ const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
     /// Unsupported or missing scheme.
-    #[error("write it as http://127.0.0.1:8500: the gateway asks an agent of Consul on its own machine, without TLS")]
+    #[error(
+        "write it as http://127.0.0.1:8500: the gateway asks an agent of Consul on its own machine, without TLS"
+    )]
     Address,
     /// The token has characters that are invalid in headers.
     #[error("the token cannot be sent")]
@@ -67,8 +69,15 @@ impl<T> ConsulResponse<T> {
     }
 
     /// Decodes the content.
-    pub(super) fn decode<U>(self, content: impl FnOnce(T) -> Result<U, Status>) -> Result<ConsulResponse<U>, Status> {
-        Ok(ConsulResponse { content: content(self.content)?, meta: self.meta, reserved: self.reserved })
+    pub(super) fn decode<U>(
+        self,
+        content: impl FnOnce(T) -> Result<U, Status>,
+    ) -> Result<ConsulResponse<U>, Status> {
+        Ok(ConsulResponse {
+            content: content(self.content)?,
+            meta: self.meta,
+            reserved: self.reserved,
+        })
     }
 }
 
@@ -78,17 +87,28 @@ pub(super) struct Query(String);
 
 impl Query {
     pub(super) fn add(mut self, name: &str, value: &str) -> Self {
-        self.0.push_str(&format!("&{name}={}", escape(value, false)));
+        self.0
+            .push_str(&format!("&{name}={}", escape(value, false)));
         self
     }
 
     /// Adds a parameter, unless empty.
     pub(super) fn add_nonempty(self, name: &str, value: &str) -> Self {
-        if value.is_empty() { self } else { self.add(name, value) }
+        if value.is_empty() {
+            self
+        } else {
+            self.add(name, value)
+        }
     }
 
-    pub(super) fn add_each<'a>(self, name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
-        values.into_iter().fold(self, |query, value| query.add(name, value))
+    pub(super) fn add_each<'a>(
+        self,
+        name: &str,
+        values: impl IntoIterator<Item = &'a str>,
+    ) -> Self {
+        values
+            .into_iter()
+            .fold(self, |query, value| query.add(name, value))
     }
 }
 
@@ -130,25 +150,43 @@ impl Consul {
         }
         if meta.min_index > 0 {
             let wait = meta.wait_time(0.0);
-            uri.push_str(&format!("&index={}&wait={}ms", meta.min_index, wait.as_millis()));
+            uri.push_str(&format!(
+                "&index={}&wait={}ms",
+                meta.min_index,
+                wait.as_millis()
+            ));
             // Consul adds jitter of up to a sixteenth.
             timeout += wait + wait / 16;
         }
         uri.push_str(&query.0);
 
         let from = direct_caller(meta.from.as_deref().unwrap_or_default());
-        let (head, body, reserved) = self.exchange(http::Request::get(uri), Bytes::new(), timeout, from).await?;
+        let (head, body, reserved) = self
+            .exchange(http::Request::get(uri), Bytes::new(), timeout, from)
+            .await?;
 
-        let number = |name: &str| head.headers.get(name).and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
+        let number = |name: &str| {
+            head.headers
+                .get(name)
+                .and_then(|v| v.to_str().ok()?.parse().ok())
+                .unwrap_or(0)
+        };
         match head.status {
             StatusCode::OK => {
                 let meta = ResponseMeta {
                     index: number("x-consul-index"),
-                    known_leader: head.headers.get("x-consul-knownleader").is_none_or(|known| known == "true"),
+                    known_leader: head
+                        .headers
+                        .get("x-consul-knownleader")
+                        .is_none_or(|known| known == "true"),
                     last_contact: Duration::from_millis(number("x-consul-lastcontact")),
                     filtered: false,
                 };
-                Ok(Some(ConsulResponse { content: body, meta, reserved }))
+                Ok(Some(ConsulResponse {
+                    content: body,
+                    meta,
+                    reserved,
+                }))
             }
             StatusCode::NOT_FOUND => Ok(None),
             status => Err(refusal(status, &body)),
@@ -158,13 +196,17 @@ impl Consul {
     /// Sends a `PUT` request.
     pub(super) async fn put(&self, path: &str, body: &serde_json::Value) -> Result<(), Status> {
         let request = http::Request::put(format!("{}{path}", self.base));
-        match self.exchange(request, body.to_string().into(), RESPONSE_TIMEOUT, "").await? {
+        match self
+            .exchange(request, body.to_string().into(), RESPONSE_TIMEOUT, "")
+            .await?
+        {
             (head, ..) if head.status == StatusCode::OK => Ok(()),
             (head, body, _) => Err(refusal(head.status, &body)),
         }
     }
 
-    /// Sends a request. `from`: the datacenter to which the memory for the response is counted; empty: this one.
+    /// Sends a request. `from`: the datacenter to which the memory for the response is counted;
+    /// empty: this one.
     async fn exchange(
         &self,
         mut request: http::request::Builder,
@@ -175,21 +217,33 @@ impl Consul {
         if let Some(token) = &self.token {
             request = request.header(TOKEN, token);
         }
-        let request = request.body(Full::new(body)).map_err(|e| Reason::Invalid.status(e.to_string()))?;
+        let request = request
+            .body(Full::new(body))
+            .map_err(|e| Reason::Invalid.status(e.to_string()))?;
 
         let lost = |reason: String| {
-            Reason::Unreachable.status(format!("the Consul agent of {} at {}: {reason}", self.datacenter, self.base))
+            Reason::Unreachable.status(format!(
+                "the Consul agent of {} at {}: {reason}",
+                self.datacenter, self.base
+            ))
         };
         let from = from.to_owned();
 
         let exchange = async {
-            let (head, body) = self.client.request(request).await.map_err(|e| lost(e.to_string()))?.into_parts();
+            let (head, body) = self
+                .client
+                .request(request)
+                .await
+                .map_err(|e| lost(e.to_string()))?
+                .into_parts();
             let mut body = Limited::new(body, MAX_MESSAGE_BYTES);
             let mut chunks = Vec::new();
             let mut size = 0;
             let mut reserved = None;
             while let Some(frame) = body.frame().await {
-                let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else { continue };
+                let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else {
+                    continue;
+                };
                 size += data.len();
                 if !self.answers.grow(&from, size, &mut reserved) {
                     return Err(over_limit(&from, "answer_bytes"));
@@ -197,10 +251,13 @@ impl Consul {
                 chunks.push(data);
             }
             // Most responses are a single chunk, which needs no copy.
-            let body = <[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one);
+            let body = <[Bytes; 1]>::try_from(chunks)
+                .map_or_else(|chunks| chunks.concat().into(), |[one]| one);
             Ok((head, body, Arc::new(reserved)))
         };
-        tokio::time::timeout(timeout, exchange).await.map_err(|_| lost("no answer in time".to_owned()))?
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .map_err(|_| lost("no answer in time".to_owned()))?
     }
 
     /// Reads a path, and decodes its JSON.
@@ -211,8 +268,15 @@ impl Consul {
         meta: &Meta,
     ) -> Result<ConsulResponse<T>, Status> {
         let Some(answer) = self.bytes(path, query, meta).await? else {
-            let meta = ResponseMeta { known_leader: true, ..ResponseMeta::default() };
-            return Ok(ConsulResponse { content: T::default(), meta, reserved: Reserved::default() });
+            let meta = ResponseMeta {
+                known_leader: true,
+                ..ResponseMeta::default()
+            };
+            return Ok(ConsulResponse {
+                content: T::default(),
+                meta,
+                reserved: Reserved::default(),
+            });
         };
         answer.decode(|body| self.parse(&body))
     }
@@ -220,8 +284,10 @@ impl Consul {
     pub(super) fn parse<T: DeserializeOwned + Default>(&self, body: &[u8]) -> Result<T, Status> {
         let read: Result<Option<T>, _> = serde_json::from_slice(body);
         read.map(Option::unwrap_or_default).map_err(|e| {
-            Reason::Internal
-                .status(format!("the answer of the Consul agent of {} cannot be read: {e}", self.datacenter))
+            Reason::Internal.status(format!(
+                "the answer of the Consul agent of {} cannot be read: {e}",
+                self.datacenter
+            ))
         })
     }
 }
@@ -257,7 +323,10 @@ mod tests {
         ] {
             assert_eq!(Consul::new("dc3", address, None).is_ok(), good, "{address}");
         }
-        let shown = format!("{:?}", Consul::new("dc3", "http://127.0.0.1:8500", Some("hunter2")).unwrap());
+        let shown = format!(
+            "{:?}",
+            Consul::new("dc3", "http://127.0.0.1:8500", Some("hunter2")).unwrap()
+        );
         assert!(!shown.contains("hunter2"), "{shown}");
     }
 
@@ -265,12 +334,18 @@ mod tests {
     fn refusals_lose_the_prefixes_of_forwarding() {
         let body = b"rpc error making call: rpc error making call: Permission denied\n";
         let refusal = refusal(StatusCode::FORBIDDEN, body);
-        assert_eq!((Reason::from_status(&refusal), refusal.message()), (Reason::Denied, "Permission denied"));
+        assert_eq!(
+            (Reason::from_status(&refusal), refusal.message()),
+            (Reason::Denied, "Permission denied")
+        );
     }
 
     #[test]
     fn queries_are_escaped() {
-        let query = Query::default().add("tag", "a&b=c").add_nonempty("near", "").add_each("node-meta", ["k:v"]);
+        let query = Query::default()
+            .add("tag", "a&b=c")
+            .add_nonempty("near", "")
+            .add_each("node-meta", ["k:v"]);
         assert_eq!(query.0, "&tag=a%26b%3Dc&node-meta=k%3Av");
     }
 }

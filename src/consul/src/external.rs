@@ -1,6 +1,8 @@
-//! Registers services of other datacenters in Consul's catalog as external ones, so that its clients find them there.
+//! Registers services of other datacenters in Consul's catalog as external ones, so that its
+//! clients find them there.
 //!
-//! Healthy instances are registered on separate nodes, marked by [`SOURCE`]; other entries are never changed.
+//! Healthy instances are registered on separate nodes, marked by [`SOURCE`]; other entries are
+//! never changed.
 
 pub mod sync;
 
@@ -35,8 +37,16 @@ impl FromStr for Remote {
 
     fn from_str(text: &str) -> Result<Self, RemoteNameError> {
         let (service, datacenter) = text.rsplit_once(".service.").ok_or(RemoteNameError)?;
-        let datacenter = causeway_proto::name::datacenter(datacenter).map_err(|_| RemoteNameError)?;
-        if service.is_empty() { Err(RemoteNameError) } else { Ok(Self { service: service.to_lowercase(), datacenter }) }
+        let datacenter =
+            causeway_proto::name::datacenter(datacenter).map_err(|_| RemoteNameError)?;
+        if service.is_empty() {
+            Err(RemoteNameError)
+        } else {
+            Ok(Self {
+                service: service.to_lowercase(),
+                datacenter,
+            })
+        }
     }
 }
 
@@ -63,7 +73,10 @@ fn registered_fields(service: &catalog::Service, address: &str, port: i32) -> ca
         port,
         meta: service.meta.clone(),
         // Consul's default.
-        weights: Some(service.weights.unwrap_or(Weights { passing: 1, warning: 1 })),
+        weights: Some(service.weights.unwrap_or(Weights {
+            passing: 1,
+            warning: 1,
+        })),
         ..catalog::Service::default()
     }
 }
@@ -80,20 +93,37 @@ fn entry(datacenter: &str, instance: &ServiceHealth) -> Option<((String, String)
         Some(wan) => (&wan.address, wan.port),
         None => (&service.address, service.port),
     };
-    let key = (format!("causeway-{datacenter}-{}", node.name), service.id.clone());
+    let key = (
+        format!("causeway-{datacenter}-{}", node.name),
+        service.id.clone(),
+    );
     let service = Some(registered_fields(service, own, port));
-    Some((key, Entry { datacenter: datacenter.to_owned(), address: address.clone(), service }))
+    Some((
+        key,
+        Entry {
+            datacenter: datacenter.to_owned(),
+            address: address.clone(),
+            service,
+        },
+    ))
 }
 
 /// Entries of a registered node and its services.
 fn registered(node: &catalog::Node, services: &[catalog::Service]) -> Entries {
     let datacenter = node.meta.get(DATACENTER).cloned().unwrap_or_default();
-    let entry = |service| Entry { datacenter: datacenter.clone(), address: node.address.clone(), service };
+    let entry = |service| Entry {
+        datacenter: datacenter.clone(),
+        address: node.address.clone(),
+        service,
+    };
     if services.is_empty() {
         return [((node.name.clone(), String::new()), entry(None))].into();
     }
     let one = |s: &catalog::Service| {
-        ((node.name.clone(), s.id.clone()), entry(Some(registered_fields(s, &s.address, s.port))))
+        (
+            (node.name.clone(), s.id.clone()),
+            entry(Some(registered_fields(s, &s.address, s.port))),
+        )
     };
     services.iter().map(one).collect()
 }
@@ -104,8 +134,13 @@ fn changes(current: &Entries, desired: &Entries) -> Vec<(&'static str, Value)> {
     let mut gone = BTreeSet::new();
     let mut changes = Vec::new();
 
-    for (key, entry) in desired.iter().filter(|(key, entry)| current.get(*key) != Some(*entry)) {
-        let Some(service) = &entry.service else { continue };
+    for (key, entry) in desired
+        .iter()
+        .filter(|(key, entry)| current.get(*key) != Some(*entry))
+    {
+        let Some(service) = &entry.service else {
+            continue;
+        };
         let weights = service.weights.unwrap_or_default();
         let body = json!({
             "Node": key.0, "Address": entry.address,
@@ -126,7 +161,10 @@ fn changes(current: &Entries, desired: &Entries) -> Vec<(&'static str, Value)> {
                 changes.push(("/v1/catalog/deregister", json!({"Node": node})));
             }
         } else if !id.is_empty() {
-            changes.push(("/v1/catalog/deregister", json!({"Node": node, "ServiceID": id})));
+            changes.push((
+                "/v1/catalog/deregister",
+                json!({"Node": node, "ServiceID": id}),
+            ));
         }
     }
     changes
@@ -139,9 +177,16 @@ mod tests {
     use super::*;
 
     fn instance(node: &str, id: &str, status: &str) -> ServiceHealth {
-        let wan = ServiceAddress { address: "198.51.100.7".into(), port: 15432 };
+        let wan = ServiceAddress {
+            address: "198.51.100.7".into(),
+            port: 15432,
+        };
         ServiceHealth {
-            node: Some(Node { name: node.into(), address: "10.0.0.1".into(), ..Node::default() }),
+            node: Some(Node {
+                name: node.into(),
+                address: "10.0.0.1".into(),
+                ..Node::default()
+            }),
             service: Some(Service {
                 id: id.into(),
                 name: "db".into(),
@@ -149,33 +194,61 @@ mod tests {
                 tagged_addresses: [("wan".into(), wan)].into(),
                 ..Service::default()
             }),
-            checks: vec![Check { status: status.into(), ..Check::default() }],
+            checks: vec![Check {
+                status: status.into(),
+                ..Check::default()
+            }],
         }
     }
 
     fn entries(instances: &[ServiceHealth]) -> Entries {
-        instances.iter().filter_map(|instance| entry("dc1", instance)).collect()
+        instances
+            .iter()
+            .filter_map(|instance| entry("dc1", instance))
+            .collect()
     }
 
     #[test]
     fn services_are_named_as_dns_names_them() {
-        let remote = |service: &str| Ok(Remote { service: service.into(), datacenter: "dc1".into() });
+        let remote = |service: &str| {
+            Ok(Remote {
+                service: service.into(),
+                datacenter: "dc1".into(),
+            })
+        };
         assert_eq!("db.service.dc1".parse(), remote("db"));
         assert_eq!("A.b.service.DC1".parse(), remote("a.b"));
-        for bad in ["db", "db.dc1", ".service.dc1", "db.service.", "db.service.dc1.consul"] {
+        for bad in [
+            "db",
+            "db.dc1",
+            ".service.dc1",
+            "db.service.",
+            "db.service.dc1.consul",
+        ] {
             assert_eq!(bad.parse::<Remote>(), Err(RemoteNameError), "{bad}");
         }
     }
 
     #[test]
     fn only_differences_are_written() {
-        let both = entries(&[instance("a", "db-1", "passing"), instance("a", "db-2", "warning")]);
+        let both = entries(&[
+            instance("a", "db-1", "passing"),
+            instance("a", "db-2", "warning"),
+        ]);
         let written = changes(&Entries::new(), &both);
         assert_eq!(written.len(), 2);
         let body = &written[0].1;
         assert_eq!(
-            (&body["Node"], &body["Service"]["Address"], &body["Service"]["Port"]),
-            (&json!("causeway-dc1-a"), &json!("198.51.100.7"), &json!(15432))
+            (
+                &body["Node"],
+                &body["Service"]["Address"],
+                &body["Service"]["Port"]
+            ),
+            (
+                &json!("causeway-dc1-a"),
+                &json!("198.51.100.7"),
+                &json!(15432)
+            )
         );
         assert_eq!(changes(&both, &both), []);
 
@@ -189,15 +262,25 @@ mod tests {
         let services: Vec<Service> = both
             .values()
             .filter_map(|entry| entry.service.clone())
-            .map(|service| Service { create_index: 7, modify_index: 8, ..service })
+            .map(|service| Service {
+                create_index: 7,
+                modify_index: 8,
+                ..service
+            })
             .collect();
         assert_eq!(registered(&node, &services), both);
 
         // An unhealthy instance, then no instances, then a node without services.
-        let one = entries(&[instance("a", "db-1", "passing"), instance("a", "db-2", "critical")]);
+        let one = entries(&[
+            instance("a", "db-1", "passing"),
+            instance("a", "db-2", "critical"),
+        ]);
         assert_eq!(
             changes(&both, &one),
-            [("/v1/catalog/deregister", json!({"Node": "causeway-dc1-a", "ServiceID": "db-2"}))]
+            [(
+                "/v1/catalog/deregister",
+                json!({"Node": "causeway-dc1-a", "ServiceID": "db-2"})
+            )]
         );
         let gone = [("/v1/catalog/deregister", json!({"Node": "causeway-dc1-a"}))];
         assert_eq!(changes(&both, &Entries::new()), gone);

@@ -1,10 +1,15 @@
-//! Bridge to a datacenter that still runs Consul: answers its gateway's calls in place of Causeway's servers.
+//! Bridge to a datacenter that still runs Consul: answers its gateway's calls in place of
+//! Causeway's servers.
 //!
-//! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted back ([`causeway_api::documents`]). Views use blocking
-//! queries ([`view`]). Read-only: other datacenters can change nothing, and see at most what one configured token may read. Optionally, services
-//! of other datacenters are registered in its catalog ([`external`]).
+//! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted
+//! back ([`causeway_api::documents`]). Views use blocking queries ([`view`]). Read-only: other
+//! datacenters can change nothing, and see at most what one configured token may read. Optionally,
+//! services of other datacenters are registered in its catalog ([`external`]).
 #![allow(clippy::disallowed_methods, reason = "it calls Consul under deadlines")]
-#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
+#![allow(
+    unreachable_pub,
+    reason = "pub marks what a module offers to the others"
+)]
 
 mod client;
 pub mod external;
@@ -35,8 +40,9 @@ use tonic::body::Body;
 /// Maximum message size, as for servers.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Maximum calls and views in flight: in total, and for each datacenter. Each uses a connection to Consul's agent, which allows 200 for
-/// each address (`http_max_conns_per_client`), shared with other programs on this machine.
+/// Maximum calls and views in flight: in total, and for each datacenter. Each uses a connection to
+/// Consul's agent, which allows 200 for each address (`http_max_conns_per_client`), shared with
+/// other programs on this machine.
 const MAX_CALLS: usize = 190;
 const MAX_CALLS_PER_DATACENTER: usize = 150;
 
@@ -59,13 +65,16 @@ fn refused(datacenter: &str) -> Status {
 
 /// Refuses a call of a datacenter that has reached a limit, and counts the refusal.
 fn over_limit(datacenter: &str, limit: &'static str) -> Status {
-    let labels = [("datacenter", datacenter.to_owned()), ("limit", limit.to_owned())];
+    let labels = [
+        ("datacenter", datacenter.to_owned()),
+        ("limit", limit.to_owned()),
+    ];
     metrics::counter!("causeway_gateway_refused_total", &labels).increment(1);
     limit_reached(datacenter, limit, "gateway")
 }
 
-/// A channel that replaces the servers of a datacenter. `guard` adds access control; it runs inside the limits, which so cover the responses
-/// that it filters.
+/// A channel that replaces the servers of a datacenter. `guard` adds access control; it runs inside
+/// the limits, which so cover the responses that it filters.
 pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channel {
     let consul = Arc::new(consul);
     let service = service::Service(Arc::clone(&consul));
@@ -90,7 +99,9 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
     let requests: Arc<RequestBytes<String>> = Arc::default();
 
     Channel::from_fn(move |request: Request| {
-        let is_answered = SUPPORTED_METHODS.iter().any(|family| request.uri().path().starts_with(family));
+        let is_answered = SUPPORTED_METHODS
+            .iter()
+            .any(|family| request.uri().path().starts_with(family));
         let requests = Arc::clone(&requests);
         let answered = answered.clone();
         let consul = Arc::clone(&consul);
@@ -102,7 +113,9 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
             if !is_answered {
                 return Ok(refused(&consul.datacenter).into_http::<Body>());
             }
-            let Some(slot) = slot else { return Ok(over_limit(&from, "consul").into_http()) };
+            let Some(slot) = slot else {
+                return Ok(over_limit(&from, "consul").into_http());
+            };
             let (head, mut body) = request.into_parts();
             let mut chunks = Vec::new();
             let mut size = 0;
@@ -112,17 +125,25 @@ pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channe
                     Ok(frame) => frame,
                     Err(status) => return Ok(status.into_http::<Body>()),
                 };
-                let Ok(data) = frame.into_data() else { continue };
+                let Ok(data) = frame.into_data() else {
+                    continue;
+                };
                 size += data.len();
                 if !requests.grow(&from, size, &mut counted) {
                     return Ok(over_limit(&from, "request_bytes").into_http());
                 }
                 chunks.push(data);
             }
-            let request = Request::from_parts(head, Body::new(Full::new(Bytes::from(chunks.concat()))));
+            let request =
+                Request::from_parts(head, Body::new(Full::new(Bytes::from(chunks.concat()))));
             let mut response = answered.call(request).await?;
-            // Holds the slot and the bytes of request and response until the response ends, as views are streams.
-            let guards = (slot, counted, response.extensions_mut().remove::<Reserved>());
+            // Holds the slot and the bytes of request and response until the response ends, as
+            // views are streams.
+            let guards = (
+                slot,
+                counted,
+                response.extensions_mut().remove::<Reserved>(),
+            );
             let hold = |body: Body| {
                 futures::stream::unfold((body, guards), |(mut body, guards)| async move {
                     let frame = body.frame().await?;
@@ -159,21 +180,42 @@ mod tests {
     #[tokio::test]
     async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
         let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let channel = channel(Consul::new("dc9", &format!("http://{}", agent.local_addr().unwrap()), None).unwrap());
+        let channel = channel(
+            Consul::new(
+                "dc9",
+                &format!("http://{}", agent.local_addr().unwrap()),
+                None,
+            )
+            .unwrap(),
+        );
         let begin = |from: &'static str| {
             let chunks = futures::stream::iter(vec![Bytes::from(vec![0; 1 << 20]); 20]);
-            let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(chunk))).chain(futures::stream::pending());
+            let frames = chunks
+                .map(|chunk| Ok::<_, Status>(Frame::data(chunk)))
+                .chain(futures::stream::pending());
             let mut request = Request::new(Body::new(StreamBody::new(frames)));
             *request.uri_mut() = http::Uri::from_static("/causeway.kv.v1.Kv/Apply");
-            request.headers_mut().insert(FROM, http::HeaderValue::from_static(from));
+            request
+                .headers_mut()
+                .insert(FROM, http::HeaderValue::from_static(from));
             channel.call(request)
         };
         let mut first = pin!(begin("dc2"));
         assert!(futures::poll!(first.as_mut()).is_pending());
-        let Poll::Ready(refused) = futures::poll!(pin!(begin("dc2"))) else { panic!("dc2 may send any amount") };
+        let Poll::Ready(refused) = futures::poll!(pin!(begin("dc2"))) else {
+            panic!("dc2 may send any amount")
+        };
         let refused = Status::from_header_map(refused.unwrap().headers()).unwrap();
-        assert!(refused.message().starts_with("dc2 has reached the limit \"request_bytes\""), "{refused}");
-        assert!(futures::poll!(pin!(begin("dc3"))).is_pending(), "dc3 has a part of its own");
+        assert!(
+            refused
+                .message()
+                .starts_with("dc2 has reached the limit \"request_bytes\""),
+            "{refused}"
+        );
+        assert!(
+            futures::poll!(pin!(begin("dc3"))).is_pending(),
+            "dc3 has a part of its own"
+        );
     }
 
     /// A fake Consul agent: answers with this JSON, and never returns from blocking queries.
@@ -194,8 +236,10 @@ mod tests {
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("http://{}", listener.local_addr().unwrap());
-        let head =
-            format!("HTTP/1.1 200 OK\r\nx-consul-index: 7\r\nconnection: close\r\ncontent-length: {}", json.len());
+        let head = format!(
+            "HTTP/1.1 200 OK\r\nx-consul-index: 7\r\nconnection: close\r\ncontent-length: {}",
+            json.len()
+        );
         let reply = Bytes::from(format!("{head}\r\n\r\n{json}"));
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
@@ -209,15 +253,20 @@ mod tests {
 
     #[tokio::test]
     async fn answers_for_one_datacenter_have_their_part_of_the_memory() {
-        let names: Vec<String> = (0..100).map(|n| format!("\"web-{n}-{}\": []", "x".repeat(7000))).collect();
+        let names: Vec<String> = (0..100)
+            .map(|n| format!("\"web-{n}-{}\": []", "x".repeat(7000)))
+            .collect();
         let (address, _agent) = agent(format!("{{{}}}", names.join(","))).await;
         let mut consul = Consul::new("dc9", &address, None).unwrap();
         consul.answers = RequestBytes::new(1 << 20, 8 << 20);
         let channel = channel(consul);
         let list = async |from: &'static str| {
             let mut request = Request::new(Body::new(Full::new(Bytes::from_static(&[0; 5]))));
-            *request.uri_mut() = http::Uri::from_static("/causeway.catalog.v1.Catalog/ListServices");
-            request.headers_mut().insert(FROM, http::HeaderValue::from_static(from));
+            *request.uri_mut() =
+                http::Uri::from_static("/causeway.catalog.v1.Catalog/ListServices");
+            request
+                .headers_mut()
+                .insert(FROM, http::HeaderValue::from_static(from));
             let response = channel.call(request).await.unwrap();
             match Status::from_header_map(response.headers()) {
                 Some(refused) => Err(refused.message().to_owned()),
@@ -225,9 +274,19 @@ mod tests {
             }
         };
         let follow = async || {
-            let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-            let meta = Meta { from: Some("dc2".to_owned()), ..Meta::default() };
-            ViewsClient::new(channel.clone()).subscribe(meta.request(request)).await.unwrap().into_inner()
+            let request = SubscribeRequest {
+                kind: TopicKind::ServiceNames.into(),
+                key: String::new(),
+            };
+            let meta = Meta {
+                from: Some("dc2".to_owned()),
+                ..Meta::default()
+            };
+            ViewsClient::new(channel.clone())
+                .subscribe(meta.request(request))
+                .await
+                .unwrap()
+                .into_inner()
         };
         let limit = "dc2 has reached the limit \"answer_bytes\"";
         let unread = list("dc2").await.unwrap();
@@ -242,7 +301,10 @@ mod tests {
         for _ in 0..2 {
             let mut view = follow().await;
             assert!(view.message().await.unwrap().unwrap().complete);
-            assert!(!view.message().await.unwrap().unwrap().complete, "a heartbeat");
+            assert!(
+                !view.message().await.unwrap().unwrap().complete,
+                "a heartbeat"
+            );
             views.push(view);
         }
         assert!(list("dc2").await.is_ok());
@@ -255,9 +317,17 @@ mod tests {
         let address = format!("http://{}", agent.local_addr().unwrap());
         let channel = channel(Consul::new("dc9", &address, None).unwrap());
         let follow = async |from: &str| {
-            let request = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-            let meta = Meta { from: Some(from.to_owned()), ..Meta::default() };
-            ViewsClient::new(channel.clone()).subscribe(meta.request(request)).await
+            let request = SubscribeRequest {
+                kind: TopicKind::ServiceNames.into(),
+                key: String::new(),
+            };
+            let meta = Meta {
+                from: Some(from.to_owned()),
+                ..Meta::default()
+            };
+            ViewsClient::new(channel.clone())
+                .subscribe(meta.request(request))
+                .await
         };
         let mut guards = Vec::new();
         for _ in 0..MAX_CALLS_PER_DATACENTER {
@@ -265,8 +335,16 @@ mod tests {
         }
         let refused = follow("dc2").await.unwrap_err();
         assert_eq!(Reason::from_status(&refused), Reason::Overloaded);
-        assert!(refused.message().starts_with("dc2 has reached the limit \"consul\""), "{refused}");
-        assert!(follow("dc3").await.is_ok() && follow("dc2,dc3").await.is_ok(), "it is the neighbour that counts");
+        assert!(
+            refused
+                .message()
+                .starts_with("dc2 has reached the limit \"consul\""),
+            "{refused}"
+        );
+        assert!(
+            follow("dc3").await.is_ok() && follow("dc2,dc3").await.is_ok(),
+            "it is the neighbour that counts"
+        );
         guards.pop();
         assert!(follow("dc2").await.is_ok());
     }

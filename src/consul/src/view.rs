@@ -1,4 +1,5 @@
-//! Views of a Consul datacenter: watches a topic by blocking queries, and sends its whole content after each change.
+//! Views of a Consul datacenter: watches a topic by blocking queries, and sends its whole content
+//! after each change.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
@@ -24,7 +25,8 @@ use tonic::Status;
 
 use super::client::{Consul, ConsulResponse, Query, Reserved};
 
-/// Maximum wait of a blocking query. Together with the client's timeout it bounds how late an unreachable agent is detected.
+/// Maximum wait of a blocking query. Together with the client's timeout it bounds how late an
+/// unreachable agent is detected.
 const MAX_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// Minimum interval of queries for a topic that changes constantly.
 const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,32 +47,46 @@ impl Topic {
         let path = match request.kind() {
             TopicKind::ServiceNames => "/v1/catalog/services".to_owned(),
             TopicKind::Unspecified => {
-                return Err(
-                    Reason::Invalid.status("this gateway does not know the kind of view; ask one of a newer version")
-                );
+                return Err(Reason::Invalid.status(
+                    "this gateway does not know the kind of view; ask one of a newer version",
+                ));
             }
             _ if key.is_empty() => {
-                return Err(Reason::Invalid.status("a view of a service or node needs its name in \"key\""));
+                return Err(
+                    Reason::Invalid.status("a view of a service or node needs its name in \"key\"")
+                );
             }
             TopicKind::ServiceHealth => format!("/v1/health/service/{key}"),
             TopicKind::Node => format!("/v1/catalog/node/{key}"),
         };
-        Ok(Self { kind: request.kind(), path })
+        Ok(Self {
+            kind: request.kind(),
+            path,
+        })
     }
 
     /// Splits the content into chunks.
     fn changes(&self, consul: &Consul, body: &[u8]) -> Result<Vec<Change>, Status> {
         Ok(match self.kind {
-            TopicKind::ServiceHealth => {
-                health_chunks(consul.parse::<Vec<documents::ServiceHealth>>(body)?.into_iter().map(Into::into))
-            }
+            TopicKind::ServiceHealth => health_chunks(
+                consul
+                    .parse::<Vec<documents::ServiceHealth>>(body)?
+                    .into_iter()
+                    .map(Into::into),
+            ),
             TopicKind::Node => {
-                let node = consul.parse::<documents::NodeServices>(body)?.node.map(Into::into);
+                let node = consul
+                    .parse::<documents::NodeServices>(body)?
+                    .node
+                    .map(Into::into);
                 vec![Change::Node(NodeChange { node })]
             }
             _ => {
                 let names: std::collections::BTreeMap<String, IgnoredAny> = consul.parse(body)?;
-                vec![Change::Names(NamesChange { upsert: names.into_keys().collect(), remove: Vec::new() })]
+                vec![Change::Names(NamesChange {
+                    upsert: names.into_keys().collect(),
+                    remove: Vec::new(),
+                })]
             }
         })
     }
@@ -96,7 +112,12 @@ fn health_chunks(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> 
 /// Events for the whole content: the first resets the view, the last completes it.
 fn events(index: u64, changes: Vec<Change>) -> VecDeque<ViewEvent> {
     let last = changes.len().saturating_sub(1);
-    let event = |(at, change)| ViewEvent { index, reset: at == 0, complete: at == last, change: Some(change) };
+    let event = |(at, change)| ViewEvent {
+        index,
+        reset: at == 0,
+        complete: at == last,
+        change: Some(change),
+    };
     changes.into_iter().enumerate().map(event).collect()
 }
 
@@ -120,7 +141,12 @@ struct Follower {
     reserved: Reserved,
 }
 
-fn blocking_query(consul: Arc<Consul>, path: String, index: u64, from: Option<String>) -> PendingResponse {
+fn blocking_query(
+    consul: Arc<Consul>,
+    path: String,
+    index: u64,
+    from: Option<String>,
+) -> PendingResponse {
     Box::pin(async move {
         if index > 0 {
             tokio::time::sleep(MIN_QUERY_INTERVAL).await;
@@ -155,7 +181,8 @@ impl Follower {
                 biased;
                 answer = &mut self.pending => {
                     let ConsulResponse { content, meta, reserved } = answer?;
-                    // A lower index comes from another server or a restored state: start over, as Consul's clients do.
+                    // A lower index comes from another server or a restored state: start over, as
+                    // Consul's clients do.
                     let next = if meta.index < self.index { 0 } else { meta.index.max(1) };
                     (self.index, self.last_contact) = (meta.index, meta.last_contact);
                     self.pending = blocking_query(Arc::clone(&self.consul), self.topic.path.clone(), next, self.from.clone());
@@ -175,7 +202,8 @@ impl Follower {
     }
 }
 
-/// Streams the events of a view. Ends with an error if the agent is unreachable, so that readers know that their copy is stale.
+/// Streams the events of a view. Ends with an error if the agent is unreachable, so that readers
+/// know that their copy is stale.
 pub(super) fn follow(
     consul: Arc<Consul>,
     request: SubscribeRequest,
@@ -199,13 +227,16 @@ pub(super) fn follow(
         due: VecDeque::new(),
         reserved: Reserved::default(),
     };
-    Ok(Box::pin(futures::stream::unfold(Some(follower), |follower| async move {
-        let mut follower = follower?;
-        match follower.next().await {
-            Ok(event) => Some((Ok(event), Some(follower))),
-            Err(status) => Some((Err(status), None)),
-        }
-    })))
+    Ok(Box::pin(futures::stream::unfold(
+        Some(follower),
+        |follower| async move {
+            let mut follower = follower?;
+            match follower.next().await {
+                Ok(event) => Some((Ok(event), Some(follower))),
+                Err(status) => Some((Err(status), None)),
+            }
+        },
+    )))
 }
 
 #[cfg(test)]
@@ -217,14 +248,27 @@ mod tests {
     #[test]
     fn large_services_are_split_into_chunks() {
         let instance = |n: usize| ServiceHealth {
-            service: Some(Service { id: format!("{n}{}", "x".repeat(200_000)), ..Service::default() }),
+            service: Some(Service {
+                id: format!("{n}{}", "x".repeat(200_000)),
+                ..Service::default()
+            }),
             ..ServiceHealth::default()
         };
         let events = events(7, health_chunks((0..5).map(instance)));
-        let flags: Vec<_> = events.iter().map(|event| (event.reset, event.complete)).collect();
+        let flags: Vec<_> = events
+            .iter()
+            .map(|event| (event.reset, event.complete))
+            .collect();
         assert_eq!(flags, [(true, false), (false, false), (false, true)]);
-        assert!(events.iter().all(|event| event.encoded_len() < MAX_EVENT_BYTES + 1024 && event.index == 7));
+        assert!(
+            events
+                .iter()
+                .all(|event| event.encoded_len() < MAX_EVENT_BYTES + 1024 && event.index == 7)
+        );
         let empty = super::events(1, health_chunks(std::iter::empty()));
-        assert_eq!((empty.len(), empty[0].reset, empty[0].complete), (1, true, true));
+        assert_eq!(
+            (empty.len(), empty[0].reset, empty[0].complete),
+            (1, true, true)
+        );
     }
 }

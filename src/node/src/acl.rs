@@ -42,12 +42,17 @@ impl AgentTokens {
             (TokenKind::Recovery, &t::ACL_TOKENS_AGENT_RECOVERY),
             (TokenKind::Replication, &t::ACL_TOKENS_REPLICATION),
             (TokenKind::Dns, &t::ACL_TOKENS_DNS),
-            (TokenKind::ConfigFiles, &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION),
+            (
+                TokenKind::ConfigFiles,
+                &t::ACL_TOKENS_CONFIG_FILE_SERVICE_REGISTRATION,
+            ),
         ];
 
         let mut files = BTreeMap::new();
         for (kind, def) in sources {
-            let Some(secret) = s.optional_string(def) else { continue };
+            let Some(secret) = s.optional_string(def) else {
+                continue;
+            };
             if secret.bytes().any(|b| !(0x21..0x7f).contains(&b)) {
                 return Err(s.error(def, "holds characters that a token cannot have"));
             }
@@ -55,8 +60,10 @@ impl AgentTokens {
         }
 
         let persisted = file.map_or_else(|| Ok(Vec::new()), load_tokens);
-        let persisted: BTreeMap<_, _> =
-            persisted.map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?.into_iter().collect();
+        let persisted: BTreeMap<_, _> = persisted
+            .map_err(|e| s.error(&t::ACL_ENABLE_TOKEN_PERSISTENCE, e))?
+            .into_iter()
+            .collect();
         for kind in persisted.keys().filter(|kind| files.contains_key(kind)) {
             tracing::warn!(
                 name = kind.names()[0],
@@ -65,8 +72,14 @@ impl AgentTokens {
         }
 
         let initial_management = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER];
-        let initial_management = initial_management.into_iter().find_map(|def| s.optional_string(def));
-        Ok(Self { files, persisted, initial_management })
+        let initial_management = initial_management
+            .into_iter()
+            .find_map(|def| s.optional_string(def));
+        Ok(Self {
+            files,
+            persisted,
+            initial_management,
+        })
     }
 
     /// Applies all tokens, and returns those that changed.
@@ -84,7 +97,12 @@ fn policies(s: &Settings) -> Result<(DefaultPolicy, agent::DownPolicy), ConfigEr
     let default = match s.string_or_default(&t::ACL_DEFAULT_POLICY).as_str() {
         "allow" => DefaultPolicy::Allow,
         "deny" => DefaultPolicy::Deny,
-        other => return Err(s.error(&t::ACL_DEFAULT_POLICY, format!("is {other:?}; it must be allow or deny"))),
+        other => {
+            return Err(s.error(
+                &t::ACL_DEFAULT_POLICY,
+                format!("is {other:?}; it must be allow or deny"),
+            ));
+        }
     };
     let down = match s.string_or_default(&t::ACL_DOWN_POLICY).as_str() {
         // With each of these unknown tokens are refused.
@@ -124,18 +142,32 @@ impl Acl {
         let (default, down) = policies(s)?;
         let tokens = Tokens::default();
         let persists = s.bool(&t::ACL_ENABLE_TOKEN_PERSISTENCE);
-        let file = plan.data_dir.as_ref().filter(|_| persists).map(|dir| dir.join(TOKENS_FILE));
+        let file = plan
+            .data_dir
+            .as_ref()
+            .filter(|_| persists)
+            .map(|dir| dir.join(TOKENS_FILE));
         let staged = AgentTokens::of(plan, file.as_deref())?;
         staged.set(&tokens);
         let initial_management = server::InitialManagement::default();
         initial_management.set(staged.initial_management);
-        Ok(Self { enabled: s.bool(&t::ACL_ENABLED), default, down, tokens, initial_management, file })
+        Ok(Self {
+            enabled: s.bool(&t::ACL_ENABLED),
+            default,
+            down,
+            tokens,
+            initial_management,
+            file,
+        })
     }
 
     /// Settings that a gateway passes to joining datacenters.
     pub(super) fn access(&self, plan: &Plan) -> Option<causeway_gateway::Access> {
         self.enabled.then(|| causeway_gateway::Access {
-            primary: plan.primary_datacenter.clone().unwrap_or_else(|| plan.datacenter.clone()),
+            primary: plan
+                .primary_datacenter
+                .clone()
+                .unwrap_or_else(|| plan.datacenter.clone()),
             default_policy: plan.settings.string_or_default(&t::ACL_DEFAULT_POLICY),
         })
     }
@@ -145,9 +177,11 @@ impl Acl {
         AgentTokens::of(plan, self.file.as_deref())
     }
 
-    /// Applies the tokens of a reload. As in Consul, this drops tokens that were set over HTTP without being persisted.
+    /// Applies the tokens of a reload. As in Consul, this drops tokens that were set over HTTP
+    /// without being persisted.
     pub(super) fn commit(&self, staged: &AgentTokens, views: &Views, sync: &AntiEntropy) {
-        self.initial_management.set(staged.initial_management.clone());
+        self.initial_management
+            .set(staged.initial_management.clone());
         let changed = staged.set(&self.tokens);
         // Views continue if their token is the same.
         if changed.contains(&TokenKind::Default) || changed.contains(&TokenKind::Dns) {
@@ -173,7 +207,10 @@ impl Acl {
             key_list: s.bool(&t::ACL_ENABLE_KEY_LIST_POLICY),
             initial_management: self.initial_management.clone(),
             initial_tokens: plan.initial_tokens.clone(),
-            reset_file: plan.data_dir.as_ref().map(|dir| dir.join(BOOTSTRAP_RESET_FILE)),
+            reset_file: plan
+                .data_dir
+                .as_ref()
+                .map(|dir| dir.join(BOOTSTRAP_RESET_FILE)),
             tokens: self.tokens.clone(),
             proxy: Default::default(),
         })
@@ -187,20 +224,30 @@ impl Acl {
                 node: plan.node_name.clone(),
                 down: self.down,
                 // A server has the tokens in its own process, so its agent needs no cache.
-                ttl: if plan.server { Duration::ZERO } else { plan.settings.duration(&t::ACL_TOKEN_TTL) },
+                ttl: if plan.server {
+                    Duration::ZERO
+                } else {
+                    plan.settings.duration(&t::ACL_TOKEN_TTL)
+                },
                 tokens: self.tokens.clone(),
             };
             agent::Acls::new(channel, settings)
         })
     }
 
-    /// Adds one of the agent's tokens to calls without one. The token is read at each call, since a reload may change it.
-    pub(super) fn with_token(&self, channel: Channel, which: fn(&Tokens) -> Option<Arc<str>>) -> Channel {
+    /// Adds one of the agent's tokens to calls without one. The token is read at each call, since a
+    /// reload may change it.
+    pub(super) fn with_token(
+        &self,
+        channel: Channel,
+        which: fn(&Tokens) -> Option<Arc<str>>,
+    ) -> Channel {
         let tokens = self.tokens.clone();
         Channel::from_fn(move |mut request: Request| {
             let secret = which(&tokens);
             if !request.headers().contains_key(TOKEN)
-                && let Some(mut value) = secret.and_then(|secret| http::HeaderValue::from_str(&secret).ok())
+                && let Some(mut value) =
+                    secret.and_then(|secret| http::HeaderValue::from_str(&secret).ok())
             {
                 value.set_sensitive(true);
                 request.headers_mut().insert(TOKEN, value);
@@ -223,13 +270,17 @@ impl Acl {
             let file = file.clone();
             Box::pin(async move {
                 let Some(file) = file else { return Ok(()) };
-                let written = tokio::task::spawn_blocking(move || save_tokens(&tokens, &file)).await;
+                let written =
+                    tokio::task::spawn_blocking(move || save_tokens(&tokens, &file)).await;
                 written
                     .map_err(|e| e.to_string())?
                     .map_err(|e| format!("the tokens are in use, and cannot be kept: {e}"))
             })
         });
-        TokenBackend { tokens: self.tokens.clone(), changed }
+        TokenBackend {
+            tokens: self.tokens.clone(),
+            changed,
+        }
     }
 }
 
@@ -251,15 +302,22 @@ fn load_tokens(file: &Path) -> Result<Vec<(TokenKind, String)>, TokenFileError> 
     };
     let all: BTreeMap<String, String> =
         serde_json::from_str(&text).map_err(|_| TokenFileError::Damaged(file.to_owned()))?;
-    Ok(all.into_iter().filter_map(|(name, secret)| Some((TokenKind::parse(&name)?, secret))).collect())
+    Ok(all
+        .into_iter()
+        .filter_map(|(name, secret)| Some((TokenKind::parse(&name)?, secret)))
+        .collect())
 }
 
 /// Persists the tokens that were set over HTTP.
 fn save_tokens(tokens: &Tokens, file: &Path) -> std::io::Result<()> {
-    let all = TokenKind::ALL
-        .into_iter()
-        .filter_map(|kind| Some((kind.names()[0], tokens.get_if_set_over_http(kind)?.to_string())));
-    let text = serde_json::to_string(&all.collect::<BTreeMap<_, _>>()).map_err(std::io::Error::other)?;
+    let all = TokenKind::ALL.into_iter().filter_map(|kind| {
+        Some((
+            kind.names()[0],
+            tokens.get_if_set_over_http(kind)?.to_string(),
+        ))
+    });
+    let text =
+        serde_json::to_string(&all.collect::<BTreeMap<_, _>>()).map_err(std::io::Error::other)?;
     files::replace(file, text, files::PRIVATE)
 }
 
@@ -279,8 +337,14 @@ mod tests {
         tokens.set(TokenKind::Default, "of a file");
         save_tokens(&tokens, &file).unwrap();
         save_tokens(&tokens, &file).unwrap();
-        assert_eq!(load_tokens(&file).unwrap(), vec![(TokenKind::Agent, "secret".to_owned())]);
-        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            load_tokens(&file).unwrap(),
+            vec![(TokenKind::Agent, "secret".to_owned())]
+        );
+        assert_eq!(
+            std::fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         std::fs::write(&file, "{").unwrap();
         assert!(load_tokens(&file).is_err());
     }

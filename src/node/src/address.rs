@@ -26,14 +26,28 @@ pub async fn follow(
     stop: CancellationToken,
 ) {
     let mut advertised = plan.advertise;
-    while stop.run_until_cancelled(tokio::time::sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
+    while stop
+        .run_until_cancelled(tokio::time::sleep(ADDRESS_POLL_INTERVAL))
+        .await
+        .is_some()
+    {
         let bind = plan.bind;
         let detect = move || plan::changed_address(advertised, bind);
-        let Ok(Some(new)) = tokio::task::spawn_blocking(detect).await else { continue };
+        let Ok(Some(new)) = tokio::task::spawn_blocking(detect).await else {
+            continue;
+        };
         tracing::warn!(before = %advertised, now = %new, "advertise address changed");
         if let Some(gateway) = &gateway {
             // A reload may have changed the addresses of the plan.
-            gateway.move_to(gateway.advertised().iter().map(|address| moved(address, advertised, new)).collect()).await;
+            gateway
+                .move_to(
+                    gateway
+                        .advertised()
+                        .iter()
+                        .map(|address| moved(address, advertised, new))
+                        .collect(),
+                )
+                .await;
         }
         gossip.move_to(new).await;
         let node = agent::node(&with_address(&plan, new), &node_id);
@@ -52,8 +66,16 @@ fn moved(address: &str, from: IpAddr, to: IpAddr) -> String {
 
 /// The plan with another address of the node.
 fn with_address(plan: &Plan, address: IpAddr) -> Plan {
-    let advertise_wan = if plan.advertise_wan == plan.advertise { address } else { plan.advertise_wan };
-    Plan { advertise: address, advertise_wan, ..plan.clone() }
+    let advertise_wan = if plan.advertise_wan == plan.advertise {
+        address
+    } else {
+        plan.advertise_wan
+    };
+    Plan {
+        advertise: address,
+        advertise_wan,
+        ..plan.clone()
+    }
 }
 
 #[cfg(test)]

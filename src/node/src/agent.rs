@@ -1,4 +1,5 @@
-//! Starts the agent: services and checks of this machine, views, DNS, and connections to other datacenters.
+//! Starts the agent: services and checks of this machine, views, DNS, and connections to other
+//! datacenters.
 
 use std::sync::Arc;
 
@@ -11,7 +12,9 @@ use causeway_agent::registry::{Policy, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
-use causeway_agent::tunnel::{AdmissionParts, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting};
+use causeway_agent::tunnel::{
+    AdmissionParts, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
+};
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
@@ -51,7 +54,8 @@ pub(super) struct Agent {
     pub(super) tunnel: Tunnel,
     /// Connections from other datacenters to services of this one.
     pub(super) services: TunnelServer,
-    /// Admits connections of this datacenter to the gateway of this process; `None`: there is no gateway.
+    /// Admits connections of this datacenter to the gateway of this process; `None`: there is no
+    /// gateway.
     pub(super) tunnel_admission: Option<Channel>,
     /// `None`: DNS is off.
     pub(super) dns: Option<Dns>,
@@ -59,7 +63,8 @@ pub(super) struct Agent {
     _read_only: Option<PauseGuard>,
 }
 
-/// Starts all components except the HTTP API. `events`: those that gossip has received since its start.
+/// Starts all components except the HTTP API. `events`: those that gossip has received since its
+/// start.
 pub(super) async fn start(
     shared: &Shared,
     settings: Settings,
@@ -81,8 +86,13 @@ pub(super) async fn start(
     let registry = Registry::open(plan.data_dir.clone(), &plan.node_name, policy)?;
     registry.set_discard_output(plan.settings.bool(&t::DISCARD_CHECK_OUTPUT));
 
-    let events =
-        Events::start(Arc::new(gossip.clone()), events, plan.node_name.clone(), registry.clone(), stop.clone());
+    let events = Events::start(
+        Arc::new(gossip.clone()),
+        events,
+        plan.node_name.clone(),
+        registry.clone(),
+        stop.clone(),
+    );
     remote_exec::start(plan, as_agent.clone(), &events, stop, &shared.tasks);
 
     let node = node(plan, &shared.node_id);
@@ -91,7 +101,13 @@ pub(super) async fn start(
         check_update_interval: plan.settings.duration(&t::CHECK_UPDATE_INTERVAL),
         members: Some(gossip.members()),
     };
-    let sync = AntiEntropy::start(local_channel.clone(), registry.clone(), node.clone(), sync_settings, stop.clone());
+    let sync = AntiEntropy::start(
+        local_channel.clone(),
+        registry.clone(),
+        node.clone(),
+        sync_settings,
+        stop.clone(),
+    );
     let read_only = shared.consul.is_some().then(|| sync.pause());
     if read_only.is_none() {
         shared.tasks.spawn(coordinates::send_updates(
@@ -103,16 +119,22 @@ pub(super) async fn start(
             stop.clone(),
         ));
     }
-    if read_only.is_some() && !(plan.definitions.services.is_empty() && plan.definitions.checks.is_empty()) {
+    if read_only.is_some()
+        && !(plan.definitions.services.is_empty() && plan.definitions.checks.is_empty())
+    {
         tracing::warn!(
             "the services and checks in this configuration are not in the catalog, which is Consul's: define them for its agent"
         );
     }
 
     let paused = sync.pause();
-    register_definitions(&registry, &plan.definitions).await.map_err(|e| ConfigError::new("configuration", e))?;
+    register_definitions(&registry, &plan.definitions)
+        .await
+        .map_err(|e| ConfigError::new("configuration", e))?;
     let checks_settings = checks::Settings {
-        channel: Some(acl.with_token(local_channel.clone(), |tokens| tokens.get(TokenKind::Default))),
+        channel: Some(acl.with_token(local_channel.clone(), |tokens| {
+            tokens.get(TokenKind::Default)
+        })),
         ca_files: plan.authorities.clone(),
         agent_tls: super::checks::agent_tls(plan, shared.materials.rpc.as_ref().map(|m| m.files())),
         output_max_size: policy.output_max_size,
@@ -126,7 +148,11 @@ pub(super) async fn start(
     // A server in this process calls the gateway itself, and checks permissions better.
     let channel = match gateway {
         Some(gateway) if !plan.server => {
-            let channel = calls::route_via_gateway(gateway.channel(), local_channel.clone(), &plan.datacenter);
+            let channel = calls::route_via_gateway(
+                gateway.channel(),
+                local_channel.clone(),
+                &plan.datacenter,
+            );
             match &acls {
                 Some(acls) => calls::guard_outgoing_tokens(
                     channel,
@@ -140,7 +166,12 @@ pub(super) async fn start(
         _ => local_channel.clone(),
     };
 
-    let views = Views::start(channel.clone(), plan.datacenter.clone(), views::Limits::default(), stop.clone());
+    let views = Views::start(
+        channel.clone(),
+        plan.datacenter.clone(),
+        views::Limits::default(),
+        stop.clone(),
+    );
     views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
     views.set_token(acl.tokens.dns().map(|token| token.to_string()));
     if let Some(acls) = &acls {
@@ -150,7 +181,11 @@ pub(super) async fn start(
         views.save_in(dir.join("remote-views")).await;
     }
     sync.set_views(views.clone());
-    let failover = Failover::start(acl.with_token(channel.clone(), Tokens::dns), views.clone(), stop.clone());
+    let failover = Failover::start(
+        acl.with_token(channel.clone(), Tokens::dns),
+        views.clone(),
+        stop.clone(),
+    );
 
     let parts = TunnelServerParts {
         node: plan.node_name.clone(),
@@ -162,32 +197,48 @@ pub(super) async fn start(
     let services = TunnelServer::start(parts, stop.clone());
     services.register_with_gateways(
         tunnel::local_services(&registry, gateway.is_some()),
-        tunnel::other_gateways(gossip.members(), shared.dialer.clone(), &plan.node_name, &plan.datacenter),
+        tunnel::other_gateways(
+            gossip.members(),
+            shared.dialer.clone(),
+            &plan.node_name,
+            &plan.datacenter,
+        ),
     );
 
-    let tunnel_admission = gateway.zip(plan.gateway.as_ref()).map(|(gateway, gateway_plan)| {
-        let parts = AdmissionParts {
-            gateway: gateway.channel(),
-            tokens_checked_by: acls.is_some().then(|| channel.clone()),
-            rules: CallerRules {
-                networks: gateway_plan.connect_from.clone(),
-                allows_old_agents: gateway_plan.connect_without_token,
-            },
-            datacenter: plan.datacenter.clone(),
-            address: plan.advertise,
-            members: gossip.members(),
-        };
-        admitting(parts, shared.tasks.clone(), stop.clone())
-    });
+    let tunnel_admission = gateway
+        .zip(plan.gateway.as_ref())
+        .map(|(gateway, gateway_plan)| {
+            let parts = AdmissionParts {
+                gateway: gateway.channel(),
+                tokens_checked_by: acls.is_some().then(|| channel.clone()),
+                rules: CallerRules {
+                    networks: gateway_plan.connect_from.clone(),
+                    allows_old_agents: gateway_plan.connect_without_token,
+                },
+                datacenter: plan.datacenter.clone(),
+                address: plan.advertise,
+                members: gossip.members(),
+            };
+            admitting(parts, shared.tasks.clone(), stop.clone())
+        });
 
-    let gateways =
-        tunnel::gateways(gossip.members(), shared.dialer.clone(), tunnel_admission.clone(), &plan.datacenter);
+    let gateways = tunnel::gateways(
+        gossip.members(),
+        shared.dialer.clone(),
+        tunnel_admission.clone(),
+        &plan.datacenter,
+    );
     let parts = TunnelParts {
         views: views.clone(),
         channel: channel.clone(),
         gateways: tunnel::with_token(gateways, acl.clone()),
         node: plan.node_name.clone(),
-        routed: plan.settings.list(&t::FEDERATION_ROUTED).iter().map(|name| name.to_lowercase()).collect(),
+        routed: plan
+            .settings
+            .list(&t::FEDERATION_ROUTED)
+            .iter()
+            .map(|name| name.to_lowercase())
+            .collect(),
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
@@ -227,8 +278,12 @@ pub(super) async fn start(
     Ok((agent, checks))
 }
 
-/// Registers the services and checks in the configuration files, and removes those that are no longer there.
-pub(super) async fn register_definitions(registry: &Registry, definitions: &Definitions) -> Result<(), String> {
+/// Registers the services and checks in the configuration files, and removes those that are no
+/// longer there.
+pub(super) async fn register_definitions(
+    registry: &Registry,
+    definitions: &Definitions,
+) -> Result<(), String> {
     let mut service_ids = Vec::new();
     let mut check_ids = Vec::new();
     for service in &definitions.services {
@@ -236,25 +291,43 @@ pub(super) async fn register_definitions(registry: &Registry, definitions: &Defi
         service.complete();
         let id = service.id.clone();
         check_ids.extend(service.checks.iter().map(|check| check.id.clone()));
-        // Keeps checks that are not part of the definition: maintenance, and those registered separately.
-        registry.add_service(service, Source::Config, false).await.map_err(|e| format!("service {id:?}: {e}"))?;
+        // Keeps checks that are not part of the definition: maintenance, and those registered
+        // separately.
+        registry
+            .add_service(service, Source::Config, false)
+            .await
+            .map_err(|e| format!("service {id:?}: {e}"))?;
         service_ids.push(id);
     }
     for check in &definitions.checks {
-        let id = if check.id.is_empty() { check.name.clone() } else { check.id.clone() };
-        registry.add_check(check.clone(), Source::Config).await.map_err(|e| format!("check {id:?}: {e}"))?;
+        let id = if check.id.is_empty() {
+            check.name.clone()
+        } else {
+            check.id.clone()
+        };
+        registry
+            .add_check(check.clone(), Source::Config)
+            .await
+            .map_err(|e| format!("check {id:?}: {e}"))?;
         check_ids.push(id);
     }
-    registry.retain_config(&service_ids, &check_ids).await.map_err(|e| e.to_string())
+    registry
+        .retain_config(&service_ids, &check_ids)
+        .await
+        .map_err(|e| e.to_string())
 }
 
 /// The node as it is registered in the catalog.
 pub(super) fn node(plan: &Plan, node_id: &str) -> NodeInfo {
     let mut tagged = plan.tagged_addresses.clone();
     for (name, ip) in [("lan", plan.advertise), ("wan", plan.advertise_wan)] {
-        tagged.entry(name.to_owned()).or_insert_with(|| ip.to_string());
+        tagged
+            .entry(name.to_owned())
+            .or_insert_with(|| ip.to_string());
         let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-        tagged.entry(format!("{name}_{family}")).or_insert_with(|| ip.to_string());
+        tagged
+            .entry(format!("{name}_{family}"))
+            .or_insert_with(|| ip.to_string());
     }
     let mut meta = plan.node_meta.clone();
     meta.entry("consul-network-segment".to_owned()).or_default();
@@ -274,7 +347,19 @@ pub(super) fn node(plan: &Plan, node_id: &str) -> NodeInfo {
 pub(super) fn coordinate_pace(plan: &Plan) -> Result<coordinates::Pace, ConfigError> {
     let s = &plan.settings;
     let text = s.string(&t::SYNC_COORDINATE_RATE_TARGET);
-    let bad = || s.error(&t::SYNC_COORDINATE_RATE_TARGET, format!("is {text:?}; write a number above 0, as 64"));
-    let rate_target = text.parse::<f64>().ok().filter(|rate| rate.is_finite() && *rate > 0.0).ok_or_else(bad)?;
-    Ok(coordinates::Pace { rate_target, interval_min: s.duration(&t::SYNC_COORDINATE_INTERVAL_MIN) })
+    let bad = || {
+        s.error(
+            &t::SYNC_COORDINATE_RATE_TARGET,
+            format!("is {text:?}; write a number above 0, as 64"),
+        )
+    };
+    let rate_target = text
+        .parse::<f64>()
+        .ok()
+        .filter(|rate| rate.is_finite() && *rate > 0.0)
+        .ok_or_else(bad)?;
+    Ok(coordinates::Pace {
+        rate_target,
+        interval_min: s.duration(&t::SYNC_COORDINATE_INTERVAL_MIN),
+    })
 }

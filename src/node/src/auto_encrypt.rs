@@ -1,8 +1,10 @@
-//! `auto_encrypt.tls`: obtains the agent's certificate from the servers, stores it in the data directory and renews it.
+//! `auto_encrypt.tls`: obtains the agent's certificate from the servers, stores it in the data
+//! directory and renews it.
 //!
-//! Gossip provides the servers' addresses, and `ca_file` the authorities to verify them. Requests use separate connections, on which
-//! clients without a certificate can reach only the signing service ([`causeway_certs::agents`]). All users of the certificate read it at
-//! each handshake, so renewal interrupts nothing.
+//! Gossip provides the servers' addresses, and `ca_file` the authorities to verify them. Requests
+//! use separate connections, on which clients without a certificate can reach only the signing
+//! service ([`causeway_certs::agents`]). All users of the certificate read it at each handshake, so
+//! renewal interrupts nothing.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -68,7 +70,9 @@ enum RequestError {
 pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &Gossip) {
     let plan = &shared.plan;
     let materials = &shared.materials;
-    let (Some(request), Some(rpc)) = (&plan.certificate_request, &materials.rpc) else { return };
+    let (Some(request), Some(rpc)) = (&plan.certificate_request, &materials.rpc) else {
+        return;
+    };
 
     let checks_tls = agent.checks_tls.clone();
     let of_plan = plan.clone();
@@ -78,14 +82,26 @@ pub(super) fn start(shared: &Shared, agent: &Agent, servers: &Servers, gossip: &
         Err(error) => tracing::warn!(%error, "cannot use the renewed certificate for checks"),
     };
 
-    let https = materials.https.as_ref().filter(|_| plan.https_tls.as_ref().is_some_and(|h| h.files.cert.is_none()));
-    let dns = materials.dns.as_ref().filter(|_| plan.encrypted_dns.as_ref().is_some_and(|d| d.files.cert.is_none()));
+    let https = materials.https.as_ref().filter(|_| {
+        plan.https_tls
+            .as_ref()
+            .is_some_and(|h| h.files.cert.is_none())
+    });
+    let dns = materials.dns.as_ref().filter(|_| {
+        plan.encrypted_dns
+            .as_ref()
+            .is_some_and(|d| d.files.cert.is_none())
+    });
     let renewer = CertificateRenewer {
         request: request.clone(),
         node: plan.node_name.clone(),
         datacenter: plan.datacenter.clone(),
         token: agent.node.token.get().map(str::to_owned),
-        materials: std::iter::once(rpc).chain(https).chain(dns).cloned().collect(),
+        materials: std::iter::once(rpc)
+            .chain(https)
+            .chain(dns)
+            .cloned()
+            .collect(),
         dialer: shared.dialer.clone(),
         servers: servers.clone(),
         gossip: gossip.clone(),
@@ -153,8 +169,13 @@ impl CertificateRenewer {
                         last_error = reason;
                     }
                     failures = failures.saturating_add(1);
-                    tokio::time::sleep(backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random()))
-                        .await;
+                    tokio::time::sleep(backoff::delay(
+                        INITIAL_RETRY_DELAY,
+                        MAX_RETRY_DELAY,
+                        failures,
+                        rand::random(),
+                    ))
+                    .await;
                 }
             }
         }
@@ -162,11 +183,16 @@ impl CertificateRenewer {
 
     /// Time until the certificate must be renewed; zero without one.
     fn time_until_renewal(&self) -> Duration {
-        let Some(rpc) = self.materials.first().filter(|m| m.has_certificate()) else { return Duration::ZERO };
-        renewal_time(rpc.not_before(), rpc.not_after()).duration_since(SystemTime::now()).unwrap_or_default()
+        let Some(rpc) = self.materials.first().filter(|m| m.has_certificate()) else {
+            return Duration::ZERO;
+        };
+        renewal_time(rpc.not_before(), rpc.not_after())
+            .duration_since(SystemTime::now())
+            .unwrap_or_default()
     }
 
-    /// Whether all servers refuse the certificate: their authority may have been replaced after a loss of all data.
+    /// Whether all servers refuse the certificate: their authority may have been replaced after a
+    /// loss of all data.
     async fn is_refused(&self) -> bool {
         let mut status = StatusClient::new(self.servers.channel());
         let response = timeout(REQUEST_TIMEOUT, status.leader(LeaderRequest {})).await;
@@ -183,7 +209,13 @@ impl CertificateRenewer {
             dns_names: self.request.names.clone(),
             ips: self.request.ips.clone(),
         };
-        let reply = sign(&self.servers, &self.dialer, self.token.as_deref(), &sign_request).await?;
+        let reply = sign(
+            &self.servers,
+            &self.dialer,
+            self.token.as_deref(),
+            &sign_request,
+        )
+        .await?;
         self.install(reply, &request.key_pem).await
     }
 
@@ -191,7 +223,9 @@ impl CertificateRenewer {
     async fn install(&self, reply: SignReply, key: &str) -> Result<(), RequestError> {
         let text = format!("{}{}{key}", reply.certificate, reply.authority);
         let file = self.request.file.clone();
-        let written = tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE)).await?;
+        let written =
+            tokio::task::spawn_blocking(move || files::replace(&file, text, files::PRIVATE))
+                .await?;
         written.map_err(|e| RequestError::Write(self.request.file.clone(), e))?;
         for material in &self.materials {
             let staged = material.stage(issued(material.files(), &self.request))?;
@@ -215,10 +249,20 @@ async fn sign(
 ) -> Result<SignReply, RequestError> {
     let mut reason = RequestError::NoServer;
     for addr in servers.addresses() {
-        let Some(channel) = dialer.signing_channel(addr) else { continue };
+        let Some(channel) = dialer.signing_channel(addr) else {
+            continue;
+        };
         let mut client = SigningClient::new(channel);
-        let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
-        match timeout(REQUEST_TIMEOUT, client.sign(meta.request(sign_request.clone()))).await {
+        let meta = Meta {
+            token: token.map(str::to_owned),
+            ..Meta::default()
+        };
+        match timeout(
+            REQUEST_TIMEOUT,
+            client.sign(meta.request(sign_request.clone())),
+        )
+        .await
+        {
             Ok(Ok(reply)) => return Ok(reply.into_inner()),
             Ok(Err(status)) => reason = RequestError::Refused(status.message().to_owned()),
             Err(_) => reason = RequestError::Timeout(addr),
@@ -227,10 +271,18 @@ async fn sign(
     Err(reason)
 }
 
-/// Lets agents with certificates of the servers connect to a gateway that runs no server. Only servers have the authority of these certificates, and
-/// send it with each. So the gateway requests one, which it does not use: when the first such agent connects, and after it rejected one.
+/// Lets agents with certificates of the servers connect to a gateway that runs no server. Only
+/// servers have the authority of these certificates, and send it with each. So the gateway requests
+/// one, which it does not use: when the first such agent connects, and after it rejected one.
 pub(super) fn accept_agents(shared: &Shared, servers: &Servers, gossip: &Gossip) {
-    let Some(material) = shared.materials.gateway.as_ref().filter(|_| !shared.plan.server) else { return };
+    let Some(material) = shared
+        .materials
+        .gateway
+        .as_ref()
+        .filter(|_| !shared.plan.server)
+    else {
+        return;
+    };
 
     let roots = watch::Sender::new(None::<Arc<AgentRoots>>);
     let called = Arc::new(Notify::new());
@@ -283,7 +335,12 @@ async fn authority(
     node: &str,
 ) -> Result<AgentRoots, RequestError> {
     let csr = KeyRequest::new(None)?.csr;
-    let sign_request = SignRequest { node: node.to_owned(), proof: gossip.proof(&csr), csr, ..SignRequest::default() };
+    let sign_request = SignRequest {
+        node: node.to_owned(),
+        proof: gossip.proof(&csr),
+        csr,
+        ..SignRequest::default()
+    };
     let reply = sign(servers, dialer, None, &sign_request).await?;
     Ok(AgentRoots::from_pem(&reply.authority)?)
 }

@@ -36,21 +36,27 @@ impl DeferredChannel {
     }
 }
 
-/// Routes calls of a gateway's own agent: those for other datacenters go directly to the gateway. Through a server they would return to
-/// this gateway as calls that another datacenter forwarded. For the same reason the gateway itself answers what it knows of the
-/// datacenters.
+/// Routes calls of a gateway's own agent: those for other datacenters go directly to the gateway.
+/// Through a server they would return to this gateway as calls that another datacenter forwarded.
+/// For the same reason the gateway itself answers what it knows of the datacenters.
 pub(super) fn route_via_gateway(gateway: Channel, servers: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
-        let is_remote = Meta::read(request.headers()).datacenter.is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
-        let channel =
-            if is_remote || request.uri().path() == LIST_DATACENTERS { gateway.clone() } else { servers.clone() };
+        let is_remote = Meta::read(request.headers())
+            .datacenter
+            .is_some_and(|dc| !dc.eq_ignore_ascii_case(&own));
+        let channel = if is_remote || request.uri().path() == LIST_DATACENTERS {
+            gateway.clone()
+        } else {
+            servers.clone()
+        };
         async move { channel.call(request).await }
     })
 }
 
-/// Filters calls that leave for other datacenters without passing a server: removes tokens that are valid only in this datacenter, and
-/// refuses in bodies all that are valid here, except to the primary datacenter: the configured one, or the one that the servers know.
+/// Filters calls that leave for other datacenters without passing a server: removes tokens that are
+/// valid only in this datacenter, and refuses in bodies all that are valid here, except to the
+/// primary datacenter: the configured one, or the one that the servers know.
 pub(super) fn guard_outgoing_tokens(
     channel: Channel,
     acls: agent::Acls,
@@ -75,9 +81,11 @@ pub(super) fn guard_outgoing_tokens(
                 match acls.resolve(Some(&secret)).await {
                     Ok(identity) if identity.local => drop(request.headers_mut().remove(TOKEN)),
                     Ok(_) | Err(agent::AclError::NotFound | agent::AclError::NotBootstrapped) => {}
-                    // No server could resolve it, so it may be valid only here. It also must not grant access to cached data of an
-                    // unreachable datacenter.
-                    Err(agent::AclError::Unanswered(..)) => return Ok(Reason::Denied.status(NOT_FOUND).into_http()),
+                    // No server could resolve it, so it may be valid only here. It also must not
+                    // grant access to cached data of an unreachable datacenter.
+                    Err(agent::AclError::Unanswered(..)) => {
+                        return Ok(Reason::Denied.status(NOT_FOUND).into_http());
+                    }
                     Err(error) => return Ok(Reason::Denied.status(error.to_string()).into_http()),
                 }
             }
@@ -157,10 +165,23 @@ mod tests {
 
     /// Writes a prepared query with a token to a datacenter.
     async fn write_query(channel: Channel, to: &str) {
-        let query = PreparedQuery { token: "local to dc1".into(), ..PreparedQuery::default() };
-        let request = ApplyRequest { query: Some(query), ..ApplyRequest::default() };
-        let request = Meta { datacenter: Some(to.into()), ..Meta::default() }.request(request);
-        QueriesClient::new(channel).apply(request).await.unwrap_err();
+        let query = PreparedQuery {
+            token: "local to dc1".into(),
+            ..PreparedQuery::default()
+        };
+        let request = ApplyRequest {
+            query: Some(query),
+            ..ApplyRequest::default()
+        };
+        let request = Meta {
+            datacenter: Some(to.into()),
+            ..Meta::default()
+        }
+        .request(request);
+        QueriesClient::new(channel)
+            .apply(request)
+            .await
+            .unwrap_err();
     }
 
     fn grpc_response(message: &impl Message) -> Response {
@@ -169,7 +190,9 @@ mod tests {
         message.encode(&mut body).unwrap();
         let mut response = Response::new(Body::new(Full::new(body.into())));
         for (name, value) in [("content-type", "application/grpc"), ("grpc-status", "0")] {
-            response.headers_mut().insert(name, http::HeaderValue::from_static(value));
+            response
+                .headers_mut()
+                .insert(name, http::HeaderValue::from_static(value));
         }
         response
     }
@@ -179,35 +202,63 @@ mod tests {
     async fn tokens_in_bodies_go_to_the_primary_that_the_servers_know() {
         let servers = Channel::from_fn(|request: Request| async move {
             Ok(match request.uri().path() {
-                "/causeway.acl.v1.Acl/Resolve" => {
-                    grpc_response(&ResolveReply { enabled: true, ..ResolveReply::default() })
-                }
-                _ => grpc_response(&ReplicationReply { primary: "dc2".into(), ..ReplicationReply::default() }),
+                "/causeway.acl.v1.Acl/Resolve" => grpc_response(&ResolveReply {
+                    enabled: true,
+                    ..ResolveReply::default()
+                }),
+                _ => grpc_response(&ReplicationReply {
+                    primary: "dc2".into(),
+                    ..ReplicationReply::default()
+                }),
             })
         });
         let (channel, calls) = out();
-        let channel = guard_outgoing_tokens(channel, agent::Acls::new(servers, settings()), "dc1", Some("dc3"));
+        let channel = guard_outgoing_tokens(
+            channel,
+            agent::Acls::new(servers, settings()),
+            "dc1",
+            Some("dc3"),
+        );
         for (to, sent) in [("dc4", 0), ("dc2", 1), ("dc3", 2)] {
             write_query(channel.clone(), to).await;
             assert_eq!(calls.load(Ordering::SeqCst), sent, "{to}");
         }
     }
 
-    /// While no server is reachable, unresolved tokens may be local ones: none of them leaves the datacenter.
+    /// While no server is reachable, unresolved tokens may be local ones: none of them leaves the
+    /// datacenter.
     #[tokio::test]
     async fn no_token_leaves_the_site_that_nobody_can_say_anything_of() {
-        let servers =
-            |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
-        for (reason, leaves) in [(Reason::Unreachable, 0), (Reason::NoLeader, 0), (Reason::Denied, 1)] {
+        let servers = |reason: Reason| {
+            Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) })
+        };
+        for (reason, leaves) in [
+            (Reason::Unreachable, 0),
+            (Reason::NoLeader, 0),
+            (Reason::Denied, 1),
+        ] {
             let (channel, calls) = out();
-            let channel = guard_outgoing_tokens(channel, agent::Acls::new(servers(reason), settings()), "dc1", None);
-            let meta = Meta { datacenter: Some("dc2".into()), token: Some("local to dc1".into()), ..Meta::default() };
+            let channel = guard_outgoing_tokens(
+                channel,
+                agent::Acls::new(servers(reason), settings()),
+                "dc1",
+                None,
+            );
+            let meta = Meta {
+                datacenter: Some("dc2".into()),
+                token: Some("local to dc1".into()),
+                ..Meta::default()
+            };
             let mut request = Request::new(tonic::body::Body::empty());
             meta.write(request.headers_mut());
             channel.call(request).await.unwrap();
             assert_eq!(calls.load(Ordering::SeqCst), leaves, "{reason:?}");
             write_query(channel, "dc2").await;
-            assert_eq!(calls.load(Ordering::SeqCst), 2 * leaves, "in the body, {reason:?}");
+            assert_eq!(
+                calls.load(Ordering::SeqCst),
+                2 * leaves,
+                "in the body, {reason:?}"
+            );
         }
     }
 }

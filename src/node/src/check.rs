@@ -18,8 +18,10 @@ use super::{acl, agent, checks, dns, gossip, http, rate_limits, server, telemetr
 /// The first invalid key, with its allowed values; or two listeners with the same address.
 pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     crate::log::check(&plan.settings)?;
-    registry::check_meta(&plan.node_meta).map_err(|e| plan.settings.error(&t::NODE_META, format!("invalid: {e}")))?;
-    // This reads the zone files too. Host names of recursors need not resolve for a valid configuration.
+    registry::check_meta(&plan.node_meta)
+        .map_err(|e| plan.settings.error(&t::NODE_META, format!("invalid: {e}")))?;
+    // This reads the zone files too. Host names of recursors need not resolve for a valid
+    // configuration.
     dns::config(plan, |_, port| Ok(vec![([0; 4], port).into()]))?;
     telemetry::naming(plan)?;
     agent::coordinate_pace(plan)?;
@@ -47,36 +49,57 @@ pub fn check(plan: &Plan) -> Result<Vec<String>, ConfigError> {
     Ok(warnings)
 }
 
-/// Validates services and checks. Disabled scripts are only a warning, since they are often enabled by a flag.
+/// Validates services and checks. Disabled scripts are only a warning, since they are often enabled
+/// by a flag.
 fn definitions(plan: &Plan) -> Result<Option<String>, ConfigError> {
     let s = &plan.settings;
     let defined = &plan.definitions;
-    let policy = Policy { enable_local_script_checks: true, ..Policy::default() };
+    let policy = Policy {
+        enable_local_script_checks: true,
+        ..Policy::default()
+    };
     registry::check_definitions(&plan.node_name, policy, &defined.services, &defined.checks)
         .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
-    let off = defined.scripts && !s.bool(&t::ENABLE_SCRIPT_CHECKS) && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
+    let off = defined.scripts
+        && !s.bool(&t::ENABLE_SCRIPT_CHECKS)
+        && !s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS);
     let text = "a check runs a command, and no agent starts with it unless \"enable_local_script_checks\" is true";
     Ok(off.then(|| text.to_owned()))
 }
 
-/// Checks files, users and groups in the configuration on this machine, for `validate`; an agent does so at startup. Missing ones are
-/// warnings.
+/// Checks files, users and groups in the configuration on this machine, for `validate`; an agent
+/// does so at startup. Missing ones are warnings.
 pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
     let spared = super::certificates::disable_rpc_tls_if_https_only(plan);
-    let rpc = plan.tls.as_ref().map(|files| (files, plan.server.then_some(Role::Server)));
+    let rpc = plan
+        .tls
+        .as_ref()
+        .map(|files| (files, plan.server.then_some(Role::Server)));
     let https = plan.https_tls.as_ref().map(|https| (&https.files, None));
     let dns = plan.encrypted_dns.as_ref().map(|dns| (&dns.files, None));
-    let gateway = plan.gateway.as_ref().map(|gateway| (&gateway.tls, Some(Role::Gateway)));
+    let gateway = plan
+        .gateway
+        .as_ref()
+        .map(|gateway| (&gateway.tls, Some(Role::Gateway)));
 
     let mut warnings = Vec::from_iter(spared);
     let mut lacks = |missing: Vec<&PathBuf>| {
-        let names: Vec<String> = missing.iter().map(|file| file.display().to_string()).collect();
+        let names: Vec<String> = missing
+            .iter()
+            .map(|file| file.display().to_string())
+            .collect();
         let here = std::env::current_dir().unwrap_or_default();
         let from = match missing.iter().all(|file| file.is_absolute()) {
             true => String::new(),
-            false => format!(" in {}: an agent finds relative paths from where it is started", here.display()),
+            false => format!(
+                " in {}: an agent finds relative paths from where it is started",
+                here.display()
+            ),
         };
-        warnings.push(format!("the agent needs these files, which are not there: {}{from}", names.join(", ")));
+        warnings.push(format!(
+            "the agent needs these files, which are not there: {}{from}",
+            names.join(", ")
+        ));
     };
 
     for (files, role) in [rpc, https, dns, gateway].into_iter().flatten() {
@@ -87,8 +110,10 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
             continue;
         }
         let read = super::certificates::load(plan, files);
-        read.and_then(|material| role.map_or(Ok(()), |role| material.require(role, &plan.datacenter)))
-            .map_err(|e| ConfigError::new("certificates", e.to_string()))?;
+        read.and_then(|material| {
+            role.map_or(Ok(()), |role| material.require(role, &plan.datacenter))
+        })
+        .map_err(|e| ConfigError::new("certificates", e.to_string()))?;
     }
 
     if let Some(gateway) = &plan.gateway {
@@ -97,7 +122,10 @@ pub fn check_machine(plan: &mut Plan) -> Result<Vec<String>, ConfigError> {
         }
         warnings.extend(super::gateway::missing_key_warning(gateway));
     }
-    if plan.http.iter().any(|listen| matches!(listen, Listen::Unix(_)))
+    if plan
+        .http
+        .iter()
+        .any(|listen| matches!(listen, Listen::Unix(_)))
         && let Err(error) = http::unix::owner(&plan.unix)
     {
         warnings.push(format!("unix_sockets: {error}"));
@@ -113,14 +141,18 @@ fn check_distinct_addresses(plan: &Plan) -> Result<(), ConfigError> {
         Listen::Tcp(addr) => Some(("HTTP", *addr)),
         Listen::Unix(..) => None,
     });
-    let servers = plan.server.then(|| ("RPC", SocketAddr::new(plan.bind, plan.rpc_port)));
+    let servers = plan
+        .server
+        .then(|| ("RPC", SocketAddr::new(plan.bind, plan.rpc_port)));
     let encrypted = plan.encrypted_dns.iter().flat_map(|dns| {
         let over_tls = dns.tls.iter().map(|addr| ("DNS over TLS", *addr));
         over_tls.chain(dns.https.iter().map(|addr| ("DNS over HTTPS", *addr)))
     });
     let gateway = plan.gateway.iter().flat_map(|gateway| {
         let links = gateway.listen.map(|addr| ("gateway", addr));
-        links.into_iter().chain([("gateway LAN", SocketAddr::new(plan.bind, gateway.lan_port))])
+        links
+            .into_iter()
+            .chain([("gateway LAN", SocketAddr::new(plan.bind, gateway.lan_port))])
     });
     let all = (plan.dns.iter().map(|addr| ("DNS", *addr)))
         .chain(encrypted)
@@ -132,7 +164,9 @@ fn check_distinct_addresses(plan: &Plan) -> Result<(), ConfigError> {
 
     for (name, addr) in all.filter(|(_, addr)| addr.port() != 0) {
         if let Some(other) = taken.insert(addr, name).filter(|other| *other != name) {
-            let text = format!("{name} address {addr} already configured for {other}: give one of them another port");
+            let text = format!(
+                "{name} address {addr} already configured for {other}: give one of them another port"
+            );
             return Err(ConfigError::new("configuration", text));
         }
     }
@@ -157,7 +191,8 @@ mod tests {
             std::fs::write(dir.path().join(name), text).unwrap();
             dir.path().join(name).display().to_string()
         };
-        let [ours, other] = [(); 2].map(|()| Authority::create(30, &[], SystemTime::now()).unwrap());
+        let [ours, other] =
+            [(); 2].map(|()| Authority::create(30, &[], SystemTime::now()).unwrap());
         let subject = Subject {
             kind: Kind::Gateway,
             datacenter: "dc1".into(),
@@ -175,18 +210,39 @@ mod tests {
                 r#"{{"ca_file":{ca:?},"cert_file":{cert:?},"key_file":{key:?},"ports":{{"https":-1}},{more}}}"#
             );
             let paths = vec![write("x.json", &text).into()];
-            let mut plan = Sources { paths, partial: true, ..Sources::default() }.read().unwrap();
-            check_machine(&mut plan).map(|warnings| warnings.join("\n")).map_err(|error| error.to_string())
+            let mut plan = Sources {
+                paths,
+                partial: true,
+                ..Sources::default()
+            }
+            .read()
+            .unwrap();
+            check_machine(&mut plan)
+                .map(|warnings| warnings.join("\n"))
+                .map_err(|error| error.to_string())
         };
-        let gateway = |key: &str| found(&format!(r#""gateway":{{"listen":"none","ca_key_file":{key:?}}}"#));
+        let gateway = |key: &str| {
+            found(&format!(
+                r#""gateway":{{"listen":"none","ca_key_file":{key:?}}}"#
+            ))
+        };
         assert!(gateway(&write("ours.pem", ours.key_pem())).is_ok());
         assert!(
-            gateway(&write("other.pem", other.key_pem())).unwrap_err().contains("other.pem, which does not go with")
+            gateway(&write("other.pem", other.key_pem()))
+                .unwrap_err()
+                .contains("other.pem, which does not go with")
         );
         let gone = gateway("/nowhere/ca-key.pem").unwrap();
-        assert!(gone.contains("names /nowhere/ca-key.pem, which is not there: until it is back"), "{gone}");
+        assert!(
+            gone.contains("names /nowhere/ca-key.pem, which is not there: until it is back"),
+            "{gone}"
+        );
         let socket = r#""addresses":{"http":"unix:///run/x.sock"},"unix_sockets":{"user":"nobody-of-this-name"}"#;
-        assert!(found(socket).unwrap().contains(r#"unix_sockets: /etc/passwd has no user "nobody-of-this-name""#));
+        assert!(
+            found(socket)
+                .unwrap()
+                .contains(r#"unix_sockets: /etc/passwd has no user "nobody-of-this-name""#)
+        );
     }
 
     /// Result of `validate` for a file: its warnings, or the error.
@@ -194,8 +250,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(name);
         std::fs::write(&path, bytes).unwrap();
-        let plan = Sources { paths: vec![path], partial: true, ..Sources::default() }.read();
-        let warnings = plan.and_then(|plan| check(&plan)).map_err(|error| error.to_string())?;
+        let plan = Sources {
+            paths: vec![path],
+            partial: true,
+            ..Sources::default()
+        }
+        .read();
+        let warnings = plan
+            .and_then(|plan| check(&plan))
+            .map_err(|error| error.to_string())?;
         Ok(warnings.join("\n"))
     }
 
@@ -207,36 +270,71 @@ mod tests {
             dir.path().join(name).display().to_string()
         };
         let good = write("good.zone", "@ SOA ns hostmaster 1 1h 10m 1d 1m\n");
-        let bad = write("bad.zone", "@ SOA ns hostmaster 1 1h 10m 1d 1m\nwww A 10.0.0\n");
+        let bad = write(
+            "bad.zone",
+            "@ SOA ns hostmaster 1 1h 10m 1d 1m\nwww A 10.0.0\n",
+        );
         let validate = |zones: &str| {
             let text = format!("alt_domain = \"sd.example\"\ndns_config {{\n{zones}\n}}");
-            verdict("zones.hcl", text.replace("GOOD", &good).replace("BAD", &bad).as_bytes())
+            verdict(
+                "zones.hcl",
+                text.replace("GOOD", &good).replace("BAD", &bad).as_bytes(),
+            )
         };
 
         validate(r#"zones = [{ name = "corp.example", file = "GOOD" }, { name = "lab", file = "GOOD" }]"#).unwrap();
         for (zones, expected) in [
-            (r#"zones { name = "a" file = "BAD" }"#, r#"bad.zone:2: "10.0.0" is not an IPv4 address"#),
-            (r#"zones { name = "a" file = "GOOD.old" }"#, "good.zone.old: No such file"),
-            (r#"zones { name = "a" }"#, r#""dns_config.zones.file" is missing"#),
-            (r#"zones { file = "GOOD" }"#, r#""dns_config.zones.name" is missing"#),
-            (r#"zones { name = "a" files = "GOOD" }"#, r#""dns_config.zones.files"; did you mean "file"?"#),
+            (
+                r#"zones { name = "a" file = "BAD" }"#,
+                r#"bad.zone:2: "10.0.0" is not an IPv4 address"#,
+            ),
+            (
+                r#"zones { name = "a" file = "GOOD.old" }"#,
+                "good.zone.old: No such file",
+            ),
+            (
+                r#"zones { name = "a" }"#,
+                r#""dns_config.zones.file" is missing"#,
+            ),
+            (
+                r#"zones { file = "GOOD" }"#,
+                r#""dns_config.zones.name" is missing"#,
+            ),
+            (
+                r#"zones { name = "a" files = "GOOD" }"#,
+                r#""dns_config.zones.files"; did you mean "file"?"#,
+            ),
             (r#"zones = ["a"]"#, "must be an object"),
-            (r#"zones = [{ name = "a", file = "GOOD" }, { name = "A.", file = "GOOD" }]"#, "is defined twice"),
-            (r#"zones { name = "db.consul" file = "GOOD" }"#, r#"overlaps "consul.""#),
-            (r#"zones { name = "example" file = "GOOD" }"#, r#"overlaps "sd.example.""#),
+            (
+                r#"zones = [{ name = "a", file = "GOOD" }, { name = "A.", file = "GOOD" }]"#,
+                "is defined twice",
+            ),
+            (
+                r#"zones { name = "db.consul" file = "GOOD" }"#,
+                r#"overlaps "consul.""#,
+            ),
+            (
+                r#"zones { name = "example" file = "GOOD" }"#,
+                r#"overlaps "sd.example.""#,
+            ),
         ] {
             let error = validate(zones).expect_err(zones);
-            assert!(error.contains(expected) && error.contains("zones.hcl"), "{zones}: {error}");
+            assert!(
+                error.contains(expected) && error.contains("zones.hcl"),
+                "{zones}: {error}"
+            );
         }
     }
 
     /// Files with common mistakes, and the expected error or warning; empty: accepted.
     #[test]
     fn files_as_people_write_them() {
-        let utf16 = "{}".encode_utf16().fold(vec![0xff, 0xfe], |mut bytes, unit| {
-            bytes.extend(unit.to_le_bytes());
-            bytes
-        });
+        let utf16 = "{}"
+            .encode_utf16()
+            .fold(vec![0xff, 0xfe], |mut bytes, unit| {
+                bytes.extend(unit.to_le_bytes());
+                bytes
+            });
         let taken: &[(&str, &[u8], &str)] = &[
             ("part.json", b"{}", r#"key "data_dir" is not set"#),
             ("bom.json", b"\xef\xbb\xbf{\"datacenter\":\"a\"}", ""),
@@ -270,9 +368,21 @@ mod tests {
             assert!(output.contains(warning), "{name}: {output}");
         }
         let refused: &[(&str, &[u8], &str)] = &[
-            ("ttl.json", br#"{"service":{"name":"web","check":{"ttl":30}}}"#, r#"write "30s" for seconds"#),
-            ("node.json", br#"{"dns_config":{"node_ttl":5}}"#, r#"write "5s" for seconds"#),
-            ("tags.json", br#"{"service":{"name":"web","tags":"a,b"}}"#, r#"write ["a","b"]"#),
+            (
+                "ttl.json",
+                br#"{"service":{"name":"web","check":{"ttl":30}}}"#,
+                r#"write "30s" for seconds"#,
+            ),
+            (
+                "node.json",
+                br#"{"dns_config":{"node_ttl":5}}"#,
+                r#"write "5s" for seconds"#,
+            ),
+            (
+                "tags.json",
+                br#"{"service":{"name":"web","tags":"a,b"}}"#,
+                r#"write ["a","b"]"#,
+            ),
             (
                 "args.json",
                 br#"{"service":{"name":"a","check":{"args":"/bin/echo hi","interval":"9s"}}}"#,
@@ -280,16 +390,36 @@ mod tests {
             ),
             ("utf16.json", &utf16, "is UTF-16: save it as UTF-8"),
             ("rpc.json", br#"{"ports":{"rpc":8400}}"#, "remove it"),
-            ("label.hcl", b"service \"web\" {\n port = 80\n}", r#"write service { name = "web" ... }"#),
-            ("auto.json", br#"{"ports":{"https":1},"auto_config":{"enabled":true}}"#, r#""auto_config" is enabled"#),
+            (
+                "label.hcl",
+                b"service \"web\" {\n port = 80\n}",
+                r#"write service { name = "web" ... }"#,
+            ),
+            (
+                "auto.json",
+                br#"{"ports":{"https":1},"auto_config":{"enabled":true}}"#,
+                r#""auto_config" is enabled"#,
+            ),
             (
                 "ports.json",
                 br#"{"cert_file":"c","key_file":"k","ports":{"https":8443,"dns_https":8443}}"#,
                 "HTTPS address 127.0.0.1:8443 already configured for DNS over HTTPS",
             ),
-            ("down.json", br#"{"acl":{"enabled":true,"down_policy":"extend"}}"#, r#""acl.down_policy" is "extend""#),
-            ("token.json", br#"{"acl":{"tokens":{"agent":"a b"}}}"#, r#""acl.tokens.agent" holds characters"#),
-            ("many.json", br#"{"datacentre":"a","nodename":"b"}"#, r#"did you mean "datacenter"?; invalid config key"#),
+            (
+                "down.json",
+                br#"{"acl":{"enabled":true,"down_policy":"extend"}}"#,
+                r#""acl.down_policy" is "extend""#,
+            ),
+            (
+                "token.json",
+                br#"{"acl":{"tokens":{"agent":"a b"}}}"#,
+                r#""acl.tokens.agent" holds characters"#,
+            ),
+            (
+                "many.json",
+                br#"{"datacentre":"a","nodename":"b"}"#,
+                r#"did you mean "datacenter"?; invalid config key"#,
+            ),
         ];
         for (name, bytes, text) in refused {
             let output = verdict(name, bytes).expect_err(name);

@@ -1,4 +1,5 @@
-//! Wires the gateway of a datacenter that runs Consul: the channel that replaces the servers, and the access control in front of it.
+//! Wires the gateway of a datacenter that runs Consul: the channel that replaces the servers, and
+//! the access control in front of it.
 
 use causeway_agent::views::Views;
 use causeway_config::options::{ConfigError, table as t};
@@ -24,9 +25,14 @@ pub(super) struct ConsulMember {
 impl ConsulMember {
     /// Builds the parts if `gateway.consul` is set.
     pub(super) fn of(plan: &Plan) -> Result<Option<Self>, ConfigError> {
-        let Some(agent) = agent(plan)? else { return Ok(None) };
+        let Some(agent) = agent(plan)? else {
+            return Ok(None);
+        };
 
-        let primary = plan.primary_datacenter.clone().filter(|primary| *primary != plan.datacenter);
+        let primary = plan
+            .primary_datacenter
+            .clone()
+            .filter(|primary| *primary != plan.datacenter);
         if primary.is_none() {
             tracing::warn!(
                 "each calling datacenter decides which tokens may read this Consul datacenter; set primary_datacenter to the primary of the federation"
@@ -39,28 +45,56 @@ impl ConsulMember {
         let settings = Settings {
             datacenter: plan.datacenter.clone(),
             primary,
-            down: if denies { DownPolicy::Deny } else { DownPolicy::Extend },
+            down: if denies {
+                DownPolicy::Deny
+            } else {
+                DownPolicy::Extend
+            },
             gateway: gateway.channel(),
         };
 
-        let channel = causeway_consul::channel(agent, |consul| Bridge::guard(settings, exports.clone(), consul));
-        Ok(Some(Self { channel, exports, gateway }))
+        let channel = causeway_consul::channel(agent, |consul| {
+            Bridge::guard(settings, exports.clone(), consul)
+        });
+        Ok(Some(Self {
+            channel,
+            exports,
+            gateway,
+        }))
     }
 }
 
 /// A client for the Consul agent behind the gateway, if there is one.
 fn agent(plan: &Plan) -> Result<Option<Consul>, ConfigError> {
-    let consul_plan = plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
-    let agent =
-        consul_plan.map(|consul_plan| Consul::new(&plan.datacenter, &consul_plan.address, consul_plan.token.get()));
-    agent.transpose().map_err(|e| ConfigError::new("gateway.consul", e.to_string()))
+    let consul_plan = plan
+        .gateway
+        .as_ref()
+        .and_then(|gateway| gateway.consul.as_ref());
+    let agent = consul_plan.map(|consul_plan| {
+        Consul::new(
+            &plan.datacenter,
+            &consul_plan.address,
+            consul_plan.token.get(),
+        )
+    });
+    agent
+        .transpose()
+        .map_err(|e| ConfigError::new("gateway.consul", e.to_string()))
 }
 
 /// Registers services of other datacenters in Consul's catalog, if configured.
 pub(super) fn start_external_sync(shared: &Shared, views: &Views) -> Result<(), ConfigError> {
-    let consul_plan = shared.plan.gateway.as_ref().and_then(|gateway| gateway.consul.as_ref());
+    let consul_plan = shared
+        .plan
+        .gateway
+        .as_ref()
+        .and_then(|gateway| gateway.consul.as_ref());
     if let Some((agent, consul_plan)) = agent(&shared.plan)?.zip(consul_plan) {
-        shared.spawn(external::sync::run(agent, views.clone(), consul_plan.services.clone()));
+        shared.spawn(external::sync::run(
+            agent,
+            views.clone(),
+            consul_plan.services.clone(),
+        ));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Data directory: checks which node it belongs to, and locks it against other processes. Nothing is written before the checks.
+//! Data directory: checks which node it belongs to, and locks it against other processes. Nothing
+//! is written before the checks.
 
 mod consul;
 
@@ -100,37 +101,72 @@ fn read(path: &Path) -> Result<Option<String>, DataDirError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) if e.kind() == std::io::ErrorKind::InvalidData => {
-            Err(DataDirError::Damaged { path: path.to_owned(), what: "it is not text".into() })
-        }
-        Err(source) => Err(DataDirError::Io { path: path.to_owned(), what: "cannot be read", source }),
+        Err(e) if e.kind() == std::io::ErrorKind::InvalidData => Err(DataDirError::Damaged {
+            path: path.to_owned(),
+            what: "it is not text".into(),
+        }),
+        Err(source) => Err(DataDirError::Io {
+            path: path.to_owned(),
+            what: "cannot be read",
+            source,
+        }),
     }
 }
 
 /// ID of the host: the mainboard's UUID, else the machine ID.
 fn host_id() -> Option<String> {
-    let board = fs::read_to_string("/sys/class/dmi/id/product_uuid").ok().map(|id| id.trim().to_ascii_lowercase());
+    let board = fs::read_to_string("/sys/class/dmi/id/product_uuid")
+        .ok()
+        .map(|id| id.trim().to_ascii_lowercase());
     board.filter(|id| uuid::is_valid(id)).or_else(|| {
         let machine = fs::read_to_string("/etc/machine-id").ok()?;
         let hex = machine.trim();
-        (hex.len() == 32).then(|| u128::from_str_radix(hex, 16).ok())?.map(uuid::format)
+        (hex.len() == 32)
+            .then(|| u128::from_str_radix(hex, 16).ok())?
+            .map(uuid::format)
     })
 }
 
-/// Derives a node's UUID from the host's, as Consul does: a digest, since hosts of one batch have similar IDs.
+/// Derives a node's UUID from the host's, as Consul does: a digest, since hosts of one batch have
+/// similar IDs.
 fn derive_node_id(host: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA512, host.as_bytes());
-    uuid::format(digest.as_ref().iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
+    uuid::format(
+        digest
+            .as_ref()
+            .iter()
+            .take(16)
+            .fold(0, |id, byte| id << 8 | u128::from(*byte)),
+    )
 }
 
 /// Checks that the directory belongs to this node. Writes nothing.
 pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
-    let identity = format!("node_name {}\ndatacenter {}\n", plan.node_name, plan.datacenter);
-    let id_of_host = || host_id().as_deref().map(derive_node_id).filter(|_| plan.host_node_id);
-    let new_id = || plan.node_id.clone().or_else(id_of_host).unwrap_or_else(|| uuid::v4_from_bits(rand::random()));
+    let identity = format!(
+        "node_name {}\ndatacenter {}\n",
+        plan.node_name, plan.datacenter
+    );
+    let id_of_host = || {
+        host_id()
+            .as_deref()
+            .map(derive_node_id)
+            .filter(|_| plan.host_node_id)
+    };
+    let new_id = || {
+        plan.node_id
+            .clone()
+            .or_else(id_of_host)
+            .unwrap_or_else(|| uuid::v4_from_bits(rand::random()))
+    };
 
     let Some(dir) = &plan.data_dir else {
-        return Ok(DataDir { dir: None, node_id: new_id(), identity, lock: None, consul: None });
+        return Ok(DataDir {
+            dir: None,
+            node_id: new_id(),
+            identity,
+            lock: None,
+            consul: None,
+        });
     };
 
     if dir.join("raft/raft.db").exists() {
@@ -138,27 +174,49 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
     }
     if dir.exists() && !dir.is_dir() {
         let source = std::io::Error::from(std::io::ErrorKind::NotADirectory);
-        return Err(DataDirError::Io { path: dir.clone(), what: "is no directory", source });
+        return Err(DataDirError::Io {
+            path: dir.clone(),
+            what: "is no directory",
+            source,
+        });
     }
 
     if let Some(text) = read(&dir.join("identity"))?
         && text != identity
     {
-        let field = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned);
+        let field = |name: &str| {
+            text.lines()
+                .find_map(|l| l.strip_prefix(name)?.strip_prefix(' '))
+                .map(str::to_owned)
+        };
         let (Some(has), Some(has_dc)) = (field("node_name"), field("datacenter")) else {
-            return Err(DataDirError::Damaged { path: dir.join("identity"), what: "it names no node".into() });
+            return Err(DataDirError::Damaged {
+                path: dir.join("identity"),
+                what: "it names no node".into(),
+            });
         };
         let wants = plan.node_name.clone();
         let wants_dc = plan.datacenter.clone();
-        return Err(DataDirError::Foreign { path: dir.clone(), has, has_dc, wants, wants_dc });
+        return Err(DataDirError::Foreign {
+            path: dir.clone(),
+            has,
+            has_dc,
+            wants,
+            wants_dc,
+        });
     }
 
-    let configured = plan.settings.optional_string(&t::DATA_DIR).map(PathBuf::from);
-    let consul = configured.filter(|configured| configured != dir).map(|path| ConsulDir {
-        path,
-        node_name: plan.node_name.clone(),
-        keyring: plan.settings.optional_string(&t::ENCRYPT).is_none(),
-    });
+    let configured = plan
+        .settings
+        .optional_string(&t::DATA_DIR)
+        .map(PathBuf::from);
+    let consul = configured
+        .filter(|configured| configured != dir)
+        .map(|path| ConsulDir {
+            path,
+            node_name: plan.node_name.clone(),
+            keyring: plan.settings.optional_string(&t::ENCRYPT).is_none(),
+        });
 
     let id_file = match &consul {
         Some(consul) if !dir.join("node-id").exists() => consul.path.join("node-id"),
@@ -170,16 +228,29 @@ pub fn inspect(plan: &Plan) -> Result<DataDir, DataDirError> {
         Some(text) => {
             let has = text.trim().to_ascii_lowercase();
             if !uuid::is_valid(&has) {
-                return Err(DataDirError::Damaged { path: id_file, what: "it holds no UUID".into() });
+                return Err(DataDirError::Damaged {
+                    path: id_file,
+                    what: "it holds no UUID".into(),
+                });
             }
             if let Some(wants) = plan.node_id.as_ref().filter(|w| **w != has) {
-                return Err(DataDirError::OtherId { path: dir.clone(), has, wants: wants.clone() });
+                return Err(DataDirError::OtherId {
+                    path: dir.clone(),
+                    has,
+                    wants: wants.clone(),
+                });
             }
             has
         }
     };
 
-    Ok(DataDir { dir: Some(dir.clone()), node_id, identity, lock: None, consul })
+    Ok(DataDir {
+        dir: Some(dir.clone()),
+        node_id,
+        identity,
+        lock: None,
+        consul,
+    })
 }
 
 impl DataDir {
@@ -188,9 +259,12 @@ impl DataDir {
         self.consul.is_some()
     }
 
-    /// Creates and locks the directory, records the node's name and ID in it, and takes over the state of a Consul agent.
+    /// Creates and locks the directory, records the node's name and ID in it, and takes over the
+    /// state of a Consul agent.
     pub fn claim(&mut self) -> Result<(), DataDirError> {
-        let Some(dir) = self.dir.clone() else { return Ok(()) };
+        let Some(dir) = self.dir.clone() else {
+            return Ok(());
+        };
         let io = |path: &Path, what| {
             let path = path.to_owned();
             move |source| DataDirError::Io { path, what, source }
@@ -208,12 +282,19 @@ impl DataDir {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Err(DataDirError::InUse { path: dir }),
             Err(fs::TryLockError::Error(source)) => {
-                return Err(DataDirError::Io { path: lock_path, what: "cannot be locked", source });
+                return Err(DataDirError::Io {
+                    path: lock_path,
+                    what: "cannot be locked",
+                    source,
+                });
             }
         }
         self.lock = Some(lock);
 
-        for (name, text) in [("node-id", format!("{}\n", self.node_id)), ("identity", self.identity.clone())] {
+        for (name, text) in [
+            ("node-id", format!("{}\n", self.node_id)),
+            ("identity", self.identity.clone()),
+        ] {
             let path = dir.join(name);
             if path.exists() {
                 continue;
@@ -236,7 +317,13 @@ mod tests {
 
     fn plan(dir: &Path, more: &str) -> Plan {
         let mut settings = Settings::default();
-        settings.read_text("t", &format!(r#"{{"data_dir":{dir:?},"bind_addr":"127.0.0.1"{more}}}"#), false).unwrap();
+        settings
+            .read_text(
+                "t",
+                &format!(r#"{{"data_dir":{dir:?},"bind_addr":"127.0.0.1"{more}}}"#),
+                false,
+            )
+            .unwrap();
         causeway_config::plan::plan(&settings).ok().unwrap()
     }
 
@@ -253,8 +340,12 @@ mod tests {
         assert!(matches!(other, DataDirError::Foreign { .. }), "{other}");
         let mut second = inspect(&plan(&dir, r#","node_name":"a""#)).unwrap();
         assert!(matches!(second.claim(), Err(DataDirError::InUse { .. })));
-        let id =
-            inspect(&plan(&dir, r#","node_name":"a","node_id":"00000000-0000-4000-8000-000000000000""#)).err().unwrap();
+        let id = inspect(&plan(
+            &dir,
+            r#","node_name":"a","node_id":"00000000-0000-4000-8000-000000000000""#,
+        ))
+        .err()
+        .unwrap();
         assert!(matches!(id, DataDirError::OtherId { .. }), "{id}");
     }
 
@@ -264,8 +355,14 @@ mod tests {
         let dir = temp.path().join("data");
         fs::create_dir_all(dir.join("raft")).unwrap();
         fs::write(dir.join("node-id"), "xx").unwrap();
-        assert!(matches!(inspect(&plan(&dir, "")), Err(DataDirError::Damaged { .. })));
+        assert!(matches!(
+            inspect(&plan(&dir, "")),
+            Err(DataDirError::Damaged { .. })
+        ));
         fs::write(dir.join("raft/raft.db"), "").unwrap();
-        assert!(matches!(inspect(&plan(&dir, "")), Err(DataDirError::Consul { .. })));
+        assert!(matches!(
+            inspect(&plan(&dir, "")),
+            Err(DataDirError::Consul { .. })
+        ));
     }
 }

@@ -19,7 +19,8 @@ fn look_up(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
     Ok((host, port).to_socket_addrs()?.collect())
 }
 
-/// Parses a recursor: as [`causeway_dns::Recursor`] is written, or a host name with an optional port.
+/// Parses a recursor: as [`causeway_dns::Recursor`] is written, or a host name with an optional
+/// port.
 fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, String> {
     let error = match text.parse::<causeway_dns::Recursor>() {
         Ok(recursor) => return Ok(recursor),
@@ -29,26 +30,37 @@ fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, Strin
         Some((host, port)) => (host, port.parse::<u16>().ok()),
         None => (text, Some(53)),
     };
-    let Some(port) = port.filter(|_| causeway_proto::name::is_dns(host.trim_end_matches('.'))) else {
+    let Some(port) = port.filter(|_| causeway_proto::name::is_dns(host.trim_end_matches('.')))
+    else {
         return Err(error.to_string());
     };
     let found = look_up(host, port).map_err(|e| format!("its address cannot be found: {e}"))?;
-    found.first().copied().map(causeway_dns::Recursor::from).ok_or_else(|| "it has no address".to_owned())
+    found
+        .first()
+        .copied()
+        .map(causeway_dns::Recursor::from)
+        .ok_or_else(|| "it has no address".to_owned())
 }
 
 /// Loads the files of `dns_config.zones`.
 fn load_zones(plan: &Plan) -> Result<StaticZones, ConfigError> {
-    let domains: Vec<&str> = [plan.domain.as_str()].into_iter().chain(plan.alt_domain.as_deref()).collect();
+    let domains: Vec<&str> = [plan.domain.as_str()]
+        .into_iter()
+        .chain(plan.alt_domain.as_deref())
+        .collect();
     let mut zones = StaticZones::default();
     for zone in plan.zone_files()? {
         zones
             .load(&zone.name, &zone.file, &domains)
-            .map_err(|error| ConfigError::new(&zone.origin, format!("key {:?}: {error}", t::DNS_ZONES.key)))?;
+            .map_err(|error| {
+                ConfigError::new(&zone.origin, format!("key {:?}: {error}", t::DNS_ZONES.key))
+            })?;
     }
     Ok(zones)
 }
 
-/// Reads the settings of DNS for a start or a reload, on a blocking thread, since zone files are read and names of recursors resolved.
+/// Reads the settings of DNS for a start or a reload, on a blocking thread, since zone files are
+/// read and names of recursors resolved.
 pub async fn resolved(plan: &Plan) -> Result<causeway_dns::Config, ConfigError> {
     let plan = plan.clone();
     let read = tokio::task::spawn_blocking(move || config(&plan, look_up)).await;
@@ -64,25 +76,36 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
 
     let mut service_ttl = BTreeMap::new();
     for (name, text) in s.map(&t::DNS_SERVICE_TTL) {
-        let ttl = value::duration(&text).map_err(|e| s.error(&t::DNS_SERVICE_TTL, format!("of {name:?}: {e}")))?;
+        let ttl = value::duration(&text)
+            .map_err(|e| s.error(&t::DNS_SERVICE_TTL, format!("of {name:?}: {e}")))?;
         service_ttl.insert(name, ttl);
     }
 
     let mut recursors = Vec::new();
-    for (def, list) in
-        [(&t::RECURSORS, s.list(&t::RECURSORS)), (&t::RECURSOR, s.optional_string(&t::RECURSOR).into_iter().collect())]
-    {
+    for (def, list) in [
+        (&t::RECURSORS, s.list(&t::RECURSORS)),
+        (
+            &t::RECURSOR,
+            s.optional_string(&t::RECURSOR).into_iter().collect(),
+        ),
+    ] {
         // Empty strings are ignored, as in Consul.
         for text in list.into_iter().filter(|text| !text.is_empty()) {
             let text = plan::expand(s, def, &text)?;
-            recursors.push(recursor(&text, look_up).map_err(|e| s.error(def, format!("holds {text:?}; {e}")))?);
+            recursors.push(
+                recursor(&text, look_up)
+                    .map_err(|e| s.error(def, format!("holds {text:?}; {e}")))?,
+            );
         }
     }
     let strategy = match s.string(&t::DNS_RECURSOR_STRATEGY).as_str() {
         "sequential" => causeway_dns::RecursorStrategy::Sequential,
         "random" => causeway_dns::RecursorStrategy::Random,
         other => {
-            return Err(s.error(&t::DNS_RECURSOR_STRATEGY, format!("is {other:?}; it must be sequential or random")));
+            return Err(s.error(
+                &t::DNS_RECURSOR_STRATEGY,
+                format!("is {other:?}; it must be sequential or random"),
+            ));
         }
     };
 
@@ -101,7 +124,10 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
     };
     let encrypted = plan.encrypted_dns.clone();
     let allow_from = s.networks(&t::DNS_ENCRYPTED_ALLOW_FROM)?;
-    let max_size = whole(&t::DNS_UDP_MAX_SIZE, 512..=i64::from(causeway_dns::message::reply::MAX_UDP))?;
+    let max_size = whole(
+        &t::DNS_UDP_MAX_SIZE,
+        512..=i64::from(causeway_dns::message::reply::MAX_UDP),
+    )?;
 
     Ok(causeway_dns::Config {
         datacenter: plan.datacenter.clone(),
@@ -118,7 +144,9 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         query_timeout: causeway_dns::Config::default().query_timeout,
         zones: Arc::new(load_zones(plan)?),
         recursors,
-        recursor_ca_file: s.optional_string(&t::DNS_RECURSOR_CA_FILE).map(PathBuf::from),
+        recursor_ca_file: s
+            .optional_string(&t::DNS_RECURSOR_CA_FILE)
+            .map(PathBuf::from),
         recursor_timeout: s.duration(&t::DNS_RECURSOR_TIMEOUT),
         recursor_strategy: strategy,
         soa: causeway_dns::Soa {
@@ -135,7 +163,9 @@ pub fn config(plan: &Plan, look_up: LookUp) -> Result<causeway_dns::Config, Conf
         tcp: causeway_dns::config::TcpLimits {
             connections: count(&t::DNS_TCP_MAX_CONNECTIONS)?,
             per_client: count(&t::DNS_TCP_MAX_CONNECTIONS_PER_CLIENT)?,
-            idle: s.duration(&t::DNS_TCP_IDLE_TIMEOUT).max(Duration::from_secs(1)),
+            idle: s
+                .duration(&t::DNS_TCP_IDLE_TIMEOUT)
+                .max(Duration::from_secs(1)),
         },
         udp: causeway_dns::response_limit::Limits {
             max_size: u16::try_from(max_size).unwrap_or(u16::MAX),
@@ -159,9 +189,10 @@ mod tests {
     #[test]
     fn recursors_are_addresses_or_names() {
         let known = |host: &str, port: u16| match host {
-            "resolver.example" => {
-                Ok(vec![SocketAddr::from(([192, 0, 2, 1], port)), SocketAddr::from(([192, 0, 2, 2], port))])
-            }
+            "resolver.example" => Ok(vec![
+                SocketAddr::from(([192, 0, 2, 1], port)),
+                SocketAddr::from(([192, 0, 2, 2], port)),
+            ]),
             _ => Err(std::io::Error::other("no such host")),
         };
         for (text, expected) in [
@@ -174,13 +205,23 @@ mod tests {
         ] {
             assert_eq!(
                 recursor(text, known),
-                Ok(causeway_dns::Recursor::from(expected.parse::<SocketAddr>().unwrap())),
+                Ok(causeway_dns::Recursor::from(
+                    expected.parse::<SocketAddr>().unwrap()
+                )),
                 "{text}"
             );
         }
-        assert_eq!(recursor("nowhere.example", known), Err("its address cannot be found: no such host".to_owned()));
+        assert_eq!(
+            recursor("nowhere.example", known),
+            Err("its address cannot be found: no such host".to_owned())
+        );
         for text in ["resolver.example:dns", "http://a", "a b"] {
-            assert!(recursor(text, known).unwrap_err().starts_with("write an IP address"), "{text}");
+            assert!(
+                recursor(text, known)
+                    .unwrap_err()
+                    .starts_with("write an IP address"),
+                "{text}"
+            );
         }
     }
 }

@@ -32,12 +32,18 @@ pub(super) enum StartError {
     #[error(transparent)]
     Gateway(#[from] causeway_gateway::StartError),
     #[error("{what}: {source}")]
-    Io { what: String, source: std::io::Error },
+    Io {
+        what: String,
+        source: std::io::Error,
+    },
 }
 
 /// Listens on an address. `what`: name of the listener and its key, for the error.
 pub(super) async fn bind(addr: SocketAddr, what: &str) -> Result<TcpListener, StartError> {
     TcpListener::bind(addr)
         .await
-        .map_err(|source| StartError::Io { what: format!("cannot listen on {addr} for {what}"), source })
+        .map_err(|source| StartError::Io {
+            what: format!("cannot listen on {addr} for {what}"),
+            source,
+        })
 }

@@ -16,7 +16,8 @@ use causeway_gateway::federation::membership::{GatewayError, Readmission};
 use causeway_gateway::{Config, Congestion, Dependencies, Extras, Gateway, Limits, SharedState};
 use causeway_gossip::Gossip;
 use causeway_http::call::backend::{
-    BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose, TokenRequest,
+    BackendError, CreatedToken, FederationBackend, Finding, ReadmissionResult, TokenPurpose,
+    TokenRequest,
 };
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::{Channel, Request};
@@ -30,24 +31,36 @@ use futures::future::BoxFuture;
 use super::error::StartError;
 use super::shared::Shared;
 
-/// Connections from the gateway to the servers, which present the gateway's certificate: only with that do servers accept forwarded calls
-/// of other datacenters and their tokens. The rest of this node may use another certificate, as `federation join` configures gateways
-/// without a server.
-pub(super) fn servers(shared: &Shared, servers: &Servers, gossip: &Gossip, has_server: bool) -> Servers {
+/// Connections from the gateway to the servers, which present the gateway's certificate: only with
+/// that do servers accept forwarded calls of other datacenters and their tokens. The rest of this
+/// node may use another certificate, as `federation join` configures gateways without a server.
+pub(super) fn servers(
+    shared: &Shared,
+    servers: &Servers,
+    gossip: &Gossip,
+    has_server: bool,
+) -> Servers {
     let certificate = |material: &Arc<Material>| material.files().cert;
     let own = shared.materials.gateway.as_ref();
-    let Some(own) =
-        own.filter(|own| !has_server && shared.materials.rpc.as_ref().map(certificate) != Some(certificate(own)))
-    else {
+    let Some(own) = own.filter(|own| {
+        !has_server && shared.materials.rpc.as_ref().map(certificate) != Some(certificate(own))
+    }) else {
         return servers.clone();
     };
     let plan = &shared.plan;
     let dialer = Dialer::new(Some(own.clone()), &plan.datacenter, &plan.domain);
-    Servers::new(gossip.members(), dialer, plan.datacenter.clone(), None, shared.stop.clone())
+    Servers::new(
+        gossip.members(),
+        dialer,
+        plan.datacenter.clone(),
+        None,
+        shared.stop.clone(),
+    )
 }
 
-/// Starts the gateway if the plan requires one, and its listener for this datacenter's servers. `authority`: issues certificates to
-/// joining datacenters; `services`: accepts connections to services of this datacenter; `tunnel_admission`: admits those to services of others.
+/// Starts the gateway if the plan requires one, and its listener for this datacenter's servers.
+/// `authority`: issues certificates to joining datacenters; `services`: accepts connections to
+/// services of this datacenter; `tunnel_admission`: admits those to services of others.
 pub(super) async fn start(
     shared: &Shared,
     authority: Option<Arc<Authority>>,
@@ -56,20 +69,40 @@ pub(super) async fn start(
     (services, tunnel_admission): (Channel, Channel),
 ) -> Result<Option<Arc<Gateway>>, StartError> {
     let plan = &shared.plan;
-    let (Some(gateway_plan), Some(material)) = (&plan.gateway, &shared.materials.gateway) else { return Ok(None) };
+    let (Some(gateway_plan), Some(material)) = (&plan.gateway, &shared.materials.gateway) else {
+        return Ok(None);
+    };
 
-    let config = Config { access: shared.acl.access(plan), ..config(plan, gateway_plan) };
+    let config = Config {
+        access: shared.acl.access(plan),
+        ..config(plan, gateway_plan)
+    };
     let local_channel = shared.local_channel(servers);
-    let dependencies =
-        Dependencies { material: material.clone(), servers: local_channel.clone(), members: gossip.members() };
+    let dependencies = Dependencies {
+        material: material.clone(),
+        servers: local_channel.clone(),
+        members: gossip.members(),
+    };
     // Consul's KV store is only read.
     let is_writable = shared.consul.is_none();
-    let shared_state = is_writable.then(|| SharedState::servers(shared.acl.with_token(local_channel, Tokens::agent)));
-    let extras = Extras { authority, shared_state, services: Some(services) };
+    let shared_state = is_writable
+        .then(|| SharedState::servers(shared.acl.with_token(local_channel, Tokens::agent)));
+    let extras = Extras {
+        authority,
+        shared_state,
+        services: Some(services),
+    };
     let gateway = Gateway::start_with(config, dependencies, extras, shared.stop.clone()).await?;
 
-    let listen = (gateway_plan.lan_port, "the servers of this datacenter (gateway.lan_port)");
-    let channel = with_secret_replacement(gateway.channel(), gossip.keyring_channel(), &plan.datacenter);
+    let listen = (
+        gateway_plan.lan_port,
+        "the servers of this datacenter (gateway.lan_port)",
+    );
+    let channel = with_secret_replacement(
+        gateway.channel(),
+        gossip.keyring_channel(),
+        &plan.datacenter,
+    );
     let channel = lan_port::guarded(channel, tunnel_admission, &plan.datacenter);
     shared.serve(listen, Some(material), channel, None).await?;
 
@@ -79,8 +112,9 @@ pub(super) async fn start(
     Ok(Some(gateway))
 }
 
-/// Tells the members of this datacenter when the gateway advertises other addresses, after a reload or a move of its host. The other
-/// gateways need them to forward its packets, to announce it, and for join tokens.
+/// Tells the members of this datacenter when the gateway advertises other addresses, after a reload
+/// or a move of its host. The other gateways need them to forward its packets, to announce it, and
+/// for join tokens.
 async fn gossip_addresses(gateway: Arc<Gateway>, gossip: Gossip) {
     let mut datacenters = gateway.statuses();
     let mut gossiped = gateway.advertised();
@@ -106,7 +140,11 @@ fn config(plan: &Plan, gateway_plan: &GatewayPlan) -> Config {
         peers: gateway_plan.peers.clone(),
         data_dir: plan.data_dir.clone(),
         limits: Limits::default(),
-        congestion: if gateway_plan.bbr { Congestion::Bbr } else { Congestion::Cubic },
+        congestion: if gateway_plan.bbr {
+            Congestion::Bbr
+        } else {
+            Congestion::Cubic
+        },
         relay: gateway_plan.relay,
         qlog_dir: gateway_plan.qlog_dir.clone(),
         send_tokens_to: gateway_plan.send_tokens_to.clone(),
@@ -136,7 +174,9 @@ pub enum ExamineError {
 pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, ExamineError> {
     let gateway_plan = plan.gateway.as_ref().ok_or(ExamineError::NoGateway)?;
     let material = Material::load(gateway_plan.tls.clone(), &plan.domain)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let found = runtime.block_on(Gateway::examine_peers(config(plan, gateway_plan), material));
     // A lookup of a name may still be waiting for the resolver.
     runtime.shutdown_background();
@@ -145,19 +185,43 @@ pub fn examine_peers(plan: &Plan) -> Result<Vec<Finding>, ExamineError> {
 
 /// A finding as the HTTP API has it.
 fn finding(found: doctor::Finding) -> Finding {
-    let doctor::Finding { at, verdict, check, subject, found, advice } = found;
-    Finding { at, verdict: verdict.as_str(), check: check.to_owned(), subject, found, advice }
+    let doctor::Finding {
+        at,
+        verdict,
+        check,
+        subject,
+        found,
+        advice,
+    } = found;
+    Finding {
+        at,
+        verdict: verdict.as_str(),
+        check: check.to_owned(),
+        subject,
+        found,
+        advice,
+    }
 }
 
 /// RPC that replaces secrets in the configuration of a node.
 const REPLACE_SECRETS_PATH: &str = "/causeway.keyring.v1.Keyrings/Replace";
 
-/// Adds [`REPLACE_SECRETS_PATH`] to the gateway's channel, for servers of its own datacenter only. Such calls to other datacenters are forwarded.
+/// Adds [`REPLACE_SECRETS_PATH`] to the gateway's channel, for servers of its own datacenter only.
+/// Such calls to other datacenters are forwarded.
 fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Channel {
     let own: Arc<str> = own.into();
     Channel::from_fn(move |request: Request| {
-        let by_server = || request.extensions().get::<Peer>().is_some_and(|peer| peer.has_role(Role::Server, &own));
-        let is_ours = || Meta::read(request.headers()).datacenter.is_none_or(|to| *to == *own);
+        let by_server = || {
+            request
+                .extensions()
+                .get::<Peer>()
+                .is_some_and(|peer| peer.has_role(Role::Server, &own))
+        };
+        let is_ours = || {
+            Meta::read(request.headers())
+                .datacenter
+                .is_none_or(|to| *to == *own)
+        };
         let channel = if request.uri().path() == REPLACE_SECRETS_PATH && by_server() && is_ours() {
             keyring.clone()
         } else {
@@ -168,7 +232,10 @@ fn with_secret_replacement(gateway: Channel, keyring: Channel, own: &str) -> Cha
 }
 
 /// HTTP proxy for links; `env` reads an environment variable.
-fn proxy(setting: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option<causeway_gateway::Proxy> {
+fn proxy(
+    setting: &GatewayProxy,
+    env: impl Fn(&str) -> Option<String>,
+) -> Option<causeway_gateway::Proxy> {
     match setting {
         GatewayProxy::Off => None,
         GatewayProxy::Through(proxy) => Some(proxy.clone()),
@@ -182,25 +249,46 @@ fn proxy(setting: &GatewayProxy, env: impl Fn(&str) -> Option<String>) -> Option
 pub(super) fn missing_key_warning(plan: &GatewayPlan) -> Option<String> {
     let path = plan.ca_key.as_ref().filter(|path| !path.exists())?;
     let text = "until it is back and this gateway was restarted, it renews no certificates and admits no datacenters";
-    Some(format!("\"gateway.ca_key_file\" names {}, which is not there: {text}", path.display()))
+    Some(format!(
+        "\"gateway.ca_key_file\" names {}, which is not there: {text}",
+        path.display()
+    ))
 }
 
-/// Loads the authority if the gateway has its key, which operators may remove. The certificate is the one in `ca_file` that matches the
-/// key.
+/// Loads the authority if the gateway has its key, which operators may remove. The certificate is
+/// the one in `ca_file` that matches the key.
 pub fn authority(plan: &GatewayPlan) -> Result<Option<Arc<Authority>>, ConfigError> {
-    let Some(path) = &plan.ca_key else { return Ok(None) };
-    let fail = |text: String| ConfigError::new("configuration", format!("key \"gateway.ca_key_file\" {text}"));
+    let Some(path) = &plan.ca_key else {
+        return Ok(None);
+    };
+    let fail = |text: String| {
+        ConfigError::new(
+            "configuration",
+            format!("key \"gateway.ca_key_file\" {text}"),
+        )
+    };
     let key = match std::fs::read(path) {
         Ok(key) => key,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(fail(format!("names {}, which cannot be read: {e}", path.display()))),
+        Err(e) => {
+            return Err(fail(format!(
+                "names {}, which cannot be read: {e}",
+                path.display()
+            )));
+        }
     };
     let mut reason = "needs \"ca_file\" too".to_owned();
     for file in plan.tls.ca.iter().filter(|f| f.is_file()) {
         let cert = std::fs::read(file).map_err(|e| e.to_string());
         match cert.and_then(|cert| Authority::from_pem(&cert, &key).map_err(|e| e.to_string())) {
             Ok(authority) => return Ok(Some(Arc::new(authority))),
-            Err(e) => reason = format!("names {}, which does not go with {}: {e}", path.display(), file.display()),
+            Err(e) => {
+                reason = format!(
+                    "names {}, which does not go with {}: {e}",
+                    path.display(),
+                    file.display()
+                )
+            }
         }
     }
     Err(fail(reason))
@@ -214,8 +302,11 @@ impl GatewayAdapter {
     fn unknown(&self, datacenter: &str) -> String {
         let datacenters = self.0.statuses();
         let datacenters = datacenters.borrow();
-        let known: Vec<&str> =
-            datacenters.iter().filter_map(|s| s.record.as_ref()).map(|s| s.datacenter.as_str()).collect();
+        let known: Vec<&str> = datacenters
+            .iter()
+            .filter_map(|s| s.record.as_ref())
+            .map(|s| s.datacenter.as_str())
+            .collect();
         unknown(datacenter, &known)
     }
 }
@@ -232,15 +323,24 @@ fn unknown(datacenter: &str, known: &[&str]) -> String {
 impl FederationBackend for GatewayAdapter {
     fn list_gateways(&self) -> DirectoryReply {
         let datacenters = self.0.statuses().borrow().as_ref().clone();
-        DirectoryReply { gateways: datacenters, gateway: self.0.node_name().to_owned(), ..DirectoryReply::default() }
+        DirectoryReply {
+            gateways: datacenters,
+            gateway: self.0.node_name().to_owned(),
+            ..DirectoryReply::default()
+        }
     }
 
     fn directory(&self) -> Channel {
         self.0.channel()
     }
 
-    fn create_token(&self, request: TokenRequest) -> BoxFuture<'_, Result<CreatedToken, BackendError>> {
-        if request.purpose == TokenPurpose::Datacenter && self.0.is_federated_with(&request.datacenter) {
+    fn create_token(
+        &self,
+        request: TokenRequest,
+    ) -> BoxFuture<'_, Result<CreatedToken, BackendError>> {
+        if request.purpose == TokenPurpose::Datacenter
+            && self.0.is_federated_with(&request.datacenter)
+        {
             let text = format!(
                 "there is a datacenter {} already, and a new one of that name would take its place. To add a machine to it, start an agent with its settings; for another gateway with certificates of its own, say -gateway; for new certificates of its machines, say -renew",
                 request.datacenter
@@ -256,8 +356,18 @@ impl FederationBackend for GatewayAdapter {
         let named = request.datacenter.clone();
         let is_new = purpose == Purpose::Datacenter || request.forgotten;
         let lifetime = request.lifetime.unwrap_or(join::DEFAULT_LIFETIME);
-        let tokens = request.tokens.into_iter().map(|token| join::Secret(token.0)).collect();
-        let work = self.0.create_token(request.datacenter, purpose, lifetime, request.addresses, tokens);
+        let tokens = request
+            .tokens
+            .into_iter()
+            .map(|token| join::Secret(token.0))
+            .collect();
+        let work = self.0.create_token(
+            request.datacenter,
+            purpose,
+            lifetime,
+            request.addresses,
+            tokens,
+        );
 
         Box::pin(async move {
             if !is_new && !self.0.remembers(&named).await {
@@ -277,7 +387,12 @@ impl FederationBackend for GatewayAdapter {
     }
 
     fn remove(&self, datacenter: String) -> BoxFuture<'_, Result<bool, BackendError>> {
-        Box::pin(async move { self.0.remove(datacenter).await.map_err(|e| BackendError::Invalid(e.to_string())) })
+        Box::pin(async move {
+            self.0
+                .remove(datacenter)
+                .await
+                .map_err(|e| BackendError::Invalid(e.to_string()))
+        })
     }
 
     fn readmit(
@@ -285,26 +400,43 @@ impl FederationBackend for GatewayAdapter {
         datacenter: String,
         old_certificates: bool,
     ) -> BoxFuture<'_, Result<ReadmissionResult, BackendError>> {
-        let readmission = if old_certificates { Readmission::AllCertificates } else { Readmission::NewCertificates };
+        let readmission = if old_certificates {
+            Readmission::AllCertificates
+        } else {
+            Readmission::NewCertificates
+        };
         Box::pin(async move {
             let everywhere = self.0.readmit(datacenter.clone(), readmission).await;
             let everywhere = everywhere.map_err(|e| BackendError::Invalid(e.to_string()))?;
-            Ok(ReadmissionResult { everywhere, issued_after: self.0.readmitted_at(&datacenter) })
+            Ok(ReadmissionResult {
+                everywhere,
+                issued_after: self.0.readmitted_at(&datacenter),
+            })
         })
     }
 
     fn remove_gateway(&self, name: String) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            self.0.remove_gateway(name).await.map_err(|error| match error {
-                GatewayError::Unknown(_) => BackendError::NotFound(error.to_string()),
-                _ => BackendError::Invalid(error.to_string()),
-            })
+            self.0
+                .remove_gateway(name)
+                .await
+                .map_err(|error| match error {
+                    GatewayError::Unknown(_) => BackendError::NotFound(error.to_string()),
+                    _ => BackendError::Invalid(error.to_string()),
+                })
         })
     }
 
-    fn doctor(&self, datacenter: Option<String>) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>> {
+    fn doctor(
+        &self,
+        datacenter: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>> {
         Box::pin(async move {
-            let findings = self.0.doctor(datacenter).await.map_err(BackendError::NotFound)?;
+            let findings = self
+                .0
+                .doctor(datacenter)
+                .await
+                .map_err(BackendError::NotFound)?;
             Ok(findings.into_iter().map(finding).collect())
         })
     }
@@ -317,21 +449,45 @@ mod tests {
 
     use super::*;
 
-    /// A gateway that handled another datacenter's rotation itself would report success while the old tokens remain in use there.
+    /// A gateway that handled another datacenter's rotation itself would report success while the
+    /// old tokens remain in use there.
     #[tokio::test]
     async fn what_servers_send_to_another_datacenter_is_not_done_here() {
-        let answers =
-            |reason: Reason| Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) });
-        let channel = with_secret_replacement(answers(Reason::Unreachable), answers(Reason::Invalid), "dc1");
-        let server = Identity { role: Role::Server, datacenter: "dc1".into(), domain: "consul".into() };
-        let passed_on = answers(Reason::Unreachable).call(Request::default()).await.unwrap();
+        let answers = |reason: Reason| {
+            Channel::from_fn(move |_: Request| async move { Ok(reason.status("").into_http()) })
+        };
+        let channel = with_secret_replacement(
+            answers(Reason::Unreachable),
+            answers(Reason::Invalid),
+            "dc1",
+        );
+        let server = Identity {
+            role: Role::Server,
+            datacenter: "dc1".into(),
+            domain: "consul".into(),
+        };
+        let passed_on = answers(Reason::Unreachable)
+            .call(Request::default())
+            .await
+            .unwrap();
         for (to, is_done_here) in [(None, true), (Some("dc1"), true), (Some("dc2"), false)] {
             let mut request = Request::new(tonic::body::Body::empty());
             *request.uri_mut() = REPLACE_SECRETS_PATH.parse().unwrap();
-            Meta { datacenter: to.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
-            request.extensions_mut().insert(Peer { identities: vec![server.clone()], ..Peer::in_process() });
+            Meta {
+                datacenter: to.map(str::to_owned),
+                ..Meta::default()
+            }
+            .write(request.headers_mut());
+            request.extensions_mut().insert(Peer {
+                identities: vec![server.clone()],
+                ..Peer::in_process()
+            });
             let answer = channel.call(request).await.unwrap();
-            assert_eq!(answer.headers() != passed_on.headers(), is_done_here, "{to:?}");
+            assert_eq!(
+                answer.headers() != passed_on.headers(),
+                is_done_here,
+                "{to:?}"
+            );
         }
     }
 
@@ -340,9 +496,14 @@ mod tests {
         let known = ["dc1", "berlin", "paris"];
         let text = unknown("Berlni", &known);
         assert!(
-            text.starts_with("unknown datacenter Berlni; did you mean berlin? Known: dc1, berlin, paris."),
+            text.starts_with(
+                "unknown datacenter Berlni; did you mean berlin? Known: dc1, berlin, paris."
+            ),
             "{text}"
         );
-        assert!(unknown("tokyo", &known).starts_with("unknown datacenter tokyo. Known: dc1, berlin, paris."));
+        assert!(
+            unknown("tokyo", &known)
+                .starts_with("unknown datacenter tokyo. Known: dc1, berlin, paris.")
+        );
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::{broadcast, watch};
 use super::error::StartError;
 use super::shared::Shared;
 
-/// Joins the datacenter. `server`: receives the members if this process is a server. The returned receiver has all events since the
-/// start.
+/// Joins the datacenter. `server`: receives the members if this process is a server. The returned
+/// receiver has all events since the start.
 pub(super) async fn start(
     shared: &Shared,
     config: causeway_gossip::Config,
@@ -68,10 +68,15 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
     );
 
     for key in &plan.gossip_keys {
-        config.keys.push(causeway_gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
+        config
+            .keys
+            .push(causeway_gossip::Key::new(key).map_err(|e| s.error(&t::ENCRYPT, e))?);
     }
     if !s.bool(&t::DISABLE_KEYRING_FILE) {
-        config.keyring = plan.data_dir.as_ref().map(|dir| dir.join("serf/local.keyring"));
+        config.keyring = plan
+            .data_dir
+            .as_ref()
+            .map(|dir| dir.join("serf/local.keyring"));
     }
 
     config.allowed = s.networks(&t::SERF_LAN_ALLOWED_CIDRS)?;
@@ -84,22 +89,29 @@ pub fn config(plan: &Plan, node_id: &str) -> Result<causeway_gossip::Config, Con
     Ok(config)
 }
 
-/// Size of all names and values of tags up to which they have room for the addresses of listeners. Gossip carries 512 bytes, and a
-/// server adds tags while it runs.
+/// Size of all names and values of tags up to which they have room for the addresses of listeners.
+/// Gossip carries 512 bytes, and a server adds tags while it runs.
 const MAX_TAG_BYTES: usize = 360;
 
 fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
     let mut tags = BTreeMap::new();
     let mut put = |name: &str, value: String| tags.insert(name.to_owned(), value);
 
-    put(tag::ROLE, if plan.server { "consul" } else { "node" }.to_owned());
+    put(
+        tag::ROLE,
+        if plan.server { "consul" } else { "node" }.to_owned(),
+    );
     put(tag::DC, plan.datacenter.clone());
     put(tag::ID, node_id.to_owned());
-    // Consul's tools compare versions, so the compatible Consul version comes first; Causeway's replaces Consul's revision.
+    // Consul's tools compare versions, so the compatible Consul version comes first; Causeway's
+    // replaces Consul's revision.
     if plan.settings.bool(&t::ACL_ENABLED) {
         put(tag::ACLS, "1".to_owned());
     }
-    put(tag::BUILD, format!("{}:causeway-{}", version::CONSUL, version::CAUSEWAY));
+    put(
+        tag::BUILD,
+        format!("{}:causeway-{}", version::CONSUL, version::CAUSEWAY),
+    );
     put("vsn", "2".to_owned());
 
     if plan.server {
@@ -116,10 +128,19 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
         put(tag::GATEWAY, gateway.lan_port.to_string());
         if let Some(listen) = gateway.listen.filter(|listen| listen.port() != 0) {
             let port = listen.port().to_string();
-            put(tag::GATEWAY_LINKS, if listen.ip().is_unspecified() { port } else { listen.to_string() });
+            put(
+                tag::GATEWAY_LINKS,
+                if listen.ip().is_unspecified() {
+                    port
+                } else {
+                    listen.to_string()
+                },
+            );
         }
-        let listen_address =
-            gateway.listen.filter(|l| !l.ip().is_unspecified() && l.port() != 0).map(|l| l.to_string());
+        let listen_address = gateway
+            .listen
+            .filter(|l| !l.ip().is_unspecified() && l.port() != 0)
+            .map(|l| l.to_string());
         if !gateway.advertise.is_empty() {
             put(tag::GATEWAY_WAN, gateway.advertise.join(","));
         } else if let Some(address) = listen_address {
@@ -130,9 +151,19 @@ fn tags(plan: &Plan, node_id: &str) -> BTreeMap<String, String> {
         put(tag::TLS, "1".to_owned());
     }
 
-    let used: usize = tags.iter().map(|(name, value)| name.len() + value.len()).sum();
-    let sockets: Vec<SocketAddr> = plan.listeners().iter().map(|listener| listener.addr).collect();
-    tags.insert(tag::LISTENERS.to_owned(), listeners_tag(&sockets, MAX_TAG_BYTES.saturating_sub(used)));
+    let used: usize = tags
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum();
+    let sockets: Vec<SocketAddr> = plan
+        .listeners()
+        .iter()
+        .map(|listener| listener.addr)
+        .collect();
+    tags.insert(
+        tag::LISTENERS.to_owned(),
+        listeners_tag(&sockets, MAX_TAG_BYTES.saturating_sub(used)),
+    );
     tags
 }
 
@@ -150,12 +181,26 @@ mod tests {
             "retransmit_mult": 7}}"#;
         let mut settings = causeway_config::options::Settings::default();
         settings.read_text("t", text, false).unwrap();
-        let timing = config(&causeway_config::plan::plan(&settings).unwrap(), "id").unwrap().timing;
+        let timing = config(&causeway_config::plan::plan(&settings).unwrap(), "id")
+            .unwrap()
+            .timing;
         let ms = Duration::from_millis;
         assert_eq!(
-            (timing.probe_interval, timing.probe_timeout, timing.gossip_interval, timing.reconnect_timeout),
+            (
+                timing.probe_interval,
+                timing.probe_timeout,
+                timing.gossip_interval,
+                timing.reconnect_timeout
+            ),
             (ms(2000), ms(300), ms(70), ms(9 * 3_600_000))
         );
-        assert_eq!((timing.gossip_nodes, timing.suspicion_mult, timing.retransmit_mult), (5, 6, 7));
+        assert_eq!(
+            (
+                timing.gossip_nodes,
+                timing.suspicion_mult,
+                timing.retransmit_mult
+            ),
+            (5, 6, 7)
+        );
     }
 }

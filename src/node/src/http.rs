@@ -16,7 +16,9 @@ use causeway_gateway::Gateway;
 use causeway_gossip::Gossip;
 use causeway_http as api;
 use causeway_http::cache::ResponseCache;
-use causeway_http::call::backend::{Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice};
+use causeway_http::call::backend::{
+    Action, BodyLimits, FederationBackend, FollowLog, LogLevel, Notice,
+};
 use causeway_http::message::access::Access;
 use causeway_http::message::browser::{Browsers, names_of_agents};
 use causeway_http::web_ui::WebUi;
@@ -50,13 +52,27 @@ pub(super) fn access(plan: &Plan) -> Result<Access, ConfigError> {
     let mut hosts = s.list(&t::HTTP_ALLOWED_HOSTS);
     hosts.push(plan.node_name.clone());
     let domains = [plan.domain.clone(), s.string(&t::ALT_DOMAIN)];
-    let domains = domains.iter().filter(|domain| !domain.trim_matches('.').is_empty());
+    let domains = domains
+        .iter()
+        .filter(|domain| !domain.trim_matches('.').is_empty());
     hosts.extend(domains.flat_map(|domain| names_of_agents(domain, &plan.datacenter)));
-    let hosts = hosts.iter().map(|host| host.trim_matches('.').to_ascii_lowercase()).filter(|host| !host.is_empty());
-    let origin = response_headers(plan)?.into_iter().find(|(name, _)| *name == ACCESS_CONTROL_ALLOW_ORIGIN);
+    let hosts = hosts
+        .iter()
+        .map(|host| host.trim_matches('.').to_ascii_lowercase())
+        .filter(|host| !host.is_empty());
+    let origin = response_headers(plan)?
+        .into_iter()
+        .find(|(name, _)| *name == ACCESS_CONTROL_ALLOW_ORIGIN);
     let origin = origin.and_then(|(_, value)| value.to_str().ok().map(str::to_owned));
-    let browsers = Browsers { hosts: hosts.collect(), origin };
-    Ok(Access { blocked: s.list(&t::HTTP_BLOCK_ENDPOINTS), writers, browsers })
+    let browsers = Browsers {
+        hosts: hosts.collect(),
+        origin,
+    };
+    Ok(Access {
+        blocked: s.list(&t::HTTP_BLOCK_ENDPOINTS),
+        writers,
+        browsers,
+    })
 }
 
 /// Settings of reads.
@@ -71,13 +87,24 @@ pub(super) fn reads(plan: &Plan) -> Reads {
     }
 }
 
-pub(super) fn response_headers(plan: &Plan) -> Result<Vec<(::http::HeaderName, ::http::HeaderValue)>, ConfigError> {
+pub(super) fn response_headers(
+    plan: &Plan,
+) -> Result<Vec<(::http::HeaderName, ::http::HeaderValue)>, ConfigError> {
     let mut out = Vec::new();
     for def in [&t::HTTP_API_RESPONSE_HEADERS, &t::HTTP_RESPONSE_HEADERS] {
         for (name, value) in plan.settings.map(def) {
-            let bad = |_| plan.settings.error(def, format!("holds the header {name:?}, which HTTP does not allow"));
-            let header = ::http::HeaderName::try_from(name.as_str()).map_err(|e| bad(e.to_string()))?;
-            out.push((header, ::http::HeaderValue::try_from(value).map_err(|e| bad(e.to_string()))?));
+            let bad = |_| {
+                plan.settings.error(
+                    def,
+                    format!("holds the header {name:?}, which HTTP does not allow"),
+                )
+            };
+            let header =
+                ::http::HeaderName::try_from(name.as_str()).map_err(|e| bad(e.to_string()))?;
+            out.push((
+                header,
+                ::http::HeaderValue::try_from(value).map_err(|e| bad(e.to_string()))?,
+            ));
         }
     }
     Ok(out)
@@ -85,7 +112,9 @@ pub(super) fn response_headers(plan: &Plan) -> Result<Vec<(::http::HeaderName, :
 
 /// Maximum size of a request's headers, in bytes; 0 selects the default.
 pub(super) fn max_header_bytes(plan: &Plan) -> Result<usize, ConfigError> {
-    let max = plan.settings.integer_in(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
+    let max = plan
+        .settings
+        .integer_in(&t::HTTP_MAX_HEADER_BYTES, 0..=16 << 20)?;
     Ok(match usize::try_from(max).unwrap_or(0) {
         0 => api::Limits::default().max_header_bytes,
         // Go adds 4 KiB to the configured size; hyper needs at least 8 KiB.
@@ -120,20 +149,26 @@ pub(super) async fn start(shared: &Shared, parts: Parts) -> Result<Api, StartErr
         tokens: Some(shared.acl.backend(&agent.views, &agent.sync)),
         // In-process calls bypass the rate limits of the channel.
         memory: parts.server.filter(|_| !shared.limits.counts_calls()),
-        registry: Arc::new(adapters::RegistryAdapter { registry: agent.registry.clone(), sync: agent.sync.clone() }),
+        registry: Arc::new(adapters::RegistryAdapter {
+            registry: agent.registry.clone(),
+            sync: agent.sync.clone(),
+        }),
         members: Arc::new(adapters::MembersAdapter(parts.gossip)),
         views: Some(Arc::new(adapters::ViewsAdapter(agent.views.clone()))),
         events: agent.events.clone(),
         failover: Some(agent.failover.clone()),
         tunnel: Some(agent.tunnel.clone()),
-        federation: parts
-            .gateway
-            .map(|gateway| Arc::new(gateway::GatewayAdapter(gateway)) as Arc<dyn FederationBackend>),
+        federation: parts.gateway.map(|gateway| {
+            Arc::new(gateway::GatewayAdapter(gateway)) as Arc<dyn FederationBackend>
+        }),
         info: parts.info,
         reload: parts.reload,
         leave: parts.leave,
         metrics: parts.metrics,
-        prometheus: !plan.settings.duration(&t::TELEMETRY_PROMETHEUS_RETENTION_TIME).is_zero(),
+        prometheus: !plan
+            .settings
+            .duration(&t::TELEMETRY_PROMETHEUS_RETENTION_TIME)
+            .is_zero(),
         translate_wan_addrs: plan.settings.bool(&t::TRANSLATE_WAN_ADDRS),
         reads: reads(plan),
         any_character: plan.settings.bool(&t::DISABLE_HTTP_UNPRINTABLE),
@@ -163,11 +198,16 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
     let mut listeners = Vec::new();
     for listen in &plan.http {
         match listen {
-            Listen::Tcp(addr) => listeners.push(Listener::Tcp(bind(*addr, "HTTP (ports.http)").await?)),
+            Listen::Tcp(addr) => {
+                listeners.push(Listener::Tcp(bind(*addr, "HTTP (ports.http)").await?))
+            }
             Listen::Unix(path) => {
                 unix::remove_stale(path);
                 let listener = UnixListener::bind(path).map_err(|source| StartError::Io {
-                    what: format!("cannot listen on {} for HTTP (addresses.http)", path.display()),
+                    what: format!(
+                        "cannot listen on {} for HTTP (addresses.http)",
+                        path.display()
+                    ),
                     source,
                 })?;
                 unix::set_owner_and_mode(path, &plan.unix).map_err(|source| StartError::Io {
@@ -179,7 +219,9 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
         }
     }
 
-    if let (Some(material), Some(current_rules)) = (&shared.materials.https, &shared.tls_rules.https) {
+    if let (Some(material), Some(current_rules)) =
+        (&shared.materials.https, &shared.tls_rules.https)
+    {
         for addr in &plan.https {
             let listener_material = material.clone();
             let current_rules = current_rules.clone();
@@ -187,8 +229,14 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
                 let (verify, rules) = &*current_rules.read();
                 causeway_certs::tls_config::https_server_with(&listener_material, *verify, rules)
             });
-            let tls = api::Tls { current, material: material.clone() };
-            listeners.push(Listener::Tls(bind(*addr, "HTTPS (ports.https)").await?, tls));
+            let tls = api::Tls {
+                current,
+                material: material.clone(),
+            };
+            listeners.push(Listener::Tls(
+                bind(*addr, "HTTPS (ports.https)").await?,
+                tls,
+            ));
         }
     }
 
@@ -200,6 +248,8 @@ async fn listen(shared: &Shared, router: Api) -> Result<(), StartError> {
         ..api::Limits::default()
     };
     let stop = shared.stop.clone();
-    shared.tasks.spawn(async move { api::serve(listeners, router, limits, stop).await });
+    shared
+        .tasks
+        .spawn(async move { api::serve(listeners, router, limits, stop).await });
     Ok(())
 }

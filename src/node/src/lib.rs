@@ -4,14 +4,20 @@
 //! * **Lifecycle.** [`main`] runs the process. `start` validates everything before it writes to the
 //!   [`datadir`], and then starts the components. `reload` applies a changed configuration, and
 //!   `node` waits for a signal and shuts down. `check` validates a configuration without starting.
-//! * **Components.** `server`, `gossip`, `gateway`, `agent`, `dns` and `http` each convert the plan to
-//!   the configuration of one component; they start in this order. `calls` and `tunnel` connect them,
-//!   and `shared` holds what several of them need.
-//! * **Certificates and secrets.** `certificates` loads the files, `auto_encrypt` and `renewal` keep
-//!   them valid, `acl` holds the agent's tokens, and `rotation` replaces secrets and the CA.
+//! * **Components.** `server`, `gossip`, `gateway`, `agent`, `dns` and `http` each convert the plan
+//!   to the configuration of one component; they start in this order. `calls` and `tunnel` connect
+//!   them, and `shared` holds what several of them need.
+//! * **Certificates and secrets.** `certificates` loads the files, `auto_encrypt` and `renewal`
+//!   keep them valid, `acl` holds the agent's tokens, and `rotation` replaces secrets and the CA.
 //! * **Operation.** [`log`], `telemetry`, `rate_limits`, `process_limits` and `systemd`.
-#![allow(clippy::disallowed_methods, reason = "it connects the components to the world")]
-#![allow(unreachable_pub, reason = "pub marks what a module offers to the others")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it connects the components to the world"
+)]
+#![allow(
+    unreachable_pub,
+    reason = "pub marks what a module offers to the others"
+)]
 
 mod acl;
 mod address;
@@ -60,7 +66,14 @@ pub use self::node::END_WITH_STDIN;
 /// Runs an agent until it is stopped.
 pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     let fail = |e: &dyn std::fmt::Display| {
-        eprintln!("==> {}", e.to_string().lines().map(str::trim).collect::<Vec<_>>().join(" "));
+        eprintln!(
+            "==> {}",
+            e.to_string()
+                .lines()
+                .map(str::trim)
+                .collect::<Vec<_>>()
+                .join(" ")
+        );
         ExitCode::FAILURE
     };
 
@@ -70,7 +83,10 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     };
     process_limits::disable_core_dumps();
 
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(e) => return fail(&e),
     };
@@ -92,8 +108,8 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     }
 }
 
-/// Separate runtime for large reads, on half the cores: a list of the whole catalog occupies a core for some ten milliseconds, which
-/// would delay heartbeats and votes.
+/// Separate runtime for large reads, on half the cores: a list of the whole catalog occupies a core
+/// for some ten milliseconds, which would delay heartbeats and votes.
 fn large_reads() -> std::io::Result<Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     tokio::runtime::Builder::new_multi_thread()

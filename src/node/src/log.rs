@@ -1,4 +1,5 @@
-//! Logging to standard output (text or JSON), a file and syslog. The level can be changed at run time.
+//! Logging to standard output (text or JSON), a file and syslog. The level can be changed at run
+//! time.
 
 mod rotate;
 mod tap;
@@ -28,7 +29,9 @@ pub struct Level {
 impl Level {
     /// Sets a level from [`filter`].
     pub fn set(&self, filter: EnvFilter) -> Result<(), String> {
-        self.filter.reload(filter).map_err(|e| format!("the level of the log cannot be changed: {e}"))
+        self.filter
+            .reload(filter)
+            .map_err(|e| format!("the level of the log cannot be changed: {e}"))
     }
 
     /// Gives access to the log for followers, each with its own level.
@@ -46,18 +49,29 @@ pub fn filter(settings: &Settings) -> Result<EnvFilter, ConfigError> {
         "WARN" | "WARNING" => "warn",
         "ERR" | "ERROR" => "error",
         other => {
-            return Err(
-                settings.error(&t::LOG_LEVEL, format!("is {other:?}; it must be TRACE, DEBUG, INFO, WARN or ERR"))
-            );
+            return Err(settings.error(
+                &t::LOG_LEVEL,
+                format!("is {other:?}; it must be TRACE, DEBUG, INFO, WARN or ERR"),
+            ));
         }
     };
 
     // Libraries log one level less, so that a log at INFO is about Causeway.
-    let libraries = if matches!(level, "trace" | "debug") { "info" } else { "error" };
-    let ours =
-        ["causeway", "causeway_proto", "causeway_certs", "causeway_server", "causeway_agent", "causeway_gateway"]
-            .map(|name| format!("{name}={level}"))
-            .join(",");
+    let libraries = if matches!(level, "trace" | "debug") {
+        "info"
+    } else {
+        "error"
+    };
+    let ours = [
+        "causeway",
+        "causeway_proto",
+        "causeway_certs",
+        "causeway_server",
+        "causeway_agent",
+        "causeway_gateway",
+    ]
+    .map(|name| format!("{name}={level}"))
+    .join(",");
     EnvFilter::try_new(format!("{libraries},{ours}")).map_err(|e| settings.error(&t::LOG_LEVEL, e))
 }
 
@@ -68,7 +82,11 @@ fn rotation(settings: &Settings) -> Result<Rotation, ConfigError> {
     let age = settings.duration(&t::LOG_ROTATE_DURATION);
     Ok(Rotation {
         bytes: u64::try_from(bytes).ok().filter(|bytes| *bytes > 0),
-        age: if age.is_zero() { std::time::Duration::from_secs(86_400) } else { age },
+        age: if age.is_zero() {
+            std::time::Duration::from_secs(86_400)
+        } else {
+            age
+        },
         keep: match files {
             0 => None,
             files => Some(usize::try_from(files).unwrap_or(0)),
@@ -91,7 +109,9 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
         None => None,
         Some(path) => {
             let file = LogFile::open(&path, rotation(settings)?);
-            Some(file.map_err(|e| settings.error(&t::LOG_FILE, format!("{path:?} cannot be opened: {e}")))?)
+            Some(file.map_err(|e| {
+                settings.error(&t::LOG_FILE, format!("{path:?} cannot be opened: {e}"))
+            })?)
         }
     };
 
@@ -105,10 +125,20 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
 
     let mut layers: Vec<Box<dyn Layer<_> + Send + Sync>> = Vec::new();
     let format = tracing_subscriber::fmt::layer().with_writer(OneLine(std::io::stdout));
-    layers.push(if json { format.json().boxed() } else { format.with_ansi(false).boxed() });
+    layers.push(if json {
+        format.json().boxed()
+    } else {
+        format.with_ansi(false).boxed()
+    });
     if let Some(file) = file {
-        let format = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(OneLine(Mutex::new(file)));
-        layers.push(if json { format.json().boxed() } else { format.boxed() });
+        let format = tracing_subscriber::fmt::layer()
+            .with_ansi(false)
+            .with_writer(OneLine(Mutex::new(file)));
+        layers.push(if json {
+            format.json().boxed()
+        } else {
+            format.boxed()
+        });
     }
     if let Some(syslog) = syslog {
         layers.push(
@@ -123,17 +153,25 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
 
     let tap = Tap::default();
     // The level applies to these layers only; followers have their own.
-    let started = Registry::default().with(layers.with_filter(filter)).with(tap.layer()).try_init();
-    started.map_err(|e| settings.error(&t::LOG_LEVEL, format!("the log cannot be started: {e}")))?;
+    let started = Registry::default()
+        .with(layers.with_filter(filter))
+        .with(tap.layer())
+        .try_init();
+    started
+        .map_err(|e| settings.error(&t::LOG_LEVEL, format!("the log cannot be started: {e}")))?;
     if missing_syslog {
         tracing::warn!(
             "enable_syslog is on, but no socket answers at /dev/log or /var/run/syslog; logging without syslog"
         );
     }
-    Ok(Level { filter: handle, tap })
+    Ok(Level {
+        filter: handle,
+        tap,
+    })
 }
 
-/// Writes each event as one line: names and errors contain input of others, which must not forge lines.
+/// Writes each event as one line: names and errors contain input of others, which must not forge
+/// lines.
 struct OneLine<M>(M);
 
 impl<'a, M: MakeWriter<'a>> MakeWriter<'a> for OneLine<M> {
@@ -153,7 +191,10 @@ impl<W: Write> Write for OneLine<W> {
     fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
         let text = event.strip_suffix(b"\n").unwrap_or(event);
         if text.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
-            let text = String::from_utf8_lossy(text).replace('\n', "\\n").replace('\r', "\\r") + "\n";
+            let text = String::from_utf8_lossy(text)
+                .replace('\n', "\\n")
+                .replace('\r', "\\r")
+                + "\n";
             self.0.write_all(text.as_bytes())?;
         } else {
             self.0.write_all(event)?;
@@ -174,8 +215,9 @@ const SYSLOG_SOCKETS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"
 #[error("is {0:?}; it must be one of LOCAL0 to LOCAL7, DAEMON, USER, ...")]
 struct UnknownFacility(String);
 
-/// Sends lines to the local syslog daemon (RFC 3164, one datagram a line). Never blocks: without a daemon lines are lost. The path is
-/// resolved for each line, so a restarted daemon gets the next one.
+/// Sends lines to the local syslog daemon (RFC 3164, one datagram a line). Never blocks: without a
+/// daemon lines are lost. The path is resolved for each line, so a restarted daemon gets the next
+/// one.
 struct Syslog {
     socket: Arc<UnixDatagram>,
     path: Arc<Path>,
@@ -186,22 +228,32 @@ impl Syslog {
     /// Connects to the first of `sockets` with a listener; `None`: there is none.
     fn open(facility: &str, sockets: &[&str]) -> Result<Option<Self>, UnknownFacility> {
         let names = [
-            "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON", "AUTHPRIV", "FTP", "",
-            "", "", "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4", "LOCAL5", "LOCAL6", "LOCAL7",
+            "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON",
+            "AUTHPRIV", "FTP", "", "", "", "", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4",
+            "LOCAL5", "LOCAL6", "LOCAL7",
         ];
         let name = facility.to_ascii_uppercase();
         let facility = names
             .iter()
             .position(|n| !n.is_empty() && *n == name)
             .ok_or_else(|| UnknownFacility(facility.to_owned()))?;
-        let Ok(socket) = UnixDatagram::unbound() else { return Ok(None) };
-        let listens = |path: &&&str| UnixDatagram::unbound().is_ok_and(|probe| probe.connect(path).is_ok());
-        let Some(path) = sockets.iter().find(listens) else { return Ok(None) };
+        let Ok(socket) = UnixDatagram::unbound() else {
+            return Ok(None);
+        };
+        let listens =
+            |path: &&&str| UnixDatagram::unbound().is_ok_and(|probe| probe.connect(path).is_ok());
+        let Some(path) = sockets.iter().find(listens) else {
+            return Ok(None);
+        };
         if socket.set_nonblocking(true).is_err() {
             return Ok(None);
         }
         let facility = u8::try_from(facility).unwrap_or(16);
-        Ok(Some(Self { socket: Arc::new(socket), path: Path::new(path).into(), facility }))
+        Ok(Some(Self {
+            socket: Arc::new(socket),
+            path: Path::new(path).into(),
+            facility,
+        }))
     }
 
     fn line(&self, severity: u8) -> SyslogLine {
@@ -253,7 +305,8 @@ impl Write for SyslogLine {
 
 impl Drop for SyslogLine {
     fn drop(&mut self) {
-        let mut packet = format!("<{}>causeway[{}]: ", self.priority, std::process::id()).into_bytes();
+        let mut packet =
+            format!("<{}>causeway[{}]: ", self.priority, std::process::id()).into_bytes();
         packet.extend_from_slice(self.line.trim_ascii_end());
         packet.truncate(2048);
         let _ = self.socket.send_to(&packet, &self.path);
@@ -268,7 +321,9 @@ mod tests {
 
     fn daemon(path: &Path) -> UnixDatagram {
         let socket = UnixDatagram::bind(path).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .unwrap();
         socket
     }
 
@@ -284,10 +339,18 @@ mod tests {
         let dir = temp.path();
         let path = dir.join("log");
         let at = path.to_str().unwrap();
-        assert!(Syslog::open("LOCAL3", &[at]).unwrap().is_none(), "nobody listens yet");
+        assert!(
+            Syslog::open("LOCAL3", &[at]).unwrap().is_none(),
+            "nobody listens yet"
+        );
         let first = daemon(&path);
-        let syslog = Syslog::open("local3", &["/nonexistent/log", at]).unwrap().unwrap();
-        let layer = tracing_subscriber::fmt::layer().with_ansi(false).without_time().with_level(false);
+        let syslog = Syslog::open("local3", &["/nonexistent/log", at])
+            .unwrap()
+            .unwrap();
+        let layer = tracing_subscriber::fmt::layer()
+            .with_ansi(false)
+            .without_time()
+            .with_level(false);
         let subscriber = Registry::default().with(layer.with_writer(syslog));
         let head = |priority: u8| format!("<{priority}>causeway[{}]: ", std::process::id());
         tracing::subscriber::with_default(subscriber, || {
@@ -302,7 +365,10 @@ mod tests {
             let second = daemon(&path);
             tracing::error!("again");
             let line = received(&second);
-            assert!(line.starts_with(&head(19 * 8 + 3)) && line.ends_with("again"), "{line}");
+            assert!(
+                line.starts_with(&head(19 * 8 + 3)) && line.ends_with("again"),
+                "{line}"
+            );
         });
     }
 
@@ -311,18 +377,29 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("log");
         let file = std::fs::File::create(&path).unwrap();
-        let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(OneLine(Mutex::new(file)));
+        let layer = tracing_subscriber::fmt::layer()
+            .with_ansi(false)
+            .with_writer(OneLine(Mutex::new(file)));
         tracing::subscriber::with_default(Registry::default().with(layer), || {
             tracing::warn!(service = %"web\r\n2026-01-01T00:00:00Z  INFO forged", "critical\nforged, too");
             tracing::warn!("as ever");
         });
         let log = std::fs::read_to_string(&path).unwrap();
-        assert!(log.lines().count() == 2 && log.ends_with("as ever\n") && !log.contains('\r'), "{log}");
+        assert!(
+            log.lines().count() == 2 && log.ends_with("as ever\n") && !log.contains('\r'),
+            "{log}"
+        );
     }
 
     #[test]
     fn a_facility_nobody_knows_is_refused() {
-        let refused = Syslog::open("LOCAL9", &SYSLOG_SOCKETS).err().unwrap().to_string();
-        assert!(refused.contains("LOCAL9") && refused.contains("LOCAL0 to LOCAL7"), "{refused}");
+        let refused = Syslog::open("LOCAL9", &SYSLOG_SOCKETS)
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            refused.contains("LOCAL9") && refused.contains("LOCAL0 to LOCAL7"),
+            "{refused}"
+        );
     }
 }

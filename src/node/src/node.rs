@@ -1,4 +1,5 @@
-//! A running node: shutdown by signals, `leave` or the end of its parent process, and the order in which components stop.
+//! A running node: shutdown by signals, `leave` or the end of its parent process, and the order in
+//! which components stop.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -22,10 +23,12 @@ use super::shared::Shared;
 use super::systemd;
 use crate::datadir::DataDir;
 
-/// If set, the process ends when its standard input closes: for children that must not outlive their parent.
+/// If set, the process ends when its standard input closes: for children that must not outlive
+/// their parent.
 pub const END_WITH_STDIN: &str = "CAUSEWAY_END_WITH_STDIN";
 
-/// Timeout for stopping all components; a leaving server also waits until the others have removed it.
+/// Timeout for stopping all components; a leaving server also waits until the others have removed
+/// it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// The running components.
@@ -56,11 +59,12 @@ pub(super) enum ShutdownReason {
     Broken,
 }
 
-/// Decides how a signal ends the node. `leaves`: whether it shall leave; `is_set`: whether that is configured, not the default. `others`:
-/// whether other gateways of its datacenter are alive; `None`: it is no gateway.
+/// Decides how a signal ends the node. `leaves`: whether it shall leave; `is_set`: whether that is
+/// configured, not the default. `others`: whether other gateways of its datacenter are alive;
+/// `None`: it is no gateway.
 ///
-/// By default the only gateway does not leave, like servers: most likely it restarts, and meanwhile its datacenter is unreachable, not
-/// gone.
+/// By default the only gateway does not leave, like servers: most likely it restarts, and meanwhile
+/// its datacenter is unreachable, not gone.
 fn shutdown_reason_for_signal(leaves: bool, is_set: bool, others: Option<bool>) -> ShutdownReason {
     match (leaves, others) {
         (false, _) => ShutdownReason::Stop,
@@ -73,33 +77,42 @@ fn shutdown_reason_for_signal(leaves: bool, is_set: bool, others: Option<bool>) 
 /// Whether other gateways of this datacenter are alive; `None`: this node is no gateway.
 fn has_other_gateways(plan: &Plan, gossip: &Gossip) -> Option<bool> {
     let members = gossip.members().borrow().clone();
-    let is_other =
-        |member: &Member| member.name != plan.node_name && member.is_alive() && member.gateway_addr().is_some();
+    let is_other = |member: &Member| {
+        member.name != plan.node_name && member.is_alive() && member.gateway_addr().is_some()
+    };
     plan.gateway.as_ref().map(|_| members.iter().any(is_other))
 }
 
-/// Handler for `leave`: leaves the datacenter before it ends the agent, so that the caller finds this node among the members that left.
+/// Handler for `leave`: leaves the datacenter before it ends the agent, so that the caller finds
+/// this node among the members that left.
 pub(super) fn leave_action(ended: mpsc::Sender<ShutdownReason>, gossip: Gossip) -> Action {
     Arc::new(move || {
         let ended = ended.clone();
         let gossip = gossip.clone();
         Box::pin(async move {
             gossip.leave().await;
-            ended.try_send(ShutdownReason::Left).map_err(|_| "the agent is already shutting down".to_owned())
+            ended
+                .try_send(ShutdownReason::Left)
+                .map_err(|_| "the agent is already shutting down".to_owned())
         })
     })
 }
 
 impl Node {
-    /// Runs until a signal, `leave` or (for children of `causeway dev` and tests) the end of standard input.
+    /// Runs until a signal, `leave` or (for children of `causeway dev` and tests) the end of
+    /// standard input.
     pub(super) async fn run_until_shutdown(mut self) -> ExitCode {
         let mut signals = Signals::listen();
         let end = self.wait_for_shutdown(&mut signals).await;
         tracing::info!(?end, "ending");
         systemd::notify(systemd::STOPPING);
 
-        // Before it leaves the gossip pool: from then on the other gateways take no packets from this one.
-        if matches!(end, ShutdownReason::Stop | ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
+        // Before it leaves the gossip pool: from then on the other gateways take no packets from
+        // this one.
+        if matches!(
+            end,
+            ShutdownReason::Stop | ShutdownReason::Leave | ShutdownReason::LeaveToOthers
+        ) {
             self.wait_for_load_balancer(&mut signals).await;
         }
         if matches!(end, ShutdownReason::Leave | ShutdownReason::LeaveToOthers) {
@@ -109,15 +122,25 @@ impl Node {
         // Checked again: if all gateways stop together, none may leave.
         let leave = match end {
             ShutdownReason::Leave | ShutdownReason::Left => true,
-            ShutdownReason::LeaveToOthers => has_other_gateways(&self.shared.plan, &self.gossip) == Some(true),
+            ShutdownReason::LeaveToOthers => {
+                has_other_gateways(&self.shared.plan, &self.gossip) == Some(true)
+            }
             ShutdownReason::Stop | ShutdownReason::Broken => false,
         };
         let gateway = self.gateway.take();
         let server = self.server.take();
-        let drain_time = self.shared.plan.settings.duration(&t::PERF_LEAVE_DRAIN_TIME);
+        let drain_time = self
+            .shared
+            .plan
+            .settings
+            .duration(&t::PERF_LEAVE_DRAIN_TIME);
         let drain = async {
             if let Some(gateway) = gateway {
-                if leave { gateway.leave().await } else { gateway.stop().await }
+                if leave {
+                    gateway.leave().await
+                } else {
+                    gateway.stop().await
+                }
             }
             if let Some(server) = server {
                 if leave {
@@ -150,13 +173,23 @@ impl Node {
             let _ = std::fs::remove_dir_all(temporary_data_dir(&self.data_dir.node_id));
         }
         tracing::info!("ended");
-        if end == ShutdownReason::Broken { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+        if end == ShutdownReason::Broken {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        }
     }
 
-    /// Gives a load balancer time to take this gateway out, unless the node is told to end once more.
+    /// Gives a load balancer time to take this gateway out, unless the node is told to end once
+    /// more.
     async fn wait_for_load_balancer(&mut self, signals: &mut Signals) {
         let time = self.shared.plan.settings.duration(&t::GATEWAY_DRAIN_TIME);
-        if !time.is_zero() && self.gateway.as_ref().is_some_and(|gateway| gateway.fail_health_checks()) {
+        if !time.is_zero()
+            && self
+                .gateway
+                .as_ref()
+                .is_some_and(|gateway| gateway.fail_health_checks())
+        {
             tracing::info!(
                 ?time,
                 "closed the TCP port; forwarding for the other gateways until a load balancer has noticed"
@@ -165,7 +198,10 @@ impl Node {
         }
     }
 
-    async fn wait_for_shutdown(&mut self, Signals { int, term, hup }: &mut Signals) -> ShutdownReason {
+    async fn wait_for_shutdown(
+        &mut self,
+        Signals { int, term, hup }: &mut Signals,
+    ) -> ShutdownReason {
         let orphaned = orphaned();
         tokio::pin!(orphaned);
 
@@ -221,8 +257,12 @@ struct Signals {
 
 impl Signals {
     fn listen() -> Self {
-        let [int, term, hup] =
-            [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(|kind| signal(kind).ok());
+        let [int, term, hup] = [
+            SignalKind::interrupt(),
+            SignalKind::terminate(),
+            SignalKind::hangup(),
+        ]
+        .map(|kind| signal(kind).ok());
         Self { int, term, hup }
     }
 }
@@ -242,11 +282,14 @@ async fn orphaned() {
         return std::future::pending().await;
     }
     let (sender, ended) = tokio::sync::oneshot::channel::<()>();
-    // A separate thread, since reads of standard input cannot be cancelled; it ends with the process.
-    let waiting = std::thread::Builder::new().name("parent".into()).spawn(move || {
-        let _sender = sender;
-        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-    });
+    // A separate thread, since reads of standard input cannot be cancelled; it ends with the
+    // process.
+    let waiting = std::thread::Builder::new()
+        .name("parent".into())
+        .spawn(move || {
+            let _sender = sender;
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        });
     if waiting.is_err() {
         return std::future::pending().await;
     }
@@ -259,10 +302,22 @@ mod tests {
 
     #[test]
     fn the_only_gateway_of_a_datacenter_leaves_by_a_signal_where_the_settings_say_so_alone() {
-        let ends =
-            |is_set| [None, Some(true), Some(false)].map(|others| shutdown_reason_for_signal(true, is_set, others));
-        assert_eq!(ends(false), [ShutdownReason::Leave, ShutdownReason::LeaveToOthers, ShutdownReason::Stop]);
+        let ends = |is_set| {
+            [None, Some(true), Some(false)]
+                .map(|others| shutdown_reason_for_signal(true, is_set, others))
+        };
+        assert_eq!(
+            ends(false),
+            [
+                ShutdownReason::Leave,
+                ShutdownReason::LeaveToOthers,
+                ShutdownReason::Stop
+            ]
+        );
         assert_eq!(ends(true), [ShutdownReason::Leave; 3]);
-        assert_eq!(shutdown_reason_for_signal(false, false, Some(true)), ShutdownReason::Stop);
+        assert_eq!(
+            shutdown_reason_for_signal(false, false, Some(true)),
+            ShutdownReason::Stop
+        );
     }
 }

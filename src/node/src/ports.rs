@@ -1,4 +1,5 @@
-//! Checks that ports are free before anything is written, so that a start fails early and names the key of a taken port.
+//! Checks that ports are free before anything is written, so that a start fails early and names the
+//! key of a taken port.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
@@ -7,7 +8,9 @@ use causeway_config::plan::listeners::{Listener, Protocol};
 
 /// A port is not available.
 #[derive(Debug, thiserror::Error)]
-#[error("{addr} ({proto}) is not available: {source}; stop the process that uses it, or set {key:?}")]
+#[error(
+    "{addr} ({proto}) is not available: {source}; stop the process that uses it, or set {key:?}"
+)]
 pub struct PortError {
     addr: SocketAddr,
     proto: &'static str,
@@ -17,11 +20,22 @@ pub struct PortError {
 
 /// Binds and releases every address that the plan listens on.
 pub fn probe(plan: &Plan) -> Result<(), PortError> {
-    plan.listeners().into_iter().try_for_each(|Listener { key, addr, protocol }| {
-        let (proto, bound) = match protocol {
-            Protocol::Tcp => ("TCP", TcpListener::bind(addr).map(drop)),
-            Protocol::Udp => ("UDP", UdpSocket::bind(addr).map(drop)),
-        };
-        bound.map_err(|source| PortError { addr, proto, key, source })
-    })
+    plan.listeners().into_iter().try_for_each(
+        |Listener {
+             key,
+             addr,
+             protocol,
+         }| {
+            let (proto, bound) = match protocol {
+                Protocol::Tcp => ("TCP", TcpListener::bind(addr).map(drop)),
+                Protocol::Udp => ("UDP", UdpSocket::bind(addr).map(drop)),
+            };
+            bound.map_err(|source| PortError {
+                addr,
+                proto,
+                key,
+                source,
+            })
+        },
+    )
 }

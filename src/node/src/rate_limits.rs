@@ -15,12 +15,17 @@ use causeway_util::rate::{Bucket, Rate};
 use parking_lot::Mutex;
 
 /// Consul's error for calls over a server's rate limit.
-const RATE_LIMIT_EXCEEDED: &str = "rate limit exceeded, try again later or against a different server";
+const RATE_LIMIT_EXCEEDED: &str =
+    "rate limit exceeded, try again later or against a different server";
 
 /// Timeout of calls that do not block (`limits.rpc_client_timeout`).
 pub fn call_timeout(plan: &Plan) -> Duration {
     let timeout = plan.settings.duration(&t::LIMITS_RPC_CLIENT_TIMEOUT);
-    if timeout.is_zero() { Duration::from_secs(10) } else { timeout }
+    if timeout.is_zero() {
+        Duration::from_secs(10)
+    } else {
+        timeout
+    }
 }
 
 /// Maximum body size of a key in `limits`, in bytes; the default if it is negative.
@@ -31,9 +36,20 @@ pub fn body_size(plan: &Plan, def: &Def) -> usize {
 
 /// Warnings for negative sizes. Consul refuses them, but release 0.1.0 accepted them.
 pub fn negative_sizes(plan: &Plan) -> Vec<String> {
-    let sizes = [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN, &t::LIMITS_HTTP_MAX_REQUEST_BODY_SIZE];
-    let negative = sizes.into_iter().filter(|def| plan.settings.integer(def) < 0);
-    let warning = |def: &Def| plan.settings.error(def, format!("is negative: its default applies, {}", def.default));
+    let sizes = [
+        &t::LIMITS_KV_MAX_VALUE_SIZE,
+        &t::LIMITS_TXN_MAX_REQ_LEN,
+        &t::LIMITS_HTTP_MAX_REQUEST_BODY_SIZE,
+    ];
+    let negative = sizes
+        .into_iter()
+        .filter(|def| plan.settings.integer(def) < 0);
+    let warning = |def: &Def| {
+        plan.settings.error(
+            def,
+            format!("is negative: its default applies, {}", def.default),
+        )
+    };
     negative.map(|def| warning(def).to_string()).collect()
 }
 
@@ -72,12 +88,22 @@ impl LimitSettings {
         let number = |def: &Def| {
             let text = s.string(def);
             let read = text.trim().parse::<f64>().ok().filter(|n| !n.is_nan());
-            read.ok_or_else(|| s.error(def, format!("is {text:?}; it must be a number, or -1 for no bound")))
+            read.ok_or_else(|| {
+                s.error(
+                    def,
+                    format!("is {text:?}; it must be a number, or -1 for no bound"),
+                )
+            })
         };
 
-        let burst = u32::try_from(at_most(&t::LIMITS_RPC_MAX_BURST, i64::from(u32::MAX))?).unwrap_or(0);
+        let burst =
+            u32::try_from(at_most(&t::LIMITS_RPC_MAX_BURST, i64::from(u32::MAX))?).unwrap_or(0);
         // The burst is the rate for one second.
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "`as` saturates, as is right here")]
+        #[allow(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "`as` saturates, as is right here"
+        )]
         let rate = |def| number(def).map(|n| Rate::new(n, n.ceil().max(1.0) as u32));
 
         Ok(Self {
@@ -89,7 +115,8 @@ impl LimitSettings {
                 "permissive" => Mode::Permissive,
                 "enforcing" => Mode::Enforcing,
                 other => {
-                    let text = format!("is {other:?}; it must be disabled, permissive or enforcing");
+                    let text =
+                        format!("is {other:?}; it must be disabled, permissive or enforcing");
                     return Err(s.error(&t::LIMITS_REQUEST_MODE, text));
                 }
             },
@@ -124,12 +151,20 @@ impl RateLimits {
         }
     }
 
-    /// Applies new settings. `servers`: the client whose calls are limited, if this process is no server.
+    /// Applies new settings. `servers`: the client whose calls are limited, if this process is no
+    /// server.
     pub fn set(&self, settings: &LimitSettings, servers: Option<&Servers>) {
-        self.http_connections.set(unbounded_at_zero(settings.http_connections));
-        self.rpc_connections.set(unbounded_at_zero(settings.rpc_connections));
-        self.requests.mode.store(settings.mode as u8, Ordering::Release);
-        for (bucket, rate) in [(&self.requests.reads, settings.reads), (&self.requests.writes, settings.writes)] {
+        self.http_connections
+            .set(unbounded_at_zero(settings.http_connections));
+        self.rpc_connections
+            .set(unbounded_at_zero(settings.rpc_connections));
+        self.requests
+            .mode
+            .store(settings.mode as u8, Ordering::Release);
+        for (bucket, rate) in [
+            (&self.requests.reads, settings.reads),
+            (&self.requests.writes, settings.writes),
+        ] {
             bucket.lock().set_rate(rate);
         }
         if let Some(servers) = servers {
@@ -137,7 +172,8 @@ impl RateLimits {
         }
     }
 
-    /// Whether calls to the server in this process are limited, so that in-process calls must not bypass its channel.
+    /// Whether calls to the server in this process are limited, so that in-process calls must not
+    /// bypass its channel.
     pub fn counts_calls(&self) -> bool {
         self.requests.mode.load(Ordering::Acquire) != Mode::Disabled as u8
     }
@@ -210,7 +246,13 @@ mod tests {
 
     fn planned(limits: &str) -> Plan {
         let mut settings = Settings::default();
-        settings.read_text("x.json", &format!(r#"{{"data_dir":"/d","limits":{limits}}}"#), false).unwrap();
+        settings
+            .read_text(
+                "x.json",
+                &format!(r#"{{"data_dir":"/d","limits":{limits}}}"#),
+                false,
+            )
+            .unwrap();
         plan::plan(&settings).unwrap_or_else(|e| panic!("{e}"))
     }
 
@@ -221,24 +263,48 @@ mod tests {
     #[test]
     fn what_files_say() {
         let none = limit_settings("{}").unwrap();
-        assert!(none.calls.per_second.is_infinite() && none.mode == Mode::Disabled && none.http_connections == 200);
-        let some = limit_settings(r#"{"rpc_rate":2.5,"rpc_max_burst":7,"http_max_conns_per_client":0}"#).unwrap();
+        assert!(
+            none.calls.per_second.is_infinite()
+                && none.mode == Mode::Disabled
+                && none.http_connections == 200
+        );
+        let some =
+            limit_settings(r#"{"rpc_rate":2.5,"rpc_max_burst":7,"http_max_conns_per_client":0}"#)
+                .unwrap();
         assert_eq!((some.calls, some.http_connections), (Rate::new(2.5, 7), 0));
-        for unlimited in [some, limit_settings(r#"{"http_max_conns_per_client":-1}"#).unwrap()] {
-            assert_eq!(RateLimits::new(&unlimited).http_connections.get(), usize::MAX);
+        for unlimited in [
+            some,
+            limit_settings(r#"{"http_max_conns_per_client":-1}"#).unwrap(),
+        ] {
+            assert_eq!(
+                RateLimits::new(&unlimited).http_connections.get(),
+                usize::MAX
+            );
         }
-        assert_eq!(limit_settings(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#).unwrap().calls, Rate::new(2.0, 0));
+        assert_eq!(
+            limit_settings(r#"{"rpc_rate":2,"rpc_max_burst":-1}"#)
+                .unwrap()
+                .calls,
+            Rate::new(2.0, 0)
+        );
         // Release 0.1.0 started with this.
         let negative = r#"{"kv_max_value_size":-1,"txn_max_req_len":7}"#;
         assert!(limit_settings(negative).is_ok());
         let plan = planned(negative);
         assert_eq!(
-            [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN].map(|of| body_size(&plan, of)),
+            [&t::LIMITS_KV_MAX_VALUE_SIZE, &t::LIMITS_TXN_MAX_REQ_LEN]
+                .map(|of| body_size(&plan, of)),
             [524_288, 7]
         );
         let warned = negative_sizes(&plan);
-        assert!(warned.len() == 1 && warned[0].contains("limits.kv_max_value_size"), "{warned:?}");
-        for (bad, says) in [(r#"{"rpc_rate":"x"}"#, "rpc_rate"), (r#"{"request_limits":{"mode":"x"}}"#, "permissive")] {
+        assert!(
+            warned.len() == 1 && warned[0].contains("limits.kv_max_value_size"),
+            "{warned:?}"
+        );
+        for (bad, says) in [
+            (r#"{"rpc_rate":"x"}"#, "rpc_rate"),
+            (r#"{"request_limits":{"mode":"x"}}"#, "permissive"),
+        ] {
             let e = limit_settings(bad).unwrap_err();
             assert!(e.contains(says), "{e}");
         }
@@ -247,7 +313,8 @@ mod tests {
     #[tokio::test]
     async fn a_server_does_no_more_than_it_should() {
         let served = Channel::from_fn(|_| async { Err(TransportError::in_flight("served")) });
-        let limits = |mode: &str| format!(r#"{{"request_limits":{{"mode":"{mode}","read_rate":2}}}}"#);
+        let limits =
+            |mode: &str| format!(r#"{{"request_limits":{{"mode":"{mode}","read_rate":2}}}}"#);
         let force = RateLimits::new(&limit_settings(&limits("enforcing")).unwrap());
         let channel = force.wrap(served);
         let is_served = async |path: &str| {
@@ -255,8 +322,16 @@ mod tests {
             *request.uri_mut() = path.parse().unwrap();
             channel.call(request).await.is_err()
         };
-        let read = method::TABLE.iter().find(|m| m.kind == Kind::Read).unwrap().path;
-        let write = method::TABLE.iter().find(|m| m.kind == Kind::Write).unwrap().path;
+        let read = method::TABLE
+            .iter()
+            .find(|m| m.kind == Kind::Read)
+            .unwrap()
+            .path;
+        let write = method::TABLE
+            .iter()
+            .find(|m| m.kind == Kind::Write)
+            .unwrap()
+            .path;
         let mut served = 0;
         for _ in 0..20 {
             served += usize::from(is_served(read).await);

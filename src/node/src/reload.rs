@@ -1,4 +1,5 @@
-//! Reloads the configuration: on SIGHUP, `PUT /v1/agent/reload`, `causeway reload`, and changes of its files (`auto_reload_config`).
+//! Reloads the configuration: on SIGHUP, `PUT /v1/agent/reload`, `causeway reload`, and changes of
+//! its files (`auto_reload_config`).
 //!
 //! Everything is read and validated first: an invalid file changes nothing.
 
@@ -52,7 +53,8 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    /// Reads the configuration and applies the reloadable settings. The error names the file or key.
+    /// Reads the configuration and applies the reloadable settings. The error names the file or
+    /// key.
     pub(super) async fn reload(&self) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let text = |e: ConfigError| e.to_string();
@@ -64,17 +66,32 @@ impl Reloader {
         // Not reloadable, as in Consul: HTTP and DNS must agree.
         let translate_wan_addrs = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
         let dns = dns::resolved(&plan).await.map_err(text)?;
-        let dns = causeway_dns::Config { translate_wan_addrs, ..dns };
+        let dns = causeway_dns::Config {
+            translate_wan_addrs,
+            ..dns
+        };
         let filter = crate::log::filter(&plan.settings).map_err(text)?;
         let naming = telemetry::naming(&plan).map_err(text)?;
         let desired = LimitSettings::of(&plan).map_err(text)?;
         let tokens = shared.acl.stage(&plan).map_err(text)?;
         let staged = shared.materials.stage(&plan)?;
         let https = TlsRules::https(&plan).map_err(|e| e.to_string())?;
-        let own = plan.tls.as_ref().map(|files| certificates::files(&plan, files));
+        let own = plan
+            .tls
+            .as_ref()
+            .map(|files| certificates::files(&plan, files));
         let checks_tls = checks::tls(&plan, own).map_err(|e| e.to_string())?;
-        let authority = plan.gateway.as_ref().map(gateway::authority).transpose().map_err(text)?.flatten();
-        agent.registry.dry_run(&plan.definitions.services, &plan.definitions.checks).map_err(|e| e.to_string())?;
+        let authority = plan
+            .gateway
+            .as_ref()
+            .map(gateway::authority)
+            .transpose()
+            .map_err(text)?
+            .flatten();
+        agent
+            .registry
+            .dry_run(&plan.definitions.services, &plan.definitions.checks)
+            .map_err(|e| e.to_string())?;
         if let Some(running) = &agent.dns {
             running.check(&dns).map_err(|e| e.to_string())?;
         }
@@ -90,11 +107,17 @@ impl Reloader {
             running.reload(dns).map_err(|e| e.to_string())?;
         }
         if let Some(metrics) = &self.metrics {
-            metrics.set_naming(MetricNames { default: naming.default, rules: naming.rules, ..self.naming.clone() });
+            metrics.set_naming(MetricNames {
+                default: naming.default,
+                rules: naming.rules,
+                ..self.naming.clone()
+            });
         }
         shared.limits.set(&desired, self.calls.as_ref());
         shared.acl.commit(&tokens, &agent.views, &agent.sync);
-        agent.views.set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
+        agent
+            .views
+            .set_stale_limit(plan.settings.duration(&t::FEDERATION_STALE_IF_UNREACHABLE));
         if let Some(exports) = &self.exports {
             exports.set(plan.exports.clone());
             exports.set_imports(plan.imports.clone());
@@ -109,16 +132,27 @@ impl Reloader {
             }
             if let Some(authority) = authority {
                 gateway.set_authority(authority);
-            } else if plan.gateway.as_ref().is_some_and(|desired| desired.ca_key.is_some()) {
+            } else if plan
+                .gateway
+                .as_ref()
+                .is_some_and(|desired| desired.ca_key.is_some())
+            {
                 tracing::warn!(
                     "gateway.ca_key_file is gone: a key that was read from it stays in use until this gateway stops"
                 );
             }
         }
-        self.meta.write().unwrap_or_else(PoisonError::into_inner).clone_from(&plan.node_meta);
-        agent.sync.set_meta(agent::node(&plan, &shared.node_id).meta);
+        self.meta
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_from(&plan.node_meta);
+        agent
+            .sync
+            .set_meta(agent::node(&plan, &shared.node_id).meta);
         let paused = agent.sync.pause();
-        agent.registry.set_discard_output(plan.settings.bool(&t::DISCARD_CHECK_OUTPUT));
+        agent
+            .registry
+            .set_discard_output(plan.settings.bool(&t::DISCARD_CHECK_OUTPUT));
         agent::register_definitions(&agent.registry, &plan.definitions).await?;
         drop(paused);
         if let Some(watches) = self.watches.get() {
@@ -133,12 +167,23 @@ impl Reloader {
     /// Logs changed keys that need a restart.
     fn log_waiting(&self, new: &Plan) {
         let started = &self.shared.plan.settings;
-        // Only used by the first start: later the keyring file has the key, and the servers the tokens.
-        let first = [&t::ENCRYPT, &t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER, &t::ACL_INITIAL_TOKENS];
+        // Only used by the first start: later the keyring file has the key, and the servers the
+        // tokens.
+        let first = [
+            &t::ENCRYPT,
+            &t::ACL_TOKENS_INITIAL_MANAGEMENT,
+            &t::ACL_TOKENS_MASTER,
+            &t::ACL_INITIAL_TOKENS,
+        ];
         let first = first.map(|def| def.key);
-        let keys = started.changes_needing_restart(&new.settings).into_iter().map(|def| def.key);
+        let keys = started
+            .changes_needing_restart(&new.settings)
+            .into_iter()
+            .map(|def| def.key);
         let keys = keys.filter(|key| !first.contains(key));
-        let keys: Vec<&str> = keys.chain(self.shared.materials.toggled_keys(new)).collect();
+        let keys: Vec<&str> = keys
+            .chain(self.shared.materials.toggled_keys(new))
+            .collect();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if *waiting != keys && !keys.is_empty() {
             tracing::warn!(keys = %keys.join(", "), "restart to apply changes of these keys");
@@ -158,7 +203,8 @@ pub(super) fn action(reloader: Arc<Reloader>) -> Action {
 /// Interval at which configuration files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reloads when configuration files change (`auto_reload_config`), after two equal checks in a row, so that no file is half written.
+/// Reloads when configuration files change (`auto_reload_config`), after two equal checks in a row,
+/// so that no file is half written.
 pub(super) async fn follow_files(reloader: Arc<Reloader>) {
     let scan = || {
         let paths = reloader.sources.paths.clone();
@@ -183,14 +229,18 @@ pub(super) async fn follow_files(reloader: Arc<Reloader>) {
 fn files(paths: &[PathBuf]) -> BTreeMap<PathBuf, (u64, Option<SystemTime>)> {
     let inside = |path: &PathBuf| -> Vec<PathBuf> {
         match std::fs::read_dir(path) {
-            Ok(listing) => listing.filter_map(|entry| entry.ok().map(|entry| entry.path())).collect(),
+            Ok(listing) => listing
+                .filter_map(|entry| entry.ok().map(|entry| entry.path()))
+                .collect(),
             Err(_) => vec![path.clone()],
         }
     };
     let all = paths.iter().flat_map(inside);
     all.filter_map(|path| {
         // Skips subdirectories: one may be the data directory, which changes all the time.
-        let meta = std::fs::metadata(&path).ok().filter(std::fs::Metadata::is_file)?;
+        let meta = std::fs::metadata(&path)
+            .ok()
+            .filter(std::fs::Metadata::is_file)?;
         Some((path, (meta.len(), meta.modified().ok())))
     })
     .collect()

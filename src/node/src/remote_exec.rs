@@ -9,7 +9,13 @@ use causeway_util::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 
 /// Starts to accept jobs, unless disabled. `channel` adds the agent's token to calls.
-pub fn start(plan: &Plan, channel: Channel, events: &Events, stop: &CancellationToken, tasks: &Tasks) {
+pub fn start(
+    plan: &Plan,
+    channel: Channel,
+    events: &Events,
+    stop: &CancellationToken,
+    tasks: &Tasks,
+) {
     let s = &plan.settings;
     if s.bool(&t::DISABLE_REMOTE_EXEC) {
         return;
@@ -17,6 +23,9 @@ pub fn start(plan: &Plan, channel: Channel, events: &Events, stop: &Cancellation
     tracing::warn!(
         "disable_remote_exec is false: any client that may write keys and fire events can run commands here"
     );
-    let dependencies = Dependencies { channel, node: plan.node_name.clone() };
+    let dependencies = Dependencies {
+        channel,
+        node: plan.node_name.clone(),
+    };
     tasks.spawn(serve(dependencies, events.calls(), stop.clone()));
 }

@@ -1,7 +1,8 @@
 //! Renews the certificates of this node through a gateway that has the authority's key.
 //!
-//! The private key stays, so only one file changes, which all users of the certificate reload. If no gateway has the authority's key, the
-//! log warns before the expiry ([`causeway_certs::material::Material::watch`]).
+//! The private key stays, so only one file changes, which all users of the certificate reload. If
+//! no gateway has the authority's key, the log warns before the expiry
+//! ([`causeway_certs::material::Material::watch`]).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -37,33 +38,65 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum delay between attempts.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Keeps the certificates of this node valid until it stops, except those issued by its servers (`auto_encrypt`). `channel`: to the servers,
-/// and to other datacenters.
+/// Keeps the certificates of this node valid until it stops, except those issued by its servers
+/// (`auto_encrypt`). `channel`: to the servers, and to other datacenters.
 pub(super) fn start(shared: &Shared, channel: &Channel) -> Notice {
     let materials = &shared.materials;
     let plan = &shared.plan;
-    let issued_file = plan.certificate_request.as_ref().map(|request| &request.file);
+    let issued_file = plan
+        .certificate_request
+        .as_ref()
+        .map(|request| &request.file);
 
     // Several purposes may share a file.
     let mut known = BTreeSet::new();
-    for material in [&materials.rpc, &materials.gateway, &materials.https].into_iter().flatten() {
-        let Some(file) = material.files().cert.filter(|file| Some(file) != issued_file) else { continue };
+    for material in [&materials.rpc, &materials.gateway, &materials.https]
+        .into_iter()
+        .flatten()
+    {
+        let Some(file) = material
+            .files()
+            .cert
+            .filter(|file| Some(file) != issued_file)
+        else {
+            continue;
+        };
         // Certificates without a role in the federation are managed by other tools.
         if !material.identities().is_empty() && known.insert(file) {
-            shared.spawn(renew_forever(Certificate::InUse(Arc::clone(material)), channel.clone()));
+            shared.spawn(renew_forever(
+                Certificate::InUse(Arc::clone(material)),
+                channel.clone(),
+            ));
         }
     }
     if let Some(command_line) = CommandLine::of(shared) {
-        shared.spawn(renew_forever(Certificate::CommandLine(command_line), channel.clone()));
+        shared.spawn(renew_forever(
+            Certificate::CommandLine(command_line),
+            channel.clone(),
+        ));
     }
 
     let notice = Notice::default();
-    let all = [&materials.rpc, &materials.gateway, &materials.https, &materials.dns].into_iter().flatten().cloned();
-    shared.spawn(update_notice(plan.node_name.clone(), all.collect(), shared.to_do.subscribe(), Arc::clone(&notice)));
+    let all = [
+        &materials.rpc,
+        &materials.gateway,
+        &materials.https,
+        &materials.dns,
+    ]
+    .into_iter()
+    .flatten()
+    .cloned();
+    shared.spawn(update_notice(
+        plan.node_name.clone(),
+        all.collect(),
+        shared.to_do.subscribe(),
+        Arc::clone(&notice),
+    ));
     notice
 }
 
-/// The command line's certificate, which `federation create` and `federation join` write beside that of the servers.
+/// The command line's certificate, which `federation create` and `federation join` write beside
+/// that of the servers.
 #[derive(Clone)]
 pub(super) struct CommandLine {
     server: Arc<Material>,
@@ -76,16 +109,27 @@ impl CommandLine {
     pub(super) fn of(shared: &Shared) -> Option<Self> {
         let plan = &shared.plan;
         let server = shared.materials.rpc.clone().filter(|_| plan.server)?;
-        Some(Self { server, name: format!("{}-cli-{}-0", plan.datacenter, plan.domain) })
+        Some(Self {
+            server,
+            name: format!("{}-cli-{}-0", plan.datacenter, plan.domain),
+        })
     }
 
-    /// Reads its files, which the node does not need, and which operators may add or remove at any time. `None`: they are missing or
-    /// cannot be used.
+    /// Reads its files, which the node does not need, and which operators may add or remove at any
+    /// time. `None`: they are missing or cannot be used.
     pub(super) async fn load(&self) -> Option<Arc<Material>> {
         let Self { server, name } = self.clone();
         let load = move || {
-            let Files { ca, cert: Some(own), .. } = server.files() else { return None };
-            let [cert, key] = ["", "-key"].map(|suffix| own.with_file_name(format!("{name}{suffix}.pem")));
+            let Files {
+                ca,
+                cert: Some(own),
+                ..
+            } = server.files()
+            else {
+                return None;
+            };
+            let [cert, key] =
+                ["", "-key"].map(|suffix| own.with_file_name(format!("{name}{suffix}.pem")));
             if !cert.exists() {
                 return None;
             }
@@ -115,13 +159,22 @@ async fn update_notice(
     loop {
         let now_to_do = to_do.borrow_and_update().clone();
         let now = SystemTime::now();
-        let ends = |material: &Arc<Material>| material.not_after().min(material.authority_not_after());
-        let first = materials.iter().filter_map(|material| Some((ends(material), material.expiry_notice(now)?))).min();
+        let ends =
+            |material: &Arc<Material>| material.not_after().min(material.authority_not_after());
+        let first = materials
+            .iter()
+            .filter_map(|material| Some((ends(material), material.expiry_notice(now)?)))
+            .min();
         // Node names have no characters that are invalid in headers.
         let text = now_to_do.or(first.map(|(_, text)| text));
         let line = text.and_then(|text| HeaderValue::try_from(format!("{node}: {text}")).ok());
         notice.store(line.map(Arc::new));
-        if let Some(end) = materials.iter().filter(|m| m.has_authorities()).map(|m| m.authority_not_after()).min() {
+        if let Some(end) = materials
+            .iter()
+            .filter(|m| m.has_authorities())
+            .map(|m| m.authority_not_after())
+            .min()
+        {
             let left = end.duration_since(now).unwrap_or_default();
             metrics::gauge!("causeway_authority_seconds_left").set(left.as_secs_f64());
         }
@@ -147,8 +200,14 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
         let due = renewal_time(material.not_before(), material.not_after());
         let now = SystemTime::now();
         let valid = material.not_after().duration_since(now).unwrap_or_default();
-        let file = material.files().cert.unwrap_or_default().display().to_string();
-        metrics::gauge!("causeway_certificate_seconds_left", "file" => file).set(valid.as_secs_f64());
+        let file = material
+            .files()
+            .cert
+            .unwrap_or_default()
+            .display()
+            .to_string();
+        metrics::gauge!("causeway_certificate_seconds_left", "file" => file)
+            .set(valid.as_secs_f64());
 
         let left = due.duration_since(now).unwrap_or_default();
         if !left.is_zero() {
@@ -168,14 +227,21 @@ async fn renew_forever(certificate: Certificate, channel: Channel) {
             }
         }
         failures = u32::saturating_add(failures, 1);
-        tokio::time::sleep(backoff::delay(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+        tokio::time::sleep(backoff::delay(
+            INITIAL_RETRY_DELAY,
+            MAX_RETRY_DELAY,
+            failures,
+            rand::random(),
+        ))
+        .await;
     }
 }
 
 /// Reason of a failed renewal.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RenewError {
-    /// No gateway has the authority's key, or none renews such a certificate: an operator must do it.
+    /// No gateway has the authority's key, or none renews such a certificate: an operator must do
+    /// it.
     #[error("{0}")]
     NoKey(String),
     /// No datacenter renewed the certificate, but one that is unreachable may have the key.
@@ -195,7 +261,8 @@ pub(super) enum RenewError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see [`succession`].
+/// Renews a certificate, and replaces its file. `voucher`: for a renewal by the next authority, see
+/// [`succession`].
 pub(super) async fn renew(
     material: &Arc<Material>,
     channel: &Channel,
@@ -206,10 +273,22 @@ pub(super) async fn renew(
         return Err(RenewError::NoCertificate);
     };
     let certificate = material.certificate_der();
-    let pem = tokio::fs::read_to_string(&key).await.map_err(|e| RenewError::File(key.clone(), e))?;
+    let pem = tokio::fs::read_to_string(&key)
+        .await
+        .map_err(|e| RenewError::File(key.clone(), e))?;
     let request = KeyRequest::new(Some(&pem)).map_err(|e| RenewError::Key(key.clone(), e))?;
-    let proof = voucher.map(|voucher| succession::proof(voucher, &certificate)).unwrap_or_default();
-    let mut renewed = request_renewal(channel, &RenewRequest { certificate, csr: request.csr, proof }).await?;
+    let proof = voucher
+        .map(|voucher| succession::proof(voucher, &certificate))
+        .unwrap_or_default();
+    let mut renewed = request_renewal(
+        channel,
+        &RenewRequest {
+            certificate,
+            csr: request.csr,
+            proof,
+        },
+    )
+    .await?;
     if cert == key {
         renewed.push_str(&request.key_pem);
     }
@@ -220,8 +299,11 @@ pub(super) async fn renew(
 /// Sends the request to one datacenter after the other, starting with the own one.
 async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<String, RenewError> {
     let mut directory = DirectoryClient::new(channel.clone());
-    let datacenters =
-        timeout(REQUEST_TIMEOUT, directory.sites(Meta::default().request(DirectoryRequest::default()))).await;
+    let datacenters = timeout(
+        REQUEST_TIMEOUT,
+        directory.sites(Meta::default().request(DirectoryRequest::default())),
+    )
+    .await;
 
     // Without a list of datacenters, an unknown one may have the key.
     let mut is_key_missing = match &datacenters {
@@ -229,45 +311,83 @@ async fn request_renewal(channel: &Channel, request: &RenewRequest) -> Result<St
         Ok(Err(status)) => Reason::from_status(status) == Reason::NoPath,
         Err(_) => false,
     };
-    let datacenters =
-        datacenters.ok().and_then(Result::ok).map(|reply| reply.into_inner().gateways).unwrap_or_default();
-    let others =
-        datacenters.into_iter().filter(|status| !status.local).filter_map(|status| Some(status.record?.datacenter));
+    let datacenters = datacenters
+        .ok()
+        .and_then(Result::ok)
+        .map(|reply| reply.into_inner().gateways)
+        .unwrap_or_default();
+    let others = datacenters
+        .into_iter()
+        .filter(|status| !status.local)
+        .filter_map(|status| Some(status.record?.datacenter));
 
     let mut refused = Vec::new();
     for datacenter in std::iter::once(None).chain(others.map(Some)) {
         let at = datacenter.clone().unwrap_or_else(|| "here".to_owned());
-        let meta = Meta { datacenter, ..Meta::default() };
-        match timeout(REQUEST_TIMEOUT, directory.renew(meta.request(request.clone()))).await {
+        let meta = Meta {
+            datacenter,
+            ..Meta::default()
+        };
+        match timeout(
+            REQUEST_TIMEOUT,
+            directory.renew(meta.request(request.clone())),
+        )
+        .await
+        {
             Ok(Ok(reply)) => return Ok(reply.into_inner().certificate),
             Ok(Err(status)) => {
                 // Gateways of release 0.2.0 find the command line's certificate invalid.
-                is_key_missing &= matches!(Reason::from_status(&status), Reason::NoPath | Reason::Invalid);
+                is_key_missing &= matches!(
+                    Reason::from_status(&status),
+                    Reason::NoPath | Reason::Invalid
+                );
                 refused.push(format!("{at}: {}", status.message()));
             }
             Err(_) => {
                 is_key_missing = false;
-                refused.push(format!("{at}: no answer within {} s", REQUEST_TIMEOUT.as_secs()));
+                refused.push(format!(
+                    "{at}: no answer within {} s",
+                    REQUEST_TIMEOUT.as_secs()
+                ));
             }
         }
     }
 
     let refused = refused.join("; ");
-    Err(if is_key_missing { RenewError::NoKey(refused) } else { RenewError::Unavailable(refused) })
+    Err(if is_key_missing {
+        RenewError::NoKey(refused)
+    } else {
+        RenewError::Unavailable(refused)
+    })
 }
 
 /// Validates the new certificate, and replaces the file.
-fn install(material: &Material, current: &Files, cert: &Path, renewed: &str) -> Result<(), RenewError> {
+fn install(
+    material: &Material,
+    current: &Files,
+    cert: &Path,
+    renewed: &str,
+) -> Result<(), RenewError> {
     let fail = |e: std::io::Error| RenewError::File(cert.to_owned(), e);
     if std::fs::symlink_metadata(cert).map_err(fail)?.is_symlink() {
         return Err(RenewError::SymbolicLink(cert.to_owned()));
     }
     let beside = cert.with_extension(format!("{}.new", std::process::id()));
     files::replace(&beside, renewed, files::PRIVATE).map_err(fail)?;
-    let key = if current.key.as_deref() == Some(cert) { Some(beside.clone()) } else { current.key.clone() };
-    let good = material.stage(Files { ca: current.ca.clone(), cert: Some(beside.clone()), key });
+    let key = if current.key.as_deref() == Some(cert) {
+        Some(beside.clone())
+    } else {
+        current.key.clone()
+    };
+    let good = material.stage(Files {
+        ca: current.ca.clone(),
+        cert: Some(beside.clone()),
+        key,
+    });
     // Keeps the owner and group, by which other programs may read the file.
-    let taken = good.map_err(RenewError::from).and_then(|_| files::update(cert, renewed).map_err(fail));
+    let taken = good
+        .map_err(RenewError::from)
+        .and_then(|_| files::update(cert, renewed).map_err(fail));
     let _ = std::fs::remove_file(&beside);
     taken?;
     material.reload()?;
@@ -287,11 +407,21 @@ mod tests {
     async fn nobody_has_the_key_only_where_all_that_there_are_said_so() {
         for (list_error, is_known) in [(Reason::NoPath, true), (Reason::Unreachable, false)] {
             let channel = Channel::from_fn(move |request: Request| async move {
-                let reason = if request.uri().path() == LIST_DATACENTERS { list_error } else { Reason::NoPath };
+                let reason = if request.uri().path() == LIST_DATACENTERS {
+                    list_error
+                } else {
+                    Reason::NoPath
+                };
                 Ok(reason.status("").into_http())
             });
-            let error = request_renewal(&channel, &RenewRequest::default()).await.unwrap_err();
-            assert_eq!(matches!(error, RenewError::NoKey(_)), is_known, "{list_error:?}");
+            let error = request_renewal(&channel, &RenewRequest::default())
+                .await
+                .unwrap_err();
+            assert_eq!(
+                matches!(error, RenewError::NoKey(_)),
+                is_known,
+                "{list_error:?}"
+            );
         }
     }
 
@@ -300,10 +430,14 @@ mod tests {
     fn a_renewed_file_keeps_its_group() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        let issued = causeway_certs::tls_command::issue_for_dev(dir, "consul", &["dc1"]).unwrap().remove(0).agent;
+        let issued = causeway_certs::tls_command::issue_for_dev(dir, "consul", &["dc1"])
+            .unwrap()
+            .remove(0)
+            .agent;
         let cert = issued.cert.clone().unwrap();
         let group = 12_345;
-        std::os::unix::fs::chown(&cert, None, Some(group)).expect("only root can give a file to any group");
+        std::os::unix::fs::chown(&cert, None, Some(group))
+            .expect("only root can give a file to any group");
         let renewed = std::fs::read_to_string(&cert).unwrap() + "\n";
         let material = Material::load(issued.clone(), "consul").unwrap();
         install(&material, &issued, &cert, &renewed).unwrap();

@@ -1,4 +1,5 @@
-//! Rotation of secrets at this node: replaces them in configuration files, and changes the trusted certificate authority.
+//! Rotation of secrets at this node: replaces them in configuration files, and changes the trusted
+//! certificate authority.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -63,12 +64,25 @@ pub(super) struct Rotation {
 }
 
 impl Rotation {
-    pub(super) fn new(reloader: Arc<Reloader>, members: watch::Receiver<Members>, channel: Channel) -> Self {
-        Self { reloader, members, channel, renewing: Arc::default(), without_key: Arc::default() }
+    pub(super) fn new(
+        reloader: Arc<Reloader>,
+        members: watch::Receiver<Members>,
+        channel: Channel,
+    ) -> Self {
+        Self {
+            reloader,
+            members,
+            channel,
+            renewing: Arc::default(),
+            without_key: Arc::default(),
+        }
     }
 
     /// Edits the configuration files, on a blocking thread.
-    async fn rewrite(&self, change: impl Fn(&str) -> Option<String> + Send + 'static) -> Result<(), RotationError> {
+    async fn rewrite(
+        &self,
+        change: impl Fn(&str) -> Option<String> + Send + 'static,
+    ) -> Result<(), RotationError> {
         let sources = self.reloader.sources.clone();
         let plan = self.reloader.shared.plan.clone();
         let all = move || {
@@ -82,27 +96,46 @@ impl Rotation {
     }
 
     /// Names and channels of the other live members that have such an address.
-    fn others(&self, role: Role, address: impl Fn(&Member) -> Option<SocketAddr>) -> Vec<(String, Channel)> {
+    fn others(
+        &self,
+        role: Role,
+        address: impl Fn(&Member) -> Option<SocketAddr>,
+    ) -> Vec<(String, Channel)> {
         let shared = &self.reloader.shared;
         let members = self.members.borrow().clone();
-        let others = members.iter().filter(|m| m.is_alive() && m.name != shared.plan.node_name);
-        others.filter_map(|m| Some((m.name.clone(), shared.dialer.channel(address(m)?, role)))).collect()
+        let others = members
+            .iter()
+            .filter(|m| m.is_alive() && m.name != shared.plan.node_name);
+        others
+            .filter_map(|m| Some((m.name.clone(), shared.dialer.channel(address(m)?, role))))
+            .collect()
     }
 
     fn materials(&self) -> Vec<Arc<Material>> {
         let all = &self.reloader.shared.materials;
-        [&all.rpc, &all.gateway, &all.https, &all.dns].into_iter().flatten().cloned().collect()
+        [&all.rpc, &all.gateway, &all.https, &all.dns]
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect()
     }
 
-    /// Materials whose certificate this authority issued. They must be renewed before it is removed, by hand if no gateway can: without
-    /// the authority they no longer load. Excludes agents' certificates from the servers, which have another authority.
+    /// Materials whose certificate this authority issued. They must be renewed before it is
+    /// removed, by hand if no gateway can: without the authority they no longer load. Excludes
+    /// agents' certificates from the servers, which have another authority.
     async fn issued_by(&self, authority: &CertificateDer<'_>) -> Vec<Arc<Material>> {
         let mut all = self.materials();
         if let Some(command_line) = CommandLine::of(&self.reloader.shared) {
             all.extend(command_line.load().await);
         }
 
-        let issued_file = self.reloader.shared.plan.certificate_request.as_ref().map(|request| &request.file);
+        let issued_file = self
+            .reloader
+            .shared
+            .plan
+            .certificate_request
+            .as_ref()
+            .map(|request| &request.file);
         let counts = |material: &Arc<Material>| {
             material.is_issued_by(authority)
                 && (!material.identities().is_empty() || material.trusts(authority))
@@ -114,9 +147,14 @@ impl Rotation {
     /// Reloads changed files of authorities.
     async fn reload_authorities(&self) -> Result<(), RotationError> {
         let materials = self.materials();
-        let reload = move || materials.iter().try_for_each(|material| material.reload().map(drop));
+        let reload = move || {
+            materials
+                .iter()
+                .try_for_each(|material| material.reload().map(drop))
+        };
         tokio::task::spawn_blocking(reload).await??;
-        if let (Some(running), Some(plan)) = (&self.reloader.gateway, &self.reloader.shared.plan.gateway)
+        if let (Some(running), Some(plan)) =
+            (&self.reloader.gateway, &self.reloader.shared.plan.gateway)
             && let Some(authority) = gateway::authority(plan)?
         {
             running.set_authority(authority);
@@ -124,17 +162,23 @@ impl Rotation {
         Ok(())
     }
 
-    /// Notifies operators that this node's gateway still signs with the old key and blocks the rotation: in the log, and with every
-    /// command until that is resolved.
+    /// Notifies operators that this node's gateway still signs with the old key and blocks the
+    /// rotation: in the log, and with every command until that is resolved.
     fn report_old_key(&self, old: CertificateDer<'static>) {
         let shared = &self.reloader.shared;
-        let key = shared.plan.gateway.as_ref().and_then(|gateway| gateway.ca_key.as_ref());
+        let key = shared
+            .plan
+            .gateway
+            .as_ref()
+            .and_then(|gateway| gateway.ca_key.as_ref());
         let key = key.map_or_else(String::new, |path| path.display().to_string());
         let text = format!(
             "its gateway signs with the key of the old certificate authority, which holds up the rotation: put the new key into {key} (gateway.ca_key_file) and run `causeway reload`, or restart it without that file"
         );
 
-        let is_new = shared.to_do.send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
+        let is_new = shared
+            .to_do
+            .send_if_modified(|known| known.replace(text.clone()).as_ref() != Some(&text));
         if !is_new {
             return;
         }
@@ -187,16 +231,35 @@ impl Rotation {
         if !self.without_key.load(Ordering::Acquire) {
             return KeyringError::Pending;
         }
-        let shown = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+        let shown = |path: &Path| {
+            std::path::absolute(path)
+                .unwrap_or_else(|_| path.to_owned())
+                .display()
+                .to_string()
+        };
         let mut known = BTreeSet::new();
         let lines = materials.iter().filter_map(|material| {
-            let Files { cert: Some(cert), key: Some(key), .. } = material.files() else { return None };
-            let command =
-                material.create_command().unwrap_or_else(|| "another certificate of the new authority".to_owned());
-            let line = format!("\n    {command}\n      for {} and {}", shown(&cert), shown(&key));
+            let Files {
+                cert: Some(cert),
+                key: Some(key),
+                ..
+            } = material.files()
+            else {
+                return None;
+            };
+            let command = material
+                .create_command()
+                .unwrap_or_else(|| "another certificate of the new authority".to_owned());
+            let line = format!(
+                "\n    {command}\n      for {} and {}",
+                shown(&cert),
+                shown(&key)
+            );
             known.insert(cert).then_some(line)
         });
-        KeyringError::ByHand(format!("certificates to make by hand:{}", lines.collect::<String>()).into())
+        KeyringError::ByHand(
+            format!("certificates to make by hand:{}", lines.collect::<String>()).into(),
+        )
     }
 
     async fn step(&self, change: &AuthorityChange) -> Result<(), KeyringError> {
@@ -208,7 +271,11 @@ impl Rotation {
             self.without_key.store(false, Ordering::Release);
         }
 
-        let trusting: Vec<_> = self.materials().into_iter().filter(|material| material.trusts(&old)).collect();
+        let trusting: Vec<_> = self
+            .materials()
+            .into_iter()
+            .filter(|material| material.trusts(&old))
+            .collect();
         let step = change.step();
         let done = match step {
             Step::Unspecified => return Err(KeyringError::Unsigned),
@@ -220,9 +287,13 @@ impl Rotation {
             return Ok(());
         }
 
-        let signature =
-            Signature { scheme: u16::try_from(change.scheme).unwrap_or_default(), bytes: change.signature.clone() };
-        let signed = |m: &Arc<Material>| succession::verify(m, change.step, &change.old, &change.new, &signature);
+        let signature = Signature {
+            scheme: u16::try_from(change.scheme).unwrap_or_default(),
+            bytes: change.signature.clone(),
+        };
+        let signed = |m: &Arc<Material>| {
+            succession::verify(m, change.step, &change.old, &change.new, &signature)
+        };
         if !trusting.iter().any(signed) {
             return Err(KeyringError::Unsigned);
         }
@@ -241,10 +312,15 @@ impl Rotation {
         let of = self.issued_by(&old).await;
         let rewritten = match step {
             Step::Trust => {
-                let pem = String::from_utf8(change.new.clone()).map_err(|_| KeyringError::Unsigned)?;
-                self.rewrite(move |text| succession::add(text, &old, &new, &pem)).await
+                let pem =
+                    String::from_utf8(change.new.clone()).map_err(|_| KeyringError::Unsigned)?;
+                self.rewrite(move |text| succession::add(text, &old, &new, &pem))
+                    .await
             }
-            Step::Retire if of.is_empty() => self.rewrite(move |text| succession::remove(text, &old)).await,
+            Step::Retire if of.is_empty() => {
+                self.rewrite(move |text| succession::remove(text, &old))
+                    .await
+            }
             _ => {
                 let pending = self.pending(&of);
                 self.renew(of, change.voucher.clone());
@@ -265,10 +341,17 @@ impl Rotation {
     }
 }
 
-/// Whether a node's gateway signs with this authority, or would after a restart. Reads the configuration, on a blocking thread. The error
-/// is for operators.
-async fn signs_with(reloader: &Reloader, authority: &CertificateDer<'static>) -> Result<bool, RotationError> {
-    if reloader.gateway.as_ref().is_some_and(|running| running.signs_with(authority)) {
+/// Whether a node's gateway signs with this authority, or would after a restart. Reads the
+/// configuration, on a blocking thread. The error is for operators.
+async fn signs_with(
+    reloader: &Reloader,
+    authority: &CertificateDer<'static>,
+) -> Result<bool, RotationError> {
+    if reloader
+        .gateway
+        .as_ref()
+        .is_some_and(|running| running.signs_with(authority))
+    {
         return Ok(true);
     }
     let sources = reloader.sources.clone();
@@ -277,13 +360,17 @@ async fn signs_with(reloader: &Reloader, authority: &CertificateDer<'static>) ->
         plan.gateway.as_ref().map(gateway::authority).transpose()
     };
     let own = tokio::task::spawn_blocking(read).await??;
-    Ok(own.flatten().is_some_and(|own| own.der() == authority.as_ref()))
+    Ok(own
+        .flatten()
+        .is_some_and(|own| own.der() == authority.as_ref()))
 }
 
 impl SettingsBackend for Rotation {
     fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            self.rewrite(move |text| replaced(text, &secrets)).await.map_err(|e| e.to_string())?;
+            self.rewrite(move |text| replaced(text, &secrets))
+                .await
+                .map_err(|e| e.to_string())?;
             self.reloader.reload().await
         })
     }
@@ -291,26 +378,42 @@ impl SettingsBackend for Rotation {
     fn replace_gossip_key(&self, old: Secret, new: Secret) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             // The configuration may hold a key that is in no keyring, after a manual replacement.
-            let settings = self.reloader.sources.read().map_err(|e| e.to_string())?.settings;
-            let written = settings.optional_string(&t::ENCRYPT).map(|text| (Secret(text), new.clone()));
+            let settings = self
+                .reloader
+                .sources
+                .read()
+                .map_err(|e| e.to_string())?
+                .settings;
+            let written = settings
+                .optional_string(&t::ENCRYPT)
+                .map(|text| (Secret(text), new.clone()));
             let secrets: Vec<_> = std::iter::once((old, new)).chain(written).collect();
-            self.rewrite(move |text| replaced(text, &secrets)).await.map_err(|e| e.to_string())
+            self.rewrite(move |text| replaced(text, &secrets))
+                .await
+                .map_err(|e| e.to_string())
         })
     }
 
-    fn change_authority(&self, change: Arc<AuthorityChange>) -> BoxFuture<'_, Result<(), KeyringError>> {
+    fn change_authority(
+        &self,
+        change: Arc<AuthorityChange>,
+    ) -> BoxFuture<'_, Result<(), KeyringError>> {
         Box::pin(async move { self.step(&change).await })
     }
 
     fn secrets(&self) -> BoxFuture<'_, Vec<Secret>> {
         Box::pin(async move {
             let shared = &self.reloader.shared;
-            let in_use = TokenKind::ALL.into_iter().filter_map(|of| shared.acl.tokens.get(of));
+            let in_use = TokenKind::ALL
+                .into_iter()
+                .filter_map(|of| shared.acl.tokens.get(of));
             let in_use: Vec<_> = in_use.map(|secret| Secret(secret.to_string())).collect();
             let sources = self.reloader.sources.clone();
             let plan = shared.plan.clone();
             let written = tokio::task::spawn_blocking(move || {
-                let texts = files_with_secrets(&sources, &plan).into_iter().filter_map(|path| text(&path));
+                let texts = files_with_secrets(&sources, &plan)
+                    .into_iter()
+                    .filter_map(|path| text(&path));
                 texts.flat_map(|text| successor::find(&text)).collect()
             });
             let written: Vec<_> = written.await.unwrap_or_else(|error| {
@@ -326,7 +429,9 @@ impl SettingsBackend for Rotation {
     }
 
     fn gateways(&self) -> Vec<(String, Channel)> {
-        self.others(Role::Gateway, |member| member.gateway_addr().filter(|_| !member.is_server()))
+        self.others(Role::Gateway, |member| {
+            member.gateway_addr().filter(|_| !member.is_server())
+        })
     }
 }
 
@@ -345,18 +450,29 @@ fn replaced(text: &str, secrets: &[(Secret, Secret)]) -> Option<String> {
 
 /// Reads a file that may hold secrets; `None`: too large or no text.
 fn text(path: &Path) -> Option<String> {
-    let small = std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_FILE_BYTES);
+    let small =
+        std::fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= MAX_FILE_BYTES);
     small.then(|| std::fs::read_to_string(path).ok()).flatten()
 }
 
 /// Files and subdirectories of a directory, without hidden ones; empty if it is unreadable.
 fn entries(dir: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok).map(|entry| entry.path());
-    let hidden = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-    entries.filter(|path| !hidden(path)).partition(|path| !path.is_dir())
+    let entries = std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .filter_map(Result::ok)
+        .map(|entry| entry.path());
+    let hidden = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with('.'))
+    };
+    entries
+        .filter(|path| !hidden(path))
+        .partition(|path| !path.is_dir())
 }
 
-/// Files that may hold secrets of this node: its configuration, files beside and one directory below it, and files that it names.
+/// Files that may hold secrets of this node: its configuration, files beside and one directory
+/// below it, and files that it names.
 fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
     let mut all = BTreeSet::new();
 
@@ -364,8 +480,13 @@ fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
         if path.is_dir() {
             let (files, directories) = entries(path);
             all.extend(files);
-            let data = plan.data_dir.as_deref().and_then(|dir| dir.canonicalize().ok());
-            let below = directories.iter().filter(|dir| dir.canonicalize().ok() != data);
+            let data = plan
+                .data_dir
+                .as_deref()
+                .and_then(|dir| dir.canonicalize().ok());
+            let below = directories
+                .iter()
+                .filter(|dir| dir.canonicalize().ok() != data);
             all.extend(below.flat_map(|dir| entries(dir).0));
         } else {
             all.insert(path.clone());
@@ -374,36 +495,68 @@ fn files_with_secrets(sources: &Sources, plan: &Plan) -> BTreeSet<PathBuf> {
 
     let gateway = plan.gateway.as_ref();
     let https = plan.https_tls.as_ref().map(|https| &https.files);
-    let tls = plan.tls.iter().chain(gateway.map(|gateway| &gateway.tls)).chain(https);
+    let tls = plan
+        .tls
+        .iter()
+        .chain(gateway.map(|gateway| &gateway.tls))
+        .chain(https);
     for file in tls.flat_map(|files| &files.ca) {
-        all.extend(if file.is_dir() { entries(file).0 } else { vec![file.clone()] });
+        all.extend(if file.is_dir() {
+            entries(file).0
+        } else {
+            vec![file.clone()]
+        });
     }
     all.extend(gateway.and_then(|gateway| gateway.ca_key.clone()));
     all.extend(plan.data_dir.as_ref().map(|dir| dir.join(acl::TOKENS_FILE)));
     all
 }
 
-/// Settings and authorities for a gateway, a server or an agent alone, which `federation join` writes beside the datacenter's directory.
+/// Settings and authorities for a gateway, a server or an agent alone, which `federation join`
+/// writes beside the datacenter's directory.
 fn other_roles(sources: &Sources, datacenter: &str) -> BTreeSet<PathBuf> {
-    let directories = sources.paths.iter().filter_map(|path| path.canonicalize().ok());
-    let outputs =
-        directories.filter(|dir| dir.ends_with(datacenter)).filter_map(|dir| dir.parent().map(Path::to_owned));
-    let files = ["gateway.json", "ca.pem", "server/server.json", "server/ca.pem", "agent/agent.json", "agent/ca.pem"];
+    let directories = sources
+        .paths
+        .iter()
+        .filter_map(|path| path.canonicalize().ok());
+    let outputs = directories
+        .filter(|dir| dir.ends_with(datacenter))
+        .filter_map(|dir| dir.parent().map(Path::to_owned));
+    let files = [
+        "gateway.json",
+        "ca.pem",
+        "server/server.json",
+        "server/ca.pem",
+        "agent/agent.json",
+        "agent/ca.pem",
+    ];
     let is_of_join = |out: &PathBuf| out.join("gateway.json").is_file();
-    outputs.filter(is_of_join).flat_map(|out| files.map(|file| out.join(file))).collect()
+    outputs
+        .filter(is_of_join)
+        .flat_map(|out| files.map(|file| out.join(file)))
+        .collect()
 }
 
-/// Edits files as text, and continues after errors. Owner and mode are kept; symbolic links are reported and left to the tool that
-/// manages them.
-fn rewrite(files: &BTreeSet<PathBuf>, change: impl Fn(&str) -> Option<String>) -> Result<(), RotationError> {
+/// Edits files as text, and continues after errors. Owner and mode are kept; symbolic links are
+/// reported and left to the tool that manages them.
+fn rewrite(
+    files: &BTreeSet<PathBuf>,
+    change: impl Fn(&str) -> Option<String>,
+) -> Result<(), RotationError> {
     let mut failed = Vec::new();
     for path in files {
-        let Some(new) = text(path).and_then(|text| change(&text)) else { continue };
+        let Some(new) = text(path).and_then(|text| change(&text)) else {
+            continue;
+        };
         if let Err(error) = files::update(path, new) {
             failed.push(format!("{} cannot be changed: {error}", path.display()));
         }
     }
-    if failed.is_empty() { Ok(()) } else { Err(RotationError::Rewrite(failed)) }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(RotationError::Rewrite(failed))
+    }
 }
 
 #[cfg(test)]
@@ -415,8 +568,15 @@ mod tests {
         let out = tempfile::tempdir().unwrap();
         let out = out.path().canonicalize().unwrap();
         let write = |name: &str| files::replace(&out.join(name), "{}", 0o600).unwrap();
-        let found =
-            |datacenter| other_roles(&Sources { paths: vec![out.join("dc3")], ..Sources::default() }, datacenter);
+        let found = |datacenter| {
+            other_roles(
+                &Sources {
+                    paths: vec![out.join("dc3")],
+                    ..Sources::default()
+                },
+                datacenter,
+            )
+        };
         write("dc3/server.json");
         write("agent/agent.json");
         assert!(found("dc3").is_empty(), "not written by join");
@@ -428,29 +588,56 @@ mod tests {
     fn secrets_are_replaced_wherever_settings_have_them() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
-        let write = |name: &str, text: &str, mode| files::replace(&dir.join(name), text, mode).unwrap();
-        write("server.json", r#"{"data_dir": "DIR/data", "encrypt": "old="}"#, 0o600);
+        let write =
+            |name: &str, text: &str, mode| files::replace(&dir.join(name), text, mode).unwrap();
+        write(
+            "server.json",
+            r#"{"data_dir": "DIR/data", "encrypt": "old="}"#,
+            0o600,
+        );
         write("token", "old=\n", 0o640);
         write("agent/agent.json", r#"{"encrypt": "old="}"#, 0o600);
         write("data/kept", "old=", 0o600);
         write("other.hcl", "datacenter = \"dc1\"", 0o644);
         let mut settings = causeway_config::options::Settings::default();
-        let text = format!(r#"{{"data_dir": "{}", "bind_addr": "127.0.0.1"}}"#, dir.join("data").display());
+        let text = format!(
+            r#"{{"data_dir": "{}", "bind_addr": "127.0.0.1"}}"#,
+            dir.join("data").display()
+        );
         settings.read_text("t", &text, false).unwrap();
         let plan = causeway_config::plan::plan(&settings).unwrap();
-        let sources = Sources { paths: vec![dir.to_owned()], ..Sources::default() };
+        let sources = Sources {
+            paths: vec![dir.to_owned()],
+            ..Sources::default()
+        };
         let secrets = [(Secret("old=".into()), Secret("new=".into()))];
-        rewrite(&files_with_secrets(&sources, &plan), |text| replaced(text, &secrets)).unwrap();
+        rewrite(&files_with_secrets(&sources, &plan), |text| {
+            replaced(text, &secrets)
+        })
+        .unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
-        assert_eq!((read("token").as_str(), read("agent/agent.json").contains("new=")), ("new=\n", true));
+        assert_eq!(
+            (
+                read("token").as_str(),
+                read("agent/agent.json").contains("new=")
+            ),
+            ("new=\n", true)
+        );
         assert!(read("server.json").contains("new=") && read("data/kept") == "old=");
-        let mode =
-            std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(dir.join("token")).unwrap().permissions());
+        let mode = std::os::unix::fs::PermissionsExt::mode(
+            &std::fs::metadata(dir.join("token")).unwrap().permissions(),
+        );
         assert_eq!(mode & 0o777, 0o640);
         // The tool that manages a link would restore the old secret.
         std::os::unix::fs::symlink(dir.join("data/kept"), dir.join("linked.json")).unwrap();
-        let error =
-            rewrite(&files_with_secrets(&sources, &plan), |text| replaced(text, &secrets)).unwrap_err().to_string();
-        assert!(error.contains("linked.json") && error.contains("symbolic link"), "{error}");
+        let error = rewrite(&files_with_secrets(&sources, &plan), |text| {
+            replaced(text, &secrets)
+        })
+        .unwrap_err()
+        .to_string();
+        assert!(
+            error.contains("linked.json") && error.contains("symbolic link"),
+            "{error}"
+        );
     }
 }

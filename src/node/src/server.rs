@@ -24,7 +24,8 @@ use super::error::StartError;
 use super::rate_limits::{body_size, call_timeout};
 use super::shared::Shared;
 
-/// Components that the server calls. They need the server themselves, so they are connected after all are built.
+/// Components that the server calls. They need the server themselves, so they are connected after
+/// all are built.
 #[derive(Clone, Default)]
 pub(super) struct Neighbors {
     gateway: DeferredChannel,
@@ -53,8 +54,12 @@ pub(super) struct RunningServer {
     pub(super) neighbors: Neighbors,
 }
 
-/// Starts the server if the plan requires one. Fails on a damaged log, before this node joins the datacenter.
-pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Option<RunningServer>, StartError> {
+/// Starts the server if the plan requires one. Fails on a damaged log, before this node joins the
+/// datacenter.
+pub(super) async fn start(
+    shared: &Shared,
+    large_reads: &Handle,
+) -> Result<Option<RunningServer>, StartError> {
     let plan = &shared.plan;
     if !plan.server {
         return Ok(None);
@@ -70,20 +75,38 @@ pub(super) async fn start(shared: &Shared, large_reads: &Handle) -> Result<Optio
         keyring: Some(neighbors.keyring.channel()),
         large_reads: Some(large_reads.clone()),
     };
-    let acl = shared.acl.server(plan).map(|acl| Settings { proxy: proxy(|name| std::env::var(name).ok()), ..acl });
+    let acl = shared.acl.server(plan).map(|acl| Settings {
+        proxy: proxy(|name| std::env::var(name).ok()),
+        ..acl
+    });
     let server = Server::start(config(plan, &shared.node_id, acl), dependencies).await?;
 
     let materials = &shared.materials;
-    for material in [&materials.rpc, &materials.https, &materials.gateway].into_iter().flatten() {
+    for material in [&materials.rpc, &materials.https, &materials.gateway]
+        .into_iter()
+        .flatten()
+    {
         material.trust_agents(server.agents());
     }
 
     let gossip = neighbors.gossip.clone();
-    let proven: ProofCheck = Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
+    let proven: ProofCheck =
+        Arc::new(move |of, proof| gossip.get().is_some_and(|gossip| gossip.proves(of, proof)));
     let channel = shared.limits.wrap(server.channel());
     let listen = (plan.rpc_port, "RPC (ports.server)");
-    shared.serve(listen, shared.materials.rpc.as_ref(), channel, server.signing(proven)).await?;
-    Ok(Some(RunningServer { server, members, neighbors }))
+    shared
+        .serve(
+            listen,
+            shared.materials.rpc.as_ref(),
+            channel,
+            server.signing(proven),
+        )
+        .await?;
+    Ok(Some(RunningServer {
+        server,
+        members,
+        neighbors,
+    }))
 }
 
 /// HTTP proxy for fetching the keys of auth methods; `env` reads an environment variable.
@@ -91,25 +114,37 @@ fn proxy(env: impl Fn(&str) -> Option<String>) -> login::Proxy {
     let found = causeway_gateway::Proxy::of_environment(env).and_then(|proxy| {
         proxy.inspect_err(|error| tracing::warn!(%error, "HTTPS_PROXY is not used for the keys of auth methods")).ok()
     });
-    let Some(proxy) = found else { return login::Proxy::default() };
+    let Some(proxy) = found else {
+        return login::Proxy::default();
+    };
     login::Proxy::new(move |target| {
         let proxy = proxy.clone();
         let target = target.to_owned();
-        proxy.serves(&target).then(|| async move { proxy.connect(&target).await }.boxed())
+        proxy
+            .serves(&target)
+            .then(|| async move { proxy.connect(&target).await }.boxed())
     })
 }
 
 /// Validates the config entries in the configuration files as a server does.
 pub(super) fn check_entries(plan: &Plan) -> Result<(), ConfigError> {
-    let invalid = |e| plan.settings.error(&t::CONFIG_ENTRIES, format!("holds an invalid entry: {e}"));
-    plan.config_entries.iter().try_for_each(|entry| causeway_server::check_config_entry(entry).map_err(invalid))
+    let invalid = |e| {
+        plan.settings
+            .error(&t::CONFIG_ENTRIES, format!("holds an invalid entry: {e}"))
+    };
+    plan.config_entries
+        .iter()
+        .try_for_each(|entry| causeway_server::check_config_entry(entry).map_err(invalid))
 }
 
 /// Converts the plan to the server's configuration.
 fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     let s = &plan.settings;
     let count = |def| u64::try_from(s.integer(def)).unwrap_or(0);
-    let data_dir = plan.data_dir.clone().unwrap_or_else(|| temporary_data_dir(node_id));
+    let data_dir = plan
+        .data_dir
+        .clone()
+        .unwrap_or_else(|| temporary_data_dir(node_id));
     let rpc_addr = SocketAddr::new(plan.advertise, plan.rpc_port);
 
     let mut config = ServerConfig {
@@ -133,14 +168,21 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
         sign_agents: plan.agent_certificate_ttl,
         // Fast updates in dev mode, as with Consul's -dev.
         coordinate_period: Duration::from_millis(if plan.data_dir.is_none() { 100 } else { 5000 }),
-        ..ServerConfig::new(&plan.node_name, node_id, &plan.datacenter, data_dir, rpc_addr)
+        ..ServerConfig::new(
+            &plan.node_name,
+            node_id,
+            &plan.datacenter,
+            data_dir,
+            rpc_addr,
+        )
     };
 
     config.limits.hold = s.duration(&t::PERF_RPC_HOLD_TIMEOUT);
     config.limits.call = call_timeout(plan);
     config.write_limits.max_value = body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE);
     let ttl = s.duration(&t::SESSION_TTL_MIN).as_millis();
-    config.write_limits.session_ttl_min_ms = u64::try_from(ttl).unwrap_or(u64::MAX).clamp(1, 86_400_000);
+    config.write_limits.session_ttl_min_ms =
+        u64::try_from(ttl).unwrap_or(u64::MAX).clamp(1, 86_400_000);
     config
 }
 
@@ -179,21 +221,43 @@ mod tests {
         let of = |text: &str| {
             let mut settings = Settings::default();
             settings.read_text("x.hcl", text, true).unwrap();
-            let config = config(&plan::plan(&settings).ok().unwrap(), "88133ad3-f8d9-e86f-d3f8-ea3a36ae09aa", None);
-            (config.limits.hold, config.limits.call, config.write_limits.session_ttl_min_ms)
+            let config = config(
+                &plan::plan(&settings).ok().unwrap(),
+                "88133ad3-f8d9-e86f-d3f8-ea3a36ae09aa",
+                None,
+            );
+            (
+                config.limits.hold,
+                config.limits.call,
+                config.write_limits.session_ttl_min_ms,
+            )
         };
-        assert_eq!(of("data_dir = \"/d\" server = true"), (Duration::from_secs(7), Duration::from_secs(10), 10_000));
+        assert_eq!(
+            of("data_dir = \"/d\" server = true"),
+            (Duration::from_secs(7), Duration::from_secs(10), 10_000)
+        );
         let own = "data_dir = \"/d\" server = true session_ttl_min = \"1s\" performance { rpc_hold_timeout = \"2s\" } limits { rpc_client_timeout = \"60s\" }";
-        assert_eq!(of(own), (Duration::from_secs(2), Duration::from_secs(60), 1000));
+        assert_eq!(
+            of(own),
+            (Duration::from_secs(2), Duration::from_secs(60), 1000)
+        );
     }
 
     #[test]
     fn an_entry_that_servers_refuse_is_named_with_its_file() {
         let mut settings = Settings::default();
-        let entry = format!(r#"{{"Kind":"service-defaults","Name":"{}"}}"#, "x".repeat(257));
+        let entry = format!(
+            r#"{{"Kind":"service-defaults","Name":"{}"}}"#,
+            "x".repeat(257)
+        );
         let text = format!(r#"{{"data_dir":"/d","config_entries":{{"bootstrap":[{entry}]}}}}"#);
         settings.read_text("x.json", &text, false).unwrap();
-        let refused = check_entries(&plan::plan(&settings).ok().unwrap()).unwrap_err().to_string();
-        assert!(refused.starts_with("x.json: ") && refused.contains("Name is longer than 256 bytes"), "{refused}");
+        let refused = check_entries(&plan::plan(&settings).ok().unwrap())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            refused.starts_with("x.json: ") && refused.contains("Name is longer than 256 bytes"),
+            "{refused}"
+        );
     }
 }

@@ -54,7 +54,8 @@ impl Shared {
         });
     }
 
-    /// Serves gRPC on this port until the node stops. `signing`: issues certificates to agents without one.
+    /// Serves gRPC on this port until the node stops. `signing`: issues certificates to agents
+    /// without one.
     pub(super) async fn serve(
         &self,
         (port, what): (u16, &str),
@@ -63,17 +64,24 @@ impl Shared {
         signing: Option<Channel>,
     ) -> Result<(), StartError> {
         let listener = bind(SocketAddr::new(self.plan.bind, port), what).await?;
-        let tls = material
-            .map(|material| serve::Tls { signing, ..serve::Tls::new(material.clone(), self.tls_rules.rpc.clone()) });
+        let tls = material.map(|material| serve::Tls {
+            signing,
+            ..serve::Tls::new(material.clone(), self.tls_rules.rpc.clone())
+        });
         let defaults = serve::Limits::default();
         let limits = serve::Limits {
             max_connections_per_ip: self.limits.rpc_connections.clone(),
             max_connections: process_limits::max_connections(defaults.max_connections),
-            handshake_timeout: self.plan.settings.duration(&t::LIMITS_RPC_HANDSHAKE_TIMEOUT),
+            handshake_timeout: self
+                .plan
+                .settings
+                .duration(&t::LIMITS_RPC_HANDSHAKE_TIMEOUT),
             ..defaults
         };
         let stop = self.stop.clone();
-        self.tasks.spawn(async move { serve::serve(listener, tls, channel, limits, stop.cancelled_owned()).await });
+        self.tasks.spawn(async move {
+            serve::serve(listener, tls, channel, limits, stop.cancelled_owned()).await
+        });
         Ok(())
     }
 }

@@ -30,8 +30,8 @@ use super::rotation::Rotation;
 use super::shared::Shared;
 use super::telemetry::sinks::Sinks;
 use super::{
-    address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server, systemd, telemetry,
-    watches,
+    address, agent, auto_encrypt, check, dns, gateway, gossip, http, ports, renewal, server,
+    systemd, telemetry, watches,
 };
 use crate::datadir;
 use crate::log::Level;
@@ -54,9 +54,16 @@ pub(super) async fn start(
     let sinks = Sinks::of(&plan.settings)?;
     let limit_settings = LimitSettings::of(&plan)?;
     let mut gossip_config = gossip::config(&plan, &data_dir.node_id)?;
-    let agent_settings =
-        agent::Settings { dns: dns::resolved(&plan).await?, coordinate_pace: agent::coordinate_pace(&plan)? };
-    let authority = plan.gateway.as_ref().map(gateway::authority).transpose()?.flatten();
+    let agent_settings = agent::Settings {
+        dns: dns::resolved(&plan).await?,
+        coordinate_pace: agent::coordinate_pace(&plan)?,
+    };
+    let authority = plan
+        .gateway
+        .as_ref()
+        .map(gateway::authority)
+        .transpose()?
+        .flatten();
     warnings.extend(plan.gateway.as_ref().and_then(gateway::missing_key_warning));
     ports::probe(&plan)?;
 
@@ -89,11 +96,19 @@ pub(super) async fn start(
     let server = server::start(&shared, large_reads).await?;
     log_start(&shared, &warnings);
     if let Some(server) = &server {
-        gossip_config.tags.insert(tag::RAFT.to_owned(), server.server.raft_id().to_string());
-        gossip_config.tags.insert(tag::FEATURE_LEVEL.to_owned(), feature::KNOWN.to_string());
+        gossip_config
+            .tags
+            .insert(tag::RAFT.to_owned(), server.server.raft_id().to_string());
+        gossip_config
+            .tags
+            .insert(tag::FEATURE_LEVEL.to_owned(), feature::KNOWN.to_string());
     }
     let (server, members, neighbors) = match server {
-        Some(server::RunningServer { server, members, neighbors }) => (Some(server), Some(members), Some(neighbors)),
+        Some(server::RunningServer {
+            server,
+            members,
+            neighbors,
+        }) => (Some(server), Some(members), Some(neighbors)),
         None => (None, None, None),
     };
 
@@ -106,29 +121,53 @@ pub(super) async fn start(
         }));
     }
 
-    let own = server.as_ref().map(|server| shared.limits.wrap(server.channel()));
-    let servers = Servers::new(gossip.members(), shared.dialer.clone(), plan.datacenter.clone(), own, stop.clone());
+    let own = server
+        .as_ref()
+        .map(|server| shared.limits.wrap(server.channel()));
+    let servers = Servers::new(
+        gossip.members(),
+        shared.dialer.clone(),
+        plan.datacenter.clone(),
+        own,
+        stop.clone(),
+    );
     let calls = server.is_none().then(|| servers.clone());
     shared.limits.set(&limit_settings, calls.as_ref());
 
     let services = DeferredChannel::default();
     let tunnel_admission = DeferredChannel::default();
     let gateway_servers = gateway::servers(&shared, &servers, &gossip, server.is_some());
-    let gateway =
-        gateway::start(&shared, authority, &gateway_servers, &gossip, (services.channel(), tunnel_admission.channel()))
-            .await?;
+    let gateway = gateway::start(
+        &shared,
+        authority,
+        &gateway_servers,
+        &gossip,
+        (services.channel(), tunnel_admission.channel()),
+    )
+    .await?;
     if let (Some(member), Some(gateway)) = (&member, &gateway) {
         member.gateway.set(gateway.channel());
     }
 
-    let (agent, checks) = agent::start(&shared, agent_settings, &servers, (&gossip, events), gateway.as_ref()).await?;
+    let (agent, checks) = agent::start(
+        &shared,
+        agent_settings,
+        &servers,
+        (&gossip, events),
+        gateway.as_ref(),
+    )
+    .await?;
     let agent = Arc::new(agent);
     services.set(agent.services.channel());
     if let Some(channel) = &agent.tunnel_admission {
         tunnel_admission.set(channel.clone());
     }
     if let Some(neighbors) = neighbors {
-        neighbors.connect(gateway.as_ref().map(|gateway| gateway.channel()), agent.events.channel(), gossip.clone());
+        neighbors.connect(
+            gateway.as_ref().map(|gateway| gateway.channel()),
+            agent.events.channel(),
+            gossip.clone(),
+        );
     }
 
     consul_member::start_external_sync(&shared, &agent.views)?;
@@ -136,7 +175,9 @@ pub(super) async fn start(
     auto_encrypt::start(&shared, &agent, &servers, &gossip);
     auto_encrypt::accept_agents(&shared, &servers, &gossip);
     let channel = match &gateway {
-        Some(gateway) if !plan.server => route_via_gateway(gateway.channel(), servers.channel(), &plan.datacenter),
+        Some(gateway) if !plan.server => {
+            route_via_gateway(gateway.channel(), servers.channel(), &plan.datacenter)
+        }
         _ => servers.channel(),
     };
     let notice = renewal::start(&shared, &channel);
@@ -155,7 +196,14 @@ pub(super) async fn start(
     let tap = level.tap();
     let metrics = metrics.map(|handle| {
         let measured = (server.as_ref().map(Server::channel), gossip.members());
-        telemetry::start(&shared, handle, naming.clone(), measured, tap.clone(), sinks)
+        telemetry::start(
+            &shared,
+            handle,
+            naming.clone(),
+            measured,
+            tap.clone(),
+            sinks,
+        )
     });
 
     let info = Arc::new(http::info::info(plan, &shared.node_id));
@@ -164,7 +212,10 @@ pub(super) async fn start(
         shared: shared.clone(),
         agent: agent.clone(),
         level,
-        exports: server.as_ref().map(Server::exports).or(member.map(|member| member.exports)),
+        exports: server
+            .as_ref()
+            .map(Server::exports)
+            .or(member.map(|member| member.exports)),
         copies: server.as_ref().map(Server::copies),
         gateway: gateway.clone(),
         metrics: metrics.clone(),
@@ -182,7 +233,9 @@ pub(super) async fn start(
         agent: agent.clone(),
         gossip: gossip.clone(),
         gateway: gateway.clone(),
-        server: server.as_ref().map(|server| -> Arc<dyn InProcess> { server.in_process() }),
+        server: server
+            .as_ref()
+            .map(|server| -> Arc<dyn InProcess> { server.in_process() }),
         info,
         metrics,
         tap,
@@ -197,15 +250,33 @@ pub(super) async fn start(
     if plan.settings.bool(&t::AUTO_RELOAD_CONFIG) {
         shared.spawn(reload::follow_files(reloader.clone()));
     }
-    gossip.set_settings(Arc::new(Rotation::new(reloader.clone(), gossip.members(), channel)));
+    gossip.set_settings(Arc::new(Rotation::new(
+        reloader.clone(),
+        gossip.members(),
+        channel,
+    )));
     if let Some(path) = plan.settings.optional_string(&t::PID_FILE) {
-        std::fs::write(&path, format!("{}\n", std::process::id()))
-            .map_err(|source| StartError::Io { what: format!("pid_file {path:?} cannot be written"), source })?;
+        std::fs::write(&path, format!("{}\n", std::process::id())).map_err(|source| {
+            StartError::Io {
+                what: format!("pid_file {path:?} cannot be written"),
+                source,
+            }
+        })?;
     }
 
     tracing::info!(dns = ?plan.dns, http = ?plan.http, https = ?plan.https, "ready");
     systemd::notify(systemd::READY);
-    Ok(Node { shared, gossip, server, gateway, agent, checks, reloader, ends, data_dir })
+    Ok(Node {
+        shared,
+        gossip,
+        server,
+        gateway,
+        agent,
+        checks,
+        reloader,
+        ends,
+        data_dir,
+    })
 }
 
 fn log_start(shared: &Shared, warnings: &[String]) {
@@ -215,6 +286,8 @@ fn log_start(shared: &Shared, warnings: &[String]) {
     }
     tracing::info!(node = %plan.node_name, id = %shared.node_id, datacenter = %plan.datacenter, server = plan.server, gateway = plan.gateway.is_some(), version = version::CAUSEWAY, "starting");
     if plan.tls.is_none() {
-        tracing::warn!("RPC inside the datacenter is not encrypted: create certificates with `causeway tls`");
+        tracing::warn!(
+            "RPC inside the datacenter is not encrypted: create certificates with `causeway tls`"
+        );
     }
 }

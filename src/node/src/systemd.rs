@@ -12,7 +12,9 @@ pub(super) const STOPPING: &str = "STOPPING=1";
 
 /// Sends a state to the socket in `NOTIFY_SOCKET`, if set.
 pub(super) fn notify(state: &str) {
-    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else { return };
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
+        return;
+    };
     if let Err(error) = send(&socket, state) {
         tracing::warn!(?socket, state, %error, "cannot notify systemd: a unit of Type=notify will time out");
     }
@@ -22,7 +24,8 @@ fn send(socket: &OsStr, state: &str) -> io::Result<()> {
     let from = UnixDatagram::unbound()?;
     // A supervisor that does not read must not delay startup or shutdown.
     from.set_nonblocking(true)?;
-    from.send_to_addr(state.as_bytes(), &address(socket)?).map(drop)
+    from.send_to_addr(state.as_bytes(), &address(socket)?)
+        .map(drop)
 }
 
 /// Parses a path, or after `@` a name in Linux' abstract namespace.

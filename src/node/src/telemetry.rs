@@ -30,7 +30,10 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Seconds since 1970.
 pub fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 /// Installs the recorder of metrics; `None`: there is already one.
@@ -38,7 +41,8 @@ pub(super) fn install() -> Option<PrometheusHandle> {
     PrometheusBuilder::new().install_recorder().ok()
 }
 
-/// Starts to measure the process, and to send each interval to the collectors. `server`: the server of this process.
+/// Starts to measure the process, and to send each interval to the collectors. `server`: the server
+/// of this process.
 pub(super) fn start(
     shared: &Shared,
     handle: PrometheusHandle,
@@ -54,8 +58,19 @@ pub(super) fn start(
             upkeep.run_upkeep();
         }
     });
-    let metrics = Arc::new(Metrics::new(Arc::new(move || handle.render()), naming, now()));
-    shared.tasks.spawn(run(metrics.clone(), server, members, tap, sinks, shared.stop.clone()));
+    let metrics = Arc::new(Metrics::new(
+        Arc::new(move || handle.render()),
+        naming,
+        now(),
+    ));
+    shared.tasks.spawn(run(
+        metrics.clone(),
+        server,
+        members,
+        tap,
+        sinks,
+        shared.stop.clone(),
+    ));
     metrics
 }
 
@@ -63,17 +78,29 @@ pub(super) fn start(
 pub fn naming(plan: &Plan) -> Result<MetricNames, ConfigError> {
     let s = &plan.settings;
     let rule = |text: String| {
-        let bad =
-            || s.error(&t::TELEMETRY_PREFIX_FILTER, format!("holds {text:?}; begin it with + (show) or - (leave out)"));
+        let bad = || {
+            s.error(
+                &t::TELEMETRY_PREFIX_FILTER,
+                format!("holds {text:?}; begin it with + (show) or - (leave out)"),
+            )
+        };
         MetricNames::rule(&text).ok_or_else(bad)
     };
     let prefix = s.string(&t::TELEMETRY_METRICS_PREFIX);
     Ok(MetricNames {
         prefix,
         // Without the host's name, metrics of many machines can be aggregated.
-        host: if s.bool(&t::TELEMETRY_DISABLE_HOSTNAME) { String::new() } else { host_name() },
+        host: if s.bool(&t::TELEMETRY_DISABLE_HOSTNAME) {
+            String::new()
+        } else {
+            host_name()
+        },
         default: s.bool(&t::TELEMETRY_FILTER_DEFAULT),
-        rules: s.list(&t::TELEMETRY_PREFIX_FILTER).into_iter().map(rule).collect::<Result<_, _>>()?,
+        rules: s
+            .list(&t::TELEMETRY_PREFIX_FILTER)
+            .into_iter()
+            .map(rule)
+            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -91,8 +118,10 @@ async fn run(
 
     // Intervals start at multiples of ten seconds, as in Consul.
     let first = Duration::from_secs(INTERVAL_SECONDS - now() % INTERVAL_SECONDS);
-    let mut ticks =
-        tokio::time::interval_at(tokio::time::Instant::now() + first, Duration::from_secs(INTERVAL_SECONDS));
+    let mut ticks = tokio::time::interval_at(
+        tokio::time::Instant::now() + first,
+        Duration::from_secs(INTERVAL_SECONDS),
+    );
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     measure(server.as_ref()).await;
 
@@ -117,7 +146,11 @@ fn count_member_changes(known: &mut BTreeMap<String, MemberStatus>, members: &Me
     let mut clients = 0u32;
     for member in members.iter() {
         if member.is_alive() {
-            if member.is_server() { servers += 1 } else { clients += 1 }
+            if member.is_server() {
+                servers += 1
+            } else {
+                clients += 1
+            }
         }
         let before = known.insert(member.name.clone(), member.status);
         if before == Some(member.status) {
@@ -150,18 +183,29 @@ fn memory(statm: &str) -> Option<(f64, f64)> {
 }
 
 async fn measure(server: Option<&Channel>) {
-    if let Some((resident, all)) = tokio::fs::read_to_string("/proc/self/statm").await.ok().as_deref().and_then(memory)
+    if let Some((resident, all)) = tokio::fs::read_to_string("/proc/self/statm")
+        .await
+        .ok()
+        .as_deref()
+        .and_then(memory)
     {
         metrics::gauge!("consul_runtime_alloc_bytes").set(resident);
         metrics::gauge!("consul_runtime_sys_bytes").set(all);
     }
-    let tasks = u32::try_from(tokio::runtime::Handle::current().metrics().num_alive_tasks()).unwrap_or(u32::MAX);
+    let tasks = u32::try_from(
+        tokio::runtime::Handle::current()
+            .metrics()
+            .num_alive_tasks(),
+    )
+    .unwrap_or(u32::MAX);
     metrics::gauge!("consul_runtime_num_goroutines").set(f64::from(tasks));
 
     let Some(channel) = server else { return };
     let mut client = StatusClient::new(channel.clone());
     let call = client.stats(Meta::default().request(StatsRequest {}));
-    let Ok(Ok(reply)) = tokio::time::timeout(STATS_TIMEOUT, call).await else { return };
+    let Ok(Ok(reply)) = tokio::time::timeout(STATS_TIMEOUT, call).await else {
+        return;
+    };
     let raft = reply.into_inner().raft;
 
     let number = |name: &str| raft.get(name).and_then(|text| text.parse::<f64>().ok());

@@ -1,5 +1,5 @@
-//! Connects the tunnel, which carries connections (flows) to and from services of other datacenters: selects the gateways that carry
-//! the flows, and the agents that terminate them.
+//! Connects the tunnel, which carries connections (flows) to and from services of other
+//! datacenters: selects the gateways that carry the flows, and the agents that terminate them.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use causeway_agent::registry::Registry;
-use causeway_agent::tunnel::{Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService};
+use causeway_agent::tunnel::{
+    Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService,
+};
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::{Members, tag};
@@ -18,10 +20,12 @@ use tokio::sync::watch;
 
 use super::acl::Acl;
 
-/// Number of connections to each gateway over which flows are distributed, so that a bulk transfer does not delay the others.
+/// Number of connections to each gateway over which flows are distributed, so that a bulk transfer
+/// does not delay the others.
 const CONNECTIONS_PER_GATEWAY: usize = 8;
 
-/// Returns the gateways of this datacenter for a new flow: `own`, the one in this process, if there is one; otherwise all, round-robin.
+/// Returns the gateways of this datacenter for a new flow: `own`, the one in this process, if there
+/// is one; otherwise all, round-robin.
 pub(super) fn gateways(
     members: watch::Receiver<Members>,
     dialer: Dialer,
@@ -36,7 +40,9 @@ pub(super) fn gateways(
             return vec![own.clone()];
         }
         let members = members.borrow().clone();
-        let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter);
+        let alive = members
+            .iter()
+            .filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter);
         let mut addrs: Vec<SocketAddr> = alive.filter_map(|m| m.gateway_addr()).collect();
         let counter = counter.fetch_add(1, Ordering::Relaxed);
         let first = counter % addrs.len().max(1);
@@ -54,18 +60,26 @@ pub(super) fn gateways(
     })
 }
 
-/// Adds the token with which the agent resolves names to its flows: whoever may look a service up may connect to it.
+/// Adds the token with which the agent resolves names to its flows: whoever may look a service up
+/// may connect to it.
 pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
-    Arc::new(move || gateways().into_iter().map(|channel| acl.with_token(channel, Tokens::dns)).collect())
+    Arc::new(move || {
+        gateways()
+            .into_iter()
+            .map(|channel| acl.with_token(channel, Tokens::dns))
+            .collect()
+    })
 }
 
 /// Distributes calls to a gateway over several connections, round-robin.
 fn round_robin(dialer: &Dialer, addr: SocketAddr) -> Channel {
-    let connections: Arc<[Channel]> =
-        (0..CONNECTIONS_PER_GATEWAY).map(|_| dialer.dedicated_channel(addr, Role::Gateway)).collect();
+    let connections: Arc<[Channel]> = (0..CONNECTIONS_PER_GATEWAY)
+        .map(|_| dialer.dedicated_channel(addr, Role::Gateway))
+        .collect();
     let counter = Arc::new(AtomicUsize::new(0));
     Channel::from_fn(move |request| {
-        let connection = connections[counter.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_GATEWAY].clone();
+        let connection =
+            connections[counter.fetch_add(1, Ordering::Relaxed) % CONNECTIONS_PER_GATEWAY].clone();
         async move { connection.call(request).await }
     })
 }
@@ -82,22 +96,39 @@ pub(super) fn other_gateways(
     let channels: Mutex<HashMap<SocketAddr, Channel>> = Mutex::default();
     Arc::new(move || {
         let members = members.borrow().clone();
-        let alive = members.iter().filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
+        let alive = members
+            .iter()
+            .filter(|m| m.is_alive() && m.tag(tag::DC) == datacenter && m.name != own);
         let mut channels = channels.lock();
-        let mut channel = |addr| channels.entry(addr).or_insert_with(|| round_robin(&dialer, addr)).clone();
-        alive.filter_map(|m| Some((m.name.clone(), channel(m.gateway_addr()?)))).collect()
+        let mut channel = |addr| {
+            channels
+                .entry(addr)
+                .or_insert_with(|| round_robin(&dialer, addr))
+                .clone()
+        };
+        alive
+            .filter_map(|m| Some((m.name.clone(), channel(m.gateway_addr()?))))
+            .collect()
     })
 }
 
-/// Returns ports and addresses of this agent's services; `own`: the address of services without one.
-pub(super) fn local_ports(registry: &Registry, own: IpAddr) -> impl Fn() -> LocalPorts + Send + Sync + use<> {
+/// Returns ports and addresses of this agent's services; `own`: the address of services without
+/// one.
+pub(super) fn local_ports(
+    registry: &Registry,
+    own: IpAddr,
+) -> impl Fn() -> LocalPorts + Send + Sync + use<> {
     let registry = registry.clone();
     move || {
         let mut ports = LocalPorts::new();
         for service in registry.snapshot().services.values().map(|s| &s.service) {
             let at = service.address.parse().unwrap_or(own);
-            let all = std::iter::once(service.port).chain(service.ports.iter().map(|port| port.port));
-            for port in all.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0) {
+            let all =
+                std::iter::once(service.port).chain(service.ports.iter().map(|port| port.port));
+            for port in all
+                .filter_map(|port| u16::try_from(port).ok())
+                .filter(|port| *port > 0)
+            {
                 ports.entry(port).or_default().push(at);
             }
         }
@@ -108,14 +139,28 @@ pub(super) fn local_ports(registry: &Registry, own: IpAddr) -> impl Fn() -> Loca
 /// Looks up services in this agent's registry.
 pub(super) fn registered(registry: &Registry) -> RegisteredService {
     let registry = registry.clone();
-    Arc::new(move |id| registry.snapshot().services.get(id).map(|local| local.service.clone()))
+    Arc::new(move |id| {
+        registry
+            .snapshot()
+            .services
+            .get(id)
+            .map(|local| local.service.clone())
+    })
 }
 
-/// Returns the names of this agent's services. `None` for gateways, which terminate flows for any service.
+/// Returns the names of this agent's services. `None` for gateways, which terminate flows for any
+/// service.
 pub(super) fn local_services(registry: &Registry, is_gateway: bool) -> LocalServices {
     let registry = registry.clone();
     Arc::new(move || {
-        let names = || registry.snapshot().services.values().map(|s| s.service.name.clone()).collect();
+        let names = || {
+            registry
+                .snapshot()
+                .services
+                .values()
+                .map(|s| s.service.name.clone())
+                .collect()
+        };
         (!is_gateway).then(names)
     })
 }

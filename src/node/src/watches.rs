@@ -1,4 +1,5 @@
-//! Runs the agent's watches, which query its own HTTP API in-process: handlers get what clients of this agent would.
+//! Runs the agent's watches, which query its own HTTP API in-process: handlers get what clients of
+//! this agent would.
 
 use std::sync::Arc;
 
@@ -18,11 +19,21 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
             if let Some(token) = token.get() {
                 request = request.header("X-Consul-Token", token);
             }
-            let request = request.body(Full::<bytes::Bytes>::default()).map_err(|e| e.to_string())?;
+            let request = request
+                .body(Full::<bytes::Bytes>::default())
+                .map_err(|e| e.to_string())?;
             let (head, body) = api.answer(request).await.into_parts();
-            let index = head.headers.get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
+            let index = head
+                .headers
+                .get("x-consul-index")
+                .and_then(|v| v.to_str().ok()?.parse().ok())
+                .unwrap_or(0);
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
-            Ok(Answer { status: head.status.as_u16(), index, body })
+            Ok(Answer {
+                status: head.status.as_u16(),
+                index,
+                body,
+            })
         })
     });
     let watches = Watches::new(send_request, plan.authorities.clone());

@@ -28,8 +28,13 @@ use super::KEY;
 use crate::acl::bootstrap;
 use crate::tls_reload::TlsClient;
 
-/// Makes a gRPC call as a client of the servers. Returns status, reason, message, and whether the response was filtered.
-async fn call(channel: &Channel, path: &str, token: Option<&str>) -> (tonic::Code, Reason, String, bool) {
+/// Makes a gRPC call as a client of the servers. Returns status, reason, message, and whether the
+/// response was filtered.
+async fn call(
+    channel: &Channel,
+    path: &str,
+    token: Option<&str>,
+) -> (tonic::Code, Reason, String, bool) {
     call_with(channel, path, token, &[]).await
 }
 
@@ -45,9 +50,17 @@ async fn call_with(
         let mut request = Request::new(Body::new(Full::new(message.clone())));
         *request.method_mut() = ::http::Method::POST;
         *request.uri_mut() = path.parse().unwrap();
-        request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-        request.headers_mut().insert("te", "trailers".parse().unwrap());
-        Meta { token: token.map(str::to_owned), ..Meta::default() }.write(request.headers_mut());
+        request
+            .headers_mut()
+            .insert("content-type", "application/grpc".parse().unwrap());
+        request
+            .headers_mut()
+            .insert("te", "trailers".parse().unwrap());
+        Meta {
+            token: token.map(str::to_owned),
+            ..Meta::default()
+        }
+        .write(request.headers_mut());
         request
     };
     let began = Instant::now();
@@ -56,7 +69,14 @@ async fn call_with(
             Ok(response) => break response,
             // A channel gives up connecting after one second.
             Err(broken) if !broken.sent && began.elapsed() < TEST_TIMEOUT => {}
-            Err(broken) => return (tonic::Code::Unavailable, Reason::Unreachable, broken.to_string(), false),
+            Err(broken) => {
+                return (
+                    tonic::Code::Unavailable,
+                    Reason::Unreachable,
+                    broken.to_string(),
+                    false,
+                );
+            }
         }
     };
     let filtered = response.headers().contains_key(FILTERED);
@@ -74,7 +94,12 @@ async fn call_with(
         }
     }
     let status = status.unwrap_or_else(|| tonic::Status::ok(""));
-    (status.code(), Reason::from_status(&status), status.message().to_owned(), filtered)
+    (
+        status.code(),
+        Reason::from_status(&status),
+        status.message().to_owned(),
+        filtered,
+    )
 }
 
 fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
@@ -89,7 +114,9 @@ fn material(federation: &Federation, dir: &Path, of: &str) -> Files {
 async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alone() {
     // Certificates of two datacenters, of which one runs.
     let mut federation = Federation::prepare("gates-rpc", 2, 1);
-    federation.configure(|_| json!({ "acl": { "enabled": true, "default_policy": "deny", "token_ttl": "1s" } }));
+    federation.configure(
+        |_| json!({ "acl": { "enabled": true, "default_policy": "deny", "token_ttl": "1s" } }),
+    );
     federation.nodes.retain(|node| node.dc == "dc1");
     for node in &mut federation.nodes {
         node.start();
@@ -97,7 +124,10 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     let federation = &federation;
     let server = federation.node("dc1-server-1");
     let root = bootstrap(server);
-    server.request("PUT", &format!("/v1/kv/{KEY}"), &root, "v").ok().unwrap();
+    server
+        .request("PUT", &format!("/v1/kv/{KEY}"), &root, "v")
+        .ok()
+        .unwrap();
     let at = SocketAddr::from(([127, 0, 0, 1], server.rpc));
     let certs = federation.dir.0.join("certs");
     let channel = |of: &str| {
@@ -105,7 +135,8 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         Dialer::new(Some(own), "dc1", "consul").channel(at, Role::Server)
     };
 
-    // Skips methods that need no token: they reveal only the caller's own data, or are restricted by certificate.
+    // Skips methods that need no token: they reveal only the caller's own data, or are restricted
+    // by certificate.
     let agent = channel("dc1-client");
     let gateway = channel("dc1-gateway");
     let made_up = "9f2b7c1e-0000-4000-8000-00000000000a";
@@ -139,33 +170,58 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
                     let read = matches!(kind, Kind::Read | Kind::Stream | Kind::Local);
                     let refused = matches!(reason, Reason::Refused | Reason::Invalid);
                     assert!(denied || refused || read, "{path} by nobody: {code} {text}");
-                    assert!(code != tonic::Code::Ok || read || *need == Need::Txn, "{path} by nobody was done");
+                    assert!(
+                        code != tonic::Code::Ok || read || *need == Need::Txn,
+                        "{path} by nobody was done"
+                    );
                 }
             }
         }
     }
 
     // The readers of a service are visible to those who may read it.
-    let readers = ExportsRequest { readers_of: "web".into(), alone: true }.encode_to_vec();
+    let readers = ExportsRequest {
+        readers_of: "web".into(),
+        alone: true,
+    }
+    .encode_to_vec();
     for (token, code) in [
         (None, tonic::Code::PermissionDenied),
         (Some(made_up), tonic::Code::PermissionDenied),
         (Some(root.as_str()), tonic::Code::Ok),
     ] {
-        let (found, _, text, _) = call_with(&agent, "/causeway.status.v1.Status/Exports", token, &readers).await;
+        let (found, _, text, _) = call_with(
+            &agent,
+            "/causeway.status.v1.Status/Exports",
+            token,
+            &readers,
+        )
+        .await;
         assert_eq!(found, code, "{token:?}: {text}");
     }
 
     // Control: a server's own certificate is accepted.
-    let (_, reason, text, _) = call(&channel("dc1-server"), "/causeway.raft.v1.Raft/Vote", None).await;
+    let (_, reason, text, _) =
+        call(&channel("dc1-server"), "/causeway.raft.v1.Raft/Vote", None).await;
     assert_ne!(reason, Reason::Denied, "{text}");
-    let (code, _, text, _) = call(&agent, "/causeway.catalog.v1.Catalog/ListNodes", Some(&root)).await;
+    let (code, _, text, _) = call(
+        &agent,
+        "/causeway.catalog.v1.Catalog/ListNodes",
+        Some(&root),
+    )
+    .await;
     assert_eq!(code, tonic::Code::Ok, "{text}");
     let (code, _, _, filtered) = call(&agent, "/causeway.catalog.v1.Catalog/ListNodes", None).await;
-    assert!(code == tonic::Code::Ok && filtered, "who shows none sees less, and is told so");
+    assert!(
+        code == tonic::Code::Ok && filtered,
+        "who shows none sees less, and is told so"
+    );
 
     // An expired certificate and one of another CA are refused during the handshake.
-    let (ca, key) = (certs.join("consul-agent-ca.pem"), certs.join("consul-agent-ca-key.pem"));
+    let (ca, key) = (
+        certs.join("consul-agent-ca.pem"),
+        certs.join("consul-agent-ca-key.pem"),
+    );
     let own = Authority::from_pem(&fs::read(&ca).unwrap(), &fs::read(key).unwrap()).unwrap();
     let stranger = Authority::create(9, &[], SystemTime::now()).unwrap();
     let hour = Duration::from_secs(3600);
@@ -178,11 +234,25 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
         additional_ips: Vec::new(),
     };
 
-    // Valid for one day until 23 hours ago. The CA itself is valid from two days before its creation.
+    // Valid for one day until 23 hours ago. The CA itself is valid from two days before its
+    // creation.
     let cases = [
-        ("good", own.issue(&subject, 9, SystemTime::now()).unwrap(), true),
-        ("over", own.issue(&subject, 1, SystemTime::now() - 47 * hour).unwrap(), false),
-        ("another authority's", stranger.issue(&subject, 9, SystemTime::now()).unwrap(), false),
+        (
+            "good",
+            own.issue(&subject, 9, SystemTime::now()).unwrap(),
+            true,
+        ),
+        (
+            "over",
+            own.issue(&subject, 1, SystemTime::now() - 47 * hour)
+                .unwrap(),
+            false,
+        ),
+        (
+            "another authority's",
+            stranger.issue(&subject, 9, SystemTime::now()).unwrap(),
+            false,
+        ),
     ];
     for (what, issued, enters) in cases {
         let cert = federation.dir.0.join("tried.pem");
@@ -194,12 +264,19 @@ async fn every_method_denies_all_alike_and_a_certificate_is_good_for_its_own_alo
     }
 }
 
-/// Certificates of another datacenter are accepted by gateways for links only, and by no internal port.
+/// Certificates of another datacenter are accepted by gateways for links only, and by no internal
+/// port.
 #[test]
 fn listeners_refuse_certificates_of_other_datacenters() {
     let mut federation = Federation::prepare("gates-foreign", 2, 1);
     let https = |node: &Node| json!({"serf_lan": node.serf, "http": node.http, "dns": node.dns, "https": node.wan});
-    federation.configure(|node| if node.role == NodeKind::Agent { json!({ "ports": https(node) }) } else { json!({}) });
+    federation.configure(|node| {
+        if node.role == NodeKind::Agent {
+            json!({ "ports": https(node) })
+        } else {
+            json!({})
+        }
+    });
     federation.nodes.retain(|node| node.dc == "dc1");
     federation.nodes.iter_mut().for_each(Node::start);
     let certs = federation.dir.0.join("certs");
@@ -209,7 +286,11 @@ fn listeners_refuse_certificates_of_other_datacenters() {
             .current_dir(&certs)
             .output()
             .unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(
+            made.status.success(),
+            "{}",
+            String::from_utf8_lossy(&made.stderr)
+        );
     }
 
     let ca = certs.join("consul-agent-ca.pem");
@@ -225,12 +306,27 @@ fn listeners_refuse_certificates_of_other_datacenters() {
             if enters {
                 // The ports open one after the other while the processes start.
                 for port in [server.rpc, gateway.lan] {
-                    wait(&format!("{port} to take the {kind} of {dc}"), TEST_TIMEOUT, || client.enters(port));
+                    wait(
+                        &format!("{port} to take the {kind} of {dc}"),
+                        TEST_TIMEOUT,
+                        || client.enters(port),
+                    );
                 }
-                wait(&format!("HTTPS to take the {kind} of {dc}"), TEST_TIMEOUT, || client.call(agent.wan).map(drop));
+                wait(
+                    &format!("HTTPS to take the {kind} of {dc}"),
+                    TEST_TIMEOUT,
+                    || client.call(agent.wan).map(drop),
+                );
             } else {
-                let entered = [client.enters(server.rpc), client.enters(gateway.lan), client.call(agent.wan).map(drop)];
-                assert!(entered.iter().all(Result::is_err), "{kind} of {dc}: {entered:?}");
+                let entered = [
+                    client.enters(server.rpc),
+                    client.enters(gateway.lan),
+                    client.call(agent.wan).map(drop),
+                ];
+                assert!(
+                    entered.iter().all(Result::is_err),
+                    "{kind} of {dc}: {entered:?}"
+                );
             }
         }
     }

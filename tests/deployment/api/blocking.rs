@@ -13,18 +13,31 @@ use crate::fixture::{Deployment, Machine, succeeded};
 fn assert_waits(machine: &Machine, token: &str, path: &str, index: u64, seconds: u64) {
     let began = Instant::now();
     let answer = machine.get(&format!("{path}&index={index}&wait={seconds}s"), token);
-    let what = format!("{path} on {}: {} {}", machine.name, answer.code, answer.text());
+    let what = format!(
+        "{path} on {}: {} {}",
+        machine.name,
+        answer.code,
+        answer.text()
+    );
     assert_eq!(answer.code, 200, "{what}");
-    assert!(began.elapsed() >= Duration::from_millis(seconds * 1000 - 100), "after {:?}: {what}", began.elapsed());
+    assert!(
+        began.elapsed() >= Duration::from_millis(seconds * 1000 - 100),
+        "after {:?}: {what}",
+        began.elapsed()
+    );
 }
 
-/// The response to a query with this index, while `change` is repeated. The query's own wait time is longer than any test's.
+/// The response to a query with this index, while `change` is repeated. The query's own wait time
+/// is longer than any test's.
 fn woken_by(machine: &Machine, token: &str, path: &str, index: u64, change: impl Fn()) -> Answer {
     thread::scope(|scope| {
         let query = scope.spawn(|| machine.get(&format!("{path}&index={index}&wait=10m"), token));
         wait("the query to wake", TEST_TIMEOUT, || {
             change();
-            query.is_finished().then_some(()).ok_or_else(|| format!("{path} still waits"))
+            query
+                .is_finished()
+                .then_some(())
+                .ok_or_else(|| format!("{path} still waits"))
         });
         query.join().unwrap().ok().unwrap()
     })
@@ -57,15 +70,24 @@ fn a_query_with_a_higher_index_waits_on_every_path() {
                 "/v1/query?",
                 "/v1/changes?",
             ] {
-                // Equal queries share a call; the end of the shorter one must not end the longer one.
+                // Equal queries share a call; the end of the shorter one must not end the longer
+                // one.
                 for seconds in [1, 3] {
-                    scope.spawn(move || assert_waits(machine, token, path, later + 1_000_000, seconds));
+                    scope.spawn(move || {
+                        assert_waits(machine, token, path, later + 1_000_000, seconds)
+                    });
                 }
             }
         }
     });
 
-    let write = || drop(agent.put("/v1/kv/api/wait/a?flags=7", token, &format!("{:?}", Instant::now())));
+    let write = || {
+        drop(agent.put(
+            "/v1/kv/api/wait/a?flags=7",
+            token,
+            &format!("{:?}", Instant::now()),
+        ))
+    };
     assert!(woken_by(agent, token, "/v1/kv/api/wait/a?", later, write).index() > later);
 }
 
@@ -74,7 +96,10 @@ fn follow_a_failover(deployment: &Deployment, token: &str) {
     let agent = deployment.agent("dc1");
     let path = "/v1/health/service/web?passing";
     let resolver = json!({ "Kind": "service-resolver", "Name": "web", "Hysteresis": "1s", "Failover": { "*": { "Datacenters": ["dc2"] } } });
-    agent.put("/v1/config", token, &resolver.to_string()).ok().unwrap();
+    agent
+        .put("/v1/config", token, &resolver.to_string())
+        .ok()
+        .unwrap();
 
     let mut highest = agent.get(path, token).index();
     for (healthy, node) in [(false, "dc2-agent"), (true, "dc1-agent")] {
@@ -82,7 +107,9 @@ fn follow_a_failover(deployment: &Deployment, token: &str) {
         wait(node, TEST_TIMEOUT, || {
             let answer = agent.get(&format!("{path}&index={highest}&wait=10m"), token);
             highest = highest.max(answer.index());
-            (answer.json()?[0]["Node"]["Node"] == node).then_some(()).ok_or_else(|| answer.text())
+            (answer.json()?[0]["Node"]["Node"] == node)
+                .then_some(())
+                .ok_or_else(|| answer.text())
         });
     }
     assert_waits(agent, token, path, highest, 2);
@@ -96,8 +123,11 @@ fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself()
     let token = &deployment.token("dc1");
     let put = |value: &str| drop(server.put("/v1/kv/k", token, value).ok().unwrap());
     let change = || put(&format!("{:?}", Instant::now()));
-    let restore =
-        || wait("the restore", TEST_TIMEOUT, || succeeded(&server.cli(&["snapshot", "restore", "saved.snap"])));
+    let restore = || {
+        wait("the restore", TEST_TIMEOUT, || {
+            succeeded(&server.cli(&["snapshot", "restore", "saved.snap"]))
+        })
+    };
 
     put("saved");
     server.run(&["snapshot", "save", "saved.snap"]);
@@ -110,13 +140,20 @@ fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself()
         query.join().unwrap()
     });
     assert_eq!(woken.text(), "saved");
-    assert_eq!(agent.get(&path, token).text(), "saved", "a client that was between two queries");
+    assert_eq!(
+        agent.get(&path, token).text(),
+        "saved",
+        "a client that was between two queries"
+    );
 
     // A client that keeps its highest index neither spins nor misses the next change.
     let highest = woken.index().max(before);
     assert_waits(agent, token, "/v1/kv/k?raw", highest, 1);
     put("later");
-    assert_eq!(woken_by(agent, token, "/v1/kv/k?raw", highest, || {}).text(), "later");
+    assert_eq!(
+        woken_by(agent, token, "/v1/kv/k?raw", highest, || {}).text(),
+        "later"
+    );
 
     follow_a_failover(&deployment, token);
 
@@ -127,10 +164,14 @@ fn clients_follow_a_restore_and_a_failover_and_a_wiped_server_registers_itself()
     wait("the server's own node", TEST_TIMEOUT, || {
         let id = server.get("/v1/agent/self", token).json()?["Config"]["NodeID"].clone();
         let node = server.get("/v1/catalog/node/dc3-server-1", token).json()?;
-        let is_current = node["Node"]["ID"] == id && node["Services"]["consul"]["Service"] == json!("consul");
+        let is_current =
+            node["Node"]["ID"] == id && node["Services"]["consul"]["Service"] == json!("consul");
         is_current.then_some(()).ok_or_else(|| node.to_string())
     });
 
     // The rebuilt log is far behind the indexes that clients have.
-    assert_ne!(woken_by(server, token, "/v1/kv/k?raw", highest + 1_000_000, change).text(), "saved");
+    assert_ne!(
+        woken_by(server, token, "/v1/kv/k?raw", highest + 1_000_000, change).text(),
+        "saved"
+    );
 }

@@ -34,20 +34,37 @@ impl Provider {
     fn start(machine: &Machine) -> (Arc<Self>, String) {
         let chain = vec![CertificateDer::from_pem_slice(CERTIFICATE.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(KEY.as_bytes()).unwrap();
-        let config = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());
-        let listener = machine.within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
+        let config = Arc::new(
+            ServerConfig::builder()
+                .with_no_client_auth()
+                .with_single_cert(chain, key)
+                .unwrap(),
+        );
+        let listener = machine
+            .within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+            .unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
 
         let provider = Arc::new(Self::default());
         let shared = Arc::clone(&provider);
         thread::spawn(move || {
             for tcp in listener.incoming().flatten() {
-                let mut tls = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), tcp);
-                if BufReader::new(&mut tls).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                let mut tls =
+                    StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), tcp);
+                if BufReader::new(&mut tls)
+                    .lines()
+                    .map_while(Result::ok)
+                    .any(|line| line.is_empty())
+                {
                     shared.requests.fetch_add(1, Ordering::SeqCst);
                     let body = shared.document.lock().unwrap().to_string();
-                    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-                    let _ = tls.write_all(response.as_bytes()).and_then(|()| tls.flush());
+                    let response = format!(
+                        "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+                        body.len()
+                    );
+                    let _ = tls
+                        .write_all(response.as_bytes())
+                        .and_then(|()| tls.flush());
                 }
             }
         });
@@ -64,11 +81,18 @@ fn new_key(id: &str) -> (Value, String) {
     let point = key.public_key().as_ref();
     let [x, y] = [&point[1..33], &point[33..]].map(|part| URL_SAFE_NO_PAD.encode(part));
 
-    let parts =
-        [json!({ "alg": "ES256", "kid": id }), json!({ "sub": "job", "nbf": 1_600_000_000, "exp": 4_000_000_000_u64 })];
-    let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let parts = [
+        json!({ "alg": "ES256", "kid": id }),
+        json!({ "sub": "job", "nbf": 1_600_000_000, "exp": 4_000_000_000_u64 }),
+    ];
+    let signed = parts
+        .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
+        .join(".");
     let signature = URL_SAFE_NO_PAD.encode(key.sign(&random, signed.as_bytes()).unwrap());
-    (json!({ "keys": [{ "kty": "EC", "crv": "P-256", "x": x, "y": y, "kid": id }] }), format!("{signed}.{signature}"))
+    (
+        json!({ "keys": [{ "kty": "EC", "crv": "P-256", "x": x, "y": y, "kid": id }] }),
+        format!("{signed}.{signature}"),
+    )
 }
 
 #[test]
@@ -78,7 +102,8 @@ fn a_login_with_a_new_key_succeeds_at_once() {
     let token = deployment.token("dc1");
     let (provider, url) = Provider::start(server);
     let write_method = |url: &str| {
-        let config = json!({ "JWKSURL": url, "JWKSCACert": CERTIFICATE, "JWTSupportedAlgs": ["ES256"] });
+        let config =
+            json!({ "JWKSURL": url, "JWKSCACert": CERTIFICATE, "JWTSupportedAlgs": ["ES256"] });
         let method = json!({ "Name": "api-rotated", "Type": "jwt", "Config": config });
         server.put("/v1/acl/auth-method", &token, &method.to_string())
     };
@@ -89,12 +114,18 @@ fn a_login_with_a_new_key_succeeds_at_once() {
 
     // Nomad replaces an error with the words "error checking" by its own.
     let refusal = write_method(&format!("http://{}.invalid:4646/keys", server.name)).text();
-    assert!(refusal.contains("must begin with https://") && !refusal.contains("error checking"), "{refusal}");
+    assert!(
+        refusal.contains("must begin with https://") && !refusal.contains("error checking"),
+        "{refusal}"
+    );
 
     *provider.document.lock().unwrap() = new_key("first").0;
     write_method(&url).ok().unwrap();
     let rule = json!({ "AuthMethod": "api-rotated", "BindType": "service", "BindName": "api-job" });
-    server.put("/v1/acl/binding-rule", &token, &rule.to_string()).ok().unwrap();
+    server
+        .put("/v1/acl/binding-rule", &token, &rule.to_string())
+        .ok()
+        .unwrap();
     for id in ["second", "third"] {
         let (keys, jwt) = new_key(id);
         *provider.document.lock().unwrap() = keys;
@@ -111,7 +142,11 @@ fn a_login_with_a_new_key_succeeds_at_once() {
         }
     });
     let fetches = provider.requests.load(Ordering::SeqCst) - before;
-    assert!(fetches as u64 <= began.elapsed().as_secs() + 1, "{fetches} fetches in {:?}", began.elapsed());
+    assert!(
+        fetches as u64 <= began.elapsed().as_secs() + 1,
+        "{fetches} fetches in {:?}",
+        began.elapsed()
+    );
 }
 
 #[test]
@@ -122,8 +157,19 @@ fn commands_accept_the_certificate_in_their_ca_file() {
     *provider.document.lock().unwrap() = json!(["far-away"]);
     fs::write(agent.home.join("self-signed.pem"), CERTIFICATE).unwrap();
 
-    let command = ["catalog", "datacenters", "-http-addr", &url, "-ca-file", "self-signed.pem"];
+    let command = [
+        "catalog",
+        "datacenters",
+        "-http-addr",
+        &url,
+        "-ca-file",
+        "self-signed.pem",
+    ];
     assert_eq!(agent.run(&command), "far-away\n");
     let output = agent.cli(&[&command[..], &["-tls-server-name", "other.test"]].concat());
-    assert!(!output.status.success() && printed(&output).contains("other.test"), "{}", printed(&output));
+    assert!(
+        !output.status.success() && printed(&output).contains("other.test"),
+        "{}",
+        printed(&output)
+    );
 }

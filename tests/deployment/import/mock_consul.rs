@@ -1,4 +1,5 @@
-//! A stand-in for the HTTP API of a recent Consul agent, with the shapes of Consul 1.22's responses.
+//! A stand-in for the HTTP API of a recent Consul agent, with the shapes of Consul 1.22's
+//! responses.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -47,8 +48,14 @@ impl MockConsul {
             }
         });
 
-        mock.set("/v1/agent/self", json!({"Config": {"Datacenter": datacenter, "Revision": "79cb4d9a"}}));
-        mock.set("/v1/acl/token/self", json!({"Policies": [{"ID": MANAGEMENT, "Name": "global-management"}]}));
+        mock.set(
+            "/v1/agent/self",
+            json!({"Config": {"Datacenter": datacenter, "Revision": "79cb4d9a"}}),
+        );
+        mock.set(
+            "/v1/acl/token/self",
+            json!({"Policies": [{"ID": MANAGEMENT, "Name": "global-management"}]}),
+        );
         let built_in = json!([
             {"ID": MANAGEMENT, "Name": "global-management"},
             {"ID": BUILT_IN, "Name": "builtin/global-read-only"},
@@ -58,13 +65,22 @@ impl MockConsul {
     }
 
     pub(super) fn set(&self, path: &str, response: Value) {
-        self.state.lock().unwrap().responses.insert(path.to_owned(), response);
+        self.state
+            .lock()
+            .unwrap()
+            .responses
+            .insert(path.to_owned(), response);
     }
 
     /// Adds an ACL item to its list, and serves it under its ID.
     pub(super) fn add(&self, list: &str, path: &str, item: Value) {
         let responses = &mut self.state.lock().unwrap().responses;
-        responses.entry(list.to_owned()).or_insert(json!([])).as_array_mut().unwrap().push(item.clone());
+        responses
+            .entry(list.to_owned())
+            .or_insert(json!([]))
+            .as_array_mut()
+            .unwrap()
+            .push(item.clone());
         responses.insert(path.to_owned(), item);
     }
 
@@ -82,9 +98,15 @@ impl Drop for MockConsul {
 
 fn respond(mut stream: &TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     stream.set_read_timeout(Some(TEST_TIMEOUT))?;
-    let head: Vec<String> =
-        BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let head: Vec<String> = BufReader::new(stream)
+        .lines()
+        .map_while(Result::ok)
+        .take_while(|line| !line.is_empty())
+        .collect();
+    let target = head
+        .first()
+        .and_then(|line| line.split(' ').nth(1))
+        .unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     if query.contains("index=") {
         // A blocking query ends after a second, or when its client leaves.
@@ -98,7 +120,11 @@ fn respond(mut stream: &TcpStream, state: &Mutex<State>) -> std::io::Result<()> 
         None if path.starts_with("/v1/kv/") => ("404 Not Found", String::new()),
         None => ("200 OK", "[]".to_owned()),
     };
-    let filtered = if state.filtered == path { "X-Consul-Results-Filtered-By-ACLs: true\r\n" } else { "" };
+    let filtered = if state.filtered == path {
+        "X-Consul-Results-Filtered-By-ACLs: true\r\n"
+    } else {
+        ""
+    };
     let head = format!(
         "HTTP/1.1 {status}\r\nConnection: close\r\nX-Consul-Index: 7\r\nX-Consul-KnownLeader: true\r\n{filtered}"
     );

@@ -1,7 +1,9 @@
-//! Checks histories of locks and sessions: a lock has one holder, nobody acquires it during the lock delay, and a renewed session lives for its TTL.
+//! Checks histories of locks and sessions: a lock has one holder, nobody acquires it during the
+//! lock delay, and a renewed session lives for its TTL.
 //!
-//! [`linearizable`] judges complete histories, in which sessions end only by destruction. [`exclusive`] handles sessions that may expire as
-//! well, by comparing the intervals in which each holder certainly had the lock.
+//! [`linearizable`] judges complete histories, in which sessions end only by destruction.
+//! [`exclusive`] handles sessions that may expire as well, by comparing the intervals in which each
+//! holder certainly had the lock.
 
 use std::collections::BTreeMap;
 
@@ -64,15 +66,23 @@ impl Model for Lock {
         let same = || Some(state.clone());
         match (call, answer) {
             (_, Some(Answer::Refused)) => same(),
-            (Call::Holder, Some(Answer::Holder(holder))) => (state.holder == *holder).then(|| state.clone()),
+            (Call::Holder, Some(Answer::Holder(holder))) => {
+                (state.holder == *holder).then(|| state.clone())
+            }
             (Call::Acquire(session), answer) => {
                 let free = state.holder.is_none_or(|holder| holder == *session);
                 match answer {
                     Some(Answer::Done(true)) if state.is_dead(*session) || !free => None,
-                    Some(Answer::Done(true)) => Some(State { holder: Some(*session), ..state.clone() }),
+                    Some(Answer::Done(true)) => Some(State {
+                        holder: Some(*session),
+                        ..state.clone()
+                    }),
                     Some(Answer::Done(false)) => (!free || state.delayed).then(|| state.clone()),
                     Some(_) => state.is_dead(*session).then(|| state.clone()),
-                    None if free && !state.is_dead(*session) => Some(State { holder: Some(*session), ..state.clone() }),
+                    None if free && !state.is_dead(*session) => Some(State {
+                        holder: Some(*session),
+                        ..state.clone()
+                    }),
                     None => same(),
                 }
             }
@@ -81,7 +91,10 @@ impl Model for Lock {
                 match answer {
                     Some(Answer::Done(done)) if *done != is_holder => None,
                     Some(Answer::NoSession) | Some(Answer::Holder(_)) => None,
-                    _ if is_holder => Some(State { holder: None, ..state.clone() }),
+                    _ if is_holder => Some(State {
+                        holder: None,
+                        ..state.clone()
+                    }),
                     _ => same(),
                 }
             }
@@ -89,10 +102,18 @@ impl Model for Lock {
                 let is_holder = state.holder == Some(*session);
                 let holder = state.holder.filter(|_| !is_holder);
                 let dead = state.dead | 1 << (session % 64);
-                Some(State { holder, dead, delayed: state.delayed || is_holder })
+                Some(State {
+                    holder,
+                    dead,
+                    delayed: state.delayed || is_holder,
+                })
             }
-            (Call::Renew(session), Some(Answer::Done(true))) => (!state.is_dead(*session)).then(|| state.clone()),
-            (Call::Renew(session), Some(Answer::NoSession)) => state.is_dead(*session).then(|| state.clone()),
+            (Call::Renew(session), Some(Answer::Done(true))) => {
+                (!state.is_dead(*session)).then(|| state.clone())
+            }
+            (Call::Renew(session), Some(Answer::NoSession)) => {
+                state.is_dead(*session).then(|| state.clone())
+            }
             (Call::Create(_) | Call::Renew(_) | Call::Holder, _) => same(),
         }
     }
@@ -101,7 +122,8 @@ impl Model for Lock {
 /// Judges the history of a lock whose sessions end only by destruction.
 pub fn linearizable(history: &[Operation]) -> Result<(), String> {
     let is_reported = |op: &&Operation| {
-        let unknown = op.answer.is_none() && matches!(op.call, Call::Holder | Call::Renew(_) | Call::Create(_));
+        let unknown = op.answer.is_none()
+            && matches!(op.call, Call::Holder | Call::Renew(_) | Call::Create(_));
         !unknown && op.answer != Some(Answer::Refused)
     };
     let mut history: Vec<Operation> = history.iter().filter(is_reported).cloned().collect();
@@ -110,13 +132,26 @@ pub fn linearizable(history: &[Operation]) -> Result<(), String> {
     }
     match search::check::<Lock>(&history) {
         Verdict::Linearizable => Ok(()),
-        Verdict::Undecided => Err(format!("not judged: too many orders of {} operations are possible", history.len())),
+        Verdict::Undecided => Err(format!(
+            "not judged: too many orders of {} operations are possible",
+            history.len()
+        )),
         Verdict::Broken { order, stuck } => {
             let state = order.iter().fold(State::default(), |state, op| {
-                Lock::step(&state, &history[*op].call, history[*op].answer.as_ref()).unwrap_or(state)
+                Lock::step(&state, &history[*op].call, history[*op].answer.as_ref())
+                    .unwrap_or(state)
             });
-            let last: Vec<_> = order.iter().rev().take(8).rev().map(|op| &history[*op]).collect();
-            Err(format!("the lock is at {state:?} after {last:#?}, and this cannot come next: {:#?}", history[stuck]))
+            let last: Vec<_> = order
+                .iter()
+                .rev()
+                .take(8)
+                .rev()
+                .map(|op| &history[*op])
+                .collect();
+            Err(format!(
+                "the lock is at {state:?} after {last:#?}, and this cannot come next: {:#?}",
+                history[stuck]
+            ))
         }
     }
 }
@@ -143,10 +178,16 @@ pub struct Jump {
     pub by: Time,
 }
 
-/// Compares the intervals in which sessions certainly held the lock. `ttl`: a session lives for this long after each acknowledged renewal;
-/// `None`: until it is destroyed. `delay`: nobody may acquire the lock for this long after its holder was destroyed, by the leader's clock.
-/// Moving that clock forward during a delay shortens it.
-pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &[Jump]) -> Result<usize, String> {
+/// Compares the intervals in which sessions certainly held the lock. `ttl`: a session lives for
+/// this long after each acknowledged renewal; `None`: until it is destroyed. `delay`: nobody may
+/// acquire the lock for this long after its holder was destroyed, by the leader's clock. Moving
+/// that clock forward during a delay shortens it.
+pub fn exclusive(
+    history: &[Operation],
+    ttl: Option<Time>,
+    delay: Time,
+    jumps: &[Jump],
+) -> Result<usize, String> {
     let mut renewed: BTreeMap<Session, Vec<Time>> = BTreeMap::new();
     let mut ends: BTreeMap<Session, Vec<Time>> = BTreeMap::new();
     // Sessions destroyed while they certainly held the lock, with start and end of the destruction.
@@ -157,7 +198,9 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
                 renewed.entry(*session).or_default().push(op.start);
             }
             // From the start of the request, whatever its outcome.
-            (Call::Release(session) | Call::Destroy(session), answer) if *answer != Some(Answer::Refused) => {
+            (Call::Release(session) | Call::Destroy(session), answer)
+                if *answer != Some(Answer::Refused) =>
+            {
                 ends.entry(*session).or_default().push(op.start);
             }
             _ => {}
@@ -177,30 +220,58 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
     };
 
     for op in history {
-        let (Call::Renew(session) | Call::Acquire(session), Some(Answer::NoSession)) = (&op.call, &op.answer) else {
+        let (Call::Renew(session) | Call::Acquire(session), Some(Answer::NoSession)) =
+            (&op.call, &op.answer)
+        else {
             continue;
         };
-        let last = renewed.get(session).into_iter().flatten().filter(|start| **start < op.start).max();
+        let last = renewed
+            .get(session)
+            .into_iter()
+            .flatten()
+            .filter(|start| **start < op.start)
+            .max();
         let until = last.map_or(0, |last| ttl.map_or(OPEN, |ttl| last + ttl));
         if op.end < until && ends_before(history, *session, op.end).is_none() {
-            return Err(format!("session {session} was alive until {until}, and was gone: {op:?}"));
+            return Err(format!(
+                "session {session} was alive until {until}, and was gone: {op:?}"
+            ));
         }
     }
 
     let mut holds: Vec<Hold> = Vec::new();
     for op in history {
-        let (Call::Acquire(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else { continue };
-        let end =
-            ends.get(session).into_iter().flatten().filter(|end| **end >= op.start).min().copied().unwrap_or(OPEN);
+        let (Call::Acquire(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else {
+            continue;
+        };
+        let end = ends
+            .get(session)
+            .into_iter()
+            .flatten()
+            .filter(|end| **end >= op.start)
+            .min()
+            .copied()
+            .unwrap_or(OPEN);
         let until = end.min(alive_until(*session, op.end));
-        holds.push(Hold { session: *session, requested: op.start, from: op.end, until });
+        holds.push(Hold {
+            session: *session,
+            requested: op.start,
+            from: op.end,
+            until,
+        });
     }
 
     for op in history {
-        let (Call::Destroy(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else { continue };
+        let (Call::Destroy(session), Some(Answer::Done(true))) = (&op.call, &op.answer) else {
+            continue;
+        };
         let alive = alive_until(*session, op.start) >= op.end;
         // Only this destruction ended the hold.
-        if alive && holds.iter().any(|h| h.session == *session && h.from <= op.start && h.until == op.start) {
+        if alive
+            && holds
+                .iter()
+                .any(|h| h.session == *session && h.from <= op.start && h.until == op.start)
+        {
             lost.push((*session, op.start, op.end));
         }
     }
@@ -212,11 +283,19 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
             // It was acquired, however briefly, while another session certainly held it.
             let within = |a: &Hold, b: &Hold| a.from <= b.requested && b.from <= a.until;
             if from < until || within(a, b) || within(b, a) {
-                return Err(format!("two had the lock from {from} to {until}: {a:?} and {b:?}"));
+                return Err(format!(
+                    "two had the lock from {from} to {until}: {a:?} and {b:?}"
+                ));
             }
         }
-        for (session, requested, answered) in lost.iter().filter(|(session, ..)| *session != a.session) {
-            let jumped = jumps.iter().filter(|j| j.from <= a.from && j.until >= *requested).map(|j| j.by).sum();
+        for (session, requested, answered) in
+            lost.iter().filter(|(session, ..)| *session != a.session)
+        {
+            let jumped = jumps
+                .iter()
+                .filter(|j| j.from <= a.from && j.until >= *requested)
+                .map(|j| j.by)
+                .sum();
             if a.requested > *answered && a.from < requested + delay.saturating_sub(jumped) {
                 return Err(format!(
                     "session {session} lost the lock between {requested} and {answered}, and within its lock delay of {delay} had: {a:?}"
@@ -229,7 +308,9 @@ pub fn exclusive(history: &[Operation], ttl: Option<Time>, delay: Time, jumps: &
 
 /// A request to destroy the session that started before `at`.
 fn ends_before(history: &[Operation], session: Session, at: Time) -> Option<&Operation> {
-    history.iter().find(|op| op.call == Call::Destroy(session) && op.start <= at && op.answer != Some(Answer::Refused))
+    history.iter().find(|op| {
+        op.call == Call::Destroy(session) && op.start <= at && op.answer != Some(Answer::Refused)
+    })
 }
 
 #[cfg(test)]
@@ -237,7 +318,13 @@ mod tests {
     use super::*;
 
     fn op(start: Time, end: Time, call: Call, answer: Answer) -> Operation {
-        Op { client: 0, start, end, call, answer: Some(answer) }
+        Op {
+            client: 0,
+            start,
+            end,
+            call,
+            answer: Some(answer),
+        }
     }
 
     fn acquire(start: Time, end: Time, session: Session, got: bool) -> Operation {
@@ -249,7 +336,13 @@ mod tests {
     }
 
     fn open(start: Time, call: Call) -> Operation {
-        Op { client: 0, start, end: OPEN, call, answer: None }
+        Op {
+            client: 0,
+            start,
+            end: OPEN,
+            call,
+            answer: None,
+        }
     }
 
     #[test]
@@ -268,7 +361,11 @@ mod tests {
         linearizable(&passed_on).unwrap();
         assert_eq!(exclusive(&passed_on, None, 100, &[]), Ok(3));
         // It is unknown whether the release arrived, but another session acquired the lock.
-        let doubtful = [acquire(0, 10, 1, true), open(11, Call::Release(1)), acquire(20, 30, 2, true)];
+        let doubtful = [
+            acquire(0, 10, 1, true),
+            open(11, Call::Release(1)),
+            acquire(20, 30, 2, true),
+        ];
         linearizable(&doubtful).unwrap();
         assert_eq!(exclusive(&doubtful, None, 100, &[]), Ok(2));
     }
@@ -277,22 +374,58 @@ mod tests {
     fn bad_histories() {
         let two = [acquire(0, 10, 1, true), acquire(11, 20, 2, true)];
         assert!(linearizable(&two).is_err() && exclusive(&two, None, 0, &[]).is_err());
-        let free = [acquire(0, 10, 1, true), done(11, 20, Call::Release(1)), acquire(21, 30, 2, false)];
+        let free = [
+            acquire(0, 10, 1, true),
+            done(11, 20, Call::Release(1)),
+            acquire(21, 30, 2, false),
+        ];
         assert!(linearizable(&free).is_err(), "a free lock was not given");
-        let wrong = [acquire(0, 10, 1, true), op(11, 20, Call::Release(2), Answer::Done(true))];
+        let wrong = [
+            acquire(0, 10, 1, true),
+            op(11, 20, Call::Release(2), Answer::Done(true)),
+        ];
         assert!(linearizable(&wrong).is_err(), "another's lock was released");
         let dead = [done(0, 10, Call::Destroy(1)), acquire(11, 20, 1, true)];
         assert!(linearizable(&dead).is_err(), "the dead have nothing");
-        let unseen = [acquire(0, 10, 1, true), op(11, 20, Call::Holder, Answer::Holder(None))];
+        let unseen = [
+            acquire(0, 10, 1, true),
+            op(11, 20, Call::Holder, Answer::Holder(None)),
+        ];
         assert!(linearizable(&unseen).is_err());
-        let soon = [acquire(0, 10, 1, true), done(20, 30, Call::Destroy(1)), acquire(40, 50, 2, true)];
-        assert!(exclusive(&soon, None, 100, &[]).is_err(), "within the lock delay");
+        let soon = [
+            acquire(0, 10, 1, true),
+            done(20, 30, Call::Destroy(1)),
+            acquire(40, 50, 2, true),
+        ];
+        assert!(
+            exclusive(&soon, None, 100, &[]).is_err(),
+            "within the lock delay"
+        );
         assert_eq!(exclusive(&soon, None, 10, &[]), Ok(2));
-        let jump = |from, by| [Jump { from, until: from + 1, by }];
-        assert_eq!(exclusive(&soon, None, 100, &jump(25, 80)), Ok(2), "the clock that it ran by was moved on");
-        assert!(exclusive(&soon, None, 100, &jump(25, 60)).is_err(), "not so far");
-        assert!(exclusive(&soon, None, 100, &jump(10, 80)).is_err(), "before it ran");
-        assert!(exclusive(&soon, None, 100, &jump(55, 80)).is_err(), "after the lock was given");
+        let jump = |from, by| {
+            [Jump {
+                from,
+                until: from + 1,
+                by,
+            }]
+        };
+        assert_eq!(
+            exclusive(&soon, None, 100, &jump(25, 80)),
+            Ok(2),
+            "the clock that it ran by was moved on"
+        );
+        assert!(
+            exclusive(&soon, None, 100, &jump(25, 60)).is_err(),
+            "not so far"
+        );
+        assert!(
+            exclusive(&soon, None, 100, &jump(10, 80)).is_err(),
+            "before it ran"
+        );
+        assert!(
+            exclusive(&soon, None, 100, &jump(55, 80)).is_err(),
+            "after the lock was given"
+        );
     }
 
     #[test]
@@ -303,12 +436,18 @@ mod tests {
             done(50, 51, Call::Renew(1)),
             acquire(120, 130, 2, true),
         ];
-        assert!(exclusive(&history, Some(100), 0, &[]).is_err(), "it was renewed at 50");
+        assert!(
+            exclusive(&history, Some(100), 0, &[]).is_err(),
+            "it was renewed at 50"
+        );
         history[3] = acquire(140, 160, 2, true);
         assert_eq!(exclusive(&history, Some(100), 0, &[]), Ok(2));
         let gone = op(141, 142, Call::Renew(1), Answer::NoSession);
         let with = |more: Operation| [history.clone(), vec![more]].concat();
-        assert!(exclusive(&with(gone), Some(100), 0, &[]).is_err(), "it was to live until 150");
+        assert!(
+            exclusive(&with(gone), Some(100), 0, &[]).is_err(),
+            "it was to live until 150"
+        );
         let gone = op(151, 152, Call::Renew(1), Answer::NoSession);
         assert_eq!(exclusive(&with(gone), Some(100), 0, &[]), Ok(2));
         // A renewal without a response is no guarantee.

@@ -1,5 +1,5 @@
-//! Checks histories of two keys that are written separately and in transactions. Transactions span both, so the pair is the smallest object
-//! with an independent history.
+//! Checks histories of two keys that are written separately and in transactions. Transactions span
+//! both, so the pair is the smallest object with an independent history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,7 +89,9 @@ impl Model for Pair {
 
         match (call, answer) {
             (_, Some(Answer::Refused)) => Some(*state),
-            (Call::Get(slot), Some(Answer::Value(value))) => (state[*slot] == *value).then_some(*state),
+            (Call::Get(slot), Some(Answer::Value(value))) => {
+                (state[*slot] == *value).then_some(*state)
+            }
             (Call::GetBoth, Some(Answer::Both(values))) => (state == values).then_some(*state),
             (Call::Get(_) | Call::GetBoth, _) => answer.is_none().then_some(*state),
             // Without a response, the condition may have held or not.
@@ -118,9 +120,14 @@ fn seen(history: &[Operation]) -> BTreeMap<(Slot, Value), Time> {
         match (&op.call, &op.answer) {
             (Call::Get(slot), Some(Answer::Value(value))) => note(*slot, *value, op.end),
             (Call::GetBoth, Some(Answer::Both(values))) => {
-                values.iter().enumerate().for_each(|(slot, v)| note(slot, *v, op.end));
+                values
+                    .iter()
+                    .enumerate()
+                    .for_each(|(slot, v)| note(slot, *v, op.end));
             }
-            (Call::Cas(slot, expected, _), Some(Answer::Done(true))) => note(*slot, *expected, op.end),
+            (Call::Cas(slot, expected, _), Some(Answer::Done(true))) => {
+                note(*slot, *expected, op.end)
+            }
             (Call::CasBoth(expected, _), Some(Answer::Done(true))) => note(0, *expected, op.end),
             _ => {}
         }
@@ -139,8 +146,11 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     let mut unseen = Vec::new();
     for op in history {
         if op.answer == Some(Answer::Refused) || (op.answer.is_none() && op.call.is_read()) {
-            if let Some((slot, value)) = op.call.writes().into_iter().find(|w| seen.contains_key(w)) {
-                return Err(format!("key {slot} held {value}, whose write was refused: {op:?}"));
+            if let Some((slot, value)) = op.call.writes().into_iter().find(|w| seen.contains_key(w))
+            {
+                return Err(format!(
+                    "key {slot} held {value}, whose write was refused: {op:?}"
+                ));
             }
             continue;
         }
@@ -159,24 +169,33 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         certain.push(op);
     }
 
-    // First without the unconfirmed writes: most make no difference, and trying them all takes long.
+    // First without the unconfirmed writes: most make no difference, and trying them all takes
+    // long.
     let without = search::check::<Pair>(&certain);
     if without == Verdict::Linearizable {
         return Ok(());
     }
     let quick = certain.len();
 
-    // An unconfirmed write matters only if it may explain a failed condition; a deletion, if it may explain a missing value.
+    // An unconfirmed write matters only if it may explain a failed condition; a deletion, if it may
+    // explain a missing value.
     let failed: BTreeSet<Slot> = history.iter().filter_map(Operation::missed).collect();
     unseen.retain(|op| match &op.call {
         Call::Delete(_) => true,
         call => call.writes().iter().any(|(slot, _)| failed.contains(slot)),
     });
     certain.append(&mut unseen);
-    let with = if certain.len() == quick { without } else { search::check::<Pair>(&certain) };
+    let with = if certain.len() == quick {
+        without
+    } else {
+        search::check::<Pair>(&certain)
+    };
     match with {
         Verdict::Linearizable => Ok(()),
-        Verdict::Undecided => Err(format!("not judged: too many orders of {} operations are possible", certain.len())),
+        Verdict::Undecided => Err(format!(
+            "not judged: too many orders of {} operations are possible",
+            certain.len()
+        )),
         Verdict::Broken { order, stuck } => Err(explain(&certain, &order, stuck)),
     }
 }
@@ -186,14 +205,24 @@ fn explain(history: &[Operation], order: &[usize], stuck: usize) -> String {
         Pair::step(&state, &history[*op].call, history[*op].answer.as_ref()).unwrap_or(state)
     });
     let line = |op: &Operation| {
-        let end = if op.end == OPEN { "open".to_owned() } else { format!("{:.3} ms", op.end as f64 / 1e6) };
+        let end = if op.end == OPEN {
+            "open".to_owned()
+        } else {
+            format!("{:.3} ms", op.end as f64 / 1e6)
+        };
         let start = op.start as f64 / 1e6;
-        format!("  client {:2} {start:.3} ms .. {end}: {:?} -> {:?}", op.client, op.call, op.answer)
+        format!(
+            "  client {:2} {start:.3} ms .. {end}: {:?} -> {:?}",
+            op.client, op.call, op.answer
+        )
     };
     let last = order.len().saturating_sub(8);
     let before: Vec<String> = order[last..].iter().map(|i| line(&history[*i])).collect();
     let stuck = &history[stuck];
-    let beside = history.iter().enumerate().filter(|(i, op)| !order.contains(i) && op.start <= stuck.end);
+    let beside = history
+        .iter()
+        .enumerate()
+        .filter(|(i, op)| !order.contains(i) && op.start <= stuck.end);
     let beside: Vec<String> = beside.take(12).map(|(_, op)| line(op)).collect();
     format!(
         "not linearizable. In an order of {} operations that ends so:\n{}\nthe keys hold {state:?}, and this cannot come next:\n{}\nnot \
@@ -213,11 +242,23 @@ mod tests {
     use super::*;
 
     fn op(client: usize, start: Time, end: Time, call: Call, answer: Answer) -> Operation {
-        Op { client, start, end, call, answer: Some(answer) }
+        Op {
+            client,
+            start,
+            end,
+            call,
+            answer: Some(answer),
+        }
     }
 
     fn open(client: usize, start: Time, call: Call) -> Operation {
-        Op { client, start, end: OPEN, call, answer: None }
+        Op {
+            client,
+            start,
+            end: OPEN,
+            call,
+            answer: None,
+        }
     }
 
     fn put(start: Time, end: Time, value: Value) -> Operation {
@@ -233,11 +274,28 @@ mod tests {
         check(&[]).unwrap();
         check(&[put(0, 10, 1), get(11, 20, Some(1))]).unwrap();
         // A read concurrent with a write returns the old or the new value.
-        check(&[put(0, 10, 1), put(20, 40, 2), get(21, 25, Some(1)), get(26, 30, Some(2)), get(41, 50, Some(2))])
-            .unwrap();
+        check(&[
+            put(0, 10, 1),
+            put(20, 40, 2),
+            get(21, 25, Some(1)),
+            get(26, 30, Some(2)),
+            get(41, 50, Some(2)),
+        ])
+        .unwrap();
         // An unconfirmed write may take effect late, or never.
-        check(&[put(0, 10, 1), open(2, 11, Call::Put(0, 2)), get(12, 20, Some(1)), get(21, 30, Some(2))]).unwrap();
-        check(&[put(0, 10, 1), open(2, 11, Call::Put(0, 2)), get(12, 20, Some(1))]).unwrap();
+        check(&[
+            put(0, 10, 1),
+            open(2, 11, Call::Put(0, 2)),
+            get(12, 20, Some(1)),
+            get(21, 30, Some(2)),
+        ])
+        .unwrap();
+        check(&[
+            put(0, 10, 1),
+            open(2, 11, Call::Put(0, 2)),
+            get(12, 20, Some(1)),
+        ])
+        .unwrap();
         // No read returned it, but the failed condition proves that it happened.
         let failed = op(3, 30, 40, Call::Cas(0, Some(1), 9), Answer::Done(false));
         check(&[put(0, 10, 1), open(2, 11, Call::Put(0, 2)), failed]).unwrap();
@@ -248,9 +306,20 @@ mod tests {
     #[test]
     fn bad_histories() {
         for (name, history) in [
-            ("a stale read", vec![put(0, 10, 1), put(11, 20, 2), get(21, 30, Some(1))]),
+            (
+                "a stale read",
+                vec![put(0, 10, 1), put(11, 20, 2), get(21, 30, Some(1))],
+            ),
             ("a lost write", vec![put(0, 10, 1), get(11, 20, None)]),
-            ("backwards", vec![put(0, 10, 1), put(20, 40, 2), get(21, 25, Some(2)), get(26, 30, Some(1))]),
+            (
+                "backwards",
+                vec![
+                    put(0, 10, 1),
+                    put(20, 40, 2),
+                    get(21, 25, Some(2)),
+                    get(26, 30, Some(1)),
+                ],
+            ),
             ("out of thin air", vec![get(0, 10, Some(7))]),
             (
                 "two winners",
@@ -262,7 +331,11 @@ mod tests {
             ),
             (
                 "no winner",
-                vec![put(0, 10, 1), op(1, 11, 20, Call::Cas(0, Some(1), 2), Answer::Done(false)), get(21, 30, Some(1))],
+                vec![
+                    put(0, 10, 1),
+                    op(1, 11, 20, Call::Cas(0, Some(1), 2), Answer::Done(false)),
+                    get(21, 30, Some(1)),
+                ],
             ),
             (
                 "half of a transaction",
@@ -274,11 +347,19 @@ mod tests {
             ),
             (
                 "a refused write that happened",
-                vec![op(0, 0, 10, Call::Put(0, 1), Answer::Refused), get(11, 20, Some(1))],
+                vec![
+                    op(0, 0, 10, Call::Put(0, 1), Answer::Refused),
+                    get(11, 20, Some(1)),
+                ],
             ),
             (
                 "an open write that happened and went away",
-                vec![put(0, 5, 1), open(2, 6, Call::Put(0, 2)), get(10, 20, Some(2)), get(21, 30, Some(1))],
+                vec![
+                    put(0, 5, 1),
+                    open(2, 6, Call::Put(0, 2)),
+                    get(10, 20, Some(2)),
+                    get(21, 30, Some(1)),
+                ],
             ),
         ] {
             assert!(check(&history).is_err(), "{name} passed");
@@ -328,13 +409,27 @@ mod tests {
                         _ => Answer::Done(true),
                     };
                     let open = !call.is_read() && rng.random_range(0..5) == 0;
-                    let end = if open { OPEN } else { start + rng.random_range(1..15) };
-                    Op { client: 0, start, end, call, answer: (!open).then_some(answer) }
+                    let end = if open {
+                        OPEN
+                    } else {
+                        start + rng.random_range(1..15)
+                    };
+                    Op {
+                        client: 0,
+                        start,
+                        end,
+                        call,
+                        answer: (!open).then_some(answer),
+                    }
                 })
                 .collect();
             let all: Vec<usize> = (0..history.len()).collect();
             let expected = by_hand(&history, &Pair::start(), &all);
-            assert_eq!(search::check::<Pair>(&history) == Verdict::Linearizable, expected, "{history:?}");
+            assert_eq!(
+                search::check::<Pair>(&history) == Verdict::Linearizable,
+                expected,
+                "{history:?}"
+            );
             // The additional rules of `check` do not change the result.
             assert_eq!(check(&history).is_ok(), expected, "{history:?}");
             if expected { good += 1 } else { bad += 1 }
@@ -354,16 +449,34 @@ mod tests {
             let end = n * 10 + 1 + rng.random_range(0..8);
             if n % 3 == 0 {
                 value += 1;
-                history.push(op(client, start, end, Call::Put(0, value), Answer::Done(true)));
+                history.push(op(
+                    client,
+                    start,
+                    end,
+                    Call::Put(0, value),
+                    Answer::Done(true),
+                ));
                 if n % 60 == 0 {
                     history.push(open(client, start, Call::Put(1, value)));
                 }
             } else {
-                history.push(op(client, start, end, Call::Get(0), Answer::Value(Some(value))));
+                history.push(op(
+                    client,
+                    start,
+                    end,
+                    Call::Get(0),
+                    Answer::Value(Some(value)),
+                ));
             }
         }
         check(&history).unwrap();
-        history.push(op(1, 40_000, 40_001, Call::Get(0), Answer::Value(Some(value - 1))));
+        history.push(op(
+            1,
+            40_000,
+            40_001,
+            Call::Get(0),
+            Answer::Value(Some(value - 1)),
+        ));
         assert!(check(&history).is_err());
     }
 }

@@ -1,7 +1,8 @@
 //! Linearizability checker: the algorithm of Wing and Gong with Lowe's cache of visited states.
 //!
-//! Each operation takes effect at one moment between its call and its return, and its response is that of a sequential object in this
-//! order. An operation with an unknown outcome stays open: it takes effect at some moment after its call, or never.
+//! Each operation takes effect at one moment between its call and its return, and its response is
+//! that of a sequential object in this order. An operation with an unknown outcome stays open: it
+//! takes effect at some moment after its call, or never.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -24,7 +25,11 @@ pub trait Model {
     fn start() -> Self::State;
 
     /// The state after this call, if the response is allowed; `None` allows any response.
-    fn step(state: &Self::State, call: &Self::Call, answer: Option<&Self::Answer>) -> Option<Self::State>;
+    fn step(
+        state: &Self::State,
+        call: &Self::Call,
+        answer: Option<&Self::Answer>,
+    ) -> Option<Self::State>;
 }
 
 /// One operation of a client.
@@ -79,7 +84,9 @@ impl Rest {
             }
         }
         events.sort_by_key(|(time, kind, _)| (*time, *kind));
-        let events: Vec<Event> = std::iter::once(Event::Call(NONE)).chain(events.into_iter().map(|e| e.2)).collect();
+        let events: Vec<Event> = std::iter::once(Event::Call(NONE))
+            .chain(events.into_iter().map(|e| e.2))
+            .collect();
         let (mut calls, mut returns) = (vec![NONE; ops.len()], vec![NONE; ops.len()]);
         for (at, event) in events.iter().enumerate().skip(1) {
             match event {
@@ -88,9 +95,17 @@ impl Rest {
             }
         }
         let count = events.len();
-        let next = (0..count).map(|i| if i + 1 < count { i + 1 } else { NONE }).collect();
+        let next = (0..count)
+            .map(|i| if i + 1 < count { i + 1 } else { NONE })
+            .collect();
         let prev = (0..count).map(|i| i.wrapping_sub(1)).collect();
-        Self { next, prev, events, calls, returns }
+        Self {
+            next,
+            prev,
+            events,
+            calls,
+            returns,
+        }
     }
 
     fn out(&mut self, at: usize) {
@@ -134,7 +149,9 @@ pub fn check<M: Model>(ops: &[Op<M::Call, M::Answer>]) -> Verdict {
         match rest.events[at] {
             Event::Call(op) => {
                 at = rest.next[at];
-                let Some(after) = M::step(&state, &ops[op].call, ops[op].answer.as_ref()) else { continue };
+                let Some(after) = M::step(&state, &ops[op].call, ops[op].answer.as_ref()) else {
+                    continue;
+                };
                 done[op / 64] ^= 1 << (op % 64);
                 if tried.insert((done.clone(), after.clone())) {
                     order.push((op, std::mem::replace(&mut state, after)));
@@ -153,7 +170,12 @@ pub fn check<M: Model>(ops: &[Op<M::Call, M::Answer>]) -> Verdict {
                     longest = order.iter().map(|(op, _)| *op).collect();
                     stuck = late;
                 }
-                let Some((op, before)) = order.pop() else { return Verdict::Broken { order: longest, stuck } };
+                let Some((op, before)) = order.pop() else {
+                    return Verdict::Broken {
+                        order: longest,
+                        stuck,
+                    };
+                };
                 state = before;
                 done[op / 64] ^= 1 << (op % 64);
                 rest.back(rest.returns[op]);

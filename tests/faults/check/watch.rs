@@ -1,5 +1,5 @@
-//! Checks blocking queries: the index never goes back, each is reported once, and has one value. Lost updates are detected by the last
-//! write, which every reader must receive.
+//! Checks blocking queries: the index never goes back, each is reported once, and has one value.
+//! Lost updates are detected by the last write, which every reader must receive.
 
 use std::collections::BTreeMap;
 
@@ -23,25 +23,40 @@ pub struct WatchResponse {
     pub value: String,
 }
 
-/// Judges the responses of one reader. `stale`: from the server's own state, which starts anew with the server; `values`: values known by
-/// index from all readers of the same path.
-pub fn check(responses: &[WatchResponse], stale: bool, values: &mut BTreeMap<Index, String>) -> Result<(), String> {
+/// Judges the responses of one reader. `stale`: from the server's own state, which starts anew with
+/// the server; `values`: values known by index from all readers of the same path.
+pub fn check(
+    responses: &[WatchResponse],
+    stale: bool,
+    values: &mut BTreeMap<Index, String>,
+) -> Result<(), String> {
     let mut before: Option<&WatchResponse> = None;
     for answer in responses {
         if let Some(before) = before.filter(|b| !stale || b.server == answer.server) {
             if answer.index < before.index {
-                return Err(format!("the index went backwards: {before:?}, then {answer:?}"));
+                return Err(format!(
+                    "the index went backwards: {before:?}, then {answer:?}"
+                ));
             }
             if answer.index == before.index && answer.value != before.value {
-                return Err(format!("one index, two values: {before:?}, then {answer:?}"));
+                return Err(format!(
+                    "one index, two values: {before:?}, then {answer:?}"
+                ));
             }
         }
-        if answer.had == answer.index && answer.had > 0 && answer.end - answer.start < answer.wait / 2 {
+        if answer.had == answer.index
+            && answer.had > 0
+            && answer.end - answer.start < answer.wait / 2
+        {
             return Err(format!("told twice, before its time was over: {answer:?}"));
         }
-        let known = values.entry(answer.index).or_insert_with(|| answer.value.clone());
+        let known = values
+            .entry(answer.index)
+            .or_insert_with(|| answer.value.clone());
         if *known != answer.value {
-            return Err(format!("another was told {known:?} of this index: {answer:?}"));
+            return Err(format!(
+                "another was told {known:?} of this index: {answer:?}"
+            ));
         }
         before = Some(answer);
     }
@@ -53,7 +68,15 @@ mod tests {
     use super::*;
 
     fn response(start: Time, end: Time, had: Index, index: Index, value: &str) -> WatchResponse {
-        WatchResponse { server: (1, 1), start, end, wait: 100, had, index, value: value.to_owned() }
+        WatchResponse {
+            server: (1, 1),
+            start,
+            end,
+            wait: 100,
+            had,
+            index,
+            value: value.to_owned(),
+        }
     }
 
     fn judge(responses: &[WatchResponse], stale: bool) -> Result<(), String> {
@@ -71,13 +94,20 @@ mod tests {
         judge(&good, false).unwrap();
         judge(&[good[0].clone(), response(1, 30, 5, 4, "z")], false).unwrap_err();
         judge(&[good[0].clone(), response(1, 30, 5, 5, "a")], false).unwrap_err();
-        judge(&[response(0, 1, 0, 5, "a"), response(1, 2, 0, 5, "b")], false).unwrap_err();
+        judge(
+            &[response(0, 1, 0, 5, "a"), response(1, 2, 0, 5, "b")],
+            false,
+        )
+        .unwrap_err();
         check(&good[..1], false, &mut [(5, "b".to_owned())].into()).unwrap_err();
     }
 
     #[test]
     fn a_server_that_began_anew_may_know_less() {
-        let anew = WatchResponse { server: (1, 2), ..response(2, 3, 5, 4, "z") };
+        let anew = WatchResponse {
+            server: (1, 2),
+            ..response(2, 3, 5, 4, "z")
+        };
         let seen = [response(0, 1, 0, 5, "a"), anew];
         judge(&seen, true).unwrap();
         judge(&seen, false).unwrap_err();

@@ -13,23 +13,47 @@ use rand::RngExt;
 
 use super::locks::{LOCK_DELAY, LOCK_KEY};
 use super::{
-    Datacenter, KEYS, MAX_SESSIONS, MAX_TOKENS, NEW_TOKEN_KEY, Read, ReadKind, SERVER_COUNT, SERVICE, SESSION_TTL,
-    index_of,
+    Datacenter, KEYS, MAX_SESSIONS, MAX_TOKENS, NEW_TOKEN_KEY, Read, ReadKind, SERVER_COUNT,
+    SERVICE, SESSION_TTL, index_of,
 };
 use crate::tokens::{self, PRIMARY};
 
 fn set(key: &str, number: u64) -> Kind {
     let value = number.to_string().into();
-    Kind::Kv(ApplyRequest { verb: Verb::Set.into(), key: key.to_owned(), value, ..ApplyRequest::default() })
+    Kind::Kv(ApplyRequest {
+        verb: Verb::Set.into(),
+        key: key.to_owned(),
+        value,
+        ..ApplyRequest::default()
+    })
 }
 
 fn register(number: u64, is_healthy: bool) -> Kind {
-    let node = Node { name: "alpha".into(), address: "10.0.0.1".into(), ..Node::default() };
+    let node = Node {
+        name: "alpha".into(),
+        address: "10.0.0.1".into(),
+        ..Node::default()
+    };
     let port = i32::try_from(number).unwrap_or(i32::MAX);
-    let service = Service { id: SERVICE.into(), name: SERVICE.into(), port, ..Service::default() };
+    let service = Service {
+        id: SERVICE.into(),
+        name: SERVICE.into(),
+        port,
+        ..Service::default()
+    };
     let status = if is_healthy { "passing" } else { "critical" }.into();
-    let checks = vec![Check { id: SERVICE.into(), service_id: SERVICE.into(), status, ..Check::default() }];
-    Kind::Register(RegisterRequest { node: Some(node), service: Some(service), checks, ..RegisterRequest::default() })
+    let checks = vec![Check {
+        id: SERVICE.into(),
+        service_id: SERVICE.into(),
+        status,
+        ..Check::default()
+    }];
+    Kind::Register(RegisterRequest {
+        node: Some(node),
+        service: Some(service),
+        checks,
+        ..RegisterRequest::default()
+    })
 }
 
 fn uuid(number: u64) -> String {
@@ -44,15 +68,29 @@ fn is_renewed(id: &str) -> bool {
 fn begin(number: u64) -> Kind {
     let ttl_ms = SESSION_TTL.as_millis() as u64;
     let lock_delay_ms = LOCK_DELAY.as_millis() as u64;
-    let session = Session { id: uuid(number), node: "alpha".into(), ttl_ms, lock_delay_ms, ..Session::default() };
+    let session = Session {
+        id: uuid(number),
+        node: "alpha".into(),
+        ttl_ms,
+        lock_delay_ms,
+        ..Session::default()
+    };
     Kind::SessionCreate(session)
 }
 
 impl Datacenter {
     /// A server that leads or believes so, which clients use; a random one of several.
     pub(super) fn leader(&mut self) -> Option<usize> {
-        let leads = |at: &usize| self.hosts[*at].server.as_ref().is_some_and(|server| server.raft.leads());
-        let leaders: Vec<usize> = (0..SERVER_COUNT).filter(|at| self.runs(*at)).filter(leads).collect();
+        let leads = |at: &usize| {
+            self.hosts[*at]
+                .server
+                .as_ref()
+                .is_some_and(|server| server.raft.leads())
+        };
+        let leaders: Vec<usize> = (0..SERVER_COUNT)
+            .filter(|at| self.runs(*at))
+            .filter(leads)
+            .collect();
         (!leaders.is_empty()).then(|| leaders[self.rng.random_range(0..leaders.len())])
     }
 
@@ -62,9 +100,18 @@ impl Datacenter {
         let now = self.now;
         let number = self.request_count;
         let gone = self.gone.len();
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         if server.raft.read(now, number) {
-            server.reads.insert(number, Read { began: now, gone, what });
+            server.reads.insert(
+                number,
+                Read {
+                    began: now,
+                    gone,
+                    what,
+                },
+            );
         }
     }
 
@@ -72,19 +119,27 @@ impl Datacenter {
     pub(super) fn expire_sessions(&mut self, at: usize) {
         let start = self.start;
         let now = self.now;
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         let expiry_term = server.raft.is_ready().then(|| server.raft.term());
         if expiry_term != server.expiry_term {
             server.expiry_term = expiry_term;
             let sessions = server.store.state().sessions(None).0;
             match expiry_term {
-                Some(_) => server.expiry.lead(start + now, sessions.iter().map(|it| (it.id.clone(), it.ttl_ms))),
+                Some(_) => server.expiry.lead(
+                    start + now,
+                    sessions.iter().map(|it| (it.id.clone(), it.ttl_ms)),
+                ),
                 None => server.expiry.follow(),
             }
         }
         let due = server.expiry.due(start + now, MAX_SESSIONS);
         for id in due {
-            let end = Command { call: None, command: Some(Kind::SessionDestroy(DestroyRequest { id: id.clone() })) };
+            let end = Command {
+                call: None,
+                command: Some(Kind::SessionDestroy(DestroyRequest { id: id.clone() })),
+            };
             self.write(at, end);
             // The owner renews it at the last moment.
             self.begin_read(at, ReadKind::Renewal(id));
@@ -93,18 +148,37 @@ impl Datacenter {
     }
 
     /// A client's write, requested at `began`, is acknowledged.
-    pub(super) fn on_write_acknowledged(&mut self, at: usize, key: String, began: Duration, outcome: &Outcome) {
+    pub(super) fn on_write_acknowledged(
+        &mut self,
+        at: usize,
+        key: String,
+        began: Duration,
+        outcome: &Outcome,
+    ) {
         let index = outcome.index;
         if key == LOCK_KEY {
             // The lock is taken, or the session has ended: a valid response as well.
-            return self.detail(format_args!("server {at} says of the lock at {index}: {}", outcome.done));
+            return self.detail(format_args!(
+                "server {at} says of the lock at {index}: {}",
+                outcome.done
+            ));
         }
-        assert!(outcome.error.is_empty(), "{}: {key} was refused: {}", self.name, outcome.error);
+        assert!(
+            outcome.error.is_empty(),
+            "{}: {key} was refused: {}",
+            self.name,
+            outcome.error
+        );
 
         self.detail(format_args!("server {at} wrote {key} at {index}"));
         self.record_index(&key, index);
-        self.served |= self.healed.is_some_and(|first| key == format!("once/{first}"));
-        let number = |prefix| key.strip_prefix(prefix).and_then(|number: &str| number.parse::<u64>().ok());
+        self.served |= self
+            .healed
+            .is_some_and(|first| key == format!("once/{first}"));
+        let number = |prefix| {
+            key.strip_prefix(prefix)
+                .and_then(|number: &str| number.parse::<u64>().ok())
+        };
         if let Some(token) = number("made/") {
             self.tokens.push(token);
         } else if let Some(token) = number("gone/") {
@@ -149,14 +223,22 @@ impl Datacenter {
                 self.sessions.keys().nth(one).cloned().map(ReadKind::Lock)
             } else {
                 // Every second session is abandoned by its owner.
-                self.sessions.keys().find(|id| once && is_renewed(id)).cloned().map(ReadKind::Renewal)
+                self.sessions
+                    .keys()
+                    .find(|id| once && is_renewed(id))
+                    .cloned()
+                    .map(ReadKind::Renewal)
             };
             let known = self.known.get(&chosen).copied().unwrap_or_default();
             self.begin_read(at, what.unwrap_or(ReadKind::Key(chosen, known)));
         } else {
             self.request_count += 1;
             let number = self.request_count;
-            let oldest = if self.tokens.len() > MAX_TOKENS { Some(self.tokens.remove(0)) } else { None };
+            let oldest = if self.tokens.len() > MAX_TOKENS {
+                Some(self.tokens.remove(0))
+            } else {
+                None
+            };
             let name = match expected {
                 Some(first) => format!("once/{first}"),
                 None if once => format!("once/{number}"),
@@ -166,10 +248,17 @@ impl Datacenter {
             };
             let begins = self.sessions.len() < MAX_SESSIONS && !self.registered.is_empty();
             let (name, command) = match oldest {
-                Some(token) if expected.is_none() => (format!("gone/{token}"), tokens::revoke(token)),
-                _ if name == SERVICE && begins => (format!("session/{}", uuid(number)), begin(number)),
+                Some(token) if expected.is_none() => {
+                    (format!("gone/{token}"), tokens::revoke(token))
+                }
+                _ if name == SERVICE && begins => {
+                    (format!("session/{}", uuid(number)), begin(number))
+                }
                 _ if name == SERVICE => (name, register(number, self.failing_until <= self.now)),
-                _ if name == NEW_TOKEN_KEY => (format!("made/{number}"), tokens::make(number, self.wall_ms(at))),
+                _ if name == NEW_TOKEN_KEY => (
+                    format!("made/{number}"),
+                    tokens::make(number, self.wall_ms(at)),
+                ),
                 _ => (name.clone(), set(&name, number)),
             };
             self.propose(at, name, command);
@@ -179,7 +268,10 @@ impl Datacenter {
 
     /// Proposes a write, whose acknowledgement carries this name.
     pub(super) fn propose(&mut self, at: usize, name: String, command: Kind) {
-        let command = Command { call: None, command: Some(command) };
+        let command = Command {
+            call: None,
+            command: Some(command),
+        };
         if let Some((term, index)) = self.write(at, command)
             && let Some(server) = &mut self.hosts[at].server
         {
@@ -193,13 +285,23 @@ impl Datacenter {
             return;
         }
         let wall_ns = self.wall_ms(at) * 1_000_000;
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         let now_ms = server.clock.unix_ns(wall_ns, self.start + self.now) / 1_000_000;
         let state = server.store.state();
-        for token in self.tokens.iter().filter(|token| tokens::opens(&state, **token)) {
+        for token in self
+            .tokens
+            .iter()
+            .filter(|token| tokens::opens(&state, **token))
+        {
             if tokens::is_valid(&state, *token, now_ms) {
                 let was_over = server.expired.contains(token);
-                assert!(!was_over, "{}: server {at} lets in who shows token {token}, whose time was over", self.name);
+                assert!(
+                    !was_over,
+                    "{}: server {at} lets in who shows token {token}, whose time was over",
+                    self.name
+                );
             } else {
                 server.expired.insert(*token);
             }
@@ -208,16 +310,32 @@ impl Datacenter {
 
     /// Completes a read and asserts that it is no older than what was acknowledged before it began.
     pub(super) fn read(&mut self, at: usize, number: u64) {
-        let Some(server) = &mut self.hosts[at].server else { return };
-        let Some(Read { began, gone, what }) = server.reads.remove(&number) else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
+        let Some(Read { began, gone, what }) = server.reads.remove(&number) else {
+            return;
+        };
         let state = server.store.state();
-        let opens = self.gone[..gone].iter().rev().take(MAX_TOKENS).find(|token| tokens::opens(&state, **token));
-        assert_eq!(opens, None, "{}: server {at} lets in who shows a token that was deleted before", self.name);
+        let opens = self.gone[..gone]
+            .iter()
+            .rev()
+            .take(MAX_TOKENS)
+            .find(|token| tokens::opens(&state, **token));
+        assert_eq!(
+            opens, None,
+            "{}: server {at} lets in who shows a token that was deleted before",
+            self.name
+        );
         let (key, known) = match what {
             ReadKind::Key(key, known) => (key, known),
             ReadKind::Renewal(id) => {
                 let lives = server.expiry.renew(self.start + self.now, &id) != Renewal::Ending;
-                if let Some(renewed) = self.sessions.get_mut(&id).filter(|_| lives && state.session(&id).0.is_some()) {
+                if let Some(renewed) = self
+                    .sessions
+                    .get_mut(&id)
+                    .filter(|_| lives && state.session(&id).0.is_some())
+                {
                     *renewed = began.max(*renewed);
                 }
                 return;
@@ -225,8 +343,12 @@ impl Datacenter {
             ReadKind::Lock(id) => return self.use_lock(at, &id),
             ReadKind::Tokens(token_request) => {
                 let is_old = self.hosts[at].identity.supported_level == feature::FIRST;
-                let list =
-                    tokens::list(&state, &format!("dc{}", token_request.datacenter), token_request.derived, is_old);
+                let list = tokens::list(
+                    &state,
+                    &format!("dc{}", token_request.datacenter),
+                    token_request.derived,
+                    is_old,
+                );
                 return self.lists.push((token_request, list));
             }
             ReadKind::Join(request) => return self.redeem(at, request),
@@ -241,11 +363,14 @@ impl Datacenter {
         self.record_index(&key, index);
     }
 
-    /// The owner of this session has read the lock: it acquires a free one, and sometimes releases its own.
+    /// The owner of this session has read the lock: it acquires a free one, and sometimes releases
+    /// its own.
     fn use_lock(&mut self, at: usize, id: &str) {
         let start = self.start;
         let now = self.now;
-        let Some(server) = &self.hosts[at].server else { return };
+        let Some(server) = &self.hosts[at].server else {
+            return;
+        };
         let entry = server.store.state().kv_get(LOCK_KEY).0;
         let holder = entry.as_ref().map_or("", |entry| entry.session.as_str());
         let verb = match holder {

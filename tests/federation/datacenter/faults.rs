@@ -1,4 +1,5 @@
-//! Faults of a simulated datacenter: how each is injected and ended, and whether the datacenter has recovered.
+//! Faults of a simulated datacenter: how each is injected and ended, and whether the datacenter has
+//! recovered.
 
 use std::time::Duration;
 
@@ -12,7 +13,11 @@ use super::{Datacenter, DatacenterEvent, HOST_COUNT, SERVER_COUNT, Server, index
 impl Datacenter {
     /// Blocks messages from the first machines to the second ones.
     pub(crate) fn cut(&mut self, from: &[usize], to: &[usize], time: Duration) {
-        for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to))).filter(|(a, b)| a != b) {
+        for (from, to) in from
+            .iter()
+            .flat_map(|from| to.iter().map(move |to| (*from, *to)))
+            .filter(|(a, b)| a != b)
+        {
             *self.cut.entry((from, to)).or_default() += 1;
             self.push(time, DatacenterEvent::Heal(from, to));
         }
@@ -48,7 +53,8 @@ impl Datacenter {
         self.push(time, DatacenterEvent::Start(at));
     }
 
-    /// Loses a machine and gives its slot and address to another one later. Servers are lost only while the others can do without them.
+    /// Loses a machine and gives its slot and address to another one later. Servers are lost only
+    /// while the others can do without them.
     pub(crate) fn replace(&mut self, at: usize, time: Duration) {
         if !self.hosts[at].up || (at < SERVER_COUNT && !self.can_lose_a_server()) {
             return;
@@ -76,10 +82,19 @@ impl Datacenter {
         let clock_offset = self.hosts[at].clock_offset;
         let gossip = self.gossip(at, &identity, clock_offset);
         let random = self.rng.random();
-        let disk = self.hosts[at].server.take().map_or_else(Image::default, |server| server.raft.crash(random));
+        let disk = self.hosts[at]
+            .server
+            .take()
+            .map_or_else(Image::default, |server| server.raft.crash(random));
         let server = (at < SERVER_COUNT).then(|| self.server(&identity, clock_offset, disk));
         let host = &mut self.hosts[at];
-        (host.gossip, host.members_changed, host.server, host.up, host.paused) = (gossip, true, server, true, self.now);
+        (
+            host.gossip,
+            host.members_changed,
+            host.server,
+            host.up,
+            host.paused,
+        ) = (gossip, true, server, true, self.now);
         host.joins = JoinSchedule::new(MAX_RETRY_DELAY, 0);
         host.incarnation += 1;
         let incarnation = host.incarnation;
@@ -92,7 +107,10 @@ impl Datacenter {
         let now = self.now;
         self.next.set(None);
         self.queue.retain(|_, what| {
-            !matches!(what, DatacenterEvent::Heal(..) | DatacenterEvent::EndStorm | DatacenterEvent::Start(_))
+            !matches!(
+                what,
+                DatacenterEvent::Heal(..) | DatacenterEvent::EndStorm | DatacenterEvent::Start(_)
+            )
         });
         self.cut.clear();
         self.storms = 0;
@@ -111,7 +129,11 @@ impl Datacenter {
         }
 
         // The cheap check first, since this runs repeatedly.
-        if let Some(at) = self.hosts.iter().position(|host| host.gossip.active() != HOST_COUNT - 1) {
+        if let Some(at) = self
+            .hosts
+            .iter()
+            .position(|host| host.gossip.active() != HOST_COUNT - 1)
+        {
             return Some(format!(
                 "at {name}-{at} {} of {HOST_COUNT} members answer",
                 self.hosts[at].gossip.active() + 1
@@ -122,20 +144,29 @@ impl Datacenter {
             let members = host.gossip.members();
             let alive = members.iter().filter(|member| member.is_alive()).count();
             if alive != HOST_COUNT {
-                return Some(format!("at {name}-{at} {alive} of {HOST_COUNT} members are alive"));
+                return Some(format!(
+                    "at {name}-{at} {alive} of {HOST_COUNT} members are alive"
+                ));
             }
         }
 
         if let Some(reason) = self.missing_members() {
             return Some(reason);
         }
-        let servers: Vec<&Server> = self.hosts.iter().filter_map(|host| host.server.as_ref()).collect();
+        let servers: Vec<&Server> = self
+            .hosts
+            .iter()
+            .filter_map(|host| host.server.as_ref())
+            .collect();
         let entries = |server: &Server| server.store.state().kv_list("").0;
         let first = entries(servers[0]);
         if let Some(at) = (1..SERVER_COUNT).find(|at| entries(servers[*at]) != first) {
             return Some(format!("servers 0 and {at} of {name} have different keys"));
         }
-        let lost = self.written.iter().find(|key| index_of(&servers[0].store.state(), key) == 0);
+        let lost = self
+            .written
+            .iter()
+            .find(|key| index_of(&servers[0].store.state(), key) == 0);
         lost.map(|key| format!("{name} has lost {key}, which was acknowledged"))
     }
 }

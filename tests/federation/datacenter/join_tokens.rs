@@ -1,4 +1,5 @@
-//! Join tokens at the first datacenter: an operator creates them, and each is exchanged for one response.
+//! Join tokens at the first datacenter: an operator creates them, and each is exchanged for one
+//! response.
 
 use causeway_gateway::federation::join::Refusal;
 use causeway_proto::command::Command;
@@ -13,8 +14,12 @@ impl Datacenter {
     pub(crate) fn offer(&mut self, token: u64, datacenter: &str) {
         if let Some(at) = self.leader() {
             let value = joining::record(token, datacenter, self.wall_ms(GATEWAY) / 1000);
-            let request =
-                ApplyRequest { verb: Verb::Set.into(), key: joining::place(token), value, ..ApplyRequest::default() };
+            let request = ApplyRequest {
+                verb: Verb::Set.into(),
+                key: joining::place(token),
+                value,
+                ..ApplyRequest::default()
+            };
             self.propose(at, format!("offer/{token}"), Kind::Kv(request));
             self.drive_raft(at);
         }
@@ -33,14 +38,21 @@ impl Datacenter {
         }
     }
 
-    /// Handles the record of a join token. The response is stored before it is sent, and only if the record is unchanged, since two
-    /// requests may be concurrent.
+    /// Handles the record of a join token. The response is stored before it is sent, and only if
+    /// the record is unchanged, since two requests may be concurrent.
     pub(super) fn redeem(&mut self, at: usize, request: Request) {
         let unix = self.wall_ms(GATEWAY) / 1000;
         self.request_count += 1;
-        let Some(server) = &self.hosts[at].server else { return };
-        let stored = server.store.state().kv_get(&joining::place(request.token)).0;
-        let stored = stored.unwrap_or_else(|| panic!("{} has lost join token {}", self.name, request.token));
+        let Some(server) = &self.hosts[at].server else {
+            return;
+        };
+        let stored = server
+            .store
+            .state()
+            .kv_get(&joining::place(request.token))
+            .0;
+        let stored =
+            stored.unwrap_or_else(|| panic!("{} has lost join token {}", self.name, request.token));
         match request.decide(&stored.value, unix, self.request_count) {
             Step::Keep { record, answer } => {
                 let write = ApplyRequest {
@@ -50,7 +62,10 @@ impl Datacenter {
                     index: stored.modify_index,
                     ..ApplyRequest::default()
                 };
-                let write = Command { call: None, command: Some(Kind::Kv(write)) };
+                let write = Command {
+                    call: None,
+                    command: Some(Kind::Kv(write)),
+                };
                 if let Some((term, index)) = self.write(at, write)
                     && let Some(server) = &mut self.hosts[at].server
                 {
@@ -64,8 +79,15 @@ impl Datacenter {
 
     /// The response to a token is stored: send it.
     pub(super) fn respond_to_join(&mut self, request: Request, answer: Vec<u8>) {
-        let first = self.redeemed.entry(request.token).or_insert_with(|| answer.clone());
-        assert_eq!(*first, answer, "{}: join token {} buys two answers", self.name, request.token);
+        let first = self
+            .redeemed
+            .entry(request.token)
+            .or_insert_with(|| answer.clone());
+        assert_eq!(
+            *first, answer,
+            "{}: join token {} buys two answers",
+            self.name, request.token
+        );
         self.answers.push((request, Ok(answer)));
     }
 

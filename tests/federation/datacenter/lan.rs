@@ -1,4 +1,5 @@
-//! The LAN of a simulated datacenter, which loses, delays and duplicates messages, and the gossip that runs over it.
+//! The LAN of a simulated datacenter, which loses, delays and duplicates messages, and the gossip
+//! that runs over it.
 
 use std::net::SocketAddr;
 
@@ -15,10 +16,14 @@ impl Datacenter {
         if !self.is_open(from, to) {
             return;
         }
-        let (loss, late) = if self.storms > 0 { (0.2, 0.1) } else { (0.005, 0.005) };
+        let (loss, late) = if self.storms > 0 {
+            (0.2, 0.1)
+        } else {
+            (0.005, 0.005)
+        };
 
-        // Followers derive a leader's clock offset from its fastest messages, so few of these are late. After the faults none is: a new
-        // server votes only after ten seconds of health.
+        // Followers derive a leader's clock offset from its fastest messages, so few of these are
+        // late. After the faults none is: a new server votes only after ten seconds of health.
         let late = match &payload {
             Payload::Raft(..) if self.healed.is_some() => 0.0,
             Payload::Raft(..) => 0.005,
@@ -36,7 +41,14 @@ impl Datacenter {
             Payload::Gossip(packet) if self.rng.random_bool(0.01) => {
                 let again = Payload::Gossip(packet.clone());
                 let later = delay + self.random_delay(100, 500_000);
-                self.push(later, DatacenterEvent::Arrive { from, to, payload: again });
+                self.push(
+                    later,
+                    DatacenterEvent::Arrive {
+                        from,
+                        to,
+                        payload: again,
+                    },
+                );
             }
             Payload::Raft(..) => {
                 let last = self.arrives.entry((from, to)).or_default();
@@ -80,7 +92,10 @@ impl Datacenter {
                 self.drive_gossip(to);
             }
             Payload::ByTcp(packet) => {
-                let answers = self.hosts[to].gossip.handle_packet_by_tcp(now, &packet).unwrap_or_default();
+                let answers = self.hosts[to]
+                    .gossip
+                    .handle_packet_by_tcp(now, &packet)
+                    .unwrap_or_default();
                 self.drive_gossip(to);
                 if self.runs(from) && self.is_open(to, from) {
                     for answer in answers {
@@ -97,7 +112,11 @@ impl Datacenter {
             Payload::Raft(sender, receiver, envelope) => {
                 let random = self.rng.random();
                 // A replacement may have the receiver's slot.
-                if let Some(server) = self.hosts[to].server.as_mut().filter(|server| server.raft.id() == receiver) {
+                if let Some(server) = self.hosts[to]
+                    .server
+                    .as_mut()
+                    .filter(|server| server.raft.id() == receiver)
+                {
                     server.raft.handle(now, sender, envelope, random);
                     self.drive_raft(to);
                 }
@@ -109,9 +128,15 @@ impl Datacenter {
     pub(super) fn drive_gossip(&mut self, at: usize) {
         while let Some(effect) = self.hosts[at].gossip.poll_effect() {
             match effect {
-                GossipEffect::Send { to, packet } => self.send(at, Self::host(to), Payload::Gossip(packet)),
-                GossipEffect::ByTcp { to, packet } => self.send(at, Self::host(to), Payload::ByTcp(packet)),
-                GossipEffect::Exchange { with, expect } => self.send(at, Self::host(with), Payload::Exchange(expect)),
+                GossipEffect::Send { to, packet } => {
+                    self.send(at, Self::host(to), Payload::Gossip(packet))
+                }
+                GossipEffect::ByTcp { to, packet } => {
+                    self.send(at, Self::host(to), Payload::ByTcp(packet))
+                }
+                GossipEffect::Exchange { with, expect } => {
+                    self.send(at, Self::host(with), Payload::Exchange(expect))
+                }
                 GossipEffect::Changed(_) => self.hosts[at].members_changed = true,
                 GossipEffect::Event(_) => {}
             }
@@ -130,21 +155,32 @@ impl Datacenter {
         let servers: Vec<SocketAddr> = (0..SERVER_COUNT).map(|to| self.address(to)).collect();
         let members = self.hosts[at].gossip.members();
         let targets = self.hosts[at].joins.targets(&servers, &members);
-        let answered = targets.iter().filter(|to| self.exchange(at, Self::host(**to))).count();
+        let answered = targets
+            .iter()
+            .filter(|to| self.exchange(at, Self::host(**to)))
+            .count();
         let has_joined = answered > 0 || targets.is_empty();
         let members = self.hosts[at].gossip.members();
         let random = self.rng.random();
-        let delay = self.hosts[at].joins.next_delay(has_joined, &members, random);
-        self.push(delay.expect("attempts are unlimited"), DatacenterEvent::Join { at, incarnation });
+        let delay = self.hosts[at]
+            .joins
+            .next_delay(has_joined, &members, random);
+        self.push(
+            delay.expect("attempts are unlimited"),
+            DatacenterEvent::Join { at, incarnation },
+        );
     }
 
-    /// Two machines exchange their full state over a connection. Returns whether the second one answered.
+    /// Two machines exchange their full state over a connection. Returns whether the second one
+    /// answered.
     fn exchange(&mut self, from: usize, to: usize) -> bool {
         let now = self.now;
-        if !self.runs(from) || !self.runs(to) || !self.is_open(from, to) || !self.is_open(to, from) {
+        if !self.runs(from) || !self.runs(to) || !self.is_open(from, to) || !self.is_open(to, from)
+        {
             return false;
         }
-        // A machine whose name was known with a later generation takes a higher one and announces it.
+        // A machine whose name was known with a later generation takes a higher one and announces
+        // it.
         for _ in 0..3 {
             let theirs = self.hosts[from].gossip.snapshot(now);
             if self.hosts[to].gossip.judge(&theirs) != StateOffer::Welcome {
@@ -169,10 +205,17 @@ impl Datacenter {
         }
         let mut members = self.hosts[at].gossip.members();
         members.retain(Member::is_alive);
-        let address = |address: Option<SocketAddr>| address.map_or_else(String::new, |address| address.to_string());
+        let address = |address: Option<SocketAddr>| {
+            address.map_or_else(String::new, |address| address.to_string())
+        };
         let servers = members.iter().filter(|member| member.is_server());
-        let servers = servers.map(|member| Listed { name: member.name.clone(), address: address(member.rpc_addr()) });
-        let gateways = members.iter().filter(|member| member.gateway_addr().is_some());
+        let servers = servers.map(|member| Listed {
+            name: member.name.clone(),
+            address: address(member.rpc_addr()),
+        });
+        let gateways = members
+            .iter()
+            .filter(|member| member.gateway_addr().is_some());
         let gateways = gateways.map(|member| Gateway {
             name: member.name.clone(),
             addresses: member.gateway_wan().map(str::to_owned).collect(),

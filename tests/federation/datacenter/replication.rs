@@ -1,4 +1,5 @@
-//! Replication in a simulated datacenter: executes the effects of each server's Raft, and checks the invariants of the log and the stores.
+//! Replication in a simulated datacenter: executes the effects of each server's Raft, and checks
+//! the invariants of the log and the stores.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use rand::RngExt;
 
 use super::locks::LOCK_KEY;
 use super::{
-    Datacenter, DatacenterEvent, HOST_COUNT, KEYS, MIN_NETWORK_DELAY, MIN_SESSION_LIFETIME, Payload, SERVICE, index_of,
+    Datacenter, DatacenterEvent, HOST_COUNT, KEYS, MIN_NETWORK_DELAY, MIN_SESSION_LIFETIME,
+    Payload, SERVICE, index_of,
 };
 use crate::tokens;
 
@@ -23,34 +25,60 @@ impl Datacenter {
         self.next.set(None);
         let incarnation = self.hosts[at].incarnation;
         loop {
-            let Some(server) = &self.hosts[at].server else { return };
+            let Some(server) = &self.hosts[at].server else {
+                return;
+            };
             let id = server.raft.id();
             if server.raft.leads() {
                 let term = server.raft.term();
                 match self.leaders.get(&term) {
-                    Some(leader) => assert_eq!(*leader, id, "{}: two servers lead in term {term}", self.name),
+                    Some(leader) => assert_eq!(
+                        *leader, id,
+                        "{}: two servers lead in term {term}",
+                        self.name
+                    ),
                     None => {
                         self.leaders.insert(term, id);
                         self.event(format_args!("server {at} leads in term {term}"));
                     }
                 }
             }
-            let effects = self.hosts[at].server.as_mut().map_or_else(Vec::new, |server| server.raft.effects());
+            let effects = self.hosts[at]
+                .server
+                .as_mut()
+                .map_or_else(Vec::new, |server| server.raft.effects());
             if effects.is_empty() {
                 return;
             }
             for effect in effects {
                 match effect {
-                    Effect::Send(to, envelope) => self.send(at, to % HOST_COUNT, Payload::Raft(id, to, envelope)),
+                    Effect::Send(to, envelope) => {
+                        self.send(at, to % HOST_COUNT, Payload::Raft(id, to, envelope))
+                    }
                     Effect::Sync(write) => {
                         let slow = self.rng.random_bool(0.01);
-                        let time = if slow { self.random_delay(5_000, 200_000) } else { self.random_delay(100, 2_000) };
-                        self.push(time, DatacenterEvent::Synced { at, incarnation, write });
+                        let time = if slow {
+                            self.random_delay(5_000, 200_000)
+                        } else {
+                            self.random_delay(100, 2_000)
+                        };
+                        self.push(
+                            time,
+                            DatacenterEvent::Synced {
+                                at,
+                                incarnation,
+                                write,
+                            },
+                        );
                     }
                     Effect::Apply(index, entry) => self.apply(at, index, &entry),
                     Effect::Restore(snapshot) => self.restore(at, &snapshot),
                     Effect::Readable(number) => self.read(at, number),
-                    Effect::Heard { leader, sent, committed } => self.on_leader_contact(at, leader, sent, committed),
+                    Effect::Heard {
+                        leader,
+                        sent,
+                        committed,
+                    } => self.on_leader_contact(at, leader, sent, committed),
                 }
             }
         }
@@ -59,9 +87,15 @@ impl Datacenter {
     fn apply(&mut self, at: usize, index: u64, entry: &Entry<Command>) {
         let is_first = !self.log.contains_key(&index);
         let term = *self.log.entry(index).or_insert(entry.term);
-        assert_eq!(term, entry.term, "{}: server {at} applied another entry {index}", self.name);
+        assert_eq!(
+            term, entry.term,
+            "{}: server {at} applied another entry {index}",
+            self.name
+        );
         let supported_level = self.hosts[at].identity.supported_level;
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         let outcome = match &entry.command {
             Some(command) => {
                 let needed = feature::needed(command);
@@ -75,8 +109,10 @@ impl Datacenter {
                     match &event {
                         Event::SessionDestroyed { id } if is_first => {
                             self.lock.ended(id, index, self.now);
-                            let since =
-                                self.sessions.remove(id).map_or(MIN_SESSION_LIFETIME, |renewed| self.now - renewed);
+                            let since = self
+                                .sessions
+                                .remove(id)
+                                .map_or(MIN_SESSION_LIFETIME, |renewed| self.now - renewed);
                             let name = &self.name;
                             assert!(
                                 since >= MIN_SESSION_LIFETIME,
@@ -102,21 +138,41 @@ impl Datacenter {
                 None
             }
         };
-        let write = server.writes.remove(&index).filter(|(term, ..)| *term == entry.term);
-        let join = server.joins.remove(&index).filter(|(term, ..)| *term == entry.term);
-        if let Some(Kind::Register(request)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
-            && let Some(service) = request.service.as_ref().filter(|service| service.name == SERVICE)
+        let write = server
+            .writes
+            .remove(&index)
+            .filter(|(term, ..)| *term == entry.term);
+        let join = server
+            .joins
+            .remove(&index)
+            .filter(|(term, ..)| *term == entry.term);
+        if let Some(Kind::Register(request)) = entry
+            .command
+            .as_ref()
+            .and_then(|command| command.command.as_ref())
+            && let Some(service) = request
+                .service
+                .as_ref()
+                .filter(|service| service.name == SERVICE)
         {
             let is_healthy = request.checks.iter().all(|check| check.status == "passing");
             self.instances.insert(index, (service.port, is_healthy));
         }
 
-        if let Some(Kind::Acl(change)) = entry.command.as_ref().and_then(|command| command.command.as_ref())
+        if let Some(Kind::Acl(change)) = entry
+            .command
+            .as_ref()
+            .and_then(|command| command.command.as_ref())
             && is_first
         {
             let returned = tokens::set(change).find(|token| self.deleted.contains(*token));
-            assert_eq!(returned, None, "{}: entry {index} brings back a token that was deleted here", self.name);
-            self.deleted.extend(change.delete.iter().map(|of| of.id.clone()));
+            assert_eq!(
+                returned, None,
+                "{}: entry {index} brings back a token that was deleted here",
+                self.name
+            );
+            self.deleted
+                .extend(change.delete.iter().map(|of| of.id.clone()));
         }
 
         if let Some(outcome) = outcome {
@@ -129,18 +185,27 @@ impl Datacenter {
         }
 
         self.check_store(at);
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         if server.raft.log_length() > self.max_log_entries && server.raft.applied() == index {
             let mut state = Vec::new();
-            Store::write_snapshot(&server.store.state(), &mut state).expect("memory takes a snapshot");
+            Store::write_snapshot(&server.store.state(), &mut state)
+                .expect("memory takes a snapshot");
             server.raft.compact(state);
         }
     }
 
     fn restore(&mut self, at: usize, snapshot: &Snapshot) {
-        self.event(format_args!("server {at} was given a snapshot up to {}", snapshot.index));
+        self.event(format_args!(
+            "server {at} was given a snapshot up to {}",
+            snapshot.index
+        ));
         if let Some(server) = &self.hosts[at].server {
-            server.store.restore(&mut snapshot.state.as_slice()).expect("a server reads the leader's snapshot");
+            server
+                .store
+                .restore(&mut snapshot.state.as_slice())
+                .expect("a server reads the leader's snapshot");
             let level = server.store.state().feature_level();
             let supported_level = self.hosts[at].identity.supported_level;
             assert!(
@@ -154,7 +219,9 @@ impl Datacenter {
 
     /// Checks a store's invariants after each change.
     fn check_store(&mut self, at: usize) {
-        let Some(server) = &mut self.hosts[at].server else { return };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
         let state = server.store.state();
         let own = KEYS.map(|key| index_of(&state, key));
         if own[0] != server.seen {
@@ -169,19 +236,40 @@ impl Datacenter {
         }
         let applied = state.index();
         let others = self.states.entry(applied).or_insert(own);
-        assert_eq!(*others, own, "{}: server {at} has other keys than another after entry {applied}", self.name);
+        assert_eq!(
+            *others, own,
+            "{}: server {at} has other keys than another after entry {applied}",
+            self.name
+        );
     }
 
     /// A follower heard its leader, and reports up to which time it has everything acknowledged.
-    fn on_leader_contact(&mut self, at: usize, (term, leader): (u64, usize), sent: Duration, committed: Option<u64>) {
+    fn on_leader_contact(
+        &mut self,
+        at: usize,
+        (term, leader): (u64, usize),
+        sent: Duration,
+        committed: Option<u64>,
+    ) {
         let ms = |time: Duration| time.as_millis() as u64 + 1;
-        let Some(server) = &mut self.hosts[at].server else { return };
-        let call = Call { leader: (term, leader as u64), sent: ms(sent), came: ms(self.now), committed };
+        let Some(server) = &mut self.hosts[at].server else {
+            return;
+        };
+        let call = Call {
+            leader: (term, leader as u64),
+            sent: ms(sent),
+            came: ms(self.now),
+            committed,
+        };
         server.current = server.staleness.record_call(call, server.raft.applied());
-        let Some(current_ms) = server.current else { return };
+        let Some(current_ms) = server.current else {
+            return;
+        };
         let then = Duration::from_millis(current_ms).saturating_sub(MIN_NETWORK_DELAY);
         let before = self.acknowledged.partition_point(|(at, _)| *at < then);
-        let newest = before.checked_sub(1).map_or(0, |last| self.acknowledged[last].1);
+        let newest = before
+            .checked_sub(1)
+            .map_or(0, |last| self.acknowledged[last].1);
         let has = server.store.state().index();
         assert!(
             has >= newest,

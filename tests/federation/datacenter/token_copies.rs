@@ -1,4 +1,5 @@
-//! Replication of tokens: the requests of a secondary datacenter's leader, the primary's responses, and which tokens the servers know.
+//! Replication of tokens: the requests of a secondary datacenter's leader, the primary's responses,
+//! and which tokens the servers know.
 
 use std::sync::Arc;
 
@@ -19,12 +20,16 @@ impl Datacenter {
         let host = &self.hosts[leader];
         let server = host.server.as_ref()?;
         // Servers of the first release look up tokens by their secrets only.
-        let derived =
-            servers_accept_derived_tokens(&host.gossip.members()) && !have_legacy_secrets(&server.store.state());
+        let derived = servers_accept_derived_tokens(&host.gossip.members())
+            && !have_legacy_secrets(&server.store.state());
         let term = server.raft.term();
         self.request_count += 1;
-        self.token_request =
-            Some(TokenRequest { datacenter: self.number, leader: (leader, term), number: self.request_count, derived });
+        self.token_request = Some(TokenRequest {
+            datacenter: self.number,
+            leader: (leader, term),
+            number: self.request_count,
+            derived,
+        });
         self.token_request.clone()
     }
 
@@ -41,18 +46,35 @@ impl Datacenter {
         std::mem::take(&mut self.lists)
     }
 
-    /// Handles the response to a request for tokens. It is ignored if the request was not the last one, or its sender no longer leads.
+    /// Handles the response to a request for tokens. It is ignored if the request was not the last
+    /// one, or its sender no longer leads.
     pub(crate) fn copy(&mut self, token_request: &TokenRequest, list: Vec<Token>) {
         let (at, term) = token_request.leader;
         if self.token_request.as_ref() != Some(token_request) || !self.runs(at) {
             return;
         }
-        let Some(server) = self.hosts[at].server.as_ref().filter(|server| server.raft.term() == term) else { return };
+        let Some(server) = self.hosts[at]
+            .server
+            .as_ref()
+            .filter(|server| server.raft.term() == term)
+        else {
+            return;
+        };
         let state = server.store.state();
         let has_secrets = state.acl_tokens().any(|token| !token.secret_id.is_empty());
-        assert!(self.was_old || !has_secrets, "a copy of a token in {} has its secret", self.name);
+        assert!(
+            self.was_old || !has_secrets,
+            "a copy of a token in {} has its secret",
+            self.name
+        );
         for command in tokens::copy(&state, &self.name, token_request.derived, list) {
-            self.write(at, Command { call: None, command: Some(command) });
+            self.write(
+                at,
+                Command {
+                    call: None,
+                    command: Some(command),
+                },
+            );
         }
         self.drive_raft(at);
     }
@@ -64,10 +86,12 @@ impl Datacenter {
 
     /// One of these tokens that a server here does not know, by the lookup of its release.
     pub(crate) fn unknown(&self, tokens: &[u64]) -> Option<u64> {
-        let servers = self
-            .hosts
-            .iter()
-            .filter_map(|host| Some((host.identity.supported_level, host.server.as_ref()?.store.state())));
+        let servers = self.hosts.iter().filter_map(|host| {
+            Some((
+                host.identity.supported_level,
+                host.server.as_ref()?.store.state(),
+            ))
+        });
         let unknown = |(supported_level, state): (u32, Arc<State>)| {
             let opens = |token: &u64| {
                 if supported_level == feature::FIRST {
@@ -88,7 +112,16 @@ impl Datacenter {
 
     /// One of these tokens that is still known here.
     pub(crate) fn still_open(&self, gone: &[u64]) -> Option<u64> {
-        let states = self.hosts.iter().filter_map(|host| Some(host.server.as_ref()?.store.state()));
-        states.flat_map(|state| gone.iter().copied().filter(move |token| tokens::opens(&state, *token))).next()
+        let states = self
+            .hosts
+            .iter()
+            .filter_map(|host| Some(host.server.as_ref()?.store.state()));
+        states
+            .flat_map(|state| {
+                gone.iter()
+                    .copied()
+                    .filter(move |token| tokens::opens(&state, *token))
+            })
+            .next()
     }
 }

@@ -78,16 +78,27 @@ pub fn metrics() -> &'static PrometheusHandle {
     METRICS.get_or_init(|| PrometheusBuilder::new().install_recorder().unwrap())
 }
 
-/// Channel to servers as agents and gateways have it, with its limits for requests and answers of other datacenters.
+/// Channel to servers as agents and gateways have it, with its limits for requests and answers of
+/// other datacenters.
 pub fn limited(servers: Channel, datacenter: &str) -> Channel {
     let dialer = Dialer::new(None, datacenter, "consul");
     let members = watch::channel(Members::default()).1;
-    Servers::new(members, dialer, datacenter.to_owned(), Some(servers), CancellationToken::new()).channel()
+    Servers::new(
+        members,
+        dialer,
+        datacenter.to_owned(),
+        Some(servers),
+        CancellationToken::new(),
+    )
+    .channel()
 }
 
 /// Whether a gateway or agent of this process counted a refusal of this datacenter at this limit.
 pub fn is_counted(datacenter: &str, limit: &str) -> bool {
-    let labels = [format!("datacenter={datacenter:?}"), format!("limit={limit:?}")];
+    let labels = [
+        format!("datacenter={datacenter:?}"),
+        format!("limit={limit:?}"),
+    ];
     let page = metrics().render();
     let mut series = page.lines().filter(|line| line.contains("_refused_total{"));
     series.any(|line| labels.iter().all(|label| line.contains(label)))
@@ -116,18 +127,25 @@ pub struct LimitTarget {
     pub agent: Channel,
     /// Datacenter that is linked with the gateway, as target of relayed links.
     pub beyond: &'static str,
-    /// Link of the greedy datacenter. The gateway closes it when a busy machine keeps it silent for too long.
+    /// Link of the greedy datacenter. The gateway closes it when a busy machine keeps it silent for
+    /// too long.
     pub rogue: Arc<Rogue>,
     /// Port that never answers.
     pub silent: u16,
-    /// Attempts without a pause, and the pause between later ones, which leaves processor time to other tests.
+    /// Attempts without a pause, and the pause between later ones, which leaves processor time to
+    /// other tests.
     pub at_once: u64,
     pub pause: Duration,
 }
 
 impl LimitTarget {
     /// dc2, linked with dc1, for a test that runs beside others.
-    pub fn new(federation: &Arc<Federation>, two: &TestDatacenter, rogue: Rogue, silent: &Silent) -> Self {
+    pub fn new(
+        federation: &Arc<Federation>,
+        two: &TestDatacenter,
+        rogue: Rogue,
+        silent: &Silent,
+    ) -> Self {
         Self {
             federation: Arc::clone(federation),
             datacenter: "dc2",
@@ -154,8 +172,12 @@ async fn begin(rogue: &Peer, first: &[u8]) -> Option<Stream> {
 /// Opens a stream with the head of this call.
 async fn open(rogue: &Peer, path: &str, headers: &[(&'static str, &str)]) -> Option<Stream> {
     let fixed = [("content-type", "application/grpc"), ("te", "trailers")];
-    let header =
-        |(name, value): &(&'static str, &str)| (HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
+    let header = |(name, value): &(&'static str, &str)| {
+        (
+            HeaderName::from_static(name),
+            HeaderValue::from_str(value).unwrap(),
+        )
+    };
     let head: HeaderMap = fixed.iter().chain(headers).map(header).collect();
     begin(rogue, &frame::request_head(path, &head).unwrap()).await
 }
@@ -179,12 +201,23 @@ async fn send_body(stream: &mut Option<Stream>, length: usize) {
 
 /// Has calls to this gateway answered in the way that exhausts the limit.
 fn prepare(peer: &Peer, limit: &str) {
-    let names = |length| NamesChange { upsert: vec!["x".repeat(length)], ..NamesChange::default() };
+    let names = |length| NamesChange {
+        upsert: vec!["x".repeat(length)],
+        ..NamesChange::default()
+    };
     match limit {
         "calls_out" => peer.answer(NEVER, |_| Vec::new()),
         "view_bytes" => {
             let change = Some(Change::Names(names(LONG_EVENT_BYTES)));
-            let event = answer_as_of(1, &ViewEvent { index: 1, reset: true, complete: true, change });
+            let event = answer_as_of(
+                1,
+                &ViewEvent {
+                    index: 1,
+                    reset: true,
+                    complete: true,
+                    change,
+                },
+            );
             peer.answer(SUBSCRIBE, move |_| event.clone());
         }
         ANSWER_BYTES => {
@@ -204,12 +237,18 @@ async fn call(agent: Channel, path: &'static str, to: String, refusals: Arc<Mute
 
 /// Reads most of a long answer of the greedy datacenter and leaves the rest, or records a refusal.
 async fn read_most(agent: Channel, to: String, refusals: Arc<Mutex<Vec<String>>>) {
-    let mut body = agent.call(request(GET, &to, "x")).await.unwrap().into_body();
+    let mut body = agent
+        .call(request(GET, &to, "x"))
+        .await
+        .unwrap()
+        .into_body();
     let mut size = 0;
     while size < LONG_ANSWER_BYTES - (1 << 20) {
         match body.frame().await {
             Some(Ok(frame)) => size += frame.data_ref().map_or(0, Bytes::len),
-            Some(Err(refused)) => return refusals.lock().unwrap().push(refused.message().to_owned()),
+            Some(Err(refused)) => {
+                return refusals.lock().unwrap().push(refused.message().to_owned());
+            }
             None => return,
         }
     }
@@ -231,7 +270,10 @@ async fn hold((send, mut recv): Stream, refusals: Arc<Mutex<Vec<String>>>) {
         answer.extend_from_slice(&chunk.bytes);
         let text = String::from_utf8_lossy(&answer);
         if text.contains("%20limit%20") {
-            return refusals.lock().unwrap().push(text.replace("%20", " ").replace("%22", "\""));
+            return refusals
+                .lock()
+                .unwrap()
+                .push(text.replace("%20", " ").replace("%22", "\""));
         }
         // A view never ends: keep only what a match may need.
         answer.drain(..answer.len().saturating_sub(64));
@@ -243,7 +285,12 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
     let name = prey.rogue.datacenter.clone();
     let to = [("causeway-dc", prey.datacenter), ("grpc-timeout", "300S")];
     let own = name.as_str();
-    let relay = |target| [("causeway-relay-to", target), ("causeway-relay-passed", own)];
+    let relay = |target| {
+        [
+            ("causeway-relay-to", target),
+            ("causeway-relay-passed", own),
+        ]
+    };
     let mut pending = tokio::task::JoinSet::new();
     let mut links = Vec::<Peer>::new();
     let mut linked_again = None::<Peer>;
@@ -251,7 +298,13 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
     prepare(&prey.rogue, limit);
 
     for turn in 1_u64.. {
-        if linked_again.as_ref().unwrap_or(&prey.rogue).conn().close_reason().is_some() {
+        if linked_again
+            .as_ref()
+            .unwrap_or(&prey.rogue)
+            .conn()
+            .close_reason()
+            .is_some()
+        {
             let peer = Peer::dial(&material, own, prey.datacenter, prey.gateway).await;
             prepare(&peer, limit);
             peer.send_records(vec![record(own, &peer.gateway, 1)]).await;
@@ -271,15 +324,30 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                 while pending.len() >= 8 {
                     pending.join_next().await;
                 }
-                pending.spawn(read_most(prey.agent.clone(), name.clone(), Arc::clone(&refusals)));
+                pending.spawn(read_most(
+                    prey.agent.clone(),
+                    name.clone(),
+                    Arc::clone(&refusals),
+                ));
                 None
             }
             "calls_out" => {
-                pending.spawn(call(prey.agent.clone(), NEVER, name.clone(), Arc::clone(&refusals)));
+                pending.spawn(call(
+                    prey.agent.clone(),
+                    NEVER,
+                    name.clone(),
+                    Arc::clone(&refusals),
+                ));
                 None
             }
             "view_bytes" => {
-                call(prey.agent.clone(), SUBSCRIBE, name.clone(), Arc::clone(&refusals)).await;
+                call(
+                    prey.agent.clone(),
+                    SUBSCRIBE,
+                    name.clone(),
+                    Arc::clone(&refusals),
+                )
+                .await;
                 None
             }
             "relayed_links" => open(rogue, "/causeway.relay/Open", &relay(prey.datacenter)).await,
@@ -287,7 +355,9 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             "flow_streams" => {
                 links.retain(|link| link.conn().close_reason().is_none());
                 if links.is_empty() {
-                    links.push(Peer::dial_for_flows(&material, own, prey.datacenter, prey.gateway).await);
+                    links.push(
+                        Peer::dial_for_flows(&material, own, prey.datacenter, prey.gateway).await,
+                    );
                 }
                 begin(&links[0], &[0]).await
             }
@@ -320,7 +390,13 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
             }
             "gossip_records" => {
                 // Names of its own, since those of others need newer records.
-                rogue.send_records((0..2000).map(|n| record(&format!("{own}-{n}"), "g", turn)).collect()).await;
+                rogue
+                    .send_records(
+                        (0..2000)
+                            .map(|n| record(&format!("{own}-{n}"), "g", turn))
+                            .collect(),
+                    )
+                    .await;
                 None
             }
             "gossip_frame" => {
@@ -328,28 +404,49 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                 None
             }
             "gossip_record" | "gossip_bytes" => {
-                let length = if limit == "gossip_record" { 64 << 10 } else { 3 << 20 };
+                let length = if limit == "gossip_record" {
+                    64 << 10
+                } else {
+                    3 << 20
+                };
                 let neighbours = vec!["x".repeat(length)];
-                rogue.send_records(vec![GatewayRecord { neighbours, ..record(own, "long", turn) }]).await;
+                rogue
+                    .send_records(vec![GatewayRecord {
+                        neighbours,
+                        ..record(own, "long", turn)
+                    }])
+                    .await;
                 None
             }
             "dials" => {
                 let made_up = |n: u64| {
                     let addresses = vec![format!("127.66.{}.{n}:{}", turn % 250, prey.silent)];
-                    let gateways = vec![Gateway { name: format!("g{n}"), addresses }];
-                    GatewayRecord { gateways, ..record(own, &format!("g{n}"), turn) }
+                    let gateways = vec![Gateway {
+                        name: format!("g{n}"),
+                        addresses,
+                    }];
+                    GatewayRecord {
+                        gateways,
+                        ..record(own, &format!("g{n}"), turn)
+                    }
                 };
                 rogue.send_records((1..=8).map(made_up).collect()).await;
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 None
             }
             "doctor" => {
-                rogue.send_message(EXAMINE, &[&[9][..], &turn.to_le_bytes()].concat()).await;
+                rogue
+                    .send_message(EXAMINE, &[&[9][..], &turn.to_le_bytes()].concat())
+                    .await;
                 None
             }
             "links" => {
-                // The gateway closes links that do not greet within five seconds: one at a time is too slow on a busy machine.
-                let open = links.iter().filter(|link| link.conn().close_reason().is_none()).count();
+                // The gateway closes links that do not greet within five seconds: one at a time is
+                // too slow on a busy machine.
+                let open = links
+                    .iter()
+                    .filter(|link| link.conn().close_reason().is_none())
+                    .count();
                 let mut dials = Vec::new();
                 for _ in 0..MAX_LINKS_PER_DATACENTER.saturating_sub(open).clamp(1, 8) {
                     dials.push(Peer::dial(&material, own, prey.datacenter, prey.gateway));
@@ -359,7 +456,9 @@ async fn use_up(limit: &'static str, prey: LimitTarget, refusals: Arc<Mutex<Vec<
                 None
             }
             "flow_links" => {
-                links.push(Peer::dial_for_flows(&material, own, prey.datacenter, prey.gateway).await);
+                links.push(
+                    Peer::dial_for_flows(&material, own, prey.datacenter, prey.gateway).await,
+                );
                 links.drain(..links.len().saturating_sub(50));
                 None
             }

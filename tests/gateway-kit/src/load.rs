@@ -20,10 +20,16 @@ pub fn ms(n: u64) -> Duration {
 
 /// How long to watch a link: `LINK_SECONDS`, or this many seconds.
 pub fn watch_time(seconds: u64) -> Duration {
-    Duration::from_secs(std::env::var("LINK_SECONDS").ok().and_then(|s| s.parse().ok()).unwrap_or(seconds))
+    Duration::from_secs(
+        std::env::var("LINK_SECONDS")
+            .ok()
+            .and_then(|s| s.parse().ok())
+            .unwrap_or(seconds),
+    )
 }
 
-/// Sends reads at a steady rate without waiting for answers. A machine that cannot keep up gets fewer.
+/// Sends reads at a steady rate without waiting for answers. A machine that cannot keep up gets
+/// fewer.
 pub struct Load {
     stop: CancellationToken,
     task: JoinHandle<Figures>,
@@ -60,10 +66,17 @@ impl Load {
                 calls.spawn(async move {
                     let start = Instant::now();
                     let mut request = request(GET, to, "x");
-                    request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
+                    request
+                        .headers_mut()
+                        .insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
                     let answer = read(channel.call(request).await.unwrap()).await;
                     let at = start.duration_since(started);
-                    (start.elapsed(), answer.err().map(|reason| format!("to {to} at {at:?}: {reason:?}")))
+                    (
+                        start.elapsed(),
+                        answer
+                            .err()
+                            .map(|reason| format!("to {to} at {at:?}: {reason:?}")),
+                    )
                 });
             }
             let mut figures = Figures::default();
@@ -99,7 +112,8 @@ impl Figures {
         );
     }
 
-    /// Asserts that the link survived: the number of handshakes is still the one from before the calls.
+    /// Asserts that the link survived: the number of handshakes is still the one from before the
+    /// calls.
     #[track_caller]
     pub fn assert_same_link(&self, wan: &Wan, handshakes: usize) {
         assert!(
@@ -115,12 +129,19 @@ impl Figures {
 }
 
 /// dc1 dials dc2 through an emulator with these conditions. There is no other path.
-pub async fn through(conditions: impl FnOnce(&Wan)) -> (Federation, Wan, TestDatacenter, TestDatacenter) {
+pub async fn through(
+    conditions: impl FnOnce(&Wan),
+) -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
     let wan = Wan::to(two.addr()).await;
     conditions(&wan);
-    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr])
+        .start()
+        .await;
     one.linked("dc2").await;
     (federation, wan, one, two)
 }
@@ -132,14 +153,16 @@ pub async fn pair() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     (federation, wan, one, two)
 }
 
-/// As [`pair`], for tests that count handshakes: on a busy machine TCP may win, and QUIC is then dialled again seconds later.
+/// As [`pair`], for tests that count handshakes: on a busy machine TCP may win, and QUIC is then
+/// dialled again seconds later.
 pub async fn pair_over_quic() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let (federation, wan, one, two) = pair().await;
     until("a link over QUIC", || one.path("dc2") == "quic").await;
     (federation, wan, one, two)
 }
 
-/// dc1 and dc2 have a single link, for tests that count calls: with a standby link, an unanswered call is sent over both.
+/// dc1 and dc2 have a single link, for tests that count calls: with a standby link, an unanswered
+/// call is sent over both.
 pub async fn one_link() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
     let (federation, wan, one, two) = through(|wan| wan.block_tcp(true)).await;
     two.linked("dc1").await;
@@ -148,7 +171,8 @@ pub async fn one_link() -> (Federation, Wan, TestDatacenter, TestDatacenter) {
 
 /// Waits until both gateways have a standby TCP link beside the QUIC link.
 pub async fn standby(one: &TestDatacenter, two: &TestDatacenter) {
-    let up = |from: &TestDatacenter, to: &TestDatacenter| from.is_up(&to.plan.config.node_name, "tcp");
+    let up =
+        |from: &TestDatacenter, to: &TestDatacenter| from.is_up(&to.plan.config.node_name, "tcp");
     until("a TCP link that stands by", || up(one, two) && up(two, one)).await;
 }
 

@@ -1,5 +1,5 @@
-//! Minimal gateway: a valid certificate and QUIC. It records all bytes that it receives, answers calls with an empty message and sends
-//! whatever a test wants.
+//! Minimal gateway: a valid certificate and QUIC. It records all bytes that it receives, answers
+//! calls with an empty message and sends whatever a test wants.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -34,7 +34,8 @@ type Onward = Arc<Mutex<Option<quinn::Connection>>>;
 pub struct Peer {
     pub datacenter: String,
     pub gateway: String,
-    /// Complete unidirectional streams. `rest` has streams of calls, datagrams and the answers to its own calls.
+    /// Complete unidirectional streams. `rest` has streams of calls, datagrams and the answers to
+    /// its own calls.
     pub streams: Heard,
     pub rest: Heard,
     conn: watch::Sender<quinn::Connection>,
@@ -59,25 +60,57 @@ struct Dialer {
 
 impl Dialer {
     async fn dial(&self) -> Result<quinn::Connection, quinn::ConnectionError> {
-        self.endpoint.connect_with(self.client.clone(), self.addr, &self.server_name).unwrap().await
+        self.endpoint
+            .connect_with(self.client.clone(), self.addr, &self.server_name)
+            .unwrap()
+            .await
     }
 }
 
 impl Peer {
     /// Connects to a gateway of the datacenter `to` and sends nothing yet.
-    pub async fn dial(material: &Arc<Material>, datacenter: &str, to: &str, addr: SocketAddr) -> Self {
+    pub async fn dial(
+        material: &Arc<Material>,
+        datacenter: &str,
+        to: &str,
+        addr: SocketAddr,
+    ) -> Self {
         let tls = causeway_certs::tls_config::wan_client(material, Some(to));
-        Self::dial_with(QuicClientConfig::try_from(tls).unwrap(), datacenter, to, addr).await
+        Self::dial_with(
+            QuicClientConfig::try_from(tls).unwrap(),
+            datacenter,
+            to,
+            addr,
+        )
+        .await
     }
 
     /// Connects for application flows.
-    pub async fn dial_for_flows(material: &Arc<Material>, datacenter: &str, to: &str, addr: SocketAddr) -> Self {
-        let mut tls = causeway_certs::tls_config::wan_client(material, Some(to)).as_ref().clone();
+    pub async fn dial_for_flows(
+        material: &Arc<Material>,
+        datacenter: &str,
+        to: &str,
+        addr: SocketAddr,
+    ) -> Self {
+        let mut tls = causeway_certs::tls_config::wan_client(material, Some(to))
+            .as_ref()
+            .clone();
         tls.alpn_protocols = vec![b"causeway-flows/1".to_vec()];
-        Self::dial_with(QuicClientConfig::try_from(Arc::new(tls)).unwrap(), datacenter, to, addr).await
+        Self::dial_with(
+            QuicClientConfig::try_from(Arc::new(tls)).unwrap(),
+            datacenter,
+            to,
+            addr,
+        )
+        .await
     }
 
-    async fn dial_with(tls: QuicClientConfig, datacenter: &str, to: &str, addr: SocketAddr) -> Self {
+    async fn dial_with(
+        tls: QuicClientConfig,
+        datacenter: &str,
+        to: &str,
+        addr: SocketAddr,
+    ) -> Self {
         let dialer = Dialer {
             endpoint: quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap(),
             client: quinn::ClientConfig::new(Arc::new(tls)),
@@ -113,8 +146,9 @@ impl Peer {
         }
     }
 
-    /// Dials again from now on whenever the connection ends, as gateways do, and repeats the last gossip frame. On a busy machine this
-    /// process may get no processor time for longer than the idle timeout.
+    /// Dials again from now on whenever the connection ends, as gateways do, and repeats the last
+    /// gossip frame. On a busy machine this process may get no processor time for longer than the
+    /// idle timeout.
     pub fn redial(&mut self) {
         self.redials = true;
         let conn = self.conn.clone();
@@ -144,19 +178,29 @@ impl Peer {
         self.conn.borrow().clone()
     }
 
-    /// Answers calls whose head contains this text from now on. After an empty answer, the call stays open until it is cancelled.
+    /// Answers calls whose head contains this text from now on. After an empty answer, the call
+    /// stays open until it is cancelled.
     pub fn answer(&self, path: &'static str, answer: impl FnMut(u64) -> Vec<u8> + Send + 'static) {
-        self.answers.lock().unwrap().push((path, 0, Box::new(answer)));
+        self.answers
+            .lock()
+            .unwrap()
+            .push((path, 0, Box::new(answer)));
     }
 
-    /// Relays links from now on, as a hub does: forwards all incoming streams over the connection of `other`.
+    /// Relays links from now on, as a hub does: forwards all incoming streams over the connection
+    /// of `other`.
     pub fn relay_to(&self, other: &Self) {
         *self.onward.lock().unwrap() = Some(other.conn());
     }
 
     /// Number of calls answered by [`Self::answer`] for this text.
     pub fn answered(&self, path: &str) -> u64 {
-        self.answers.lock().unwrap().iter().find(|(known, ..)| *known == path).map_or(0, |(_, count, _)| *count)
+        self.answers
+            .lock()
+            .unwrap()
+            .iter()
+            .find(|(known, ..)| *known == path)
+            .map_or(0, |(_, count, _)| *count)
     }
 
     /// Sends records in one gossip frame, and waits until the other end has received it.
@@ -172,25 +216,38 @@ impl Peer {
         self.send_message(FRAME, &frame).await;
     }
 
-    /// Sends any bytes on a unidirectional stream, and waits until the other end has received or refused them or closed the connection.
+    /// Sends any bytes on a unidirectional stream, and waits until the other end has received or
+    /// refused them or closed the connection.
     pub async fn send_message(&self, tag: u8, body: &[u8]) {
         send_uni(&self.conn(), tag, body).await;
     }
 
-    /// Calls the datacenter `to`. Returns the bytes of the whole answer, with head and trailers. A peer that redials repeats a call that
-    /// ended with its connection.
-    pub async fn call(&self, to: &str, path: &str, headers: &[(HeaderName, &str)], message: &impl Message) -> Vec<u8> {
+    /// Calls the datacenter `to`. Returns the bytes of the whole answer, with head and trailers. A
+    /// peer that redials repeats a call that ended with its connection.
+    pub async fn call(
+        &self,
+        to: &str,
+        path: &str,
+        headers: &[(HeaderName, &str)],
+        message: &impl Message,
+    ) -> Vec<u8> {
         let mut head = head(to);
         for (name, value) in headers {
             head.insert(name.clone(), HeaderValue::from_str(value).unwrap());
         }
-        let request = [&frame::request_head(path, &head).unwrap()[..], &frame::data(framed(message)).concat()].concat();
+        let request = [
+            &frame::request_head(path, &head).unwrap()[..],
+            &frame::data(framed(message)).concat(),
+        ]
+        .concat();
         let mut conns = self.conn.subscribe();
         let answer = loop {
             let conn = conns.borrow_and_update().clone();
             match exchange(&conn, &request).await {
                 Some(answer) => break answer,
-                None if self.redials && conn.close_reason().is_some() => conns.changed().await.unwrap(),
+                None if self.redials && conn.close_reason().is_some() => {
+                    conns.changed().await.unwrap()
+                }
                 None => panic!("{path} got no answer: {:?}", conn.close_reason()),
             }
         };
@@ -202,7 +259,8 @@ impl Peer {
     pub async fn begin(&self, to: &str, path: &str, bytes: usize) -> Vec<u8> {
         let (mut send, mut recv) = self.conn().open_bi().await.unwrap();
         let asking = async {
-            send.write_all(&frame::request_head(path, &head(to)).unwrap()).await?;
+            send.write_all(&frame::request_head(path, &head(to)).unwrap())
+                .await?;
             for chunk in frame::data(Bytes::from(vec![0; bytes])) {
                 send.write_all(&chunk).await?;
             }
@@ -229,7 +287,11 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.tasks.lock().unwrap().iter().for_each(JoinHandle::abort);
+        self.tasks
+            .lock()
+            .unwrap()
+            .iter()
+            .for_each(JoinHandle::abort);
     }
 }
 
@@ -269,13 +331,18 @@ impl Ears {
                     if let Some(next) = next {
                         return carry(&name, &next, send, recv).await.unwrap_or_default();
                     }
-                    let Ok(bytes) = recv.read_to_end(MAX_STREAM_BYTES).await else { return };
-                    let said = known.lock().unwrap().iter_mut().find(|(path, ..)| holds(&bytes, path.as_bytes())).map(
-                        |(_, count, answer)| {
+                    let Ok(bytes) = recv.read_to_end(MAX_STREAM_BYTES).await else {
+                        return;
+                    };
+                    let said = known
+                        .lock()
+                        .unwrap()
+                        .iter_mut()
+                        .find(|(path, ..)| holds(&bytes, path.as_bytes()))
+                        .map(|(_, count, answer)| {
                             *count += 1;
                             answer(*count)
-                        },
-                    );
+                        });
                     into.lock().unwrap().push(bytes);
                     let said = said.unwrap_or_else(|| answer(&()));
                     if said.is_empty() {
@@ -300,9 +367,12 @@ impl Ears {
     }
 }
 
-/// Sends any bytes on a unidirectional stream, and waits until the other end has received or refused them or closed the connection.
+/// Sends any bytes on a unidirectional stream, and waits until the other end has received or
+/// refused them or closed the connection.
 async fn send_uni(conn: &quinn::Connection, tag: u8, body: &[u8]) {
-    let Ok(mut stream) = conn.open_uni().await else { return };
+    let Ok(mut stream) = conn.open_uni().await else {
+        return;
+    };
     let all = [&[tag][..], body].concat();
     if stream.write_all(&all).await.is_ok() {
         let _ = stream.finish();
@@ -319,19 +389,38 @@ async fn exchange(conn: &quinn::Connection, request: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Forwards a stream of a relayed link, as a gateway of this datacenter; `None`: it ended early.
-async fn carry(datacenter: &str, next: &quinn::Connection, send: SendStream, mut recv: RecvStream) -> Option<()> {
+async fn carry(
+    datacenter: &str,
+    next: &quinn::Connection,
+    send: SendStream,
+    mut recv: RecvStream,
+) -> Option<()> {
     // Kind and length, as `frame` writes them.
     let mut prefix = [0; 5];
     recv.read_exact(&mut prefix).await.ok()?;
     let mut head = vec![0; u32::from_be_bytes(*prefix.last_chunk()?) as usize];
     recv.read_exact(&mut head).await.ok()?;
     let mut bytes = Bytes::from([&prefix[..], &head].concat());
-    let Ok(Some(Item::Head { path, mut headers, .. })) = Decoder::default().next(&mut bytes) else { return None };
+    let Ok(Some(Item::Head {
+        path, mut headers, ..
+    })) = Decoder::default().next(&mut bytes)
+    else {
+        return None;
+    };
 
-    let passed = format!("{},{datacenter}", headers.get("causeway-relay-passed")?.to_str().ok()?);
-    headers.insert("causeway-relay-passed", HeaderValue::from_str(&passed).ok()?);
+    let passed = format!(
+        "{},{datacenter}",
+        headers.get("causeway-relay-passed")?.to_str().ok()?
+    );
+    headers.insert(
+        "causeway-relay-passed",
+        HeaderValue::from_str(&passed).ok()?,
+    );
     let (mut there, back) = next.open_bi().await.ok()?;
-    there.write_all(&frame::request_head(&path, &headers).ok()?).await.ok()?;
+    there
+        .write_all(&frame::request_head(&path, &headers).ok()?)
+        .await
+        .ok()?;
     let pass = async |mut from: RecvStream, mut to: SendStream| {
         while let Ok(Some(chunk)) = from.read_chunk(64 << 10, true).await {
             if to.write_chunk(chunk.bytes).await.is_err() {
@@ -348,7 +437,13 @@ async fn carry(datacenter: &str, next: &quinn::Connection, send: SendStream, mut
 /// Message with the gRPC length prefix.
 fn framed(message: &impl Message) -> Bytes {
     let body = message.encode_to_vec();
-    [&[0][..], &u32::try_from(body.len()).unwrap().to_be_bytes(), &body].concat().into()
+    [
+        &[0][..],
+        &u32::try_from(body.len()).unwrap().to_be_bytes(),
+        &body,
+    ]
+    .concat()
+    .into()
 }
 
 fn holds(bytes: &[u8], text: &[u8]) -> bool {
@@ -357,16 +452,39 @@ fn holds(bytes: &[u8], text: &[u8]) -> bool {
 
 /// Headers of a call to this datacenter.
 fn head(to: &str) -> HeaderMap {
-    let fixed = [("causeway-dc", to), ("content-type", "application/grpc"), ("te", "trailers")];
-    let header = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
+    let fixed = [
+        ("causeway-dc", to),
+        ("content-type", "application/grpc"),
+        ("te", "trailers"),
+    ];
+    let header = |(name, value)| {
+        (
+            HeaderName::from_static(name),
+            HeaderValue::from_str(value).unwrap(),
+        )
+    };
     fixed.into_iter().map(header).collect()
 }
 
 /// Refusal with this percent-encoded text.
 pub fn refusal(text: &str) -> Vec<u8> {
-    let fixed = [("content-type", "application/grpc"), ("grpc-status", "7"), ("grpc-message", text)];
-    let header = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
-    frame::answer_head(http::StatusCode::OK, &fixed.into_iter().map(header).collect()).unwrap().to_vec()
+    let fixed = [
+        ("content-type", "application/grpc"),
+        ("grpc-status", "7"),
+        ("grpc-message", text),
+    ];
+    let header = |(name, value)| {
+        (
+            HeaderName::from_static(name),
+            HeaderValue::from_str(value).unwrap(),
+        )
+    };
+    frame::answer_head(
+        http::StatusCode::OK,
+        &fixed.into_iter().map(header).collect(),
+    )
+    .unwrap()
+    .to_vec()
 }
 
 /// Answer with one message.
@@ -376,9 +494,18 @@ pub fn answer(message: &impl Message) -> Vec<u8> {
 
 /// Answer with one message as of this index.
 pub fn answer_as_of(index: u64, message: &impl Message) -> Vec<u8> {
-    let header = |name, value| HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
+    let header = |name, value| {
+        HeaderMap::from_iter([(
+            HeaderName::from_static(name),
+            HeaderValue::from_static(value),
+        )])
+    };
     let mut headers = header("content-type", "application/grpc");
-    ResponseMeta { index, ..ResponseMeta::default() }.write(&mut headers);
+    ResponseMeta {
+        index,
+        ..ResponseMeta::default()
+    }
+    .write(&mut headers);
     let head = frame::answer_head(http::StatusCode::OK, &headers).unwrap();
     let body = frame::data(framed(message)).concat();
     let trailers = frame::trailers(&header("grpc-status", "0")).unwrap();
@@ -392,7 +519,10 @@ pub fn record(datacenter: &str, gateway: &str, version: u64) -> GatewayRecord {
         gateway: gateway.to_owned(),
         incarnation: 1,
         version,
-        gateways: vec![Gateway { name: gateway.to_owned(), addresses: Vec::new() }],
+        gateways: vec![Gateway {
+            name: gateway.to_owned(),
+            addresses: Vec::new(),
+        }],
         ..GatewayRecord::default()
     }
 }

@@ -1,4 +1,5 @@
-//! Misbehaving gateway of another datacenter: a valid certificate, real QUIC and any frame that a test wants to send.
+//! Misbehaving gateway of another datacenter: a valid certificate, real QUIC and any frame that a
+//! test wants to send.
 
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
@@ -58,15 +59,23 @@ impl Rogue {
 
     /// Gossip frames that it received.
     pub fn frames(&self) -> Vec<GossipFrame> {
-        let heard = [&self.streams, &self.rest].map(|heard| heard.lock().unwrap().clone()).concat();
+        let heard = [&self.streams, &self.rest]
+            .map(|heard| heard.lock().unwrap().clone())
+            .concat();
         let frames = heard.iter().filter(|bytes| bytes.first() == Some(&FRAME));
-        frames.filter_map(|bytes| GossipFrame::decode(&bytes[1..]).ok()).collect()
+        frames
+            .filter_map(|bytes| GossipFrame::decode(&bytes[1..]).ok())
+            .collect()
     }
 
     /// Bodies of the received streams that have this first byte.
     pub fn heard(&self, tag: u8) -> Vec<Vec<u8>> {
         let heard = self.streams.lock().unwrap();
-        heard.iter().filter(|bytes| bytes.first() == Some(&tag)).map(|bytes| bytes[1..].to_vec()).collect()
+        heard
+            .iter()
+            .filter(|bytes| bytes.first() == Some(&tag))
+            .map(|bytes| bytes[1..].to_vec())
+            .collect()
     }
 }
 
@@ -80,7 +89,9 @@ pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
             step = (step * 5 / 4).min(Duration::from_millis(250));
         }
     };
-    tokio::time::timeout(crate::support::TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(crate::support::TEST_TIMEOUT, wait)
+        .await
+        .unwrap_or_else(|_| panic!("never: {what}"));
 }
 
 /// Accepts traffic on one port of every loopback address, over UDP and TCP, and never answers.
@@ -104,7 +115,9 @@ impl Silent {
             let mut packet = vec![0; 2048];
             while let Ok((length, _)) = socket.recv_from(&mut packet).await {
                 // RFC 9000, 17.2: flags, version, length of the destination connection ID, that ID.
-                let id = packet[..length].get(6..).and_then(|rest| rest.get(..usize::from(packet[5])));
+                let id = packet[..length]
+                    .get(6..)
+                    .and_then(|rest| rest.get(..usize::from(packet[5])));
                 if packet[0] & 0x80 != 0 {
                     ids.lock().unwrap().extend(id.map(<[u8]>::to_vec));
                 }
@@ -118,12 +131,20 @@ impl Silent {
                 open.push(stream);
             }
         });
-        Self { port, quic, tcp, tasks: [packets, connections] }
+        Self {
+            port,
+            quic,
+            tcp,
+            tasks: [packets, connections],
+        }
     }
 
     /// QUIC handshakes and TCP connections so far.
     pub fn dials(&self) -> (usize, usize) {
-        (self.quic.lock().unwrap().len(), self.tcp.load(Ordering::SeqCst))
+        (
+            self.quic.lock().unwrap().len(),
+            self.tcp.load(Ordering::SeqCst),
+        )
     }
 }
 
@@ -133,7 +154,8 @@ impl Drop for Silent {
     }
 }
 
-/// TCP and UDP sockets on one port of this address, whose port is 0. A port that is free for TCP may be in use for UDP.
+/// TCP and UDP sockets on one port of this address, whose port is 0. A port that is free for TCP
+/// may be in use for UDP.
 pub async fn both_transports(any_port: &str) -> (TcpListener, UdpSocket) {
     loop {
         let listener = TcpListener::bind(any_port).await.unwrap();

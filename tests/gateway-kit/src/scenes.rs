@@ -1,5 +1,6 @@
-//! Scenes of a failing network between two datacenters, with calls both ways. Each returns the outcome of the calls. Tests assert what must
-//! hold at any speed; `benches/outages` prints latencies beside the goals.
+//! Scenes of a failing network between two datacenters, with calls both ways. Each returns the
+//! outcome of the calls. Tests assert what must hold at any speed; `benches/outages` prints
+//! latencies beside the goals.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -32,7 +33,8 @@ pub async fn nat_forgets(times: usize) -> Figures {
     figures
 }
 
-/// The source address of dc1 changes repeatedly, finally to another port of the same host. The link survives.
+/// The source address of dc1 changes repeatedly, finally to another port of the same host. The link
+/// survives.
 #[cfg(target_os = "linux")]
 pub async fn addresses_change(times: u8) -> Figures {
     let (_federation, wan, one, two) = pair().await;
@@ -49,10 +51,16 @@ pub async fn addresses_change(times: u8) -> Figures {
     figures
 }
 
-/// The network drops everything for three seconds. Gateways notice it, and a view continues over the same connection.
+/// The network drops everything for three seconds. Gateways notice it, and a view continues over
+/// the same connection.
 pub async fn blackout() -> Figures {
     let (_federation, wan, one, two) = pair().await;
-    let mut view = two.channel().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
+    let mut view = two
+        .channel()
+        .call(request(SUBSCRIBE, "dc1", ""))
+        .await
+        .unwrap()
+        .into_body();
     assert!(view.frame().await.unwrap().unwrap().is_data());
     let load = Load::start(both(&one, &two), ms(20));
     pass(ms(500)).await;
@@ -61,20 +69,29 @@ pub async fn blackout() -> Figures {
         pass(ms(3000)).await;
         wan.blackout(false);
     };
-    tokio::join!(one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT), light);
+    tokio::join!(
+        one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT),
+        light
+    );
     one.linked("dc2").await;
     pass(ms(1500)).await;
 
     let figures = load.end().await;
     // Numbers from the far end's buffers come first.
     for _ in 0..50 {
-        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame()).await.expect("the view hangs");
-        assert!(frame.expect("the view ended").unwrap().is_data(), "the view broke");
+        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame())
+            .await
+            .expect("the view hangs");
+        assert!(
+            frame.expect("the view ended").unwrap().is_data(),
+            "the view broke"
+        );
     }
     figures
 }
 
-/// UDP is blocked during calls, which continue over the standby TCP link. Also returns how long the failover took.
+/// UDP is blocked during calls, which continue over the standby TCP link. Also returns how long the
+/// failover took.
 pub async fn udp_dies() -> (Figures, Duration) {
     let (_federation, wan, one, two) = pair().await;
     standby(&one, &two).await;
@@ -122,7 +139,9 @@ pub async fn beside_transfers(time: Duration) -> Figures {
     let stopped = stop.clone();
     let bulk = tokio::spawn(async move {
         while !stopped.is_cancelled() {
-            send_request(&channel, GET, "dc2", vec![7; 1 << 20]).await.unwrap();
+            send_request(&channel, GET, "dc2", vec![7; 1 << 20])
+                .await
+                .unwrap();
         }
     });
     let load = Load::start(both(&one, &two), ms(20));
@@ -149,33 +168,56 @@ pub async fn gateway_killed() -> Figures {
         far.push((datacenter, wan));
     }
 
-    let one = federation.datacenter("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[far[0].1.addr, far[1].1.addr])
+        .start()
+        .await;
     for (datacenter, _) in &far {
         standby(&one, datacenter).await;
     }
     let load = Load::start(vec![(one.channel(), "dc2")], ms(10));
-    until("calls at both", || far.iter().all(|(datacenter, _)| datacenter.toy.begun.load(Ordering::SeqCst) > 20)).await;
+    until("calls at both", || {
+        far.iter()
+            .all(|(datacenter, _)| datacenter.toy.begun.load(Ordering::SeqCst) > 20)
+    })
+    .await;
     let (dies, _wan) = far.pop().unwrap();
     dies.kill().await;
     pass(ms(2500)).await;
     load.end().await
 }
 
-/// A hub with `count` datacenters. Measures calls between the hub and the first one while all is quiet, and while the last one is killed
-/// and restarted `times` times, a second each.
+/// A hub with `count` datacenters. Measures calls between the hub and the first one while all is
+/// quiet, and while the last one is killed and restarted `times` times, a second each.
 pub async fn flapping(count: usize, times: usize) -> [Figures; 2] {
     let names: Vec<String> = (0..=count).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
-    let hub = federation.datacenter("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await;
+    let hub = federation
+        .datacenter("dc0")
+        .with(|c| c.advertise = vec!["127.0.0.1:1".into()])
+        .start()
+        .await;
     let mut datacenters = Vec::new();
     for name in &names[1..] {
-        let datacenter = federation.datacenter(name).outbound_only().dials(&[hub.addr()]).start().await;
+        let datacenter = federation
+            .datacenter(name)
+            .outbound_only()
+            .dials(&[hub.addr()])
+            .start()
+            .await;
         datacenter.linked("dc0").await;
         datacenters.push(datacenter);
     }
 
     let mut flaps = datacenters.pop().unwrap();
-    let load = || Load::start(vec![(hub.channel(), "dc1"), (datacenters[0].channel(), "dc0")], ms(10));
+    let load = || {
+        Load::start(
+            vec![(hub.channel(), "dc1"), (datacenters[0].channel(), "dc0")],
+            ms(10),
+        )
+    };
     let quiet = load();
     pass(ms(2000) * u32::try_from(times).unwrap()).await;
     let quiet = quiet.end().await;

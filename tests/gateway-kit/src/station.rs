@@ -58,7 +58,8 @@ pub struct SimGateway {
     pub disk: Vec<GatewayRecord>,
     /// Removed datacenters; saved on disk too.
     pub membership: Membership,
-    /// Datacenters and gateways whose records were dropped or replaced by older ones, as a removed datacenter told them: others tell them again.
+    /// Datacenters and gateways whose records were dropped or replaced by older ones, as a removed
+    /// datacenter told them: others tell them again.
     pub forgotten: BTreeSet<(String, String)>,
     /// Frames to send.
     pub out: Vec<OutgoingFrame>,
@@ -82,9 +83,21 @@ pub struct SimGateway {
 }
 
 impl SimGateway {
-    pub fn new(plan: Plan, now: Instant, wall_ms: i64, restarts: u32, seed: u64, disk: Vec<GatewayRecord>) -> Self {
+    pub fn new(
+        plan: Plan,
+        now: Instant,
+        wall_ms: i64,
+        restarts: u32,
+        seed: u64,
+        disk: Vec<GatewayRecord>,
+    ) -> Self {
         let incarnation = u64::try_from(wall_ms).unwrap_or(0);
-        let mut directory = Directory::new(&plan.datacenter, &plan.gateway, incarnation, plan.addresses.clone());
+        let mut directory = Directory::new(
+            &plan.datacenter,
+            &plan.gateway,
+            incarnation,
+            plan.addresses.clone(),
+        );
         directory.restore(now, incarnation, disk.clone());
         Self {
             links: Links::new(&plan.datacenter, StdRng::seed_from_u64(seed)),
@@ -143,39 +156,74 @@ impl SimGateway {
         if !self.links.greets_first(conn) {
             return;
         }
-        self.out.push(OutgoingFrame { conn, records: vec![self.directory.own().clone()], reliable: true });
+        self.out.push(OutgoingFrame {
+            conn,
+            records: vec![self.directory.own().clone()],
+            reliable: true,
+        });
     }
 
     pub fn send_whole(&mut self, now: Instant, conn: ConnId) {
         let records = self.directory.all_records();
         if let Some(link) = self.connections.get_mut(&conn) {
             link.sync.record_full_sync(now);
-            self.out.push(OutgoingFrame { conn, records, reliable: true });
+            self.out.push(OutgoingFrame {
+                conn,
+                records,
+                reliable: true,
+            });
         }
     }
 
     fn announce_own_record(&mut self) {
         let own = self.directory.own();
-        for id in self.connections.keys().filter(|id| self.links.state(**id) == State::Up) {
-            self.out.push(OutgoingFrame { conn: *id, records: vec![own.clone()], reliable: false });
+        for id in self
+            .connections
+            .keys()
+            .filter(|id| self.links.state(**id) == State::Up)
+        {
+            self.out.push(OutgoingFrame {
+                conn: *id,
+                records: vec![own.clone()],
+                reliable: false,
+            });
         }
     }
 
-    /// Applies notices of removal: closes links, drops hearsay from removed datacenters, and informs the others.
+    /// Applies notices of removal: closes links, drops hearsay from removed datacenters, and
+    /// informs the others.
     pub fn apply_removals(&mut self, now: Instant, notices: &[Notice]) {
-        let updates = notices.iter().filter(|notice| self.membership.apply_notice(notice, |_| true)).count();
+        let updates = notices
+            .iter()
+            .filter(|notice| self.membership.apply_notice(notice, |_| true))
+            .count();
         if updates == 0 {
             return;
         }
         let removed = self.membership.removed();
-        let shut = self.connections.iter().filter(|(_, link)| removed.contains(&link.datacenter)).map(|(id, _)| *id);
+        let shut = self
+            .connections
+            .iter()
+            .filter(|(_, link)| removed.contains(&link.datacenter))
+            .map(|(id, _)| *id);
         for conn in shut.collect::<Vec<_>>() {
             self.effects.push(Effect::Close(conn, CloseCode::Removed));
-            self.links.handle(now, Event::Closed { conn, end: End::Gone, reason: "its datacenter was removed".into() });
+            self.links.handle(
+                now,
+                Event::Closed {
+                    conn,
+                    end: End::Gone,
+                    reason: "its datacenter was removed".into(),
+                },
+            );
         }
 
         let versions = |directory: &Directory| -> BTreeSet<_> {
-            directory.all_records().into_iter().map(|s| (s.datacenter, s.gateway, s.incarnation, s.version)).collect()
+            directory
+                .all_records()
+                .into_iter()
+                .map(|s| (s.datacenter, s.gateway, s.incarnation, s.version))
+                .collect()
         };
         let before = versions(&self.directory);
         if self.directory.forget_hearsay_from(&removed) {
@@ -183,10 +231,22 @@ impl SimGateway {
         }
 
         let now_known = versions(&self.directory);
-        self.forgotten.extend(before.difference(&now_known).map(|(dc, gateway, ..)| (dc.clone(), gateway.clone())));
+        self.forgotten.extend(
+            before
+                .difference(&now_known)
+                .map(|(dc, gateway, ..)| (dc.clone(), gateway.clone())),
+        );
         self.touched();
-        for id in self.connections.keys().filter(|id| self.links.state(**id) == State::Up) {
-            self.out.push(OutgoingFrame { conn: *id, records: Vec::new(), reliable: true });
+        for id in self
+            .connections
+            .keys()
+            .filter(|id| self.links.state(**id) == State::Up)
+        {
+            self.out.push(OutgoingFrame {
+                conn: *id,
+                records: Vec::new(),
+                reliable: true,
+            });
         }
     }
 
@@ -197,8 +257,16 @@ impl SimGateway {
         }
         if let Some(incarnation) = gossip::sender_incarnation(frame) {
             let greeting = self.links.state(conn) == State::Greeting;
-            self.links.handle(now, Event::Greeting { conn, gateway: frame.from_gateway.clone(), incarnation });
-            // If another gateway answered than was dialled, and has a link already, the connection is dropped without sending anything.
+            self.links.handle(
+                now,
+                Event::Greeting {
+                    conn,
+                    gateway: frame.from_gateway.clone(),
+                    incarnation,
+                },
+            );
+            // If another gateway answered than was dialled, and has a link already, the connection
+            // is dropped without sending anything.
             if greeting && self.links.state(conn) == State::Up {
                 self.send_whole(now, conn);
             }
@@ -211,7 +279,8 @@ impl SimGateway {
         records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
         let source = self.source(now, &frame.from_datacenter);
         let merged = self.directory.merge(now, source, records);
-        self.directory.linked(now, &frame.from_datacenter, &frame.from_gateway);
+        self.directory
+            .linked(now, &frame.from_datacenter, &frame.from_gateway);
         self.directory.check_invariants();
         if merged.topology_changed {
             self.touched();
@@ -219,12 +288,18 @@ impl SimGateway {
             self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         if !merged.updates.is_empty() {
-            for (id, link) in
-                self.connections.iter().filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up)
+            for (id, link) in self
+                .connections
+                .iter()
+                .filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up)
             {
                 let records = gossip::records_to_forward(&merged.updates, &link.datacenter);
                 if !records.is_empty() {
-                    self.out.push(OutgoingFrame { conn: *id, records, reliable: false });
+                    self.out.push(OutgoingFrame {
+                        conn: *id,
+                        records,
+                        reliable: false,
+                    });
                 }
             }
         }
@@ -241,13 +316,19 @@ impl SimGateway {
     fn source<'a>(&self, now: Instant, datacenter: &'a str) -> Source<'a> {
         let (since, then) = self.born;
         let wall = then + i64::try_from((now - since).as_millis()).unwrap_or(0);
-        Source { datacenter, unix_ms: u64::try_from(wall).unwrap_or(0), signs: false }
+        Source {
+            datacenter,
+            unix_ms: u64::try_from(wall).unwrap_or(0),
+            signs: false,
+        }
     }
 
     pub fn probed(&mut self, now: Instant, conn: ConnId, theirs: u64) {
         let same = theirs == self.digest();
         let changed = self.directory_changed;
-        let Some(link) = self.connections.get_mut(&conn) else { return };
+        let Some(link) = self.connections.get_mut(&conn) else {
+            return;
+        };
         let rtt = link.rtt;
         if link.sync.compare(now, same, changed, rtt) {
             self.send_whole(now, conn);
@@ -267,9 +348,14 @@ impl SimGateway {
     }
 
     fn update_own_record(&mut self, now: Instant) {
-        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.connections.get(&id)?.rtt)));
+        let up = self
+            .links
+            .up()
+            .filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.connections.get(&id)?.rtt)));
         let rtts: BTreeMap<String, Duration> = up.collect();
-        let mut updates = self.directory.update(self.servers.clone(), self.links.neighbours());
+        let mut updates = self
+            .directory
+            .update(self.servers.clone(), self.links.neighbours());
         updates |= self.directory.set_colleagues(self.colleagues.clone());
         updates |= self.directory.set_round_trips(now, &rtts);
         if updates {
@@ -286,7 +372,13 @@ impl SimGateway {
             self.directory.check_invariants();
             let own = (self.plan.datacenter.as_str(), self.plan.gateway.as_str());
             let dialable = !self.plan.addresses.is_empty();
-            let targets = gossip::targets(own, dialable, &self.plan.peers, &self.directory, &self.membership.removed());
+            let targets = gossip::targets(
+                own,
+                dialable,
+                &self.plan.peers,
+                &self.directory,
+                &self.membership.removed(),
+            );
             if targets != self.targets {
                 self.targets.clone_from(&targets);
                 self.links.handle(now, Event::Targets(targets));
@@ -329,12 +421,22 @@ impl SimGateway {
 
     /// The same without datacenters that were passed already (split horizon).
     pub fn paths(&self, passed: &[String]) -> Table {
-        let up = self.links.up().filter_map(|(id, dc, _, _)| Some((id, dc, self.connections.get(&id)?.rtt)));
-        let direct: Vec<DirectLink<'_>> =
-            up.map(|(conn, datacenter, rtt)| DirectLink { conn, datacenter, rtt }).collect();
+        let up = self
+            .links
+            .up()
+            .filter_map(|(id, dc, _, _)| Some((id, dc, self.connections.get(&id)?.rtt)));
+        let direct: Vec<DirectLink<'_>> = up
+            .map(|(conn, datacenter, rtt)| DirectLink {
+                conn,
+                datacenter,
+                rtt,
+            })
+            .collect();
         let mut graph = self.directory.graph();
         let removed = self.membership.removed();
-        graph.edges.retain(|datacenter, _| !removed.contains(datacenter));
+        graph
+            .edges
+            .retain(|datacenter, _| !removed.contains(datacenter));
         for near in graph.edges.values_mut() {
             near.retain(|datacenter, _| !removed.contains(datacenter));
         }

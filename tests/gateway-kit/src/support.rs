@@ -1,4 +1,5 @@
-//! Datacenters for tests. Each has a stub server and a gateway on a runtime of its own, so that a test can kill it.
+//! Datacenters for tests. Each has a stub server and a gateway on a runtime of its own, so that a
+//! test can kill it.
 
 mod pulse;
 
@@ -50,14 +51,17 @@ static USE: Mutex<(usize, usize)> = Mutex::new((0, 0));
 static ENDED: Condvar = Condvar::new();
 
 impl Machine {
-    /// Waits for the lock. Each test runs on its own thread and takes the lock once, however many federations it makes.
+    /// Waits for the lock. Each test runs on its own thread and takes the lock once, however many
+    /// federations it makes.
     fn take(alone: bool) -> Arc<Self> {
         thread_local!(static TAKEN: RefCell<Weak<Machine>> = const { RefCell::new(Weak::new()) });
         TAKEN.with_borrow_mut(|taken| {
             taken.upgrade().unwrap_or_else(|| {
                 let mut now = USE.lock().unwrap();
                 now.1 += usize::from(alone);
-                now = ENDED.wait_while(now, |now| if alone { now.0 > 0 } else { now.1 > 0 }).unwrap();
+                now = ENDED
+                    .wait_while(now, |now| if alone { now.0 > 0 } else { now.1 > 0 })
+                    .unwrap();
                 now.0 += 1;
                 let machine = Arc::new(Self { alone });
                 *taken = Arc::downgrade(&machine);
@@ -76,12 +80,14 @@ impl Drop for Machine {
     }
 }
 
-/// Exclusive use of the machine, for tests that start many gateways and would disturb tests beside them.
+/// Exclusive use of the machine, for tests that start many gateways and would disturb tests beside
+/// them.
 pub fn exclusive_machine() -> Arc<Machine> {
     Machine::take(true)
 }
 
-/// Returns a port that is free for UDP and TCP. It lies outside the ephemeral range, so that a restarted gateway finds it free.
+/// Returns a port that is free for UDP and TCP. It lies outside the ephemeral range, so that a
+/// restarted gateway finds it free.
 pub fn free_port(ip: IpAddr) -> u16 {
     // Below the ephemeral ports, above those of the tests of whole processes.
     const FIRST: u16 = 30_000;
@@ -89,14 +95,20 @@ pub fn free_port(ip: IpAddr) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     // Test processes that run in parallel start at different offsets.
     let begin = u16::try_from(std::process::id() % 40).unwrap() * 67;
-    let mut ports = (0..COUNT).map(|_| FIRST + NEXT.fetch_add(1, Ordering::Relaxed).wrapping_add(begin) % COUNT);
-    let free =
-        |port: &u16| std::net::UdpSocket::bind((ip, *port)).is_ok() && std::net::TcpListener::bind((ip, *port)).is_ok();
+    let mut ports = (0..COUNT)
+        .map(|_| FIRST + NEXT.fetch_add(1, Ordering::Relaxed).wrapping_add(begin) % COUNT);
+    let free = |port: &u16| {
+        std::net::UdpSocket::bind((ip, *port)).is_ok()
+            && std::net::TcpListener::bind((ip, *port)).is_ok()
+    };
     ports.find(free).expect("a free port")
 }
 
 /// Temporary directory, deleted when dropped.
-pub struct Dir(pub PathBuf, #[allow(dead_code, reason = "deletes the directory when dropped")] tempfile::TempDir);
+pub struct Dir(
+    pub PathBuf,
+    #[allow(dead_code, reason = "deletes the directory when dropped")] tempfile::TempDir,
+);
 
 impl Dir {
     pub fn new() -> Self {
@@ -118,9 +130,20 @@ impl Federation {
         let machine = Machine::take(false);
         let dir = Dir::new();
         let issued = issue_for_dev(&dir.0, "consul", datacenters).unwrap();
-        let gateways = issued.iter().map(|f| (f.datacenter.clone(), f.gateway.clone())).collect();
-        let servers = issued.into_iter().map(|f| (f.datacenter, f.server)).collect();
-        Self { dir, gateways, servers, machine }
+        let gateways = issued
+            .iter()
+            .map(|f| (f.datacenter.clone(), f.gateway.clone()))
+            .collect();
+        let servers = issued
+            .into_iter()
+            .map(|f| (f.datacenter, f.server))
+            .collect();
+        Self {
+            dir,
+            gateways,
+            servers,
+            machine,
+        }
     }
 
     pub fn material(&self, datacenter: &str) -> Arc<Material> {
@@ -132,9 +155,13 @@ impl Federation {
         Material::load(self.servers[datacenter].clone(), "consul").unwrap()
     }
 
-    /// Starts dc2 with an address that does not answer in its gossip, so that others reach it through an emulator or a proxy only.
+    /// Starts dc2 with an address that does not answer in its gossip, so that others reach it
+    /// through an emulator or a proxy only.
     pub async fn hub(&self) -> TestDatacenter {
-        self.datacenter("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]).start().await
+        self.datacenter("dc2")
+            .with(|c| c.advertise = vec!["127.0.0.1:1".into()])
+            .start()
+            .await
     }
 
     pub fn datacenter(&self, datacenter: &str) -> Plan {
@@ -151,7 +178,8 @@ pub struct Plan {
     pub toy: Option<Arc<StubServer>>,
     /// Wraps the channel to these servers, for the given datacenter.
     pub wrap: Option<fn(Channel, &str) -> Channel>,
-    /// State that the gateways of the datacenter share, its identity included; `None`: no shared state.
+    /// State that the gateways of the datacenter share, its identity included; `None`: no shared
+    /// state.
     pub shared_state: Option<SharedState>,
 }
 
@@ -173,7 +201,13 @@ impl Plan {
             qlog_dir: None,
             send_tokens_to: None,
         };
-        Self { config, material, toy: None, wrap: None, shared_state: None }
+        Self {
+            config,
+            material,
+            toy: None,
+            wrap: None,
+            shared_state: None,
+        }
     }
 
     pub fn dials(mut self, peers: &[SocketAddr]) -> Self {
@@ -193,15 +227,28 @@ impl Plan {
     }
 
     pub async fn start(&self) -> TestDatacenter {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let own = || Arc::new(StubServer { datacenter: self.config.datacenter.clone(), ..StubServer::default() });
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let own = || {
+            Arc::new(StubServer {
+                datacenter: self.config.datacenter.clone(),
+                ..StubServer::default()
+            })
+        };
         let toy = self.toy.clone().unwrap_or_else(own);
         let (members, watch) = watch::channel(Members::default());
         let servers = match self.wrap {
             Some(wrap) => wrap(channel(&toy), &self.config.datacenter),
             None => channel(&toy),
         };
-        let world = Dependencies { material: Arc::clone(&self.material), servers, members: watch };
+        let world = Dependencies {
+            material: Arc::clone(&self.material),
+            servers,
+            members: watch,
+        };
         let mut config = self.config.clone();
         if let Some(any) = config.listen.as_mut().filter(|listen| listen.port() == 0) {
             any.set_port(free_port(any.ip()));
@@ -209,7 +256,11 @@ impl Plan {
 
         // Its own server, as tests count the calls that the datacenter's servers get.
         let services = Some(channel(&own()));
-        let extras = Extras { shared_state: self.shared_state.clone(), services, ..Extras::default() };
+        let extras = Extras {
+            shared_state: self.shared_state.clone(),
+            services,
+            ..Extras::default()
+        };
         let gateway = runtime
             .spawn(async move {
                 StallMonitor::start();
@@ -223,7 +274,13 @@ impl Plan {
         if let Some(listen) = &mut plan.config.listen {
             *listen = gateway.local_addr();
         }
-        TestDatacenter { gateway: Some(gateway), runtime: Some(runtime), toy, members, plan }
+        TestDatacenter {
+            gateway: Some(gateway),
+            runtime: Some(runtime),
+            toy,
+            members,
+            plan,
+        }
     }
 }
 
@@ -253,7 +310,9 @@ impl TestDatacenter {
     /// Ends the gateway as `kill -9` does: it sends nothing more.
     pub async fn kill(mut self) -> Plan {
         let runtime = self.runtime.take().unwrap();
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TEST_TIMEOUT)).await.unwrap();
+        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TEST_TIMEOUT))
+            .await
+            .unwrap();
         drop(self.gateway.take());
         self.plan.clone()
     }
@@ -268,8 +327,15 @@ impl TestDatacenter {
     pub fn path(&self, datacenter: &str) -> String {
         let datacenters = self.gateway().statuses();
         let datacenters = datacenters.borrow();
-        let of = |s: &&GatewayStatus| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter);
-        datacenters.iter().find(of).map_or_else(String::new, |s| s.path.clone())
+        let of = |s: &&GatewayStatus| {
+            s.record
+                .as_ref()
+                .is_some_and(|s| s.datacenter == datacenter)
+        };
+        datacenters
+            .iter()
+            .find(of)
+            .map_or_else(String::new, |s| s.path.clone())
     }
 
     /// Whether a link to this gateway is up over this transport.
@@ -277,7 +343,9 @@ impl TestDatacenter {
         let datacenters = self.gateway().statuses();
         let datacenters = datacenters.borrow();
         let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
-        links.any(|link| link.gateway == gateway && link.transport == transport && link.state == "up")
+        links.any(|link| {
+            link.gateway == gateway && link.transport == transport && link.state == "up"
+        })
     }
 
     pub async fn state(
@@ -292,7 +360,11 @@ impl TestDatacenter {
             datacenters.wait_for(|datacenters| {
                 let state = datacenters
                     .iter()
-                    .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter))
+                    .find(|s| {
+                        s.record
+                            .as_ref()
+                            .is_some_and(|s| s.datacenter == datacenter)
+                    })
                     .map(GatewayStatus::state);
                 state == expected
             }),
@@ -309,7 +381,8 @@ impl TestDatacenter {
     }
 
     pub async fn linked(&self, datacenter: &str) -> Vec<GatewayStatus> {
-        self.state(datacenter, Some(GatewayState::Linked), TEST_TIMEOUT).await
+        self.state(datacenter, Some(GatewayState::Linked), TEST_TIMEOUT)
+            .await
     }
 }
 
@@ -350,9 +423,15 @@ pub fn unary(message: &impl prost::Message) -> Response {
     message.encode(&mut data).unwrap();
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    let frames = vec![Ok::<_, tonic::Status>(Frame::data(data.into())), Ok(Frame::trailers(trailers))];
-    let mut response = http::Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
-    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    let frames = vec![
+        Ok::<_, tonic::Status>(Frame::data(data.into())),
+        Ok(Frame::trailers(trailers)),
+    ];
+    let mut response =
+        http::Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
+    response
+        .headers_mut()
+        .insert("content-type", HeaderValue::from_static("application/grpc"));
     response
 }
 
@@ -378,7 +457,10 @@ async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
         // The gateway itself watches the catalog summary; tests do not count these calls.
         let asked = meta::Meta::read(request.headers());
         let mut changed = toy.catalog.subscribe();
-        let summary = *changed.wait_for(|summary| summary.index > asked.min_index).await.unwrap();
+        let summary = *changed
+            .wait_for(|summary| summary.index > asked.min_index)
+            .await
+            .unwrap();
         return unary(&summary);
     }
     toy.begun.fetch_add(1, Ordering::SeqCst);
@@ -397,12 +479,19 @@ async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
         SUBSCRIBE => {
             let ticks = futures::stream::unfold((0_u32, guard), |(n, guard)| async move {
                 tokio::time::sleep(Duration::from_millis(if n < 3 { 0 } else { 5 })).await;
-                Some((Ok::<_, tonic::Status>(Frame::data(Bytes::copy_from_slice(&n.to_be_bytes()))), (n + 1, guard)))
+                Some((
+                    Ok::<_, tonic::Status>(Frame::data(Bytes::copy_from_slice(&n.to_be_bytes()))),
+                    (n + 1, guard),
+                ))
             });
             Body::new(StreamBody::new(ticks))
         }
         _ => {
-            let data = request.into_body().collect().await.map(http_body_util::Collected::to_bytes);
+            let data = request
+                .into_body()
+                .collect()
+                .await
+                .map(http_body_util::Collected::to_bytes);
             let data = match data {
                 Ok(data) => data,
                 Err(status) => return status.into_http(),
@@ -412,7 +501,9 @@ async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
                 let mut effects = toy.effects.lock().unwrap();
                 // A write without a key takes effect each time.
                 let id = named.unwrap_or(effects.len() as u128);
-                effects.entry(id).or_insert_with(|| String::from_utf8_lossy(&data).into_owned());
+                effects
+                    .entry(id)
+                    .or_insert_with(|| String::from_utf8_lossy(&data).into_owned());
             }
             if path == APPLY {
                 tokio::time::sleep(Duration::from_millis(toy.slow_ms.load(Ordering::SeqCst))).await;
@@ -421,27 +512,42 @@ async fn toy_answer(toy: Arc<StubServer>, request: Request) -> Response {
                 std::future::pending::<()>().await;
             }
             guard.1 = true;
-            let frames = vec![Ok::<_, tonic::Status>(Frame::data(data)), Ok(Frame::trailers(trailers))];
+            let frames = vec![
+                Ok::<_, tonic::Status>(Frame::data(data)),
+                Ok(Frame::trailers(trailers)),
+            ];
             Body::new(StreamBody::new(futures::stream::iter(frames)))
         }
     };
     let mut response = http::Response::new(body);
-    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
-    response.headers_mut().insert("x-answered-by", HeaderValue::from_str(&toy.datacenter).unwrap());
+    response
+        .headers_mut()
+        .insert("content-type", HeaderValue::from_static("application/grpc"));
+    response.headers_mut().insert(
+        "x-answered-by",
+        HeaderValue::from_str(&toy.datacenter).unwrap(),
+    );
     response
 }
 
 pub fn request(path: &str, datacenter: &str, body: impl Into<Bytes>) -> Request {
     let body = Body::new(http_body_util::Full::new(body.into()).map_err(|never| match never {}));
     let mut request = http::Request::post(path).body(body).unwrap();
-    request.headers_mut().insert(meta::DATACENTER, HeaderValue::from_str(datacenter).unwrap());
+    request
+        .headers_mut()
+        .insert(meta::DATACENTER, HeaderValue::from_str(datacenter).unwrap());
     request
 }
 
 /// Answering datacenter and body, or reason and text of the refusal.
 pub type Answer = Result<(String, Bytes), (Reason, String)>;
 
-pub async fn send_request(channel: &Channel, path: &str, datacenter: &str, body: impl Into<Bytes>) -> Answer {
+pub async fn send_request(
+    channel: &Channel,
+    path: &str,
+    datacenter: &str,
+    body: impl Into<Bytes>,
+) -> Answer {
     read(channel.call(request(path, datacenter, body)).await.unwrap()).await
 }
 
@@ -454,12 +560,21 @@ pub async fn read(response: Response) -> Answer {
     if let Some(refusal) = refused(response.headers()) {
         return Err(refusal);
     }
-    let by = response.headers().get("x-answered-by").map_or("", |v| v.to_str().unwrap()).to_owned();
+    let by = response
+        .headers()
+        .get("x-answered-by")
+        .map_or("", |v| v.to_str().unwrap())
+        .to_owned();
     let collected = response.into_body().collect().await.unwrap();
     if let Some(refusal) = collected.trailers().and_then(refused) {
         return Err(refusal);
     }
-    assert!(collected.trailers().is_some_and(|t| t.contains_key("grpc-status")), "no trailers came");
+    assert!(
+        collected
+            .trailers()
+            .is_some_and(|t| t.contains_key("grpc-status")),
+        "no trailers came"
+    );
     Ok((by, collected.to_bytes()))
 }
 
@@ -473,7 +588,11 @@ pub async fn answered(dc: &TestDatacenter, datacenter: &str) -> Duration {
                 return started.elapsed();
             }
             Err(reason) => {
-                assert!(started.elapsed() < TEST_TIMEOUT, "{datacenter} from {}: {reason:?}", dc.plan.config.datacenter)
+                assert!(
+                    started.elapsed() < TEST_TIMEOUT,
+                    "{datacenter} from {}: {reason:?}",
+                    dc.plan.config.datacenter
+                )
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -493,28 +612,53 @@ pub async fn until(what: &str, mut so: impl FnMut() -> bool) {
 pub async fn wait_for_saved_address(dir: &Path, address: SocketAddr) {
     let file = dir.join("wan-sites.pb");
     let address = address.to_string();
-    let has = |bytes: Vec<u8>| bytes.windows(address.len()).any(|text| text == address.as_bytes());
-    until("the address on disk", || std::fs::read(&file).is_ok_and(has)).await;
+    let has = |bytes: Vec<u8>| {
+        bytes
+            .windows(address.len())
+            .any(|text| text == address.as_bytes())
+    };
+    until("the address on disk", || {
+        std::fs::read(&file).is_ok_and(has)
+    })
+    .await;
 }
 
 /// Waits until a hub is linked with this many datacenters.
 pub async fn all_linked(hub: &TestDatacenter, count: usize) {
     let linked = |datacenters: &Arc<Vec<GatewayStatus>>| {
-        datacenters.iter().filter(|s| !s.local && s.state() == GatewayState::Linked).count() == count
+        datacenters
+            .iter()
+            .filter(|s| !s.local && s.state() == GatewayState::Linked)
+            .count()
+            == count
     };
     let mut datacenters = hub.gateway().statuses();
-    drop(tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(linked)).await.expect("not all are linked").unwrap());
+    drop(
+        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(linked))
+            .await
+            .expect("not all are linked")
+            .unwrap(),
+    );
 }
 
 pub fn gateway_of(toy: &StubServer, datacenter: &str) -> bool {
-    toy.last_peer.lock().unwrap().as_ref().is_some_and(|p| p.verified && p.has_role(Role::Gateway, datacenter))
+    toy.last_peer
+        .lock()
+        .unwrap()
+        .as_ref()
+        .is_some_and(|p| p.verified && p.has_role(Role::Gateway, datacenter))
 }
 
 /// dc1 only dials out and is linked with dc2. Both gateways show the link.
 pub async fn linked_pair() -> (Federation, TestDatacenter, TestDatacenter) {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.datacenter("dc2").start().await;
-    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[two.addr()])
+        .start()
+        .await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     (federation, one, two)

@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// HTTP CONNECT proxy with an optional password (`Basic` credentials in base64). It connects every client to one target and counts the
-/// tunnels.
+/// HTTP CONNECT proxy with an optional password (`Basic` credentials in base64). It connects every
+/// client to one target and counts the tunnels.
 pub struct ConnectProxy {
     pub addr: SocketAddr,
     pub opened: Arc<AtomicU64>,
@@ -31,7 +31,8 @@ pub struct ProxyBehaviour {
     pub idle: Option<Duration>,
 }
 
-/// Copies bytes both ways until one side closes or the tunnel is idle for too long. Returns whether the idle timeout ended it.
+/// Copies bytes both ways until one side closes or the tunnel is idle for too long. Returns whether
+/// the idle timeout ended it.
 async fn copy_both_ways(client: TcpStream, server: TcpStream, idle: Option<Duration>) -> bool {
     async fn one_way(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, passed: Arc<Notify>) {
         let mut bytes = vec![0; 16 << 10];
@@ -44,9 +45,12 @@ async fn copy_both_ways(client: TcpStream, server: TcpStream, idle: Option<Durat
     }
 
     let passed = Arc::new(Notify::new());
-    let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
+    let ((client_in, client_out), (server_in, server_out)) =
+        (client.into_split(), server.into_split());
     let still = async {
-        let Some(idle) = idle else { return std::future::pending().await };
+        let Some(idle) = idle else {
+            return std::future::pending().await;
+        };
         while tokio::time::timeout(idle, passed.notified()).await.is_ok() {}
     };
 
@@ -62,7 +66,11 @@ impl ConnectProxy {
         Self::with(password, target, ProxyBehaviour::default()).await
     }
 
-    pub async fn with(password: Option<&'static str>, target: SocketAddr, behaviour: ProxyBehaviour) -> Self {
+    pub async fn with(
+        password: Option<&'static str>,
+        target: SocketAddr,
+        behaviour: ProxyBehaviour,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let opened = Arc::new(AtomicU64::new(0));
         let ended = Arc::new(AtomicU64::new(0));
@@ -71,20 +79,27 @@ impl ConnectProxy {
         let over = Arc::clone(&ended);
         let task = tokio::spawn(async move {
             loop {
-                let Ok((mut client, _)) = listener.accept().await else { continue };
+                let Ok((mut client, _)) = listener.accept().await else {
+                    continue;
+                };
                 let count = Arc::clone(&count);
                 let over = Arc::clone(&over);
                 tokio::spawn(async move {
                     let mut head = Vec::new();
                     while !head.ends_with(b"\r\n\r\n") {
-                        let Ok(byte) = client.read_u8().await else { return };
+                        let Ok(byte) = client.read_u8().await else {
+                            return;
+                        };
                         head.push(byte);
                     }
                     let head = String::from_utf8(head).unwrap();
-                    let allowed =
-                        password.is_none_or(|p| head.contains(&format!("Proxy-Authorization: Basic {p}\r\n")));
+                    let allowed = password.is_none_or(|p| {
+                        head.contains(&format!("Proxy-Authorization: Basic {p}\r\n"))
+                    });
                     if !allowed {
-                        let _ = client.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n").await;
+                        let _ = client
+                            .write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
+                            .await;
                         return;
                     }
                     tokio::time::sleep(behaviour.slow).await;
@@ -93,14 +108,21 @@ impl ConnectProxy {
                         return;
                     };
                     count.fetch_add(1, Ordering::SeqCst);
-                    let _ = client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await;
+                    let _ = client
+                        .write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")
+                        .await;
                     if copy_both_ways(client, server, behaviour.idle).await {
                         over.fetch_add(1, Ordering::SeqCst);
                     }
                 });
             }
         });
-        Self { addr, opened, ended, task }
+        Self {
+            addr,
+            opened,
+            ended,
+            task,
+        }
     }
 }
 

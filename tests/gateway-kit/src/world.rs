@@ -24,7 +24,8 @@ const HANDSHAKE_FLIGHTS_MS: [u64; 4] = [0, 300, 900, 2100];
 /// Initial wall clock: 2026, in Unix milliseconds.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
-/// Largest error of a wall clock, in milliseconds. Two of them may differ by an hour, as for certificates; records need part of that.
+/// Largest error of a wall clock, in milliseconds. Two of them may differ by an hour, as for
+/// certificates; records need part of that.
 pub const MAX_CLOCK_ERROR_MS: i64 = 25 * 60_000;
 
 /// Content of a packet.
@@ -178,8 +179,11 @@ impl World {
             .into_iter()
             .enumerate()
             .map(|(i, plan)| {
-                let skew =
-                    if rng.random_bool(0.2) { rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS) } else { 0 };
+                let skew = if rng.random_bool(0.2) {
+                    rng.random_range(-MAX_CLOCK_ERROR_MS..MAX_CLOCK_ERROR_MS)
+                } else {
+                    0
+                };
                 let wall = EPOCH_MS + skew + i64::try_from(i).unwrap();
                 let mut station = SimGateway::new(plan, start, wall, 1, rng.random(), Vec::new());
                 station.clock = skew;
@@ -216,7 +220,11 @@ impl World {
     }
 
     pub fn at(&self) -> String {
-        format!("seed {} at {:.3} s", self.seed, (self.now - self.start).as_secs_f64())
+        format!(
+            "seed {} at {:.3} s",
+            self.seed,
+            (self.now - self.start).as_secs_f64()
+        )
     }
 
     fn schedule(&mut self, at: Instant, what: SimEvent) {
@@ -246,7 +254,9 @@ impl World {
     #[allow(dead_code, reason = "for the streams of tests/federation")]
     pub fn is_linked(&self, a: usize, b: usize) -> bool {
         let leads = |link: &SimLink| self.wires[link.wire].ends[1 - link.end].station == b;
-        self.gateways[a].alive && self.gateways[b].alive && self.gateways[a].connections.values().any(leads)
+        self.gateways[a].alive
+            && self.gateways[b].alive
+            && self.gateways[a].connections.values().any(leads)
     }
 
     /// Number of QUIC connections that were ever made.
@@ -256,7 +266,11 @@ impl World {
 
     /// Number of QUIC connections that are open at a gateway.
     pub fn quic_connections_at(&self, i: usize) -> usize {
-        self.gateways[i].connections.values().filter(|link| self.wires[link.wire].kind.is_quic()).count()
+        self.gateways[i]
+            .connections
+            .values()
+            .filter(|link| self.wires[link.wire].kind.is_quic())
+            .count()
     }
 
     /// Whether a gateway's process is running.
@@ -295,22 +309,34 @@ impl World {
         let e = &self.wires[wire].ends[end];
         let station = &self.gateways[e.station];
         let conn = e.conn?;
-        (station.alive && station.incarnation == e.incarnation && station.connections.contains_key(&conn))
-            .then_some((e.station, conn))
+        (station.alive
+            && station.incarnation == e.incarnation
+            && station.connections.contains_key(&conn))
+        .then_some((e.station, conn))
     }
 
-    /// The gateway that answers at this address. If several share it, any may receive the packets, and forwards them while it knows the
-    /// right one.
+    /// The gateway that answers at this address. If several share it, any may receive the packets,
+    /// and forwards them while it knows the right one.
     fn gateway_at(&mut self, address: &str, expected: Option<&str>) -> usize {
         let first: usize = address.parse().unwrap();
-        let shares = |(i, it): &(usize, &SimGateway)| *i == first || it.plan.addresses.iter().any(|at| at == address);
-        let all: Vec<usize> = self.gateways.iter().enumerate().filter(shares).map(|(i, _)| i).collect();
+        let shares = |(i, it): &(usize, &SimGateway)| {
+            *i == first || it.plan.addresses.iter().any(|at| at == address)
+        };
+        let all: Vec<usize> = self
+            .gateways
+            .iter()
+            .enumerate()
+            .filter(shares)
+            .map(|(i, _)| i)
+            .collect();
         if all.len() < 2 {
             return first;
         }
         let any = all[self.rng.random_range(0..all.len())];
         let knows = self.runs(any) && self.rng.random_bool(0.9);
-        let expected = all.into_iter().find(|i| expected.is_some_and(|name| self.gateways[*i].plan.gateway == name));
+        let expected = all
+            .into_iter()
+            .find(|i| expected.is_some_and(|name| self.gateways[*i].plan.gateway == name));
         expected.filter(|i| knows && self.runs(*i)).unwrap_or(any)
     }
 
@@ -328,14 +354,17 @@ impl World {
             for address in addresses {
                 let to = self.gateway_at(address, expected);
                 let fits = expect.is_none_or(|dc| self.gateways[to].plan.datacenter == dc);
-                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, transport.kind) {
+                if !fits || !self.gateways[to].alive || !self.open_both_ways(i, to, transport.kind)
+                {
                     continue;
                 }
                 for flight in HANDSHAKE_FLIGHTS_MS {
                     if self.lost() || self.lost() {
                         continue;
                     }
-                    let time = transport.after + Duration::from_millis(flight) + self.delays[i][to].mul_f64(3.0);
+                    let time = transport.after
+                        + Duration::from_millis(flight)
+                        + self.delays[i][to].mul_f64(3.0);
                     if time < deadline && best.is_none_or(|b| time < b.0) {
                         best = Some((time, to, transport.kind));
                     }
@@ -346,10 +375,27 @@ impl World {
 
         let now = self.now;
         match best {
-            Some((time, to, kind)) => {
-                self.schedule(now + time, SimEvent::Handshake { from: i, incarnation, key, attempt, to, kind })
-            }
-            None => self.schedule(now + deadline, SimEvent::Dialled { at: i, incarnation, key, attempt, wire: None }),
+            Some((time, to, kind)) => self.schedule(
+                now + time,
+                SimEvent::Handshake {
+                    from: i,
+                    incarnation,
+                    key,
+                    attempt,
+                    to,
+                    kind,
+                },
+            ),
+            None => self.schedule(
+                now + deadline,
+                SimEvent::Dialled {
+                    at: i,
+                    incarnation,
+                    key,
+                    attempt,
+                    wire: None,
+                },
+            ),
         }
     }
 
@@ -361,7 +407,14 @@ impl World {
         if self.gateways[at].membership.removed().contains(&datacenter) {
             if let Some((key, attempt)) = dialled {
                 let reason = "its datacenter was removed".to_owned();
-                self.gateways[at].links.handle(now, Event::DialFailed { key, attempt, reason });
+                self.gateways[at].links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason,
+                    },
+                );
             }
             return self.send(wire, 1 - end, Payload::Gone(Some(CloseCode::Removed)), 0);
         }
@@ -372,8 +425,25 @@ impl World {
         self.wires[wire].ends[end].conn = Some(conn);
         self.wires[wire].ends[end].last_heard = now;
         let sync = causeway_gateway::gateway::control::peer_sync::PeerSync::default();
-        station.connections.insert(conn, SimLink { wire, end, datacenter: datacenter.clone(), sync, rtt });
-        station.links.handle(now, Event::Connected { conn, dialled, datacenter, kind });
+        station.connections.insert(
+            conn,
+            SimLink {
+                wire,
+                end,
+                datacenter: datacenter.clone(),
+                sync,
+                rtt,
+            },
+        );
+        station.links.handle(
+            now,
+            Event::Connected {
+                conn,
+                dialled,
+                datacenter,
+                kind,
+            },
+        );
         if station.links.state(conn) == causeway_gateway::link::State::Closed {
             station.connections.remove(&conn);
             return;
@@ -390,7 +460,15 @@ impl World {
             self.schedule(when, SimEvent::Arrive { wire, to, load });
         } else if times < 5 {
             let delay = (self.delays[from][at] * 3 + MIN_RETRANSMISSION_TIMEOUT) * 2_u32.pow(times);
-            self.schedule(self.now + delay, SimEvent::Send { wire, to, load, times: times + 1 });
+            self.schedule(
+                self.now + delay,
+                SimEvent::Send {
+                    wire,
+                    to,
+                    load,
+                    times: times + 1,
+                },
+            );
         }
     }
 
@@ -402,7 +480,14 @@ impl World {
         }
         if matches!(load, Payload::Frame(_)) && self.rng.random_bool(self.twice) {
             let when = self.now + self.delay(from, at) * 2;
-            self.schedule(when, SimEvent::Arrive { wire, to, load: load.clone() });
+            self.schedule(
+                when,
+                SimEvent::Arrive {
+                    wire,
+                    to,
+                    load: load.clone(),
+                },
+            );
         }
         let when = self.now + self.delay(from, at);
         self.schedule(when, SimEvent::Arrive { wire, to, load });
@@ -419,7 +504,15 @@ impl World {
             e.pinging = true;
             let chain = e.chain;
             let delay = self.delays[from][at] * 2 + MIN_RETRANSMISSION_TIMEOUT;
-            self.schedule(self.now + delay, SimEvent::Ping { wire, from: end, chain, times: 0 });
+            self.schedule(
+                self.now + delay,
+                SimEvent::Ping {
+                    wire,
+                    from: end,
+                    chain,
+                    times: 0,
+                },
+            );
         }
     }
 
@@ -431,7 +524,9 @@ impl World {
         let (other, at, _) = self.route(wire, end);
         let rtt = self.delays[other][at] * 2;
         if let Some((i, conn)) = self.conn(wire, end) {
-            self.gateways[i].links.handle(self.now, Event::ProbeAnswered { conn, rtt });
+            self.gateways[i]
+                .links
+                .handle(self.now, Event::ProbeAnswered { conn, rtt });
             self.settle(i);
         }
     }
@@ -441,7 +536,8 @@ impl World {
         let (_, at, kind) = self.route(wire, to);
         self.wires[wire].ends[to].last_heard = now;
         let Some((i, conn)) = self.conn(wire, to) else {
-            // A restarted gateway answers with a reset, one that closed the connection repeats that, and a dead one is silent.
+            // A restarted gateway answers with a reset, one that closed the connection repeats
+            // that, and a dead one is silent.
             let here = &self.gateways[at];
             let reset = here.incarnation != self.wires[wire].ends[to].incarnation;
             let known = reset || self.wires[wire].ends[to].conn.is_some();
@@ -472,7 +568,14 @@ impl World {
                     Some(CloseCode::Removed) => End::Refused,
                     _ => End::Gone,
                 };
-                self.gateways[i].links.handle(now, Event::Closed { conn, end, reason: "gone".into() });
+                self.gateways[i].links.handle(
+                    now,
+                    Event::Closed {
+                        conn,
+                        end,
+                        reason: "gone".into(),
+                    },
+                );
             }
         }
         self.settle(i);
@@ -497,7 +600,9 @@ impl World {
 
             for frame in frames {
                 let station = &self.gateways[i];
-                let Some(link) = station.connections.get(&frame.conn) else { continue };
+                let Some(link) = station.connections.get(&frame.conn) else {
+                    continue;
+                };
                 let wire = link.wire;
                 let to = 1 - link.end;
                 let load = Payload::Frame(Rc::new(station.frame_of(frame.records)));
@@ -510,7 +615,15 @@ impl World {
 
             for effect in effects {
                 match effect {
-                    Effect::Dial { key, attempt, addresses, expect, gateway, transports, deadline } => {
+                    Effect::Dial {
+                        key,
+                        attempt,
+                        addresses,
+                        expect,
+                        gateway,
+                        transports,
+                        deadline,
+                    } => {
                         let target = (addresses.as_slice(), expect.as_deref(), gateway.as_deref());
                         self.dial(i, (key, attempt), target, &transports, deadline);
                     }
@@ -532,7 +645,10 @@ impl World {
                 }
             }
         }
-        self.wakes[i] = self.gateways[i].links.next_wakeup().filter(|_| self.gateways[i].alive);
+        self.wakes[i] = self.gateways[i]
+            .links
+            .next_wakeup()
+            .filter(|_| self.gateways[i].alive);
     }
 
     /// The gateway whose process must run for this event.
@@ -552,16 +668,36 @@ impl World {
     }
 
     fn happen(&mut self, what: SimEvent) {
-        if let Some(i) = self.needs(&what).filter(|i| self.gateways[*i].alive && !self.runs(*i)) {
+        if let Some(i) = self
+            .needs(&what)
+            .filter(|i| self.gateways[*i].alive && !self.runs(*i))
+        {
             return self.paused[i].1.push(what);
         }
         match what {
-            SimEvent::Handshake { from, incarnation, key, attempt, to, kind } => {
-                let there = self.gateways[from].alive && self.gateways[from].incarnation == incarnation;
+            SimEvent::Handshake {
+                from,
+                incarnation,
+                key,
+                attempt,
+                to,
+                kind,
+            } => {
+                let there =
+                    self.gateways[from].alive && self.gateways[from].incarnation == incarnation;
                 // A paused gateway answers too late.
                 if !there || !self.runs(to) || !self.open_both_ways(from, to, kind) {
                     let when = self.now + Duration::from_secs(1);
-                    return self.schedule(when, SimEvent::Dialled { at: from, incarnation, key, attempt, wire: None });
+                    return self.schedule(
+                        when,
+                        SimEvent::Dialled {
+                            at: from,
+                            incarnation,
+                            key,
+                            attempt,
+                            wire: None,
+                        },
+                    );
                 }
                 let wire = self.wires.len();
                 let end = |station: usize, incarnation: u32| WireEnd {
@@ -572,15 +708,33 @@ impl World {
                     chain: 0,
                     pinging: false,
                 };
-                let ends = [end(from, incarnation), end(to, self.gateways[to].incarnation)];
+                let ends = [
+                    end(from, incarnation),
+                    end(to, self.gateways[to].incarnation),
+                ];
                 self.wires.push(Wire { kind, ends });
                 // The dialling end completes the handshake first.
                 let when = self.now + Duration::from_millis(1);
                 self.connected(wire, 1, None);
                 self.settle(to);
-                self.schedule(when, SimEvent::Dialled { at: from, incarnation, key, attempt, wire: Some(wire) });
+                self.schedule(
+                    when,
+                    SimEvent::Dialled {
+                        at: from,
+                        incarnation,
+                        key,
+                        attempt,
+                        wire: Some(wire),
+                    },
+                );
             }
-            SimEvent::Dialled { at, incarnation, key, attempt, wire } => {
+            SimEvent::Dialled {
+                at,
+                incarnation,
+                key,
+                attempt,
+                wire,
+            } => {
                 if !self.gateways[at].alive || self.gateways[at].incarnation != incarnation {
                     return;
                 }
@@ -588,12 +742,24 @@ impl World {
                     Some(wire) => self.connected(wire, 0, Some((key, attempt))),
                     None => {
                         let reason = "no answer".to_owned();
-                        self.gateways[at].links.handle(self.now, Event::DialFailed { key, attempt, reason });
+                        self.gateways[at].links.handle(
+                            self.now,
+                            Event::DialFailed {
+                                key,
+                                attempt,
+                                reason,
+                            },
+                        );
                     }
                 }
                 self.settle(at);
             }
-            SimEvent::Send { wire, to, load, times } => {
+            SimEvent::Send {
+                wire,
+                to,
+                load,
+                times,
+            } => {
                 let gone = matches!(load, Payload::Gone(_) | Payload::Drain);
                 if gone || self.conn(wire, 1 - to).is_some() {
                     self.send(wire, to, load, times);
@@ -605,7 +771,12 @@ impl World {
                     self.arrive(wire, to, load);
                 }
             }
-            SimEvent::Ping { wire, from, chain, times } => {
+            SimEvent::Ping {
+                wire,
+                from,
+                chain,
+                times,
+            } => {
                 let e = &self.wires[wire].ends[from];
                 if !e.pinging || e.chain != chain || self.conn(wire, from).is_none() {
                     return;
@@ -617,12 +788,28 @@ impl World {
                     if self.conn(wire, 1 - from).is_some() {
                         self.schedule(when, SimEvent::Acked { wire, to: from });
                     } else if self.gateways[b].alive {
-                        self.schedule(when, SimEvent::Arrive { wire, to: from, load: Payload::Gone(None) });
+                        self.schedule(
+                            when,
+                            SimEvent::Arrive {
+                                wire,
+                                to: from,
+                                load: Payload::Gone(None),
+                            },
+                        );
                     }
                 }
                 if times < 6 {
-                    let delay = (self.delays[a][b] * 2 + MIN_RETRANSMISSION_TIMEOUT) * 2_u32.pow(times + 1);
-                    self.schedule(self.now + delay, SimEvent::Ping { wire, from, chain, times: times + 1 });
+                    let delay =
+                        (self.delays[a][b] * 2 + MIN_RETRANSMISSION_TIMEOUT) * 2_u32.pow(times + 1);
+                    self.schedule(
+                        self.now + delay,
+                        SimEvent::Ping {
+                            wire,
+                            from,
+                            chain,
+                            times: times + 1,
+                        },
+                    );
                 }
             }
             SimEvent::Acked { wire, to } => {
@@ -652,12 +839,18 @@ impl World {
             let silent: Vec<ConnId> = self.gateways[i]
                 .connections
                 .iter()
-                .filter(|(_, h)| self.now - self.wires[h.wire].ends[h.end].last_heard > IDLE_TIMEOUT)
+                .filter(|(_, h)| {
+                    self.now - self.wires[h.wire].ends[h.end].last_heard > IDLE_TIMEOUT
+                })
                 .map(|(id, _)| *id)
                 .collect();
             for conn in &silent {
                 self.gateways[i].connections.remove(conn);
-                let event = Event::Closed { conn: *conn, end: End::Gone, reason: "timed out".into() };
+                let event = Event::Closed {
+                    conn: *conn,
+                    end: End::Gone,
+                    reason: "timed out".into(),
+                };
                 self.gateways[i].links.handle(self.now, event);
             }
             if !silent.is_empty() {
@@ -666,19 +859,25 @@ impl World {
         }
     }
 
-    /// Runs the simulation for this time; calls `each` every quarter of a second, and ends early if that returns `true`.
+    /// Runs the simulation for this time; calls `each` every quarter of a second, and ends early if
+    /// that returns `true`.
     pub fn run(&mut self, time: Duration, each: impl FnMut(&mut Self) -> bool) -> bool {
         self.next_idle_check = self.now;
         self.idle_checks = 0;
         self.go_on(self.now + time, each)
     }
 
-    /// Runs up to this time without resetting the interval of `each`, for callers with events of their own.
+    /// Runs up to this time without resetting the interval of `each`, for callers with events of
+    /// their own.
     pub fn go_on(&mut self, until: Instant, mut each: impl FnMut(&mut Self) -> bool) -> bool {
         loop {
             let timer = self.wakes.iter().flatten().min().copied();
             let event = self.queue.first_key_value().map(|((at, _), _)| *at);
-            let next = [timer, event, Some(self.next_idle_check)].into_iter().flatten().min().unwrap_or(until);
+            let next = [timer, event, Some(self.next_idle_check)]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(until);
             if next >= until {
                 self.now = until;
                 return false;

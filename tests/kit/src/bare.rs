@@ -1,5 +1,5 @@
-//! Processes that do nothing but the unavoidable part of a row, and so show its limit on this machine. Each is the benchmark's own
-//! executable, started again.
+//! Processes that do nothing but the unavoidable part of a row, and so show its limit on this
+//! machine. Each is the benchmark's own executable, started again.
 
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Read};
@@ -20,8 +20,14 @@ const ROLE: &str = "BARE_ROLE";
 
 #[derive(Serialize, Deserialize)]
 enum Role {
-    Http { headers: Vec<(String, String)>, body: Vec<u8> },
-    Relay { at: IpAddr, next: Option<SocketAddr> },
+    Http {
+        headers: Vec<(String, String)>,
+        body: Vec<u8>,
+    },
+    Relay {
+        at: IpAddr,
+        next: Option<SocketAddr>,
+    },
 }
 
 /// A running process, which ends on drop or with the benchmark.
@@ -34,7 +40,10 @@ pub struct Bare {
 impl Bare {
     /// hyper on tokio with one fixed response, and none for blocking queries.
     pub fn http(like: &Answer) -> Self {
-        Self::start(&Role::Http { headers: like.headers.clone(), body: like.body.clone() })
+        Self::start(&Role::Http {
+            headers: like.headers.clone(),
+            body: like.body.clone(),
+        })
     }
 
     /// Passes each UDP packet to `next` and the response back; without `next`, echoes it.
@@ -50,8 +59,13 @@ impl Bare {
             .spawn()
             .unwrap();
         let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        Self { child, addr: line.trim().parse().expect("the address of a bare process") }
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
+        Self {
+            child,
+            addr: line.trim().parse().expect("the address of a bare process"),
+        }
     }
 
     /// The process ID.
@@ -69,9 +83,13 @@ impl Drop for Bare {
 
 /// Does not return if this process was started as a [`Bare`].
 pub fn serve_if_selected() {
-    let Ok(role) = std::env::var(ROLE) else { return };
+    let Ok(role) = std::env::var(ROLE) else {
+        return;
+    };
     std::thread::spawn(move || match serde_json::from_str(&role).unwrap() {
-        Role::Http { headers, body } => tokio::runtime::Runtime::new().unwrap().block_on(http(headers, body)),
+        Role::Http { headers, body } => tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(http(headers, body)),
         Role::Relay { at, next } => relay(at, next),
     });
     let _ = std::io::stdin().read(&mut [0]);
@@ -79,15 +97,30 @@ pub fn serve_if_selected() {
 }
 
 async fn http(headers: Vec<(String, String)>, body: Vec<u8>) {
-    let by_hyper =
-        |name: &str| ["connection", "content-length", "date"].iter().any(|own| name.eq_ignore_ascii_case(own));
-    let header = |(name, value): &(String, String)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
-    let headers: HeaderMap = headers.iter().filter(|(name, _)| !by_hyper(name)).map(header).collect();
-    let (headers, body): (&'static HeaderMap, &'static [u8]) = (Box::leak(headers.into()), body.leak());
-    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let by_hyper = |name: &str| {
+        ["connection", "content-length", "date"]
+            .iter()
+            .any(|own| name.eq_ignore_ascii_case(own))
+    };
+    let header = |(name, value): &(String, String)| {
+        (name.parse::<HeaderName>().unwrap(), value.parse().unwrap())
+    };
+    let headers: HeaderMap = headers
+        .iter()
+        .filter(|(name, _)| !by_hyper(name))
+        .map(header)
+        .collect();
+    let (headers, body): (&'static HeaderMap, &'static [u8]) =
+        (Box::leak(headers.into()), body.leak());
+    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .unwrap();
     println!("{}", listener.local_addr().unwrap());
     let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-        let blocks = request.uri().query().is_some_and(|query| query.contains("index="));
+        let blocks = request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("index="));
         async move {
             if blocks {
                 std::future::pending::<()>().await;
@@ -99,7 +132,11 @@ async fn http(headers: Vec<(String, String)>, body: Vec<u8>) {
     });
     while let Ok((stream, _)) = listener.accept().await {
         stream.set_nodelay(true).unwrap();
-        tokio::spawn(http1::Builder::new().title_case_headers(true).serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(
+            http1::Builder::new()
+                .title_case_headers(true)
+                .serve_connection(TokioIo::new(stream), service),
+        );
     }
 }
 

@@ -1,5 +1,6 @@
-//! Floods that an attacker can send without a certificate, at the rate of one machine. Their connections stay open until the returned value
-//! is dropped. Tests assert how the process behaves meanwhile, `benches/figures` measures how fast.
+//! Floods that an attacker can send without a certificate, at the rate of one machine. Their
+//! connections stay open until the returned value is dropped. Tests assert how the process behaves
+//! meanwhile, `benches/figures` measures how fast.
 
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
@@ -24,23 +25,34 @@ pub struct FloodImpact {
     pub more_kib: u64,
 }
 
-/// Runs `flood` while a local client queries DNS continuously. Each query must be answered, if need be after retries: a full socket buffer
-/// drops packets.
+/// Runs `flood` while a local client queries DNS continuously. Each query must be answered, if need
+/// be after retries: a full socket buffer drops packets.
 pub fn during<T>(target: &Target, flood: impl FnOnce() -> T) -> (T, FloodImpact) {
     let over = AtomicBool::new(false);
-    let mut seen = FloodImpact { took: Vec::new(), lost: 0, more_kib: 0 };
+    let mut seen = FloodImpact {
+        took: Vec::new(),
+        lost: 0,
+        more_kib: 0,
+    };
     let result = std::thread::scope(|scope| {
         let client = scope.spawn(|| {
             while !over.load(Ordering::Relaxed) || seen.took.is_empty() {
                 let began = Instant::now();
                 loop {
-                    let answer =
-                        dns::query_within(target.node.dns, "one.node.consul.", RecordType::A, Duration::from_secs(2));
+                    let answer = dns::query_within(
+                        target.node.dns,
+                        "one.node.consul.",
+                        RecordType::A,
+                        Duration::from_secs(2),
+                    );
                     if answer.as_ref().is_ok_and(|reply| reply.answers.len() == 1) {
                         break;
                     }
                     seen.lost += 1;
-                    assert!(began.elapsed() < TEST_TIMEOUT, "DNS did not go on: {answer:?}");
+                    assert!(
+                        began.elapsed() < TEST_TIMEOUT,
+                        "DNS did not go on: {answer:?}"
+                    );
                 }
                 seen.took.push(began.elapsed());
                 if seen.took.len().is_multiple_of(8) {
@@ -52,10 +64,15 @@ pub fn during<T>(target: &Target, flood: impl FnOnce() -> T) -> (T, FloodImpact)
         let ends = StopOnDrop(&over);
         let result = flood();
         drop(ends);
-        client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        client
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         result
     });
-    seen.more_kib = seen.more_kib.max(resident_kib(&target.node)).saturating_sub(target.resident_kib);
+    seen.more_kib = seen
+        .more_kib
+        .max(resident_kib(&target.node))
+        .saturating_sub(target.resident_kib);
     seen.took.sort_unstable();
     (result, seen)
 }
@@ -88,19 +105,29 @@ fn head() -> Vec<u8> {
 fn open(target: &Target, timeout: Duration) -> TcpStream {
     let mut stream = target.tcp(target.node.rpc);
     stream.set_write_timeout(Some(timeout)).unwrap();
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
+    stream
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        .unwrap();
     stream.write_all(&frame(SETTINGS, 0, 0, &[])).unwrap();
     stream
 }
 
-/// Writes chunks until the server closes the connection or `max_bytes` bytes are sent. Returns the bytes sent and whether it was closed.
-fn pour(stream: &mut TcpStream, max_bytes: usize, mut chunk: impl FnMut() -> Vec<u8>) -> (usize, bool) {
+/// Writes chunks until the server closes the connection or `max_bytes` bytes are sent. Returns the
+/// bytes sent and whether it was closed.
+fn pour(
+    stream: &mut TcpStream,
+    max_bytes: usize,
+    mut chunk: impl FnMut() -> Vec<u8>,
+) -> (usize, bool) {
     let mut sent = 0;
     while sent < max_bytes {
         let bytes = chunk();
         if let Err(error) = stream.write_all(&bytes) {
             // A server that stops reading is not overrun either; the connection is still open.
-            let full = matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut);
+            let full = matches!(
+                error.kind(),
+                std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut
+            );
             return (sent, !full);
         }
         sent += bytes.len();
@@ -122,12 +149,17 @@ pub fn rapid_reset(target: &Target) -> Vec<TcpStream> {
             });
             calls.collect()
         });
-        assert!(cut, "{} calls were made and given up at once, and nobody minded", id / 2);
+        assert!(
+            cut,
+            "{} calls were made and given up at once, and nobody minded",
+            id / 2
+        );
     }
     connections
 }
 
-/// Endless CONTINUATION frames (CVE-2024-27316): the server must close each connection within 16 MiB.
+/// Endless CONTINUATION frames (CVE-2024-27316): the server must close each connection within 16
+/// MiB.
 pub fn endless_headers(target: &Target) -> Vec<TcpStream> {
     let mut connections: Vec<TcpStream> = (0..4).map(|_| open(target, TEST_TIMEOUT)).collect();
     for stream in &mut connections {
@@ -141,11 +173,15 @@ pub fn endless_headers(target: &Target) -> Vec<TcpStream> {
     connections
 }
 
-/// Empty DATA frames (CVE-2019-9518), and PING and SETTINGS frames whose acknowledgements are never read.
+/// Empty DATA frames (CVE-2019-9518), and PING and SETTINGS frames whose acknowledgements are never
+/// read.
 pub fn empty_frames(target: &Target) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for (first, chunk) in [
-        (frame(HEADERS, END_HEADERS, 1, &head()), frame(DATA, 0, 1, &[])),
+        (
+            frame(HEADERS, END_HEADERS, 1, &head()),
+            frame(DATA, 0, 1, &[]),
+        ),
         (Vec::new(), frame(PING, 0, 0, &[7; 8])),
         (Vec::new(), frame(SETTINGS, 0, 0, &[])),
     ] {
@@ -171,14 +207,23 @@ pub fn from(ip: Ipv4Addr, to: u16) -> Option<TcpStream> {
     Some(TcpStream::from(socket))
 }
 
-/// Idle connections from a hundred addresses to each port. Every second one sends an incomplete request first.
+/// Idle connections from a hundred addresses to each port. Every second one sends an incomplete
+/// request first.
 pub fn idle_connections(target: &Target, count: usize) -> Vec<TcpStream> {
-    let ports = [target.node.http, target.node.http, target.node.rpc, target.node.dns, target.node.serf];
+    let ports = [
+        target.node.http,
+        target.node.http,
+        target.node.rpc,
+        target.node.dns,
+        target.node.serf,
+    ];
     let mut connections = Vec::new();
     for n in 0..count {
         let ip = Ipv4Addr::new(127, 0, 1, 1 + u8::try_from(n % 100).unwrap());
         let port = ports[n / 100 % ports.len()];
-        let Some(mut stream) = from(ip, port) else { continue };
+        let Some(mut stream) = from(ip, port) else {
+            continue;
+        };
         if n % 2 == 0 {
             let begin: &[u8] = match port {
                 p if p == target.node.http => b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nX-Slow: ",
@@ -219,7 +264,10 @@ pub fn question(name: &str, kind: RecordType, cookie: Option<&[u8]>) -> Message 
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
     if let Some(cookie) = cookie {
-        edns.options_mut().insert(EdnsOption::Unknown(u16::from(EdnsCode::Cookie), cookie.to_vec()));
+        edns.options_mut().insert(EdnsOption::Unknown(
+            u16::from(EdnsCode::Cookie),
+            cookie.to_vec(),
+        ));
     }
     message.set_edns(edns);
     message
@@ -229,7 +277,9 @@ pub fn question(name: &str, kind: RecordType, cookie: Option<&[u8]>) -> Message 
 pub fn victim(target: &Target, last: u8) -> UdpSocket {
     let socket = UdpSocket::bind((IpAddr::from([127, 0, 3, last]), 0)).unwrap();
     socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-    socket.connect(SocketAddr::from((Ipv4Addr::LOCALHOST, target.node.dns))).unwrap();
+    socket
+        .connect(SocketAddr::from((Ipv4Addr::LOCALHOST, target.node.dns)))
+        .unwrap();
     socket
 }
 
@@ -250,9 +300,20 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
     for socket in &sockets {
         socket.set_nonblocking(true).unwrap();
     }
-    let kinds = [RecordType::SRV, RecordType::A, RecordType::ANY, RecordType::TXT];
-    let questions: Vec<Vec<u8>> =
-        kinds.iter().map(|kind| question("web.service.consul.", *kind, None).to_vec().unwrap()).collect();
+    let kinds = [
+        RecordType::SRV,
+        RecordType::A,
+        RecordType::ANY,
+        RecordType::TXT,
+    ];
+    let questions: Vec<Vec<u8>> = kinds
+        .iter()
+        .map(|kind| {
+            question("web.service.consul.", *kind, None)
+                .to_vec()
+                .unwrap()
+        })
+        .collect();
     let (mut all, mut buffer) = (Spoofed::default(), [0; 65_535]);
     let mut collect = |all: &mut Spoofed| {
         for socket in &sockets {
@@ -280,7 +341,11 @@ pub fn spoofed_questions(target: &Target) -> Spoofed {
     harness::wait("the last answers", TEST_TIMEOUT, || {
         let before = all.bytes_out;
         harness::poll_delay();
-        if collect(&mut all) == before { Ok(()) } else { Err(format!("{all:?}")) }
+        if collect(&mut all) == before {
+            Ok(())
+        } else {
+            Err(format!("{all:?}"))
+        }
     });
     all.time = began.elapsed();
     all

@@ -1,5 +1,5 @@
-//! Test harness: processes of the built executable, each with its own ports, in a directory that is removed with the test.
-//! Every wait is for a condition, with a deadline.
+//! Test harness: processes of the built executable, each with its own ports, in a directory that is
+//! removed with the test. Every wait is for a condition, with a deadline.
 
 pub mod dns;
 pub mod http;
@@ -22,14 +22,21 @@ use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// The executable under test. `CAUSEWAY_BIN` selects another build, such as an optimised one for benchmarks.
+/// The executable under test. `CAUSEWAY_BIN` selects another build, such as an optimised one for
+/// benchmarks.
 pub fn causeway() -> &'static str {
     static PATH: LazyLock<String> = LazyLock::new(|| {
-        let named = std::env::var("CAUSEWAY_BIN").or_else(|_| std::env::var("CARGO_BIN_EXE_causeway"));
-        // Cargo before 1.94 names the executable only while it compiles a test. The test itself is in `deps`, one directory below.
+        let named =
+            std::env::var("CAUSEWAY_BIN").or_else(|_| std::env::var("CARGO_BIN_EXE_causeway"));
+        // Cargo before 1.94 names the executable only while it compiles a test. The test itself is
+        // in `deps`, one directory below.
         named.unwrap_or_else(|_| {
             let test = std::env::current_exe().unwrap();
-            test.parent().unwrap().with_file_name("causeway").display().to_string()
+            test.parent()
+                .unwrap()
+                .with_file_name("causeway")
+                .display()
+                .to_string()
         })
     });
     &PATH
@@ -37,22 +44,33 @@ pub fn causeway() -> &'static str {
 
 /// Consul 1.8.7, for tests that are ignored with "needs Consul".
 pub fn consul() -> String {
-    std::env::var("CONSUL_BIN").expect("this test needs Consul 1.8.7: set CONSUL_BIN, or run `.ci/nightly consul`")
+    std::env::var("CONSUL_BIN")
+        .expect("this test needs Consul 1.8.7: set CONSUL_BIN, or run `.ci/nightly consul`")
 }
 
 /// The executable of an earlier release, for tests that are ignored because they need one.
 pub fn earlier_release() -> PathBuf {
     let named = std::env::var_os("CAUSEWAY_OLD");
-    named.expect("this test needs an earlier release: set CAUSEWAY_OLD, or run `.ci/nightly upgrades`").into()
+    named
+        .expect(
+            "this test needs an earlier release: set CAUSEWAY_OLD, or run `.ci/nightly upgrades`",
+        )
+        .into()
 }
 
-/// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has none of its own.
+/// Whether a gateway shows the link of another gateway in this status of a datacenter, since it has
+/// none of its own.
 pub fn is_borrowed(status: &Value) -> bool {
     let mut candidates = status["Candidates"].as_array().into_iter().flatten();
-    candidates.any(|path| path["Reason"].as_str().is_some_and(|reason| reason.starts_with("through the gateway ")))
+    candidates.any(|path| {
+        path["Reason"]
+            .as_str()
+            .is_some_and(|reason| reason.starts_with("through the gateway "))
+    })
 }
 
-/// Deadline for every wait: catches hangs, does not measure speed. Build the tests with `WAIT_SECONDS=30` to see a failure sooner.
+/// Deadline for every wait: catches hangs, does not measure speed. Build the tests with
+/// `WAIT_SECONDS=30` to see a failure sooner.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(match option_env!("WAIT_SECONDS") {
     None => 300,
     Some(text) => match u64::from_str_radix(text, 10) {
@@ -61,8 +79,8 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(match option_env!("WAIT_S
     },
 });
 
-/// Polls `probe` until it returns a value; panics after `within` with the last error. The polling interval grows with the time waited, to leave
-/// the processor to the processes under test.
+/// Polls `probe` until it returns a value; panics after `within` with the last error. The polling
+/// interval grows with the time waited, to leave the processor to the processes under test.
 pub fn wait<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let began = Instant::now();
     loop {
@@ -71,7 +89,10 @@ pub fn wait<T>(what: &str, within: Duration, mut probe: impl FnMut() -> Result<T
             Err(last) => last,
         };
         let waited = began.elapsed();
-        assert!(waited <= within, "{what}: not within {within:?}; at last: {last}");
+        assert!(
+            waited <= within,
+            "{what}: not within {within:?}; at last: {last}"
+        );
         std::thread::park_timeout((waited / 32).clamp(POLL_INTERVAL, 16 * POLL_INTERVAL));
     }
 }
@@ -89,37 +110,59 @@ pub fn short_poll_delay() {
     std::thread::park_timeout(Duration::from_millis(1));
 }
 
-/// Paces a load generator: returns when the next request is due. Never use it between an action and the check of its effect.
+/// Paces a load generator: returns when the next request is due. Never use it between an action and
+/// the check of its effect.
 pub fn pace_until(due: Instant) {
-    while let Some(left) = due.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
+    while let Some(left) = due
+        .checked_duration_since(Instant::now())
+        .filter(|left| !left.is_zero())
+    {
         std::thread::park_timeout(left);
     }
 }
 
 /// Waits until a process has exited; `what` names it in the failure.
 pub fn wait_for_exit(what: &str, child: &mut Child) -> ExitStatus {
-    wait(what, TEST_TIMEOUT, || child.try_wait().unwrap().ok_or_else(|| "still running".to_owned()))
+    wait(what, TEST_TIMEOUT, || {
+        child
+            .try_wait()
+            .unwrap()
+            .ok_or_else(|| "still running".to_owned())
+    })
 }
 
 /// Waits until a log contains `text`; `log` reads it.
 pub fn wait_for_log(text: &str, log: impl Fn() -> String) {
-    wait(&format!("`{text}` in the log"), TEST_TIMEOUT, || match log() {
-        log if log.contains(text) => Ok(()),
-        log => Err(log),
-    });
+    wait(
+        &format!("`{text}` in the log"),
+        TEST_TIMEOUT,
+        || match log() {
+            log if log.contains(text) => Ok(()),
+            log => Err(log),
+        },
+    );
 }
 
 /// Runs a command of the executable that needs no agent, or names one itself.
 pub fn run_cli(args: &[&str]) -> Output {
-    Command::new(causeway()).args(args).env_remove("CONSUL_HTTP_ADDR").output().unwrap()
+    Command::new(causeway())
+        .args(args)
+        .env_remove("CONSUL_HTTP_ADDR")
+        .output()
+        .unwrap()
 }
 
 /// The standard output and the standard error of a command.
 pub fn printed(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
-/// Sets the flag when dropped, also when a test panics, so that background threads end and joining them does not hang.
+/// Sets the flag when dropped, also when a test panics, so that background threads end and joining
+/// them does not hang.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -151,20 +194,27 @@ impl Drop for Dir {
 const BLOCK_COUNT: u16 = 190;
 const PORTS_PER_BLOCK: u16 = 100;
 
-/// Ports reserved for this test process. It listens on the first port of each block, which keeps other test processes out of that block.
+/// Ports reserved for this test process. It listens on the first port of each block, which keeps
+/// other test processes out of that block.
 struct Ports {
     reserved: Vec<TcpListener>,
     /// Not yet handed out.
     left: std::ops::Range<u16>,
 }
 
-static PORTS: Mutex<Ports> = Mutex::new(Ports { reserved: Vec::new(), left: 0..0 });
+static PORTS: Mutex<Ports> = Mutex::new(Ports {
+    reserved: Vec::new(),
+    left: 0..0,
+});
 
 impl Ports {
     fn next_block(&mut self) {
         let start = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT)).unwrap();
-        let blocks = (start..start + BLOCK_COUNT).map(|n| 11_000 + n % BLOCK_COUNT * PORTS_PER_BLOCK);
-        let mut free = blocks.filter_map(|first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?)));
+        let blocks =
+            (start..start + BLOCK_COUNT).map(|n| 11_000 + n % BLOCK_COUNT * PORTS_PER_BLOCK);
+        let mut free = blocks.filter_map(|first| {
+            Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?))
+        });
         let (first, reserved) = free.next().expect("a block of free ports");
         self.reserved.push(reserved);
         self.left = first + 1..first + PORTS_PER_BLOCK;
@@ -195,12 +245,16 @@ pub fn free_ports(count: u16) -> u16 {
     }
 }
 
-/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`PORTS_PER_BLOCK`], are not handed out either.
+/// As [`free_ports`]; the ports that lie `distance` higher, a multiple of [`PORTS_PER_BLOCK`], are
+/// not handed out either.
 pub fn free_ports_with_others_at(count: u16, distance: u16) -> u16 {
     loop {
         let first = free_ports(count);
         let mut ports = PORTS.lock().unwrap();
-        match TcpListener::bind((Ipv4Addr::LOCALHOST, first - first % PORTS_PER_BLOCK + distance)) {
+        match TcpListener::bind((
+            Ipv4Addr::LOCALHOST,
+            first - first % PORTS_PER_BLOCK + distance,
+        )) {
             Ok(reserved) => ports.reserved.push(reserved),
             Err(_) => {
                 ports.next_block();
@@ -239,10 +293,16 @@ pub struct Node {
     pub starts: usize,
 }
 
-/// Reads a configuration file and expands `{{ ConfigDir }}`, for a process whose own file is in another directory.
+/// Reads a configuration file and expands `{{ ConfigDir }}`, for a process whose own file is in
+/// another directory.
 pub fn read_expanded_config(written: &Path) -> Value {
     let dir = written.parent().unwrap().display().to_string();
-    serde_json::from_str(&fs::read_to_string(written).unwrap().replace("{{ ConfigDir }}", &dir)).unwrap()
+    serde_json::from_str(
+        &fs::read_to_string(written)
+            .unwrap()
+            .replace("{{ ConfigDir }}", &dir),
+    )
+    .unwrap()
 }
 
 impl Node {
@@ -273,7 +333,8 @@ impl Node {
 
     /// Reads the configuration file.
     pub fn config(&self) -> Value {
-        serde_json::from_slice(&fs::read(self.config_path()).expect("a configuration file")).unwrap()
+        serde_json::from_slice(&fs::read(self.config_path()).expect("a configuration file"))
+            .unwrap()
     }
 
     /// Changes the configuration file.
@@ -287,11 +348,16 @@ impl Node {
     pub fn set_identity(&self, config: &mut Value) {
         config["node_name"] = json!(self.name);
         config["data_dir"] = json!(self.dir.join("data"));
-        config["ports"] = json!({"serf_lan": self.serf, "http": self.http, "dns": self.dns, "server": self.rpc});
+        config["ports"] =
+            json!({"serf_lan": self.serf, "http": self.http, "dns": self.dns, "server": self.rpc});
     }
 
     pub fn write_config(&self, config: &Value) {
-        fs::write(self.config_path(), serde_json::to_string_pretty(config).unwrap()).unwrap();
+        fs::write(
+            self.config_path(),
+            serde_json::to_string_pretty(config).unwrap(),
+        )
+        .unwrap();
     }
 
     /// Process ID; 0 while the node is stopped.
@@ -311,17 +377,28 @@ impl Node {
     /// Starts the agent with this log level, and waits until it listens or has exited.
     pub fn launch(&mut self, level: &str) {
         let mut command = Command::new(self.program.as_deref().unwrap_or(Path::new(causeway())));
-        command.args(["agent", "-log-level", level]).env("CAUSEWAY_END_WITH_STDIN", "1").stdin(Stdio::piped());
+        command
+            .args(["agent", "-log-level", level])
+            .env("CAUSEWAY_END_WITH_STDIN", "1")
+            .stdin(Stdio::piped());
         let notice = ready::Notice::request(&mut command);
         self.spawn(command);
-        let listens = || self.program.is_some() && TcpStream::connect((Ipv4Addr::LOCALHOST, self.http)).is_ok();
+        let listens = || {
+            self.program.is_some() && TcpStream::connect((Ipv4Addr::LOCALHOST, self.http)).is_ok()
+        };
         notice.wait(&self.name, self.child.as_mut().unwrap(), listens);
     }
 
     /// Starts the real Consul with the same configuration file, and its update check switched off.
     pub fn start_consul(&mut self, binary: &str, level: &str) {
         let mut command = Command::new(binary);
-        command.args(["agent", "-log-level", level, "-hcl", "disable_update_check = true"]);
+        command.args([
+            "agent",
+            "-log-level",
+            level,
+            "-hcl",
+            "disable_update_check = true",
+        ]);
         command.env_remove("CONSUL_HTTP_ADDR").stdin(Stdio::null());
         self.spawn(command);
     }
@@ -330,12 +407,16 @@ impl Node {
         self.starts += 1;
         let log = fs::File::create(self.dir.join(format!("log.{}", self.starts))).unwrap();
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
-        command.arg("-config-file").arg(self.config_path()).stdout(log.try_clone().unwrap()).stderr(log);
+        command
+            .arg("-config-file")
+            .arg(self.config_path())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Starts a process of a datacenter that joined, with the configuration that `federation join` wrote and ports of its own. `more` is merged
-    /// into it; `join` is the gossip port of a member.
+    /// Starts a process of a datacenter that joined, with the configuration that `federation join`
+    /// wrote and ports of its own. `more` is merged into it; `join` is the gossip port of a member.
     pub fn start_joined(&mut self, written: &Path, join: u16, more: &Value) {
         let mut config = read_expanded_config(written);
         let own = json!({
@@ -344,7 +425,12 @@ impl Node {
             "ports": {"serf_lan": self.serf, "http": self.http, "dns": self.dns, "server": self.rpc},
             "limits": {"http_max_conns_per_client": 1000},
         });
-        for (key, value) in own.as_object().unwrap().iter().chain(more.as_object().unwrap()) {
+        for (key, value) in own
+            .as_object()
+            .unwrap()
+            .iter()
+            .chain(more.as_object().unwrap())
+        {
             match (config[key].as_object_mut(), value.as_object()) {
                 (Some(old), Some(new)) => old.extend(new.clone()),
                 _ => config[key] = value.clone(),
@@ -372,7 +458,10 @@ impl Node {
 
     /// Number of calls of this method in the node's log. Each is logged before it is answered.
     pub fn calls(&self, method: &str) -> usize {
-        self.log().lines().filter(|line| line.contains("call routed") && line.contains(method)).count()
+        self.log()
+            .lines()
+            .filter(|line| line.contains("call routed") && line.contains(method))
+            .count()
     }
 
     pub fn log(&self) -> String {
@@ -394,7 +483,8 @@ impl Node {
         http::request_with(self.http, method, path, headers, body.as_bytes())
     }
 
-    /// Runs a command against this node, which a trailing `-http-addr` names. Returns the exit code and all output.
+    /// Runs a command against this node, which a trailing `-http-addr` names. Returns the exit code
+    /// and all output.
     pub fn cli(&self, args: &[&str]) -> (Option<i32>, String) {
         let address = format!("-http-addr=127.0.0.1:{}", self.http);
         let output = run_cli(&[args, &[address.as_str()]].concat());
@@ -412,25 +502,40 @@ impl Node {
         (code == Some(0), output)
     }
 
-    /// Sends one DNS query. An agent answers for names that it knows at once, also while its servers are down.
+    /// Sends one DNS query. An agent answers for names that it knows at once, also while its
+    /// servers are down.
     pub fn dig(&self, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
         dns::query(self.dns, name, kind)
     }
 
-    /// Queries a name that may be new to the agent. Retries on SERVFAIL, as clients do: the agent sends it if the servers do not answer in time.
+    /// Queries a name that may be new to the agent. Retries on SERVFAIL, as clients do: the agent
+    /// sends it if the servers do not answer in time.
     pub fn lookup(&self, name: &str, kind: RecordType) -> dns::Reply {
-        wait(&format!("an answer for {name}"), TEST_TIMEOUT, || match self.dig(name, kind)? {
-            reply if reply.code == ResponseCode::ServFail => Err(format!("{reply:?}")),
-            reply => Ok(reply),
-        })
+        wait(
+            &format!("an answer for {name}"),
+            TEST_TIMEOUT,
+            || match self.dig(name, kind)? {
+                reply if reply.code == ResponseCode::ServFail => Err(format!("{reply:?}")),
+                reply => Ok(reply),
+            },
+        )
     }
 
-    /// Waits until the agent has found a server that answers. `token` needs the right to read nodes; an empty one is not sent.
+    /// Waits until the agent has found a server that answers. `token` needs the right to read
+    /// nodes; an empty one is not sent.
     pub fn wait_until_serving(&self, token: &str) {
-        wait(&format!("{} to find a server", self.name), TEST_TIMEOUT, || {
-            let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
-            if nodes == json!([]) { Err("no nodes".to_owned()) } else { Ok(()) }
-        });
+        wait(
+            &format!("{} to find a server", self.name),
+            TEST_TIMEOUT,
+            || {
+                let nodes = self.request("GET", "/v1/catalog/nodes", token, "").json()?;
+                if nodes == json!([]) {
+                    Err("no nodes".to_owned())
+                } else {
+                    Ok(())
+                }
+            },
+        );
     }
 }
 
@@ -444,7 +549,11 @@ impl Drop for Node {
 }
 
 pub fn signal(child: &Child, name: &str) {
-    let status = Command::new("kill").arg(format!("-{name}")).arg(child.id().to_string()).status().unwrap();
+    let status = Command::new("kill")
+        .arg(format!("-{name}"))
+        .arg(child.id().to_string())
+        .status()
+        .unwrap();
     assert!(status.success());
 }
 
@@ -455,7 +564,8 @@ pub struct Federation {
 }
 
 impl Federation {
-    /// Starts `datacenters` datacenters, each with `servers` servers, a gateway and an agent, and waits until they are linked and settled.
+    /// Starts `datacenters` datacenters, each with `servers` servers, a gateway and an agent, and
+    /// waits until they are linked and settled.
     pub fn start(name: &str, datacenters: usize, servers: usize) -> Self {
         let mut federation = Self::prepare(name, datacenters, servers);
         for node in &mut federation.nodes {
@@ -484,8 +594,9 @@ impl Federation {
         }
     }
 
-    /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in which no read may fail. Call it
-    /// before the start. With `DEFAULT_TIMEOUTS=1` it changes nothing: `.ci/nightly timeouts` runs these tests so, one at a time.
+    /// Has calls wait for a leader and for answers as long as a busy machine may need, for tests in
+    /// which no read may fail. Call it before the start. With `DEFAULT_TIMEOUTS=1` it changes
+    /// nothing: `.ci/nightly timeouts` runs these tests so, one at a time.
     pub fn extend_rpc_timeouts(&self) {
         if std::env::var_os("DEFAULT_TIMEOUTS").is_some() {
             return;
@@ -498,14 +609,16 @@ impl Federation {
         }
     }
 
-    /// Reduces each datacenter to one process: its first server, which is its gateway as well. `gateway` adds keys to that block. Call it before
-    /// the start.
+    /// Reduces each datacenter to one process: its first server, which is its gateway as well.
+    /// `gateway` adds keys to that block. Call it before the start.
     pub fn one_process_each(&mut self, gateway: impl Fn(&Node) -> Value) {
-        self.nodes.retain(|node| node.name == format!("{}-server-1", node.dc));
+        self.nodes
+            .retain(|node| node.name == format!("{}-server-1", node.dc));
         let certs = self.dir.0.join("certs");
         self.configure(|node| {
             let file = |end: &str| certs.join(format!("{}-gateway-consul-0{end}.pem", node.dc));
-            let mut block = json!({"lan_port": node.lan, "cert_file": file(""), "key_file": file("-key")});
+            let mut block =
+                json!({"lan_port": node.lan, "cert_file": file(""), "key_file": file("-key")});
             if let (Some(block), Value::Object(more)) = (block.as_object_mut(), gateway(node)) {
                 block.extend(more);
             }
@@ -529,16 +642,37 @@ impl Federation {
         for (i, count) in (1..).zip(servers) {
             let dc = format!("dc{i}");
             for kind in [Kind::Server, Kind::Gateway, Kind::Client] {
-                tls_command::create_cert(&certs, &CertOptions { datacenter: dc.clone(), ..CertOptions::new(kind) })
-                    .unwrap();
+                tls_command::create_cert(
+                    &certs,
+                    &CertOptions {
+                        datacenter: dc.clone(),
+                        ..CertOptions::new(kind)
+                    },
+                )
+                .unwrap();
             }
             for s in 1..=*count {
-                nodes.push(Node::new(&format!("{dc}-server-{s}"), &dc, NodeKind::Server, &dir.0));
+                nodes.push(Node::new(
+                    &format!("{dc}-server-{s}"),
+                    &dc,
+                    NodeKind::Server,
+                    &dir.0,
+                ));
             }
             if servers.len() > 1 {
-                nodes.push(Node::new(&format!("{dc}-gateway"), &dc, NodeKind::Gateway, &dir.0));
+                nodes.push(Node::new(
+                    &format!("{dc}-gateway"),
+                    &dc,
+                    NodeKind::Gateway,
+                    &dir.0,
+                ));
             }
-            nodes.push(Node::new(&format!("{dc}-agent"), &dc, NodeKind::Agent, &dir.0));
+            nodes.push(Node::new(
+                &format!("{dc}-agent"),
+                &dc,
+                NodeKind::Agent,
+                &dir.0,
+            ));
         }
 
         let federation = Self { nodes, dir };
@@ -576,29 +710,38 @@ impl Federation {
         match node.role {
             NodeKind::Server => {
                 config["server"] = json!(true);
-                let servers = self.nodes.iter().filter(|n| n.dc == node.dc && n.role == NodeKind::Server);
+                let servers = self
+                    .nodes
+                    .iter()
+                    .filter(|n| n.dc == node.dc && n.role == NodeKind::Server);
                 config["bootstrap_expect"] = json!(servers.count());
             }
             NodeKind::Gateway => {
-                // Each datacenter dials only those before it, so that calls in both directions show that it does not matter which side dialled.
+                // Each datacenter dials only those before it, so that calls in both directions show
+                // that it does not matter which side dialled.
                 let peers: Vec<String> = self
                     .nodes
                     .iter()
                     .filter(|n| n.role == NodeKind::Gateway && n.dc < node.dc)
                     .map(|n| format!("127.0.0.1:{}", n.wan))
                     .collect();
-                config["gateway"] =
-                    json!({"listen": format!("127.0.0.1:{}", node.wan), "lan_port": node.lan, "peers": peers});
+                config["gateway"] = json!({"listen": format!("127.0.0.1:{}", node.wan), "lan_port": node.lan, "peers": peers});
             }
             NodeKind::Agent => {}
         }
         config
     }
 
-    /// Adds a second gateway to a datacenter, such as `dc1-gateway-2`, with the configuration of the first. It is not started.
+    /// Adds a second gateway to a datacenter, such as `dc1-gateway-2`, with the configuration of
+    /// the first. It is not started.
     pub fn add_gateway(&mut self, dc: &str) {
         let first = self.node(&format!("{dc}-gateway"));
-        let second = Node::new(&format!("{dc}-gateway-2"), dc, NodeKind::Gateway, &self.dir.0);
+        let second = Node::new(
+            &format!("{dc}-gateway-2"),
+            dc,
+            NodeKind::Gateway,
+            &self.dir.0,
+        );
         let mut config = first.config();
         second.set_identity(&mut config);
         config["gateway"]["listen"] = format!("127.0.0.1:{}", second.wan).into();
@@ -607,34 +750,56 @@ impl Federation {
         self.nodes.push(second);
     }
 
-    /// Waits until each node sees all members of its datacenter, and each agent reads the full catalog of every datacenter.
+    /// Waits until each node sees all members of its datacenter, and each agent reads the full
+    /// catalog of every datacenter.
     pub fn settle(&self) {
         for node in &self.nodes {
             let size = self.nodes.iter().filter(|n| n.dc == node.dc).count();
-            wait(&format!("{} to see its members", node.name), TEST_TIMEOUT, || {
-                let members = node.get("/v1/agent/members").json()?;
-                let alive = members.as_array().map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
-                if alive == size { Ok(()) } else { Err(format!("{alive} of {size} members")) }
-            });
+            wait(
+                &format!("{} to see its members", node.name),
+                TEST_TIMEOUT,
+                || {
+                    let members = node.get("/v1/agent/members").json()?;
+                    let alive = members
+                        .as_array()
+                        .map_or(0, |m| m.iter().filter(|m| m["Status"] == 1).count());
+                    if alive == size {
+                        Ok(())
+                    } else {
+                        Err(format!("{alive} of {size} members"))
+                    }
+                },
+            );
         }
 
-        let names: Vec<String> =
-            self.nodes.iter().filter(|n| n.role == NodeKind::Agent).map(|n| n.dc.clone()).collect();
+        let names: Vec<String> = self
+            .nodes
+            .iter()
+            .filter(|n| n.role == NodeKind::Agent)
+            .map(|n| n.dc.clone())
+            .collect();
         for agent in self.nodes.iter().filter(|n| n.role == NodeKind::Agent) {
             let size = self.nodes.iter().filter(|n| n.dc == agent.dc).count();
             wait(&format!("{} to settle", agent.dc), TEST_TIMEOUT, || {
                 for dc in &names {
-                    let nodes = agent.get(&format!("/v1/catalog/nodes?dc={dc}")).ok()?.json()?;
+                    let nodes = agent
+                        .get(&format!("/v1/catalog/nodes?dc={dc}"))
+                        .ok()?
+                        .json()?;
                     let expected = self.nodes.iter().filter(|n| n.dc == *dc).count();
                     let found = nodes.as_array().map_or(0, Vec::len);
                     if found != expected {
-                        return Err(format!("{found} of {expected} nodes of {dc} in the catalog"));
+                        return Err(format!(
+                            "{found} of {expected} nodes of {dc} in the catalog"
+                        ));
                     }
                 }
-                // An agent registers itself before the leader marks it as passing. Sessions need the second.
+                // An agent registers itself before the leader marks it as passing. Sessions need
+                // the second.
                 let passing = agent.get("/v1/health/state/passing").ok()?.json()?;
-                let living =
-                    passing.as_array().map_or(0, |all| all.iter().filter(|c| c["CheckID"] == "serfHealth").count());
+                let living = passing.as_array().map_or(0, |all| {
+                    all.iter().filter(|c| c["CheckID"] == "serfHealth").count()
+                });
                 if living < size {
                     return Err(format!("{living} of {size} nodes live in the catalog"));
                 }
@@ -644,11 +809,17 @@ impl Federation {
     }
 
     pub fn node(&self, name: &str) -> &Node {
-        self.nodes.iter().find(|n| n.name == name).unwrap_or_else(|| panic!("no node {name}"))
+        self.nodes
+            .iter()
+            .find(|n| n.name == name)
+            .unwrap_or_else(|| panic!("no node {name}"))
     }
 
     pub fn node_mut(&mut self, name: &str) -> &mut Node {
-        self.nodes.iter_mut().find(|n| n.name == name).unwrap_or_else(|| panic!("no node {name}"))
+        self.nodes
+            .iter_mut()
+            .find(|n| n.name == name)
+            .unwrap_or_else(|| panic!("no node {name}"))
     }
 
     pub fn agent(&self, dc: &str) -> &Node {
@@ -658,11 +829,21 @@ impl Federation {
     /// Name of the datacenter's current leader.
     pub fn leader(&self, dc: &str) -> String {
         wait(&format!("a leader in {dc}"), TEST_TIMEOUT, || {
-            for server in self.nodes.iter().filter(|n| n.dc == dc && n.role == NodeKind::Server && n.child.is_some()) {
+            for server in self
+                .nodes
+                .iter()
+                .filter(|n| n.dc == dc && n.role == NodeKind::Server && n.child.is_some())
+            {
                 let answer = server.get("/v1/status/leader").json()?;
                 let addr = answer.as_str().unwrap_or_default();
-                let port = addr.rsplit_once(':').and_then(|(_, p)| p.parse::<u16>().ok());
-                if let Some(leader) = self.nodes.iter().find(|n| Some(n.rpc) == port && n.child.is_some()) {
+                let port = addr
+                    .rsplit_once(':')
+                    .and_then(|(_, p)| p.parse::<u16>().ok());
+                if let Some(leader) = self
+                    .nodes
+                    .iter()
+                    .find(|n| Some(n.rpc) == port && n.child.is_some())
+                {
                     return Ok(leader.name.clone());
                 }
             }

@@ -1,9 +1,14 @@
-//! Shared code of tests and benchmarks. It is compiled once, and depends on no role, so that unit tests can use it cheaply.
+//! Shared code of tests and benchmarks. It is compiled once, and depends on no role, so that unit
+//! tests can use it cheaply.
 //!
-//! * [`harness`] starts processes of the executable, and [`subject`] a node of either Causeway or Consul.
-//! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on loopback.
-//! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and [`table`] measure and report.
-//! * [`raft_model`] is the model of Raft that simulations run, and [`corpus`] replays the inputs of a fuzz target.
+//! * [`harness`] starts processes of the executable, and [`subject`] a node of either Causeway or
+//!   Consul.
+//! * [`lab`] builds network namespaces with NATs, and [`wan`] emulates a wide-area network on
+//!   loopback.
+//! * [`floods`], [`load`], [`bare`] and [`recursor`] generate and answer traffic; [`usage`] and
+//!   [`table`] measure and report.
+//! * [`raft_model`] is the model of Raft that simulations run, and [`corpus`] replays the inputs of
+//!   a fuzz target.
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 #![allow(
     missing_docs,

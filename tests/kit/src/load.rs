@@ -28,12 +28,31 @@ pub struct DnsperfResult {
     pub latency: f64,
 }
 
-/// Runs dnsperf with these queries (`name type`), duration and additional options. Panics if there are error responses.
+/// Runs dnsperf with these queries (`name type`), duration and additional options. Panics if there
+/// are error responses.
 pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) -> DnsperfResult {
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, questions.iter().map(|n| format!("{n}\n")).collect::<String>()).unwrap();
+    fs::write(
+        &file,
+        questions
+            .iter()
+            .map(|n| format!("{n}\n"))
+            .collect::<String>(),
+    )
+    .unwrap();
     let out = Command::new("dnsperf")
-        .args(["-s", "127.0.0.1", "-p", &port.to_string(), "-c", "16", "-q", "100", "-l", &seconds.to_string()])
+        .args([
+            "-s",
+            "127.0.0.1",
+            "-p",
+            &port.to_string(),
+            "-c",
+            "16",
+            "-q",
+            "100",
+            "-l",
+            &seconds.to_string(),
+        ])
         .args(options)
         .arg("-d")
         .arg(file.path())
@@ -41,11 +60,24 @@ pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) 
         .unwrap();
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     let figure = |label: &str| {
-        let found = text.lines().find_map(|l| l.trim().strip_prefix(label)?.split_whitespace().next()?.parse().ok());
+        let found = text.lines().find_map(|l| {
+            l.trim()
+                .strip_prefix(label)?
+                .split_whitespace()
+                .next()?
+                .parse()
+                .ok()
+        });
         found.unwrap_or_else(|| panic!("{text}"))
     };
-    let codes = text.lines().find(|l| l.contains("Response codes:")).unwrap_or_default();
-    assert!(codes.contains("NOERROR") && !codes.contains("FAIL") && !codes.contains("NXDOMAIN"), "{text}");
+    let codes = text
+        .lines()
+        .find(|l| l.contains("Response codes:"))
+        .unwrap_or_default();
+    assert!(
+        codes.contains("NOERROR") && !codes.contains("FAIL") && !codes.contains("NXDOMAIN"),
+        "{text}"
+    );
     DnsperfResult {
         rate: figure("Queries per second:"),
         lost: figure("Queries lost:"),
@@ -53,11 +85,16 @@ pub fn dnsperf(port: u16, questions: &[String], seconds: u32, options: &[&str]) 
     }
 }
 
-/// Queries the A records of these names over UDP; returns responses per second. Panics if more than 0.1 % of the queries are lost.
+/// Queries the A records of these names over UDP; returns responses per second. Panics if more than
+/// 0.1 % of the queries are lost.
 pub fn dns(port: u16, names: &[String], seconds: u32) -> f64 {
     let questions: Vec<String> = names.iter().map(|n| format!("{n} A")).collect();
     let result = dnsperf(port, &questions, seconds, &[]);
-    assert!(result.lost <= result.rate * f64::from(seconds) / 1000.0, "{} questions were lost", result.lost);
+    assert!(
+        result.lost <= result.rate * f64::from(seconds) / 1000.0,
+        "{} questions were lost",
+        result.lost
+    );
     result.rate
 }
 
@@ -78,12 +115,18 @@ impl Knot {
         }
         let dir = Dir::new("knot");
         let port = free_port();
-        drop((TcpListener::bind(("127.0.0.1", port)), UdpSocket::bind(("127.0.0.1", port))));
-        let mut zone =
-            String::from("$ORIGIN consul.\n@ 0 SOA ns hostmaster 1 3600 600 86400 0\n@ 0 NS ns\nns 0 A 127.0.0.1\n");
+        drop((
+            TcpListener::bind(("127.0.0.1", port)),
+            UdpSocket::bind(("127.0.0.1", port)),
+        ));
+        let mut zone = String::from(
+            "$ORIGIN consul.\n@ 0 SOA ns hostmaster 1 3600 600 86400 0\n@ 0 NS ns\nns 0 A 127.0.0.1\n",
+        );
         for service in 0..20 {
             for instance in 0..10 {
-                zone.push_str(&format!("bench-{service}.service 0 A 10.{service}.0.{instance}\n"));
+                zone.push_str(&format!(
+                    "bench-{service}.service 0 A 10.{service}.0.{instance}\n"
+                ));
             }
         }
 
@@ -101,10 +144,22 @@ impl Knot {
             .stderr(Stdio::null())
             .spawn()
             .ok()?;
-        let knot = Self { child, port, _dir: dir };
+        let knot = Self {
+            child,
+            port,
+            _dir: dir,
+        };
         wait("knot", Duration::from_secs(10), || {
-            let reply = dig::query(port, "bench-1.service.consul.", hickory_proto::rr::RecordType::A)?;
-            if reply.answers.len() == 10 { Ok(()) } else { Err(format!("{reply:?}")) }
+            let reply = dig::query(
+                port,
+                "bench-1.service.consul.",
+                hickory_proto::rr::RecordType::A,
+            )?;
+            if reply.answers.len() == 10 {
+                Ok(())
+            } else {
+                Err(format!("{reply:?}"))
+            }
         });
         Some(knot)
     }
@@ -116,7 +171,9 @@ impl Knot {
 
     /// The names in the zone.
     pub fn names(&self) -> Vec<String> {
-        (0..20).map(|i| format!("bench-{i}.service.consul")).collect()
+        (0..20)
+            .map(|i| format!("bench-{i}.service.consul"))
+            .collect()
     }
 }
 

@@ -1,5 +1,6 @@
-//! A model of Raft: terms, quorums, linearizable reads, log compaction, and disks that lose unsynced writes. In `tests/federation` it
-//! replaces openraft, which cannot be advanced step by step. The server's tests compare it with openraft.
+//! A model of Raft: terms, quorums, linearizable reads, log compaction, and disks that lose
+//! unsynced writes. In `tests/federation` it replaces openraft, which cannot be advanced step by
+//! step. The server's tests compare it with openraft.
 //!
 //! Time and randomness are arguments.
 
@@ -16,10 +17,12 @@ pub const LEASE_DURATION: Duration = Duration::from_millis(400);
 /// Entries in one message.
 const MAX_BATCH_ENTRIES: usize = 32;
 
-/// Known bugs of other implementations, which can be put into the model to show that the simulation finds them.
+/// Known bugs of other implementations, which can be put into the model to show that the simulation
+/// finds them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
-    /// The response to one message also acknowledges the next one, which may never have arrived (openraft 0.10.0-alpha.37 with several in flight).
+    /// The response to one message also acknowledges the next one, which may never have arrived
+    /// (openraft 0.10.0-alpha.37 with several in flight).
     LateAnswer,
     /// Writes are acknowledged before they are synced.
     NoSync,
@@ -53,13 +56,21 @@ pub struct Entry<C> {
 impl<C> Entry<C> {
     /// An entry without a command.
     pub fn blank(term: u64) -> Self {
-        Self { term, command: None, members: None }
+        Self {
+            term,
+            command: None,
+            members: None,
+        }
     }
 }
 
 impl<C> Clone for Entry<C> {
     fn clone(&self) -> Self {
-        Self { term: self.term, command: self.command.clone(), members: self.members.clone() }
+        Self {
+            term: self.term,
+            command: self.command.clone(),
+            members: self.members.clone(),
+        }
     }
 }
 
@@ -83,22 +94,46 @@ pub struct Image<C> {
 
 impl<C> Clone for Image<C> {
     fn clone(&self) -> Self {
-        Self { term: self.term, voted: self.voted, base: self.base.clone(), log: self.log.clone() }
+        Self {
+            term: self.term,
+            voted: self.voted,
+            base: self.base.clone(),
+            log: self.log.clone(),
+        }
     }
 }
 
 impl<C> Default for Image<C> {
     fn default() -> Self {
-        Self { term: 0, voted: None, base: Snapshot::default(), log: Vec::new() }
+        Self {
+            term: 0,
+            voted: None,
+            base: Snapshot::default(),
+            log: Vec::new(),
+        }
     }
 }
 
 impl<C> Image<C> {
-    /// A disk in this term, with a snapshot up to this index and term, and then blank entries of these terms.
+    /// A disk in this term, with a snapshot up to this index and term, and then blank entries of
+    /// these terms.
     pub fn of(term: u64, base: (u64, u64), terms: &[u64], voters: BTreeSet<usize>) -> Self {
-        let members = Rc::new(Members { voters, ..Members::default() });
-        let base = Snapshot { index: base.0, term: base.1, members, ..Snapshot::default() };
-        Self { term, voted: None, base, log: terms.iter().copied().map(Entry::blank).collect() }
+        let members = Rc::new(Members {
+            voters,
+            ..Members::default()
+        });
+        let base = Snapshot {
+            index: base.0,
+            term: base.1,
+            members,
+            ..Snapshot::default()
+        };
+        Self {
+            term,
+            voted: None,
+            base,
+            log: terms.iter().copied().map(Entry::blank).collect(),
+        }
     }
 
     fn last(&self) -> u64 {
@@ -106,25 +141,36 @@ impl<C> Image<C> {
     }
 
     fn entry(&self, index: u64) -> Option<&Entry<C>> {
-        self.log.get(usize::try_from(index.checked_sub(self.base.index + 1)?).ok()?)
+        self.log
+            .get(usize::try_from(index.checked_sub(self.base.index + 1)?).ok()?)
     }
 
     /// `None`: the entry is compacted, or does not exist yet.
     fn term_at(&self, index: u64) -> Option<u64> {
-        if index == self.base.index { Some(self.base.term) } else { self.entry(index).map(|entry| entry.term) }
+        if index == self.base.index {
+            Some(self.base.term)
+        } else {
+            self.entry(index).map(|entry| entry.term)
+        }
     }
 
     /// Membership after this entry, and the entry that set it.
     fn members_at(&self, index: u64) -> (u64, Rc<Members>) {
-        let until = usize::try_from(index.saturating_sub(self.base.index)).unwrap_or(usize::MAX).min(self.log.len());
+        let until = usize::try_from(index.saturating_sub(self.base.index))
+            .unwrap_or(usize::MAX)
+            .min(self.log.len());
         let last = self.log[..until].iter().enumerate().rev();
-        let mut last = last.filter_map(|(n, entry)| Some((self.base.index + 1 + n as u64, entry.members.clone()?)));
-        last.next().unwrap_or_else(|| (self.base.index, Rc::clone(&self.base.members)))
+        let mut last = last.filter_map(|(n, entry)| {
+            Some((self.base.index + 1 + n as u64, entry.members.clone()?))
+        });
+        last.next()
+            .unwrap_or_else(|| (self.base.index, Rc::clone(&self.base.members)))
     }
 
     /// Removes all entries after this one.
     fn truncate(&mut self, index: u64) {
-        self.log.truncate(usize::try_from(index.saturating_sub(self.base.index)).unwrap_or(usize::MAX));
+        self.log
+            .truncate(usize::try_from(index.saturating_sub(self.base.index)).unwrap_or(usize::MAX));
     }
 }
 
@@ -135,8 +181,9 @@ pub enum Message<C> {
         last: (u64, u64),
     },
     Vote,
-    /// `before`: index and term of the entry before these. `sent`: by the leader's clock. `committed`: `None` while the leader does not know.
-    /// `dated`: the time of sending that it states, which is that of its last quorum once its lease has expired.
+    /// `before`: index and term of the entry before these. `sent`: by the leader's clock.
+    /// `committed`: `None` while the leader does not know. `dated`: the time of sending that it
+    /// states, which is that of its last quorum once its lease has expired.
     Append {
         before: (u64, u64),
         entries: Vec<Entry<C>>,
@@ -145,7 +192,8 @@ pub enum Message<C> {
         sent: Duration,
         dated: Duration,
     },
-    /// `matches`: the log equals the leader's up to `index`; otherwise it differs and ends there. `round` and `sent`: of the request.
+    /// `matches`: the log equals the leader's up to `index`; otherwise it differs and ends there.
+    /// `round` and `sent`: of the request.
     Appended {
         matches: bool,
         index: u64,
@@ -164,7 +212,14 @@ impl<C> Clone for Message<C> {
         match self {
             Self::Candidate { last } => Self::Candidate { last: *last },
             Self::Vote => Self::Vote,
-            Self::Append { before, entries, committed, round, sent, dated } => Self::Append {
+            Self::Append {
+                before,
+                entries,
+                committed,
+                round,
+                sent,
+                dated,
+            } => Self::Append {
                 before: *before,
                 entries: entries.clone(),
                 committed: *committed,
@@ -172,12 +227,26 @@ impl<C> Clone for Message<C> {
                 sent: *sent,
                 dated: *dated,
             },
-            Self::Appended { matches, index, round, sent } => {
-                Self::Appended { matches: *matches, index: *index, round: *round, sent: *sent }
-            }
-            Self::Install { snapshot, round, sent } => {
-                Self::Install { snapshot: snapshot.clone(), round: *round, sent: *sent }
-            }
+            Self::Appended {
+                matches,
+                index,
+                round,
+                sent,
+            } => Self::Appended {
+                matches: *matches,
+                index: *index,
+                round: *round,
+                sent: *sent,
+            },
+            Self::Install {
+                snapshot,
+                round,
+                sent,
+            } => Self::Install {
+                snapshot: snapshot.clone(),
+                round: *round,
+                sent: *sent,
+            },
         }
     }
 }
@@ -240,7 +309,8 @@ pub struct Raft<C> {
     waiting: VecDeque<(u64, Waiting<C>)>,
     role: Role,
     committed: u64,
-    /// Up to where its log is known to equal that of the current leader, and the highest commit index that a leader has told it.
+    /// Up to where its log is known to equal that of the current leader, and the highest commit
+    /// index that a leader has told it.
     matched: u64,
     leader_commit: u64,
     applied: u64,
@@ -282,7 +352,8 @@ impl<C> Raft<C> {
         self
     }
 
-    /// Gives it what a follower knows beside its disk: what it has committed and applied, [`Self::matched`] and [`Self::leader_commit`].
+    /// Gives it what a follower knows beside its disk: what it has committed and applied,
+    /// [`Self::matched`] and [`Self::leader_commit`].
     pub fn with_progress(mut self, committed: u64, matched: u64, leader_commit: u64) -> Self {
         self.committed = self.committed.max(committed);
         (self.applied, self.matched, self.leader_commit) = (self.committed, matched, leader_commit);
@@ -298,11 +369,18 @@ impl<C> Raft<C> {
         self.disk.log.iter().map(|entry| entry.term).collect()
     }
 
-    /// The disk after a crash: it has any number of the unsynced writes, the last one possibly in part.
+    /// The disk after a crash: it has any number of the unsynced writes, the last one possibly in
+    /// part.
     pub fn crash(&self, random: f64) -> Image<C> {
         if self.flaw == Some(Flaw::LostLog) {
-            let base = Snapshot { members: Rc::clone(&self.members.1), ..Snapshot::default() };
-            return Image { base, ..Image::default() };
+            let base = Snapshot {
+                members: Rc::clone(&self.members.1),
+                ..Snapshot::default()
+            };
+            return Image {
+                base,
+                ..Image::default()
+            };
         }
         let place = random * self.written.len() as f64;
         let n = (place as usize).min(self.written.len() - 1);
@@ -341,14 +419,30 @@ impl<C> Raft<C> {
             Role::Leader { followers, .. } => Some(followers),
             _ => None,
         };
-        followers.into_iter().flatten().filter(|(_, it)| it.matched > 0).map(|(id, it)| (*id, it.matched))
+        followers
+            .into_iter()
+            .flatten()
+            .filter(|(_, it)| it.matched > 0)
+            .map(|(id, it)| (*id, it.matched))
     }
 
     /// Bootstraps a cluster of these servers, which include this one.
     pub fn bootstrap(&mut self, now: Duration, voters: BTreeSet<usize>) {
-        assert_eq!(self.disk.last(), 0, "server {} begins a cluster, and is in one", self.id);
-        let members = Members { voters, ..Members::default() };
-        self.disk.log.push(Entry { term: 0, command: None, members: Some(Rc::new(members)) });
+        assert_eq!(
+            self.disk.last(),
+            0,
+            "server {} begins a cluster, and is in one",
+            self.id
+        );
+        let members = Members {
+            voters,
+            ..Members::default()
+        };
+        self.disk.log.push(Entry {
+            term: 0,
+            command: None,
+            members: Some(Rc::new(members)),
+        });
         self.write();
         self.due = now;
     }
@@ -358,12 +452,18 @@ impl<C> Raft<C> {
         self.members.0 <= self.committed
     }
 
-    /// Changes the membership, by one voter and one change at a time. Returns whether the change was started.
+    /// Changes the membership, by one voter and one change at a time. Returns whether the change
+    /// was started.
     pub fn change(&mut self, now: Duration, members: Members) -> bool {
         if !self.is_ready() || !self.is_agreed() {
             return false;
         }
-        let changed = self.members.1.voters.symmetric_difference(&members.voters).count();
+        let changed = self
+            .members
+            .1
+            .voters
+            .symmetric_difference(&members.voters)
+            .count();
         assert!(changed <= 1, "{changed} voters change at a time");
         self.append(None, Some(members));
         self.replicate(now);
@@ -383,12 +483,20 @@ impl<C> Raft<C> {
         matches!(&self.role, Role::Leader { since, .. } if self.applied >= *since)
     }
 
-    /// Time since a leader sent what a quorum has acknowledged, as `last_quorum_acked` of openraft. `None` on followers, and while the store
-    /// of a new leader may lack what earlier ones committed.
+    /// Time since a leader sent what a quorum has acknowledged, as `last_quorum_acked` of openraft.
+    /// `None` on followers, and while the store of a new leader may lack what earlier ones
+    /// committed.
     pub fn since_quorum_contact(&self, now: Duration) -> Option<Duration> {
-        let Role::Leader { followers, .. } = &self.role else { return None };
-        let acknowledged_request =
-            self.reached(followers, |follower| follower.acknowledged_request, Some(now)).filter(|_| self.is_ready())?;
+        let Role::Leader { followers, .. } = &self.role else {
+            return None;
+        };
+        let acknowledged_request = self
+            .reached(
+                followers,
+                |follower| follower.acknowledged_request,
+                Some(now),
+            )
+            .filter(|_| self.is_ready())?;
         Some(now.saturating_sub(acknowledged_request))
     }
 
@@ -416,7 +524,13 @@ impl<C> Raft<C> {
         of: fn(&Follower) -> T,
         own: T,
     ) -> T {
-        let reached = |id: &usize| if *id == self.id { own } else { followers.get(id).map(of).unwrap_or_default() };
+        let reached = |id: &usize| {
+            if *id == self.id {
+                own
+            } else {
+                followers.get(id).map(of).unwrap_or_default()
+            }
+        };
         let mut all: Vec<T> = self.members.1.voters.iter().map(reached).collect();
         all.sort_unstable_by(|a, b| b.cmp(a));
         all[self.quorum() - 1]
@@ -425,7 +539,11 @@ impl<C> Raft<C> {
     /// All other members.
     fn others(&self) -> Vec<usize> {
         let Members { voters, learners } = &*self.members.1;
-        voters.union(learners).copied().filter(|other| *other != self.id).collect()
+        voters
+            .union(learners)
+            .copied()
+            .filter(|other| *other != self.id)
+            .collect()
     }
 
     /// Records a write to the disk.
@@ -455,7 +573,11 @@ impl<C> Raft<C> {
 
     /// Runs the actions that waited for this write.
     fn release_waiting(&mut self, write: u64) {
-        while self.waiting.front().is_some_and(|(after, _)| *after <= write) {
+        while self
+            .waiting
+            .front()
+            .is_some_and(|(after, _)| *after <= write)
+        {
             match self.waiting.pop_front() {
                 Some((_, Waiting::Send(to, letter))) => self.effects.push(Effect::Send(to, letter)),
                 Some((_, Waiting::Own(index))) => {
@@ -489,7 +611,8 @@ impl<C> Raft<C> {
         }
         self.role = Role::Follower;
         self.reads.clear();
-        self.waiting.retain(|(_, what)| matches!(what, Waiting::Send(..)));
+        self.waiting
+            .retain(|(_, what)| matches!(what, Waiting::Send(..)));
     }
 
     pub fn tick(&mut self, now: Duration, random: f64) {
@@ -508,7 +631,10 @@ impl<C> Raft<C> {
         self.disk.voted = Some(self.id);
         self.write();
         self.role = Role::Candidate(BTreeSet::from([self.id]));
-        let last = (self.disk.term_at(self.disk.last()).unwrap_or_default(), self.disk.last());
+        let last = (
+            self.disk.term_at(self.disk.last()).unwrap_or_default(),
+            self.disk.last(),
+        );
         let own = self.id;
         let members = Rc::clone(&self.members.1);
         for other in members.voters.iter().copied().filter(|other| *other != own) {
@@ -521,14 +647,22 @@ impl<C> Raft<C> {
         if !matches!(&self.role, Role::Candidate(votes) if votes.len() >= self.quorum()) {
             return;
         }
-        self.role = Role::Leader { followers: BTreeMap::new(), own: 0, since: self.disk.last() + 1 };
+        self.role = Role::Leader {
+            followers: BTreeMap::new(),
+            own: 0,
+            since: self.disk.last() + 1,
+        };
         self.append(None, None);
         self.due = now + HEARTBEAT_INTERVAL;
         self.replicate(now);
     }
 
     fn append(&mut self, command: Option<Rc<C>>, members: Option<Members>) -> (u64, u64) {
-        self.disk.log.push(Entry { term: self.disk.term, command, members: members.map(Rc::new) });
+        self.disk.log.push(Entry {
+            term: self.disk.term,
+            command,
+            members: members.map(Rc::new),
+        });
         self.write();
         let index = self.disk.last();
         self.after_sync(Waiting::Own(index));
@@ -545,10 +679,12 @@ impl<C> Raft<C> {
         Some(place)
     }
 
-    /// Confirms the leadership with a quorum; [`Effect::Readable`] follows once the store has everything acknowledged before. Returns
-    /// whether this server leads.
+    /// Confirms the leadership with a quorum; [`Effect::Readable`] follows once the store has
+    /// everything acknowledged before. Returns whether this server leads.
     pub fn read(&mut self, now: Duration, number: u64) -> bool {
-        let Role::Leader { since, .. } = &self.role else { return false };
+        let Role::Leader { since, .. } = &self.role else {
+            return false;
+        };
         // A leader knows what earlier ones committed once an entry of its own is committed.
         let index = self.committed.max(*since);
         if self.flaw == Some(Flaw::Lease) && self.applied >= index {
@@ -565,12 +701,25 @@ impl<C> Raft<C> {
     fn replicate(&mut self, now: Duration) {
         let others = self.others();
         let next = self.disk.last();
-        let dated =
-            now - self.since_quorum_contact(now).filter(|silence| *silence >= LEASE_DURATION).unwrap_or_default();
-        let Role::Leader { followers, since, .. } = &mut self.role else { return };
+        let dated = now
+            - self
+                .since_quorum_contact(now)
+                .filter(|silence| *silence >= LEASE_DURATION)
+                .unwrap_or_default();
+        let Role::Leader {
+            followers, since, ..
+        } = &mut self.role
+        else {
+            return;
+        };
         followers.retain(|id, _| others.contains(id));
         for id in others {
-            followers.entry(id).or_insert(Follower { next, matched: 0, round: 0, acknowledged_request: None });
+            followers.entry(id).or_insert(Follower {
+                next,
+                matched: 0,
+                round: 0,
+                acknowledged_request: None,
+            });
         }
         let disk = &self.disk;
         let round = self.round;
@@ -583,9 +732,20 @@ impl<C> Raft<C> {
                         .take(MAX_BATCH_ENTRIES)
                         .filter_map(|index| disk.entry(index).cloned());
                     let entries = entries.collect();
-                    Message::Append { before: (before, term), entries, committed, round, sent: now, dated }
+                    Message::Append {
+                        before: (before, term),
+                        entries,
+                        committed,
+                        round,
+                        sent: now,
+                        dated,
+                    }
                 }
-                None => Message::Install { snapshot: disk.base.clone(), round, sent: now },
+                None => Message::Install {
+                    snapshot: disk.base.clone(),
+                    round,
+                    sent: now,
+                },
             };
             Effect::Send(*to, (disk.term, message))
         };
@@ -595,11 +755,28 @@ impl<C> Raft<C> {
         self.effects.extend(letters);
     }
 
-    pub fn handle(&mut self, now: Duration, from: usize, (term, message): Envelope<C>, random: f64) {
+    pub fn handle(
+        &mut self,
+        now: Duration,
+        from: usize,
+        (term, message): Envelope<C>,
+        random: f64,
+    ) {
         if term < self.disk.term {
             // A sender with an old term learns of the new one, and nothing else.
-            if matches!(message, Message::Append { .. } | Message::Install { .. } | Message::Candidate { .. }) {
-                self.send(from, Message::Appended { matches: false, index: self.disk.last(), round: 0, sent: None });
+            if matches!(
+                message,
+                Message::Append { .. } | Message::Install { .. } | Message::Candidate { .. }
+            ) {
+                self.send(
+                    from,
+                    Message::Appended {
+                        matches: false,
+                        index: self.disk.last(),
+                        round: 0,
+                        sent: None,
+                    },
+                );
             }
             return;
         }
@@ -609,7 +786,10 @@ impl<C> Raft<C> {
         }
         match message {
             Message::Candidate { last } => {
-                let own = (self.disk.term_at(self.disk.last()).unwrap_or_default(), self.disk.last());
+                let own = (
+                    self.disk.term_at(self.disk.last()).unwrap_or_default(),
+                    self.disk.last(),
+                );
                 if last >= own && self.disk.voted.is_none_or(|voted| voted == from) {
                     if self.disk.voted.is_none() {
                         self.disk.voted = Some(from);
@@ -625,23 +805,48 @@ impl<C> Raft<C> {
                     self.elected(now);
                 }
             }
-            Message::Append { before, entries, committed, round, sent, dated } => {
+            Message::Append {
+                before,
+                entries,
+                committed,
+                round,
+                sent,
+                dated,
+            } => {
                 self.reset_election_timer(now, random);
                 let (matches, index) = self.take(before, entries);
                 self.leader_commit = self.leader_commit.max(committed.unwrap_or_default());
                 self.committed = self.committed.max(self.leader_commit.min(self.matched));
                 self.apply();
                 if matches {
-                    self.effects.push(Effect::Heard { leader: (term, from), sent: dated, committed });
+                    self.effects.push(Effect::Heard {
+                        leader: (term, from),
+                        sent: dated,
+                        committed,
+                    });
                 }
-                self.send(from, Message::Appended { matches, index, round, sent: Some(sent) });
+                self.send(
+                    from,
+                    Message::Appended {
+                        matches,
+                        index,
+                        round,
+                        sent: Some(sent),
+                    },
+                );
             }
-            Message::Install { snapshot, round, sent } => {
+            Message::Install {
+                snapshot,
+                round,
+                sent,
+            } => {
                 self.reset_election_timer(now, random);
                 let index = snapshot.index;
                 if index > self.committed {
                     let rest = if self.disk.term_at(index) == Some(snapshot.term) {
-                        (index + 1..=self.disk.last()).filter_map(|index| self.disk.entry(index).cloned()).collect()
+                        (index + 1..=self.disk.last())
+                            .filter_map(|index| self.disk.entry(index).cloned())
+                            .collect()
                     } else {
                         Vec::new()
                     };
@@ -650,13 +855,31 @@ impl<C> Raft<C> {
                     self.write();
                     self.effects.push(Effect::Restore(snapshot));
                 }
-                self.send(from, Message::Appended { matches: true, index, round, sent: Some(sent) });
+                self.send(
+                    from,
+                    Message::Appended {
+                        matches: true,
+                        index,
+                        round,
+                        sent: Some(sent),
+                    },
+                );
             }
-            Message::Appended { matches, index, round, sent } => {
-                let is_late = self.flaw == Some(Flaw::LateAnswer) && matches && index == self.disk.last();
+            Message::Appended {
+                matches,
+                index,
+                round,
+                sent,
+            } => {
+                let is_late =
+                    self.flaw == Some(Flaw::LateAnswer) && matches && index == self.disk.last();
                 let round = if is_late { self.round } else { round };
-                let Role::Leader { followers, .. } = &mut self.role else { return };
-                let Some(follower) = followers.get_mut(&from) else { return };
+                let Role::Leader { followers, .. } = &mut self.role else {
+                    return;
+                };
+                let Some(follower) = followers.get_mut(&from) else {
+                    return;
+                };
                 follower.round = follower.round.max(round);
                 follower.acknowledged_request = follower.acknowledged_request.max(sent);
                 if matches {
@@ -686,7 +909,11 @@ impl<C> Raft<C> {
         if before.0 >= self.disk.base.index && self.disk.term_at(before.0) != Some(before.1) {
             // As in openraft, the entry that differs is removed at once.
             if before.0 <= self.disk.last() {
-                assert!(before.0 > self.committed, "the model takes back entry {}, which is committed", before.0);
+                assert!(
+                    before.0 > self.committed,
+                    "the model takes back entry {}, which is committed",
+                    before.0
+                );
                 self.disk.truncate(before.0 - 1);
                 self.write();
             }
@@ -701,7 +928,10 @@ impl<C> Raft<C> {
             if index <= self.disk.base.index || self.disk.term_at(index) == Some(entry.term) {
                 continue;
             }
-            assert!(index > self.committed, "the model takes back entry {index}, which is committed");
+            assert!(
+                index > self.committed,
+                "the model takes back entry {index}, which is committed"
+            );
             self.disk.truncate(index - 1);
             self.disk.log.push(entry);
             wrote = true;
@@ -716,9 +946,17 @@ impl<C> Raft<C> {
 
     /// Commits what a quorum has synced.
     fn commit(&mut self) {
-        let Role::Leader { followers, own, since } = &self.role else { return };
+        let Role::Leader {
+            followers,
+            own,
+            since,
+        } = &self.role
+        else {
+            return;
+        };
         let index = self.reached(followers, |follower| follower.matched, *own);
-        // Raft, section 5.4.2: entries of earlier terms are committed only together with one of this term.
+        // Raft, section 5.4.2: entries of earlier terms are committed only together with one of
+        // this term.
         if index >= *since && index > self.committed {
             self.committed = index;
             self.apply();
@@ -728,14 +966,18 @@ impl<C> Raft<C> {
 
     fn apply(&mut self) {
         while self.applied < self.committed {
-            let Some(entry) = self.disk.entry(self.applied + 1).cloned() else { return };
+            let Some(entry) = self.disk.entry(self.applied + 1).cloned() else {
+                return;
+            };
             self.applied += 1;
             self.effects.push(Effect::Apply(self.applied, entry));
         }
     }
 
     fn answer_reads(&mut self) {
-        let Role::Leader { followers, .. } = &self.role else { return };
+        let Role::Leader { followers, .. } = &self.role else {
+            return;
+        };
         let acknowledged_request = self.reached(followers, |follower| follower.round, self.round);
         let applied = self.applied;
         let effects = &mut self.effects;
@@ -751,10 +993,22 @@ impl<C> Raft<C> {
     /// Compacts the log to a snapshot of everything applied.
     pub fn compact(&mut self, state: Vec<u8>) {
         let index = self.applied;
-        let Some(term) = self.disk.term_at(index) else { return };
+        let Some(term) = self.disk.term_at(index) else {
+            return;
+        };
         let (_, members) = self.disk.members_at(index);
-        let rest = (index + 1..=self.disk.last()).filter_map(|index| self.disk.entry(index).cloned()).collect();
-        (self.disk.base, self.disk.log) = (Snapshot { index, term, state: Rc::new(state), members }, rest);
+        let rest = (index + 1..=self.disk.last())
+            .filter_map(|index| self.disk.entry(index).cloned())
+            .collect();
+        (self.disk.base, self.disk.log) = (
+            Snapshot {
+                index,
+                term,
+                state: Rc::new(state),
+                members,
+            },
+            rest,
+        );
         self.write();
     }
 }

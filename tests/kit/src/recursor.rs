@@ -1,6 +1,7 @@
-//! A DNS server for agents to use as a recursor: `example.com`, over UDP and TCP on localhost. The first label of the name selects the
-//! response: `a` has an address, `large` has more text than fits into a datagram, `refused` returns REFUSED, `silent` gets no response, and
-//! all others return NXDOMAIN.
+//! A DNS server for agents to use as a recursor: `example.com`, over UDP and TCP on localhost. The
+//! first label of the name selects the response: `a` has an address, `large` has more text than
+//! fits into a datagram, `refused` returns REFUSED, `silent` gets no response, and all others
+//! return NXDOMAIN.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
@@ -35,7 +36,9 @@ fn serve(mut stream: TcpStream) -> Option<()> {
         let mut question = vec![0; usize::from(u16::from_be_bytes(length))];
         stream.read_exact(&mut question).ok()?;
         let answer = answer(&question, false)?;
-        stream.write_all(&u16::try_from(answer.len()).ok()?.to_be_bytes()).ok()?;
+        stream
+            .write_all(&u16::try_from(answer.len()).ok()?.to_be_bytes())
+            .ok()?;
         stream.write_all(&answer).ok()?;
     }
 }
@@ -47,19 +50,28 @@ fn answer(question: &[u8], datagram: bool) -> Option<Vec<u8>> {
     reply.metadata.recursion_desired = question.metadata.recursion_desired;
     reply.metadata.recursion_available = true;
     let name = query.name().clone();
-    let first = name.iter().next().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())?;
+    let first = name
+        .iter()
+        .next()
+        .map(|label| String::from_utf8_lossy(label).to_ascii_lowercase())?;
     match (first.as_str(), query.query_type()) {
         ("silent", _) => return None,
         ("refused", _) => reply.metadata.response_code = ResponseCode::Refused,
         ("a", RecordType::A) => {
-            reply.answers.push(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
+            reply
+                .answers
+                .push(Record::from_rdata(name, 60, RData::A(A::new(192, 0, 2, 1))));
         }
         ("a", _) => {}
         ("large", RecordType::TXT) if datagram => reply.metadata.truncation = true,
         ("large", RecordType::TXT) => {
             for n in 0..12 {
                 let text = format!("{n:02}{}", "x".repeat(98));
-                reply.answers.push(Record::from_rdata(name.clone(), 60, RData::TXT(TXT::try_from(text).unwrap())));
+                reply.answers.push(Record::from_rdata(
+                    name.clone(),
+                    60,
+                    RData::TXT(TXT::try_from(text).unwrap()),
+                ));
             }
         }
         _ => reply.metadata.response_code = ResponseCode::NXDomain,

@@ -1,4 +1,5 @@
-//! The product under test: servers and agents of Causeway or Consul, in the same topology and with the same names.
+//! The product under test: servers and agents of Causeway or Consul, in the same topology and with
+//! the same names.
 
 use serde_json::{Value, json};
 
@@ -43,7 +44,10 @@ impl Subject {
         let strict = Node::new("strict", "dc1", NodeKind::Agent, &federation.dir.0);
         let mut config = federation.agent("dc1").config();
         strict.set_identity(&mut config);
-        config["retry_join"] = json!([format!("127.0.0.1:{}", federation.node("dc1-server-1").serf)]);
+        config["retry_join"] = json!([format!(
+            "127.0.0.1:{}",
+            federation.node("dc1-server-1").serf
+        )]);
         config["enable_script_checks"] = json!(false);
         strict.write_config(&config);
         federation.nodes.push(strict);
@@ -53,7 +57,10 @@ impl Subject {
     /// A server and an agent with these recursors, in this order, which listens on IPv4 and IPv6.
     pub fn start_resolving(name: &str, recursors: &[u16]) -> Self {
         let federation = Federation::prepare(name, 1, 1);
-        let recursors: Vec<String> = recursors.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let recursors: Vec<String> = recursors
+            .iter()
+            .map(|port| format!("127.0.0.1:{port}"))
+            .collect();
         federation.configure(|node| match node.role {
             NodeKind::Agent => json!({"client_addr": "127.0.0.1 ::1", "recursors": recursors}),
             _ => json!({}),
@@ -61,7 +68,8 @@ impl Subject {
         Self::launch(federation)
     }
 
-    /// A server and an agent with ACLs. The default token has all permissions; `anonymous` is the anonymous token.
+    /// A server and an agent with ACLs. The default token has all permissions; `anonymous` is the
+    /// anonymous token.
     pub fn start_guarded(name: &str) -> Self {
         let federation = Federation::prepare(name, 1, 1);
         let root = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
@@ -83,12 +91,23 @@ impl Subject {
         if binary.is_some() {
             federation.nodes.retain(|n| n.role != NodeKind::Gateway);
         }
-        let wan: Vec<u16> = federation.nodes.iter().filter(|n| n.role == NodeKind::Server).map(|n| n.wan).collect();
+        let wan: Vec<u16> = federation
+            .nodes
+            .iter()
+            .filter(|n| n.role == NodeKind::Server)
+            .map(|n| n.wan)
+            .collect();
         for node in &mut federation.nodes {
             let mut config = node.config();
             merge(&mut config, settings(node));
             if binary.is_some() {
-                for key in ["ca_file", "cert_file", "key_file", "verify_incoming_rpc", "telemetry"] {
+                for key in [
+                    "ca_file",
+                    "cert_file",
+                    "key_file",
+                    "verify_incoming_rpc",
+                    "telemetry",
+                ] {
                     config.as_object_mut().unwrap().remove(key);
                 }
                 config["disable_update_check"] = json!(true);
@@ -96,8 +115,11 @@ impl Subject {
                 if node.role == NodeKind::Server {
                     config["ports"]["serf_wan"] = json!(node.wan);
                     config["retry_interval_wan"] = json!("1s");
-                    config["retry_join_wan"] =
-                        wan.iter().filter(|p| **p != node.wan).map(|p| json!(format!("127.0.0.1:{p}"))).collect();
+                    config["retry_join_wan"] = wan
+                        .iter()
+                        .filter(|p| **p != node.wan)
+                        .map(|p| json!(format!("127.0.0.1:{p}")))
+                        .collect();
                 }
             }
             node.write_config(&config);
@@ -108,12 +130,27 @@ impl Subject {
         }
 
         federation.settle();
-        let subject = Self { federation, consul: binary.is_some() };
-        for agent in subject.federation.nodes.iter().filter(|n| n.role == NodeKind::Agent) {
+        let subject = Self {
+            federation,
+            consul: binary.is_some(),
+        };
+        for agent in subject
+            .federation
+            .nodes
+            .iter()
+            .filter(|n| n.role == NodeKind::Agent)
+        {
             wait("every node's health", TEST_TIMEOUT, || {
-                let nodes = subject.federation.nodes.iter().filter(|n| n.dc == agent.dc).count();
+                let nodes = subject
+                    .federation
+                    .nodes
+                    .iter()
+                    .filter(|n| n.dc == agent.dc)
+                    .count();
                 let checks = agent.get("/v1/health/state/passing").json()?;
-                let serf = checks.as_array().map_or(0, |c| c.iter().filter(|c| c["CheckID"] == "serfHealth").count());
+                let serf = checks.as_array().map_or(0, |c| {
+                    c.iter().filter(|c| c["CheckID"] == "serfHealth").count()
+                });
                 let nodes_of = agent.get("/v1/catalog/nodes?consistent").json()?;
                 let bare = |n: &Value| {
                     let named = n["Node"].as_str().is_some_and(|n| n.ends_with("-agent"));
@@ -124,7 +161,11 @@ impl Subject {
                 if nodes_of.as_array().is_none_or(|n| n.iter().any(bare)) {
                     return Err(format!("nodes without their addresses: {nodes_of}"));
                 }
-                if serf == nodes { Ok(()) } else { Err(format!("{serf} of {nodes}")) }
+                if serf == nodes {
+                    Ok(())
+                } else {
+                    Err(format!("{serf} of {nodes}"))
+                }
             });
         }
         subject

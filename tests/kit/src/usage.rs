@@ -1,5 +1,5 @@
-//! CPU time and memory of processes and of the machine. Requests per CPU-second are comparable between machines with different load;
-//! requests per second are not.
+//! CPU time and memory of processes and of the machine. Requests per CPU-second are comparable
+//! between machines with different load; requests per second are not.
 
 use std::fs;
 
@@ -26,20 +26,34 @@ pub fn busy<T>(load: impl FnOnce() -> T) -> (T, f64) {
     // proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal.
     let ticks = || {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-        let all: Vec<f64> = stat.split_whitespace().skip(1).take(8).filter_map(|n| n.parse().ok()).collect();
-        (all.iter().skip(3).take(2).sum::<f64>(), all.iter().sum::<f64>())
+        let all: Vec<f64> = stat
+            .split_whitespace()
+            .skip(1)
+            .take(8)
+            .filter_map(|n| n.parse().ok())
+            .collect();
+        (
+            all.iter().skip(3).take(2).sum::<f64>(),
+            all.iter().sum::<f64>(),
+        )
     };
     let before = ticks();
     let result = load();
     let after = ticks();
-    (result, 100.0 * (1.0 - (after.0 - before.0) / (after.1 - before.1)))
+    (
+        result,
+        100.0 * (1.0 - (after.0 - before.0) / (after.1 - before.1)),
+    )
 }
 
 /// A field of `/proc/PID/status` in kB, such as `RssAnon`.
 pub fn status_kb(pid: u32, field: &str) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(f64::NAN)
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok())
+        .unwrap_or(f64::NAN)
 }
 
 /// Resident memory of the processes, in kB.

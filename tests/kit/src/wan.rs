@@ -1,8 +1,11 @@
-//! WAN emulator in user space: one port, UDP and TCP, that forwards to a gateway. Its conditions can change at any time.
+//! WAN emulator in user space: one port, UDP and TCP, that forwards to a gateway. Its conditions
+//! can change at any time.
 //!
-//! UDP: delay, jitter (no reordering), random loss, bursty loss (Gilbert-Elliott, counted in packets), a rate with a queue of 500 ms, an
-//! MTU above which packets are silently dropped, a firewall that drops all packets or all after the first few, a NAT that loses its state.
-//! TCP is forwarded as bytes: delay and rate apply, data waits during a blackout, and connections can be cut.
+//! UDP: delay, jitter (no reordering), random loss, bursty loss (Gilbert-Elliott, counted in
+//! packets), a rate with a queue of 500 ms, an MTU above which packets are silently dropped, a
+//! firewall that drops all packets or all after the first few, a NAT that loses its state. TCP is
+//! forwarded as bytes: delay and rate apply, data waits during a blackout, and connections can be
+//! cut.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -193,7 +196,13 @@ impl Wan {
         };
         let addr = near.local_addr().unwrap();
         let now = Instant::now();
-        let pipe = || Mutex::new(Pipe { bad: false, free: now, last: now });
+        let pipe = || {
+            Mutex::new(Pipe {
+                bad: false,
+                free: now,
+                last: now,
+            })
+        };
         let shared = Arc::new(Shared {
             target: Mutex::new(target),
             conditions: watch::Sender::new(Conditions::default()),
@@ -210,7 +219,12 @@ impl Wan {
             tokio::spawn(udp(Arc::new(near), Arc::clone(&shared))),
             tokio::spawn(tcp(listener, Arc::clone(&shared), cut.subscribe())),
         ];
-        Self { addr, shared, cut, tasks }
+        Self {
+            addr,
+            shared,
+            cut,
+            tasks,
+        }
     }
 
     fn set(&self, change: impl FnOnce(&mut Conditions)) {
@@ -247,7 +261,8 @@ impl Wan {
         self.shared.rebind.store(true, Ordering::SeqCst);
     }
 
-    /// Leads all packets and new TCP connections to another gateway, as a load balancer whose health check failed.
+    /// Leads all packets and new TCP connections to another gateway, as a load balancer whose
+    /// health check failed.
     pub fn set_target(&self, target: SocketAddr) {
         *self.shared.target.lock() = target;
         self.rebind();
@@ -301,7 +316,10 @@ impl Wan {
 
     /// UDP packets received so far, and how many of them were lost.
     pub fn packets(&self) -> (u64, u64) {
-        (self.shared.packets.load(Ordering::SeqCst), self.shared.lost.load(Ordering::SeqCst))
+        (
+            self.shared.packets.load(Ordering::SeqCst),
+            self.shared.lost.load(Ordering::SeqCst),
+        )
     }
 }
 
@@ -325,7 +343,10 @@ fn first_of_quic(packet: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// One direction of a flow: sends packets in order, each when it is due.
-fn lane(socket: Arc<UdpSocket>, to: SocketAddr) -> (mpsc::Sender<(Instant, Vec<u8>)>, JoinHandle<()>) {
+fn lane(
+    socket: Arc<UdpSocket>,
+    to: SocketAddr,
+) -> (mpsc::Sender<(Instant, Vec<u8>)>, JoinHandle<()>) {
     let (queue, mut waiting) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_QUEUED_PACKETS);
     let task = tokio::spawn(async move {
         while let Some((due, bytes)) = waiting.recv().await {
@@ -347,7 +368,9 @@ struct Flow {
 impl Flow {
     async fn new(near: &Arc<UdpSocket>, from: SocketAddr, shared: &Arc<Shared>) -> Self {
         let (source, target) = (*shared.source.lock(), *shared.target.lock());
-        let far = UdpSocket::bind((source.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0)).await.unwrap();
+        let far = UdpSocket::bind((source.unwrap_or(Ipv4Addr::LOCALHOST.into()), 0))
+            .await
+            .unwrap();
         let far = Arc::new(far);
         let (out, outward) = lane(Arc::clone(&far), target);
         let (back, inward) = lane(Arc::clone(near), from);
@@ -355,13 +378,18 @@ impl Flow {
         let read = tokio::spawn(async move {
             let mut buffer = vec![0; 65536];
             loop {
-                let Ok((len, _)) = far.recv_from(&mut buffer).await else { continue };
+                let Ok((len, _)) = far.recv_from(&mut buffer).await else {
+                    continue;
+                };
                 if let Some(due) = shared.packet(Direction::Back, len) {
                     let _ = back.try_send((due, buffer[..len].to_vec()));
                 }
             }
         });
-        Self { out, tasks: [outward, inward, read] }
+        Self {
+            out,
+            tasks: [outward, inward, read],
+        }
     }
 }
 
@@ -377,14 +405,18 @@ async fn udp(near: Arc<UdpSocket>, shared: Arc<Shared>) {
     let mut flows: HashMap<SocketAddr, Flow> = HashMap::new();
     let mut buffer = vec![0; 65536];
     loop {
-        let Ok((len, from)) = near.recv_from(&mut buffer).await else { continue };
+        let Ok((len, from)) = near.recv_from(&mut buffer).await else {
+            continue;
+        };
         if shared.rebind.swap(false, Ordering::SeqCst) {
             flows.clear();
         }
         if let Some(id) = first_of_quic(&buffer[..len]) {
             shared.handshakes.lock().insert(id);
         }
-        let Some(due) = shared.packet(Direction::Out, len) else { continue };
+        let Some(due) = shared.packet(Direction::Out, len) else {
+            continue;
+        };
         let flow = match flows.entry(from) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(Flow::new(&near, from, &shared).await),
@@ -395,7 +427,9 @@ async fn udp(near: Arc<UdpSocket>, shared: Arc<Shared>) {
 
 async fn tcp(listener: TcpListener, shared: Arc<Shared>, cut: watch::Receiver<u64>) {
     loop {
-        let Ok((client, _)) = listener.accept().await else { continue };
+        let Ok((client, _)) = listener.accept().await else {
+            continue;
+        };
         let shared = Arc::clone(&shared);
         let mut cut = cut.clone();
         cut.mark_unchanged();
@@ -405,8 +439,11 @@ async fn tcp(listener: TcpListener, shared: Arc<Shared>, cut: watch::Receiver<u6
                 shared.speaks(Direction::Out).await;
                 shared.dialled.fetch_add(1, Ordering::SeqCst);
                 let target = *shared.target.lock();
-                let Ok(server) = TcpStream::connect(target).await else { return };
-                let ((client_in, client_out), (server_in, server_out)) = (client.into_split(), server.into_split());
+                let Ok(server) = TcpStream::connect(target).await else {
+                    return;
+                };
+                let ((client_in, client_out), (server_in, server_out)) =
+                    (client.into_split(), server.into_split());
                 // Half-close: each end learns of the other's end after all earlier data.
                 tokio::join!(
                     pour(client_in, server_out, &shared, Direction::Out),
@@ -432,8 +469,10 @@ async fn pour(
     let read = async move {
         let mut buffer = vec![0; 65536];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
-            let due =
-                shared.pipes[direction as usize].lock().due(&shared.now(), len, false).unwrap_or_else(Instant::now);
+            let due = shared.pipes[direction as usize]
+                .lock()
+                .due(&shared.now(), len, false)
+                .unwrap_or_else(Instant::now);
             if queue.send((due, buffer[..len].to_vec())).await.is_err() {
                 return;
             }

@@ -10,9 +10,10 @@ use tonic::Status;
 use super::admission;
 use super::admission::Class;
 
-/// Checks that a call from a link is addressed to this datacenter; counts the hop, and adds the calling datacenter to the headers. `from`
-/// is the datacenter in the peer's certificate, by which servers authorise the call. Names that the peer claims stay in front of it, as
-/// calls on behalf of others; they can only reduce rights.
+/// Checks that a call from a link is addressed to this datacenter; counts the hop, and adds the
+/// calling datacenter to the headers. `from` is the datacenter in the peer's certificate, by which
+/// servers authorise the call. Names that the peer claims stay in front of it, as calls on behalf
+/// of others; they can only reduce rights.
 pub fn check(own: &str, from: &str, path: &str, headers: &mut HeaderMap) -> Result<Class, Status> {
     let class = admission::class(path)?;
     let meta = Meta::read(headers);
@@ -20,7 +21,9 @@ pub fn check(own: &str, from: &str, path: &str, headers: &mut HeaderMap) -> Resu
         Some(target) if target == own => {}
         target => {
             let target = target.unwrap_or("no datacenter");
-            return Err(Reason::NoPath.status(format!("a call for {target} reached a gateway of {own}")));
+            return Err(
+                Reason::NoPath.status(format!("a call for {target} reached a gateway of {own}"))
+            );
         }
     }
     admission::hops(&meta)?;
@@ -29,8 +32,8 @@ pub fn check(own: &str, from: &str, path: &str, headers: &mut HeaderMap) -> Resu
         Some(before) => format!("{before},{from}"),
         None => from.to_owned(),
     };
-    let chain =
-        HeaderValue::try_from(chain).map_err(|_| Reason::Invalid.status("the calling datacenter has no name"))?;
+    let chain = HeaderValue::try_from(chain)
+        .map_err(|_| Reason::Invalid.status("the calling datacenter has no name"))?;
     headers.insert(FROM, chain);
     Ok(class)
 }
@@ -40,7 +43,15 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
-        pairs.iter().map(|(n, v)| (http::HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
+        pairs
+            .iter()
+            .map(|(n, v)| {
+                (
+                    http::HeaderName::from_static(n),
+                    HeaderValue::from_static(v),
+                )
+            })
+            .collect()
     }
 
     #[test]
@@ -56,11 +67,21 @@ mod tests {
         assert_eq!(Meta::read(&claimed).from.as_deref(), Some("b,a"));
         for bad in [headers(&[("causeway-dc", "c")]), headers(&[])] {
             assert_eq!(
-                check("b", "a", path, &mut bad.clone()).err().map(|s| Reason::from_status(&s)),
+                check("b", "a", path, &mut bad.clone())
+                    .err()
+                    .map(|s| Reason::from_status(&s)),
                 Some(Reason::NoPath)
             );
         }
-        assert!(check("b", "a", path, &mut headers(&[("causeway-dc", "b"), ("causeway-hops", "8")])).is_err());
+        assert!(
+            check(
+                "b",
+                "a",
+                path,
+                &mut headers(&[("causeway-dc", "b"), ("causeway-hops", "8")])
+            )
+            .is_err()
+        );
         assert!(check("b", "a", "/causeway.raft.v1.Raft/Vote", &mut ours).is_err());
     }
 }

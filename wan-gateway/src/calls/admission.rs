@@ -1,4 +1,5 @@
-//! Decides which methods may be called across datacenters, with their priority, retries and deadline.
+//! Decides which methods may be called across datacenters, with their priority, retries and
+//! deadline.
 
 use std::time::Duration;
 
@@ -25,7 +26,9 @@ pub struct Class {
 /// Looks up a method; an error if it may not be called across datacenters.
 pub fn class(path: &str) -> Result<Class, Status> {
     let Some(row) = method::find(path) else {
-        return Err(Status::unimplemented(format!("{path} is not known to this gateway: upgrade it")));
+        return Err(Status::unimplemented(format!(
+            "{path} is not known to this gateway: upgrade it"
+        )));
     };
     if !row.is_cross_datacenter {
         return Err(Reason::Refused.status(format!("{path} does not cross between datacenters")));
@@ -36,7 +39,11 @@ pub fn class(path: &str) -> Result<Class, Status> {
         Kind::Write => (10, false),
         Kind::Servers | Kind::Gateways => (0, false),
     };
-    Ok(Class { kind: row.kind, priority, repeatable })
+    Ok(Class {
+        kind: row.kind,
+        priority,
+        repeatable,
+    })
 }
 
 /// Refuses calls in a forwarding loop.
@@ -65,12 +72,21 @@ mod tests {
     fn what_crosses() {
         assert!(class("/causeway.kv.v1.Kv/Get").is_ok_and(|c| c.repeatable));
         assert!(class("/causeway.kv.v1.Kv/Apply").is_ok_and(|c| !c.repeatable));
-        for path in
-            ["/causeway.raft.v1.Raft/Vote", "/causeway.federation.v1.Gossip/Echo", "/causeway.status.v1.Status/Stats"]
-        {
-            assert_eq!(class(path).err().map(|s| Reason::from_status(&s)), Some(Reason::Refused), "{path}");
+        for path in [
+            "/causeway.raft.v1.Raft/Vote",
+            "/causeway.federation.v1.Gossip/Echo",
+            "/causeway.status.v1.Status/Stats",
+        ] {
+            assert_eq!(
+                class(path).err().map(|s| Reason::from_status(&s)),
+                Some(Reason::Refused),
+                "{path}"
+            );
         }
-        assert_eq!(class("/x.Y/Z").err().map(|s| s.code()), Some(tonic::Code::Unimplemented));
+        assert_eq!(
+            class("/x.Y/Z").err().map(|s| s.code()),
+            Some(tonic::Code::Unimplemented)
+        );
     }
 
     #[test]
@@ -82,7 +98,19 @@ mod tests {
 
     #[test]
     fn circles_end() {
-        assert!(hops(&Meta { hops: meta::MAX_HOPS - 1, ..Meta::default() }).is_ok());
-        assert!(hops(&Meta { hops: meta::MAX_HOPS, ..Meta::default() }).is_err());
+        assert!(
+            hops(&Meta {
+                hops: meta::MAX_HOPS - 1,
+                ..Meta::default()
+            })
+            .is_ok()
+        );
+        assert!(
+            hops(&Meta {
+                hops: meta::MAX_HOPS,
+                ..Meta::default()
+            })
+            .is_err()
+        );
     }
 }

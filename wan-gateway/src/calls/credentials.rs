@@ -1,8 +1,10 @@
-//! Keeps ACL tokens inside this datacenter: calls to another one carry a token derived for that datacenter.
+//! Keeps ACL tokens inside this datacenter: calls to another one carry a token derived for that
+//! datacenter.
 //!
-//! Servers of the previous release know tokens by their secrets only. During an upgrade, datacenters that still run it receive the tokens
-//! themselves, if they were known here before this gateway was upgraded. A datacenter that ever supported derived tokens does not, whatever
-//! it claims later: otherwise one could obtain secrets by pretending to be old.
+//! Servers of the previous release know tokens by their secrets only. During an upgrade,
+//! datacenters that still run it receive the tokens themselves, if they were known here before this
+//! gateway was upgraded. A datacenter that ever supported derived tokens does not, whatever it
+//! claims later: otherwise one could obtain secrets by pretending to be old.
 
 pub(crate) mod store;
 
@@ -31,14 +33,19 @@ impl Releases {
     /// Initial state after the upgrade; `known`: the datacenters known to the previous release.
     pub(crate) fn first(known: impl IntoIterator<Item = String>) -> Self {
         let before: BTreeSet<String> = known.into_iter().take(MAX_REMEMBERED_DATACENTERS).collect();
-        Self { derived: Vec::new(), before: before.into_iter().collect() }
+        Self {
+            derived: Vec::new(),
+            before: before.into_iter().collect(),
+        }
     }
 
     /// Adds datacenters whose servers accept derived tokens; returns whether any is new.
     pub(crate) fn take(&mut self, datacenters: &BTreeSet<&str>) -> bool {
         let mut changed = false;
         for dc in datacenters {
-            if self.derived.iter().any(|known| known == dc) || self.derived.len() >= MAX_REMEMBERED_DATACENTERS {
+            if self.derived.iter().any(|known| known == dc)
+                || self.derived.len() >= MAX_REMEMBERED_DATACENTERS
+            {
                 continue;
             }
             self.derived.push((*dc).to_owned());
@@ -65,8 +72,8 @@ pub(crate) struct Recipients {
     pub(crate) warnings: BTreeMap<String, String>,
 }
 
-/// Computes the recipients. `known`: the other datacenters, and whether each currently accepts derived tokens; `named`:
-/// `gateway.send_tokens_to`, if set.
+/// Computes the recipients. `known`: the other datacenters, and whether each currently accepts
+/// derived tokens; `named`: `gateway.send_tokens_to`, if set.
 pub(crate) fn recipients(
     releases: &Releases,
     known: &BTreeMap<&str, bool>,
@@ -104,8 +111,13 @@ pub(crate) fn recipients(
 
 /// Replaces the token of an outgoing call by the one derived for its datacenter.
 pub(crate) fn derive(headers: &mut HeaderMap, secrets: &BTreeSet<String>) {
-    let Some(token) = headers.get(TOKEN) else { return };
-    let to = headers.get(DATACENTER).and_then(|dc| dc.to_str().ok()).unwrap_or_default();
+    let Some(token) = headers.get(TOKEN) else {
+        return;
+    };
+    let to = headers
+        .get(DATACENTER)
+        .and_then(|dc| dc.to_str().ok())
+        .unwrap_or_default();
     if token == ANONYMOUS_SECRET || secrets.contains(to) {
         return;
     }
@@ -116,7 +128,8 @@ pub(crate) fn derive(headers: &mut HeaderMap, secrets: &BTreeSet<String>) {
     headers.insert(TOKEN, value);
 }
 
-/// Marks an incoming call with whether its datacenter may replicate tokens with their secrets; removes the caller's own claim.
+/// Marks an incoming call with whether its datacenter may replicate tokens with their secrets;
+/// removes the caller's own claim.
 pub(crate) fn mark_secrets(headers: &mut HeaderMap, from: &str, secrets: &BTreeSet<String>) {
     headers.remove(SECRETS);
     if secrets.contains(from) {
@@ -138,7 +151,10 @@ mod tests {
             let known = BTreeMap::from([("dc2", dc2), ("dc3", dc3), ("new", false)]);
             let found = recipients(releases, &known, named.as_ref());
             let warned: Vec<String> = found.warnings.into_keys().collect();
-            (found.secrets.into_iter().collect::<Vec<_>>().join(" "), warned.join(" "))
+            (
+                found.secrets.into_iter().collect::<Vec<_>>().join(" "),
+                warned.join(" "),
+            )
         };
         let of = |secrets: &str, warned: &str| (secrets.to_owned(), warned.to_owned());
         assert_eq!(
@@ -147,16 +163,28 @@ mod tests {
             "one that comes later gets none"
         );
         assert_eq!(secrets(&releases, true, false, None), of("dc3", "dc3 new"));
-        assert!(releases.take(&BTreeSet::from(["dc2"])) && !releases.take(&BTreeSet::from(["dc2"])));
+        assert!(
+            releases.take(&BTreeSet::from(["dc2"])) && !releases.take(&BTreeSet::from(["dc2"]))
+        );
 
         // Its later claims do not matter, even after restarts.
         let releases = Releases::decode(releases.encode_to_vec().as_slice()).unwrap();
         assert_eq!(secrets(&releases, false, false, None), of("dc3", "dc3 new"));
-        assert_eq!(secrets(&releases, false, false, Some(&[])), of("", "dc3 new"));
+        assert_eq!(
+            secrets(&releases, false, false, Some(&[])),
+            of("", "dc3 new")
+        );
 
-        // An operator may decide otherwise, for a datacenter that was downgraded; but not while it accepts derived tokens.
-        assert_eq!(secrets(&releases, false, false, Some(&["dc2"])), of("dc2", "dc2 dc3 new"));
-        assert_eq!(secrets(&releases, true, false, Some(&["dc2"])), of("", "dc3 new"));
+        // An operator may decide otherwise, for a datacenter that was downgraded; but not while it
+        // accepts derived tokens.
+        assert_eq!(
+            secrets(&releases, false, false, Some(&["dc2"])),
+            of("dc2", "dc2 dc3 new")
+        );
+        assert_eq!(
+            secrets(&releases, true, false, Some(&["dc2"])),
+            of("", "dc3 new")
+        );
         let mut releases = releases;
         assert!(releases.forget(&BTreeSet::from(["dc3".to_owned()])));
         assert_eq!(secrets(&releases, true, false, None), of("", "dc3 new"));
@@ -171,10 +199,17 @@ mod tests {
             headers.append(TOKEN, HeaderValue::from_bytes(token).unwrap());
             headers.append(TOKEN, HeaderValue::from_static(SECRET));
             derive(&mut headers, &older);
-            let tokens: Vec<_> = headers.get_all(TOKEN).iter().map(|v| v.to_str().unwrap_or("?").to_owned()).collect();
+            let tokens: Vec<_> = headers
+                .get_all(TOKEN)
+                .iter()
+                .map(|v| v.to_str().unwrap_or("?").to_owned())
+                .collect();
             tokens.join(" ")
         };
-        assert_eq!(sent("dc2", SECRET.as_bytes()), DerivedToken::new(SECRET, "dc2").to_text());
+        assert_eq!(
+            sent("dc2", SECRET.as_bytes()),
+            DerivedToken::new(SECRET, "dc2").to_text()
+        );
         assert!(sent("dc2", b"\xff").starts_with("derived:"));
         assert!(sent("old", SECRET.as_bytes()).contains(SECRET));
 

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "makes calls over links, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "makes calls over links, under deadlines"
+)]
 //! Forwards calls to other datacenters: one stream each, with an undecoded body.
 //!
 //! A call is retried or hedged over another link where that is safe.
@@ -36,31 +39,36 @@ use crate::directory::NameStatus;
 use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};
 
-/// Request bodies up to this size, in bytes, are buffered until the response begins, so that the call can be retried.
+/// Request bodies up to this size, in bytes, are buffered until the response begins, so that the
+/// call can be retried.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Timeout for opening a stream; with thousands of calls in flight the peer's limit may be reached.
 const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for the routing table that follows the break of a link. It normally comes at once, but later on a busy machine.
+/// Timeout for the routing table that follows the break of a link. It normally comes at once, but
+/// later on a busy machine.
 const NEXT_TABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Links that carry one call at the same time.
 const MAX_PARALLEL_ATTEMPTS: usize = 4;
-/// Links tried for one call. Each remote gateway has two, and behind a load balancer those of all gateways can break together, so the
-/// limit must leave attempts for the link that is dialled next.
+/// Links tried for one call. Each remote gateway has two, and behind a load balancer those of all
+/// gateways can break together, so the limit must leave attempts for the link that is dialled next.
 const MAX_ATTEMPTS: usize = 32;
-/// Time beyond a round trip (but at least half of one) without an acknowledgement or response, after which a link is doubtful or a response
-/// late. A healthy link acknowledges within a round trip and some 25 ms.
+/// Time beyond a round trip (but at least half of one) without an acknowledgement or response,
+/// after which a link is doubtful or a response late. A healthy link acknowledges within a round
+/// trip and some 25 ms.
 const HEDGE_DELAY: Duration = Duration::from_millis(40);
 /// Largest request body that is hedged, in bytes.
 const MAX_HEDGED_BYTES: usize = 16 << 10;
-/// If a call waited this long for a link, its refusal is delayed at random: by up to [`REFUSAL_DELAY_PER_CALL`] for each call in flight to the datacenter,
-/// and [`MAX_REFUSAL_DELAY`] at most.
+/// If a call waited this long for a link, its refusal is delayed at random: by up to
+/// [`REFUSAL_DELAY_PER_CALL`] for each call in flight to the datacenter, and [`MAX_REFUSAL_DELAY`]
+/// at most.
 const LONG_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
 const REFUSAL_DELAY_PER_CALL: Duration = Duration::from_millis(2);
 const MAX_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 /// Responses up to this size, in bytes, are read completely before they are returned.
 const MAX_READ_AHEAD_BYTES: usize = 256 << 10;
 
-/// State of the link that carries a response, as an extension of it. Readers of long streams move to another link when this one drains.
+/// State of the link that carries a response, as an extension of it. Readers of long streams move
+/// to another link when this one drains.
 #[derive(Clone)]
 pub(crate) struct LinkState(pub(crate) watch::Receiver<State>);
 
@@ -74,8 +82,8 @@ enum Failure {
     Status(Status),
 }
 
-/// Forwards a call, and returns the response or an error. Never hangs: a datacenter without a link is refused at once, and one with silent
-/// links when they are given up.
+/// Forwards a call, and returns the response or an error. Never hangs: a datacenter without a link
+/// is refused at once, and one with silent links when they are given up.
 pub(crate) async fn call(
     routes: &arc_swap::ArcSwap<Routes>,
     own: &str,
@@ -83,7 +91,9 @@ pub(crate) async fn call(
     mut request: Request,
 ) -> Response {
     if !tracing::enabled!(tracing::Level::DEBUG) {
-        return attempt_all(routes, own, request_limit, request).await.unwrap_or_else(Status::into_http);
+        return attempt_all(routes, own, request_limit, request)
+            .await
+            .unwrap_or_else(Status::into_http);
     }
 
     let start = Instant::now();
@@ -97,7 +107,9 @@ pub(crate) async fn call(
         to
     );
 
-    let result = attempt_all(routes, own, request_limit, request).instrument(span.clone()).await;
+    let result = attempt_all(routes, own, request_limit, request)
+        .instrument(span.clone())
+        .await;
     let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     span.in_scope(|| match &result {
         Ok(_) => tracing::debug!(ms, "forwarded call answered"),
@@ -117,15 +129,19 @@ async fn attempt_all(
     let meta = Meta::read(&parts.headers);
     let target = meta.datacenter.as_deref().unwrap_or(own);
     if target == own {
-        return Err(Reason::Invalid.status("this call is for the gateway's own datacenter: send it to a server"));
+        return Err(Reason::Invalid
+            .status("this call is for the gateway's own datacenter: send it to a server"));
     }
     admission::hops(&meta)?;
 
-    let until = admission::time_limit(class.kind, &parts.headers).map(|limit| Instant::now() + limit);
+    let until =
+        admission::time_limit(class.kind, &parts.headers).map(|limit| Instant::now() + limit);
     let permit = {
         let table = routes.load();
         match table.known(target) {
-            NameStatus::No | NameStatus::Left => return Err(Reason::NoPath.status(rejection::NO_PATH)),
+            NameStatus::No | NameStatus::Left => {
+                return Err(Reason::NoPath.status(rejection::NO_PATH));
+            }
             NameStatus::Yes => {}
         }
         table.permit(target).ok_or_else(|| {
@@ -151,16 +167,20 @@ async fn attempt_all(
     }
 
     // The servers recognise a retried write by this key.
-    let idempotency_key = (class.kind == Kind::Write)
-        .then(|| meta.idempotency_key.unwrap_or_else(|| IdempotencyKey::new(rand::random())));
+    let idempotency_key = (class.kind == Kind::Write).then(|| {
+        meta.idempotency_key
+            .unwrap_or_else(|| IdempotencyKey::new(rand::random()))
+    });
     let keyed = idempotency_key.map(|idempotency_key| (idempotency_key, Instant::now()));
     frame::request_head(parts.uri.path(), &parts.headers)
         .map_err(|error| Reason::TooLarge.status(error.to_string()))?;
-    let (buffered_body, rest) = within(until, buffer_body(body)).await.ok_or_else(|| deadline_exceeded(target))??;
+    let (buffered_body, rest) = within(until, buffer_body(body))
+        .await
+        .ok_or_else(|| deadline_exceeded(target))??;
     if buffered_body.iter().map(Bytes::len).sum::<usize>() > request_limit {
-        return Err(
-            Reason::TooLarge.status(format!("the request is too large to forward: {request_limit} bytes are allowed"))
-        );
+        return Err(Reason::TooLarge.status(format!(
+            "the request is too large to forward: {request_limit} bytes are allowed"
+        )));
     }
 
     let is_blocking_query = meta.min_index > 0;
@@ -184,12 +204,18 @@ async fn attempt_all(
         Some(outcome) => outcome,
         None => Err(deadline_exceeded(target)),
     };
-    if outcome.as_ref().is_err_and(|status| Reason::from_status(status) == Reason::Unreachable)
+    if outcome
+        .as_ref()
+        .is_err_and(|status| Reason::from_status(status) == Reason::Unreachable)
         && started.elapsed() >= LONG_WAIT_THRESHOLD
     {
-        // All calls that waited for a link fail at once. Spread them, so that local calls are not delayed by hundreds of refusals.
-        let crowd = REFUSAL_DELAY_PER_CALL * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
-        let delay = crowd.min(MAX_REFUSAL_DELAY).mul_f64(rand::random_range(0.0..1.0));
+        // All calls that waited for a link fail at once. Spread them, so that local calls are not
+        // delayed by hundreds of refusals.
+        let crowd = REFUSAL_DELAY_PER_CALL
+            * u32::try_from(routes.load().in_flight(target)).unwrap_or(u32::MAX);
+        let delay = crowd
+            .min(MAX_REFUSAL_DELAY)
+            .mul_f64(rand::random_range(0.0..1.0));
         let _ = within(until, tokio::time::sleep(delay)).await;
     }
 
@@ -217,10 +243,12 @@ struct OutboundCall<'a> {
 }
 
 impl OutboundCall<'_> {
-    /// For calls that may be hedged when late: whether the response has begun. Large requests are not sent twice.
+    /// For calls that may be hedged when late: whether the response has begun. Large requests are
+    /// not sent twice.
     fn late_response(&self) -> Option<Arc<AtomicBool>> {
         let size: usize = self.buffered_body.iter().map(Bytes::len).sum();
-        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES).then(|| Arc::clone(&self.response_begun))
+        (!self.is_blocking_query && size <= MAX_HEDGED_BYTES)
+            .then(|| Arc::clone(&self.response_begun))
     }
 }
 
@@ -231,13 +259,19 @@ impl OutboundCall<'_> {
             return frame::request_head(self.parts.uri.path(), &self.parts.headers);
         };
         let mut headers = self.parts.headers.clone();
-        headers.insert(IDEMPOTENCY_KEY, idempotency_key.aged(since.elapsed()).header_value());
+        headers.insert(
+            IDEMPOTENCY_KEY,
+            idempotency_key.aged(since.elapsed()).header_value(),
+        );
         frame::request_head(self.parts.uri.path(), &headers)
     }
 
     /// Turns an error into an uncertain outcome if the write was sent, and may have been executed.
     fn or_uncertain(&self, status: Status) -> Status {
-        let silent = matches!(Reason::from_status(&status), Reason::Unreachable | Reason::Deadline);
+        let silent = matches!(
+            Reason::from_status(&status),
+            Reason::Unreachable | Reason::Deadline
+        );
         if !silent || self.sent.load(Ordering::Relaxed) == 0 {
             return status;
         }
@@ -247,11 +281,14 @@ impl OutboundCall<'_> {
 
 /// Error for a write that may have been executed.
 fn uncertain_outcome(reason: &Status) -> Status {
-    Reason::OutcomeUnknown.status(format!("{}; the write may or may not have happened", reason.message()))
+    Reason::OutcomeUnknown.status(format!(
+        "{}; the write may or may not have happened",
+        reason.message()
+    ))
 }
 
-/// Returns the first response from any link. An idempotent call is hedged over another link as soon as its link falls silent. While all
-/// links are silent and none is known to be dead, it waits.
+/// Returns the first response from any link. An idempotent call is hedged over another link as soon
+/// as its link falls silent. While all links are silent and none is known to be dead, it waits.
 async fn first_response(
     routes: &arc_swap::ArcSwap<Routes>,
     call: &OutboundCall<'_>,
@@ -264,7 +301,8 @@ async fn first_response(
     let mut tried = Vec::new();
     let mut attempts = 0;
     let mut last_failure = Instant::now();
-    let mut hedge_trigger: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(std::future::pending());
+    let mut hedge_trigger: Pin<Box<dyn Future<Output = ()> + Send>> =
+        Box::pin(std::future::pending());
 
     loop {
         if attempts_in_flight.is_empty() {
@@ -274,10 +312,16 @@ async fn first_response(
             let table = routes.load_full();
             let Some(link) = table.pick(target, &tried) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
-                    // A link that broke just now may still be in this table: the next one says whether to wait for another.
+                    // A link that broke just now may still be in this table: the next one says
+                    // whether to wait for another.
                     let may_be_old = tried.iter().any(|id| table.link(target, *id).is_some());
                     if may_be_old
-                        && tokio::time::timeout_at(last_failure + NEXT_TABLE_TIMEOUT, table.replaced()).await.is_ok()
+                        && tokio::time::timeout_at(
+                            last_failure + NEXT_TABLE_TIMEOUT,
+                            table.replaced(),
+                        )
+                        .await
+                        .is_ok()
                     {
                         continue;
                     }
@@ -291,7 +335,11 @@ async fn first_response(
             };
             tried.push(link.id);
             attempts += 1;
-            hedge_trigger = Box::pin(should_hedge(Arc::clone(&link), call.is_blocking_query, call.late_response()));
+            hedge_trigger = Box::pin(should_hedge(
+                Arc::clone(&link),
+                call.is_blocking_query,
+                call.late_response(),
+            ));
             attempts_in_flight.push(attempt(link, call, rest.take()));
         }
 
@@ -328,8 +376,9 @@ async fn first_response(
                         let late = call.late_response();
                         hedge_trigger = Box::pin(async move {
                             table.replaced().await;
-                            // If the link is still silent, it may have been replaced, and nothing will suspect it any more. If it works
-                            // again, the request or response may have been lost, which QUIC notices late.
+                            // If the link is still silent, it may have been replaced, and nothing
+                            // will suspect it any more. If it works again, the request or response
+                            // may have been lost, which QUIC notices late.
                             if let Some(link) = last.filter(|link| !link.is_doubted()) {
                                 should_hedge(link, is_blocking_query, late).await;
                             }
@@ -350,7 +399,13 @@ async fn first_response(
             Failure::Status(status) => return Err(status),
         };
 
-        tracing::debug!(datacenter = target, link, again, why = reason, "a link gave no answer to a call");
+        tracing::debug!(
+            datacenter = target,
+            link,
+            again,
+            why = reason,
+            "a link gave no answer to a call"
+        );
         metrics::counter!("causeway_gateway_call_failures_total", "datacenter" => target.to_owned()).increment(1);
         if !again {
             return Err(unreachable());
@@ -358,8 +413,8 @@ async fn first_response(
     }
 }
 
-/// Completes when the call should be hedged: the link may be broken, or the response is late (`late`) and there is credit. `is_blocking_query`: only
-/// when the link is suspected.
+/// Completes when the call should be hedged: the link may be broken, or the response is late
+/// (`late`) and there is credit. `is_blocking_query`: only when the link is suspected.
 async fn should_hedge(link: Arc<Link>, is_blocking_query: bool, late: Option<Arc<AtomicBool>>) {
     let mut state = link.watch();
     let suspected = at_least(&mut state, State::Suspected);
@@ -373,9 +428,11 @@ async fn should_hedge(link: Arc<Link>, is_blocking_query: bool, late: Option<Arc
         tokio::time::sleep((rtt * 3 / 2).max(rtt + HEDGE_DELAY)).await;
         if link.conn.progress() == before {
             link.doubt(before);
-        } else if late.is_none_or(|response_begun| response_begun.load(Ordering::Relaxed)) || !link.take_hedge() {
-            // The link works. Either the other datacenter is slow, or the response was lost, which QUIC detects by timers only if nothing
-            // follows it.
+        } else if late.is_none_or(|response_begun| response_begun.load(Ordering::Relaxed))
+            || !link.take_hedge()
+        {
+            // The link works. Either the other datacenter is slow, or the response was lost, which
+            // QUIC detects by timers only if nothing follows it.
             std::future::pending::<()>().await;
         }
     };
@@ -428,8 +485,12 @@ async fn send(mut out: Outgoing, mut first: Vec<Bytes>, rest: Option<Body>, mut 
     if let Some(mut body) = rest {
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else { return };
-            let Ok(data) = frame.into_data() else { continue };
-            let Some(left) = allowed.checked_sub(data.len()) else { return };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
+            let Some(left) = allowed.checked_sub(data.len()) else {
+                return;
+            };
             allowed = left;
             if out.write(&mut frame::data(data)).await.is_err() {
                 return;
@@ -444,7 +505,11 @@ async fn at_least(state: &mut watch::Receiver<State>, level: State) {
     let _ = state.wait_for(|s| *s >= level).await;
 }
 
-async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -> Result<ForwardedResponse, Failure> {
+async fn attempt(
+    link: Arc<Link>,
+    call: &OutboundCall<'_>,
+    rest: Option<Body>,
+) -> Result<ForwardedResponse, Failure> {
     let mut state = link.watch();
     let opened = tokio::select! {
         opened = tokio::time::timeout(OPEN_STREAM_TIMEOUT, link.conn.open_bi()) => opened,
@@ -453,18 +518,34 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
         }
     };
     let (out, incoming) = match opened {
-        Err(_) => return Err(Failure::Unsent(link.id, "cannot open a stream".to_owned(), rest)),
+        Err(_) => {
+            return Err(Failure::Unsent(
+                link.id,
+                "cannot open a stream".to_owned(),
+                rest,
+            ));
+        }
         Ok(Err(error)) => return Err(Failure::Unsent(link.id, error.to_string(), rest)),
         Ok(Ok((out, incoming))) => {
             let traffic = &link.traffic;
-            (Outgoing::new(out, call.class.priority, Arc::clone(traffic)), Incoming::new(incoming, Arc::clone(traffic)))
+            (
+                Outgoing::new(out, call.class.priority, Arc::clone(traffic)),
+                Incoming::new(incoming, Arc::clone(traffic)),
+            )
         }
     };
 
-    let head = call.head().map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
-    call.sent.fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
+    let head = call
+        .head()
+        .map_err(|error| Failure::Status(Reason::TooLarge.status(error.to_string())))?;
+    call.sent
+        .fetch_add(usize::from(call.keyed.is_some()), Ordering::Relaxed);
     let mut first = vec![head];
-    first.extend(call.buffered_body.iter().flat_map(|chunk| frame::data(chunk.clone())));
+    first.extend(
+        call.buffered_body
+            .iter()
+            .flat_map(|chunk| frame::data(chunk.clone())),
+    );
     let size: usize = call.buffered_body.iter().map(Bytes::len).sum();
     let sending = send(out, first, rest, call.request_limit.saturating_sub(size));
     let id = link.id;
@@ -488,19 +569,35 @@ async fn attempt(link: Arc<Link>, call: &OutboundCall<'_>, rest: Option<Body>) -
     call.response_begun.store(true, Ordering::Relaxed);
 
     match head {
-        Some(Item::Head { status, headers, .. }) => {
+        Some(Item::Head {
+            status, headers, ..
+        }) => {
             let status = http::StatusCode::from_u16(status).map_err(|_| {
-                Failure::Status(Reason::Internal.status("the other gateway sent an impossible HTTP status"))
+                Failure::Status(
+                    Reason::Internal.status("the other gateway sent an impossible HTTP status"),
+                )
             })?;
-            answer.stage = if headers.contains_key(Status::GRPC_STATUS) { Stage::Over } else { Stage::Body };
+            answer.stage = if headers.contains_key(Status::GRPC_STATUS) {
+                Stage::Over
+            } else {
+                Stage::Body
+            };
             answer.head = Some((status, headers));
         }
-        _ => return Err(Failure::Status(Reason::Internal.status("the other gateway sent no response headers"))),
+        _ => {
+            return Err(Failure::Status(
+                Reason::Internal.status("the other gateway sent no response headers"),
+            ));
+        }
     }
 
-    // Short responses are read completely first, so that the call can still be retried without the caller noticing.
+    // Short responses are read completely first, so that the call can still be retried without the
+    // caller noticing.
     let mut size = 0;
-    while call.class.kind != Kind::Stream && answer.stage != Stage::Over && size < MAX_READ_AHEAD_BYTES {
+    while call.class.kind != Kind::Stream
+        && answer.stage != Stage::Over
+        && size < MAX_READ_AHEAD_BYTES
+    {
         match answer.next_item().await.map_err(broken)? {
             Some(Item::Data(data)) => {
                 size += data.len();
@@ -561,18 +658,27 @@ struct ForwardedResponse {
 }
 
 impl ForwardedResponse {
-    /// Error of the other datacenter if it did not execute the call: overloaded, or no server available.
+    /// Error of the other datacenter if it did not execute the call: overloaded, or no server
+    /// available.
     fn refusal(&self) -> Option<Status> {
         let (_, headers) = self.head.as_ref().filter(|_| self.stage == Stage::Over)?;
         let away = |status: &Status| {
-            matches!(Reason::from_status(status), Reason::Overloaded | Reason::Unreachable | Reason::Draining)
+            matches!(
+                Reason::from_status(status),
+                Reason::Overloaded | Reason::Unreachable | Reason::Draining
+            )
         };
         Status::from_header_map(headers).filter(away)
     }
 
     /// Reads the next item, while the request may still be being sent.
     async fn next_item(&mut self) -> Result<Option<Item>, ResponseError> {
-        let Self { incoming, sending, state, .. } = self;
+        let Self {
+            incoming,
+            sending,
+            state,
+            ..
+        } = self;
         loop {
             let sent = async {
                 match sending.as_mut() {
@@ -603,10 +709,18 @@ impl ForwardedResponse {
             Some(Ok(Some(Item::Data(data)))) => return Some((Ok(Frame::data(data)), self)),
             Some(Ok(Some(Item::Trailers(trailers)))) => Frame::trailers(trailers),
             Some(Ok(None)) if self.stage == Stage::Over => return None,
-            Some(Ok(None)) => error_trailers(&Reason::Unreachable.status("the response is incomplete")),
-            Some(Ok(Some(Item::Head { .. }))) => error_trailers(&Reason::Internal.status("the response has two heads")),
-            Some(Err(ResponseError::Link(reason))) => error_trailers(&Reason::Unreachable.status(reason)),
-            Some(Err(ResponseError::Frame(reason))) => error_trailers(&Reason::Internal.status(reason)),
+            Some(Ok(None)) => {
+                error_trailers(&Reason::Unreachable.status("the response is incomplete"))
+            }
+            Some(Ok(Some(Item::Head { .. }))) => {
+                error_trailers(&Reason::Internal.status("the response has two heads"))
+            }
+            Some(Err(ResponseError::Link(reason))) => {
+                error_trailers(&Reason::Unreachable.status(reason))
+            }
+            Some(Err(ResponseError::Frame(reason))) => {
+                error_trailers(&Reason::Internal.status(reason))
+            }
         };
         self.stage = Stage::Over;
         Some((Ok(frame), self))
@@ -623,7 +737,11 @@ impl ForwardedResponse {
             let more = answer.stage != Stage::Over;
             Some((frame, more.then_some(answer)))
         });
-        let body = if over { Body::empty() } else { Body::new(StreamBody::new(stream)) };
+        let body = if over {
+            Body::empty()
+        } else {
+            Body::new(StreamBody::new(stream))
+        };
         let mut response = http::Response::new(body);
         *response.status_mut() = status;
         *response.headers_mut() = headers;
@@ -635,7 +753,8 @@ impl ForwardedResponse {
 /// Trailers with an error, for a response that has begun.
 fn error_trailers(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
-    // Fails only for a message that is not valid in a header; gRPC then reports a missing status, which is an error too.
+    // Fails only for a message that is not valid in a header; gRPC then reports a missing status,
+    // which is an error too.
     let _ = status.add_header(&mut trailers);
     Frame::trailers(trailers)
 }

@@ -1,6 +1,8 @@
-//! Frames of a call on its stream: kind, length, payload. In each direction: `HEAD DATA* TRAILERS?`, then the end of the stream.
+//! Frames of a call on its stream: kind, length, payload. In each direction:
+//! `HEAD DATA* TRAILERS?`, then the end of the stream.
 //!
-//! Bodies are opaque: `DATA` frames carry their bytes in pieces of any size, which are forwarded as they arrive.
+//! Bodies are opaque: `DATA` frames carry their bytes in pieces of any size, which are forwarded as
+//! they arrive.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
@@ -73,9 +75,16 @@ fn encode(kind: u8, path: &str, status: u16, headers: &HeaderMap) -> Result<Byte
     let headers = headers
         .iter()
         .filter(|(name, _)| travels(name))
-        .map(|(name, value)| Header { name: name.as_str().to_owned(), value: Bytes::copy_from_slice(value.as_bytes()) })
+        .map(|(name, value)| Header {
+            name: name.as_str().to_owned(),
+            value: Bytes::copy_from_slice(value.as_bytes()),
+        })
         .collect();
-    let message = HeadMessage { path: path.to_owned(), status: u32::from(status), headers };
+    let message = HeadMessage {
+        path: path.to_owned(),
+        status: u32::from(status),
+        headers,
+    };
     let len = prost::Message::encoded_len(&message);
     if len > MAX_HEAD_BYTES {
         return Err(FrameError::Long(len));
@@ -143,7 +152,11 @@ pub struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { stage: Stage::Head, frame: None, gathered: BytesMut::new() }
+        Self {
+            stage: Stage::Head,
+            frame: None,
+            gathered: BytesMut::new(),
+        }
     }
 }
 
@@ -162,7 +175,9 @@ impl Decoder {
                 self.gathered.clear();
                 match (kind, self.stage) {
                     (HEAD, Stage::Head) | (TRAILERS, Stage::Body) if len <= MAX_HEAD_BYTES => {}
-                    (HEAD, Stage::Head) | (TRAILERS, Stage::Body) => return Err(FrameError::Long(len)),
+                    (HEAD, Stage::Head) | (TRAILERS, Stage::Body) => {
+                        return Err(FrameError::Long(len));
+                    }
                     (DATA, Stage::Body) => {}
                     _ => return Err(FrameError::Kind(kind)),
                 }
@@ -190,8 +205,8 @@ impl Decoder {
             }
             self.frame = None;
 
-            let message: HeadMessage =
-                prost::Message::decode(self.gathered.split().freeze()).map_err(|_| FrameError::Head)?;
+            let message: HeadMessage = prost::Message::decode(self.gathered.split().freeze())
+                .map_err(|_| FrameError::Head)?;
             let headers = header_map(message.headers)?;
             if kind == TRAILERS {
                 self.stage = Stage::Over;
@@ -199,7 +214,11 @@ impl Decoder {
             }
             self.stage = Stage::Body;
             let status = u16::try_from(message.status).map_err(|_| FrameError::Head)?;
-            return Ok(Some(Item::Head { path: message.path, status, headers }));
+            return Ok(Some(Item::Head {
+                path: message.path,
+                status,
+                headers,
+            }));
         }
     }
 
@@ -235,7 +254,10 @@ pub fn request(path: String, headers: HeaderMap) -> Result<http::Request<()>, Fr
     let mut request = http::Request::new(());
     *request.method_mut() = Method::POST;
     *request.version_mut() = Version::HTTP_2;
-    *request.uri_mut() = Uri::try_from(path).ok().filter(|u| u.authority().is_none()).ok_or(FrameError::Head)?;
+    *request.uri_mut() = Uri::try_from(path)
+        .ok()
+        .filter(|u| u.authority().is_none())
+        .ok_or(FrameError::Head)?;
     *request.headers_mut() = headers;
     Ok(request)
 }
@@ -275,7 +297,9 @@ mod tests {
             let mut chunk = rest.split_to(cut().clamp(1, rest.len()));
             while let Some(item) = decoder.next(&mut chunk)? {
                 match item {
-                    Item::Head { path: p, headers, .. } => {
+                    Item::Head {
+                        path: p, headers, ..
+                    } => {
                         assert_eq!(headers.get_all("x-bin").iter().count(), 2);
                         assert!(!headers.contains_key("connection"));
                         path = Some(p);
@@ -294,7 +318,17 @@ mod tests {
     fn a_call_cut_anywhere_is_the_same_call() {
         let seed = 7;
         let mut rng = StdRng::seed_from_u64(seed);
-        for size in [0, 1, 4, 5, 6, 1000, MAX_DATA_BYTES, MAX_DATA_BYTES + 1, 1 << 20] {
+        for size in [
+            0,
+            1,
+            4,
+            5,
+            6,
+            1000,
+            MAX_DATA_BYTES,
+            MAX_DATA_BYTES + 1,
+            1 << 20,
+        ] {
             let body: Vec<u8> = (0..size).map(|i| i as u8).collect();
             let bytes = call(&body);
             for max in [1_usize, 7, 1500, 1 << 21] {
@@ -314,9 +348,16 @@ mod tests {
         let bytes = call(b"hello");
         let whole = request_head("/a.B/C", &HeaderMap::new()).unwrap().len();
         for len in [0, 1, whole / 2] {
-            assert_eq!(read(&bytes[..len], || 3).err(), Some(FrameError::Truncated), "{len}");
+            assert_eq!(
+                read(&bytes[..len], || 3).err(),
+                Some(FrameError::Truncated),
+                "{len}"
+            );
         }
-        assert_eq!(read(&bytes[..bytes.len() - 1], || 3).err(), Some(FrameError::Truncated));
+        assert_eq!(
+            read(&bytes[..bytes.len() - 1], || 3).err(),
+            Some(FrameError::Truncated)
+        );
     }
 
     #[test]
@@ -324,23 +365,36 @@ mod tests {
         let seed = 11;
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..2000 {
-            let garbage: Vec<u8> = (0..rng.random_range(1..200)).map(|_| rng.random_range(0..6)).collect();
+            let garbage: Vec<u8> = (0..rng.random_range(1..200))
+                .map(|_| rng.random_range(0..6))
+                .collect();
             let mut decoder = Decoder::default();
             let mut bytes = Bytes::from(garbage);
             while let Ok(Some(_)) = decoder.next(&mut bytes) {}
         }
         let mut data_first = Bytes::from_static(&[DATA, 0, 0, 0, 1, 9]);
-        assert_eq!(Decoder::default().next(&mut data_first).err(), Some(FrameError::Kind(DATA)));
+        assert_eq!(
+            Decoder::default().next(&mut data_first).err(),
+            Some(FrameError::Kind(DATA))
+        );
         let mut long = Bytes::from_static(&[HEAD, 0xff, 0, 0, 1]);
-        assert!(matches!(Decoder::default().next(&mut long), Err(FrameError::Long(_))));
+        assert!(matches!(
+            Decoder::default().next(&mut long),
+            Err(FrameError::Long(_))
+        ));
     }
 
     #[test]
     fn a_token_stays_hidden() {
         let mut headers = HeaderMap::new();
-        headers.insert(causeway_proto::meta::TOKEN, HeaderValue::from_static("secret"));
+        headers.insert(
+            causeway_proto::meta::TOKEN,
+            HeaderValue::from_static("secret"),
+        );
         let mut bytes = request_head("/a.B/C", &headers).unwrap();
-        let Ok(Some(Item::Head { headers, .. })) = Decoder::default().next(&mut bytes) else { panic!("no head") };
+        let Ok(Some(Item::Head { headers, .. })) = Decoder::default().next(&mut bytes) else {
+            panic!("no head")
+        };
         assert!(headers[causeway_proto::meta::TOKEN].is_sensitive());
         assert!(!format!("{headers:?}").contains("secret"));
     }

@@ -1,11 +1,12 @@
 //! Relayed links between datacenters without a direct one.
 //!
-//! A gateway asks a neighbour for a byte stream to the target ([`RelayRequest`]). The neighbour opens one to its own next hop, and so on,
-//! until a gateway of the target accepts it. Both ends run TLS and the framing of TCP links inside the stream, so relays can neither read
-//! nor alter the data. The result is used like any other link.
+//! A gateway asks a neighbour for a byte stream to the target ([`RelayRequest`]). The neighbour
+//! opens one to its own next hop, and so on, until a gateway of the target accepts it. Both ends
+//! run TLS and the framing of TCP links inside the stream, so relays can neither read nor alter the
+//! data. The result is used like any other link.
 //!
-//! Loops are impossible: the request lists all datacenters passed, none of which may be the next hop, and [`MAX_PASSED`] limits their
-//! number.
+//! Loops are impossible: the request lists all datacenters passed, none of which may be the next
+//! hop, and [`MAX_PASSED`] limits their number.
 
 pub mod explain;
 pub(crate) mod introductions;
@@ -24,7 +25,8 @@ use tonic::Status;
 use super::frame;
 use super::frame::FrameError;
 
-/// Takes the place of a method in a request for a relayed link. Gateways that do not know it refuse the call.
+/// Takes the place of a method in a request for a relayed link. Gateways that do not know it refuse
+/// the call.
 pub(crate) const PATH: &str = "/causeway.relay/Open";
 /// Datacenters on the path before the target, the requesting one included.
 pub const MAX_PASSED: usize = 6;
@@ -79,7 +81,9 @@ impl Refusal {
     pub(crate) fn status(&self) -> Status {
         let reason = match self {
             Self::Malformed => Reason::Invalid,
-            Self::Forged | Self::Loop(_) | Self::TooFar | Self::Closed(_) | Self::Removed(_) => Reason::Refused,
+            Self::Forged | Self::Loop(_) | Self::TooFar | Self::Closed(_) | Self::Removed(_) => {
+                Reason::Refused
+            }
             Self::NoPath { .. } => Reason::NoPath,
             Self::Full(_) => Reason::Overloaded,
         };
@@ -113,7 +117,12 @@ impl RelayRequest {
 
     /// Decodes a request.
     pub fn read(headers: &HeaderMap) -> Result<Self, Refusal> {
-        let text = |name: &HeaderName| headers.get(name).and_then(|v| v.to_str().ok()).ok_or(Refusal::Malformed);
+        let text = |name: &HeaderName| {
+            headers
+                .get(name)
+                .and_then(|v| v.to_str().ok())
+                .ok_or(Refusal::Malformed)
+        };
         let datacenter = |text: &str| match name::datacenter(text) {
             Ok(name) if name == text => Ok(name),
             _ => Err(Refusal::Malformed),
@@ -122,16 +131,27 @@ impl RelayRequest {
         if passed.split(',').count() > MAX_PASSED {
             return Err(Refusal::TooFar);
         }
-        let passed: Vec<String> = passed.split(',').map(datacenter).collect::<Result<_, _>>()?;
-        Ok(Self { target: datacenter(text(&TO)?)?, passed })
+        let passed: Vec<String> = passed
+            .split(',')
+            .map(datacenter)
+            .collect::<Result<_, _>>()?;
+        Ok(Self {
+            target: datacenter(text(&TO)?)?,
+            passed,
+        })
     }
 
-    /// Decides on a request that reached a gateway of `own` over a link from `from`. `carries`: whether the gateway relays links.
+    /// Decides on a request that reached a gateway of `own` over a link from `from`. `carries`:
+    /// whether the gateway relays links.
     pub fn decide(self, own: &str, from: &str, carries: bool) -> Result<RelayDecision, Refusal> {
         if self.passed.last().is_none_or(|last| last != from) {
             return Err(Refusal::Forged);
         }
-        if let Some(twice) = self.passed.iter().find(|datacenter| *datacenter == own || **datacenter == self.target) {
+        if let Some(twice) = self
+            .passed
+            .iter()
+            .find(|datacenter| *datacenter == own || **datacenter == self.target)
+        {
             return Err(Refusal::Loop(twice.clone()));
         }
         if self.target == own {
@@ -154,37 +174,84 @@ mod tests {
     use super::*;
 
     fn relay_request(target: &str, passed: &[&str]) -> RelayRequest {
-        RelayRequest { target: target.into(), passed: passed.iter().map(|s| (*s).to_owned()).collect() }
+        RelayRequest {
+            target: target.into(),
+            passed: passed.iter().map(|s| (*s).to_owned()).collect(),
+        }
     }
 
     fn headers(to: &str, passed: &str) -> HeaderMap {
-        [(TO, HeaderValue::from_str(to).unwrap()), (PASSED, HeaderValue::from_str(passed).unwrap())]
-            .into_iter()
-            .collect()
+        [
+            (TO, HeaderValue::from_str(to).unwrap()),
+            (PASSED, HeaderValue::from_str(passed).unwrap()),
+        ]
+        .into_iter()
+        .collect()
     }
 
     #[test]
     fn read_as_written_and_nothing_else() {
-        assert_eq!(RelayRequest::read(&headers("c", "a,b")), Ok(relay_request("c", &["a", "b"])));
-        for (to, passed) in [("c", ""), ("", "a"), ("c", "a,,b"), ("C", "a"), ("c", "a b"), ("c/", "a")] {
-            assert_eq!(RelayRequest::read(&headers(to, passed)), Err(Refusal::Malformed), "{to:?} {passed:?}");
+        assert_eq!(
+            RelayRequest::read(&headers("c", "a,b")),
+            Ok(relay_request("c", &["a", "b"]))
+        );
+        for (to, passed) in [
+            ("c", ""),
+            ("", "a"),
+            ("c", "a,,b"),
+            ("C", "a"),
+            ("c", "a b"),
+            ("c/", "a"),
+        ] {
+            assert_eq!(
+                RelayRequest::read(&headers(to, passed)),
+                Err(Refusal::Malformed),
+                "{to:?} {passed:?}"
+            );
         }
-        assert_eq!(RelayRequest::read(&headers("z", "a,b,c,d,e,f,g")), Err(Refusal::TooFar));
-        assert_eq!(RelayRequest::read(&HeaderMap::new()), Err(Refusal::Malformed));
+        assert_eq!(
+            RelayRequest::read(&headers("z", "a,b,c,d,e,f,g")),
+            Err(Refusal::TooFar)
+        );
+        assert_eq!(
+            RelayRequest::read(&HeaderMap::new()),
+            Err(Refusal::Malformed)
+        );
     }
 
     #[test]
     fn handed_on_once_by_each_datacenter() {
-        assert_eq!(relay_request("c", &["a"]).decide("c", "a", false), Ok(RelayDecision::Ours));
+        assert_eq!(
+            relay_request("c", &["a"]).decide("c", "a", false),
+            Ok(RelayDecision::Ours)
+        );
         assert_eq!(
             relay_request("c", &["a"]).decide("b", "a", true),
             Ok(RelayDecision::Onward(relay_request("c", &["a", "b"])))
         );
-        assert_eq!(relay_request("c", &["a"]).decide("b", "a", false), Err(Refusal::Closed("b".into())));
-        assert_eq!(relay_request("d", &["a", "b", "c"]).decide("b", "c", true), Err(Refusal::Loop("b".into())));
-        assert_eq!(relay_request("a", &["a", "c"]).decide("b", "c", true), Err(Refusal::Loop("a".into())));
-        assert_eq!(relay_request("c", &["a"]).decide("b", "x", true), Err(Refusal::Forged));
-        assert_eq!(relay_request("z", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Err(Refusal::TooFar));
-        assert_eq!(relay_request("g", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true), Ok(RelayDecision::Ours));
+        assert_eq!(
+            relay_request("c", &["a"]).decide("b", "a", false),
+            Err(Refusal::Closed("b".into()))
+        );
+        assert_eq!(
+            relay_request("d", &["a", "b", "c"]).decide("b", "c", true),
+            Err(Refusal::Loop("b".into()))
+        );
+        assert_eq!(
+            relay_request("a", &["a", "c"]).decide("b", "c", true),
+            Err(Refusal::Loop("a".into()))
+        );
+        assert_eq!(
+            relay_request("c", &["a"]).decide("b", "x", true),
+            Err(Refusal::Forged)
+        );
+        assert_eq!(
+            relay_request("z", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true),
+            Err(Refusal::TooFar)
+        );
+        assert_eq!(
+            relay_request("g", &["a", "b", "c", "d", "e", "f"]).decide("g", "f", true),
+            Ok(RelayDecision::Ours)
+        );
     }
 }

@@ -53,34 +53,44 @@ pub(crate) struct Routes {
 
 impl Routes {
     pub(crate) fn known(&self, datacenter: &str) -> NameStatus {
-        self.by_datacenter.get(datacenter).map_or(NameStatus::No, |r| r.known)
+        self.by_datacenter
+            .get(datacenter)
+            .map_or(NameStatus::No, |r| r.known)
     }
 
     pub(crate) fn permit(&self, datacenter: &str) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.by_datacenter.get(datacenter)?.permits).try_acquire_owned().ok()
+        Arc::clone(&self.by_datacenter.get(datacenter)?.permits)
+            .try_acquire_owned()
+            .ok()
     }
 
     /// Calls in flight to a datacenter.
     pub(crate) fn in_flight(&self, datacenter: &str) -> usize {
-        self.by_datacenter
-            .get(datacenter)
-            .map_or(0, |route| self.calls.saturating_sub(route.permits.available_permits()))
+        self.by_datacenter.get(datacenter).map_or(0, |route| {
+            self.calls.saturating_sub(route.permits.available_permits())
+        })
     }
 
     /// Whether a datacenter without a link may have one shortly.
     pub(crate) fn may_be_linked_soon(&self, datacenter: &str) -> bool {
-        // A link may have been suspected after this table was built; callers learn of that before the next one is published.
+        // A link may have been suspected after this table was built; callers learn of that before
+        // the next one is published.
         self.by_datacenter
             .get(datacenter)
             .is_some_and(|r| r.may_recover || r.links.iter().any(|l| l.state() == State::Suspected))
     }
 
-    /// How long to wait for a newer table with a link to a datacenter that has none; `None`: not at all.
+    /// How long to wait for a newer table with a link to a datacenter that has none; `None`: not at
+    /// all.
     pub(crate) fn wait_for_link(&self, now: Instant, datacenter: &str) -> Option<Duration> {
         if self.may_be_linked_soon(datacenter) {
             return Some(Duration::MAX);
         }
-        let left = self.by_datacenter.get(datacenter)?.redial_until?.saturating_duration_since(now);
+        let left = self
+            .by_datacenter
+            .get(datacenter)?
+            .redial_until?
+            .saturating_duration_since(now);
         Some(left).filter(|left| !left.is_zero())
     }
 
@@ -94,7 +104,12 @@ impl Routes {
 
     /// Looks up a link of this datacenter.
     pub(crate) fn link(&self, datacenter: &str, id: ConnId) -> Option<Arc<Link>> {
-        self.by_datacenter.get(datacenter)?.links.iter().find(|l| l.id == id).cloned()
+        self.by_datacenter
+            .get(datacenter)?
+            .links
+            .iter()
+            .find(|l| l.id == id)
+            .cloned()
     }
 
     /// Completes when a newer table is published.
@@ -109,7 +124,11 @@ impl Routes {
 
     /// Error for a known datacenter without a usable link: Consul's text, followed by details.
     pub(crate) fn unreachable(&self, now: Instant, datacenter: &str) -> Status {
-        let text = match self.by_datacenter.get(datacenter).and_then(|r| r.unlinked_since) {
+        let text = match self
+            .by_datacenter
+            .get(datacenter)
+            .and_then(|r| r.unlinked_since)
+        {
             Some(unlinked_since) => {
                 let seconds = now.saturating_duration_since(unlinked_since).as_secs();
                 format!("{UNREACHABLE}: no link to {datacenter} for {seconds} s")
@@ -122,9 +141,12 @@ impl Routes {
     /// Records since when datacenters have no link, based on the previous table.
     pub(crate) fn mark_unlinked(&mut self, before: &Self, now: Instant) {
         for (datacenter, route) in &mut self.by_datacenter {
-            let earlier = before.by_datacenter.get(datacenter).and_then(|r| r.unlinked_since);
-            route.unlinked_since =
-                (route.links.is_empty() && route.siblings.is_empty()).then(|| earlier.unwrap_or(now));
+            let earlier = before
+                .by_datacenter
+                .get(datacenter)
+                .and_then(|r| r.unlinked_since);
+            route.unlinked_since = (route.links.is_empty() && route.siblings.is_empty())
+                .then(|| earlier.unwrap_or(now));
         }
     }
 
@@ -137,51 +159,90 @@ impl Routes {
 
     /// The siblings to try for a datacenter; none while a link of our own is up.
     pub(crate) fn siblings(&self, datacenter: &str) -> &[Arc<Sibling>] {
-        let route =
-            self.by_datacenter.get(datacenter).filter(|route| route.links.iter().all(|link| link.state() != State::Up));
+        let route = self
+            .by_datacenter
+            .get(datacenter)
+            .filter(|route| route.links.iter().all(|link| link.state() != State::Up));
         route.map_or(&[][..], |route| route.siblings.as_slice())
     }
 
-    /// The sibling for a relayed stream that [`Routes::next`] has no link for. A relayed link of our own cannot carry it.
+    /// The sibling for a relayed stream that [`Routes::next`] has no link for. A relayed link of
+    /// our own cannot carry it.
     pub(crate) fn relaying_sibling(&self, target: &str) -> Option<Arc<Sibling>> {
         self.by_datacenter.get(target)?.siblings.first().cloned()
     }
 
     /// Selects the link for the next call, other than those tried.
     pub(crate) fn pick(&self, datacenter: &str, tried: &[ConnId]) -> Option<Arc<Link>> {
-        pick(self.by_datacenter.get(datacenter)?.links.iter().filter(|l| !tried.contains(&l.id)))
+        pick(
+            self.by_datacenter
+                .get(datacenter)?
+                .links
+                .iter()
+                .filter(|l| !tried.contains(&l.id)),
+        )
     }
 
     /// Whether links to a datacenter answer, but none over UDP.
     pub(crate) fn answer_without_udp(&self, datacenter: &str) -> bool {
-        let links = self.by_datacenter.get(datacenter).into_iter().flat_map(|route| &route.links);
+        let links = self
+            .by_datacenter
+            .get(datacenter)
+            .into_iter()
+            .flat_map(|route| &route.links);
         let mut up = links.filter(|link| link.state() == State::Up).peekable();
         up.peek().is_some() && up.all(|link| !link.conn.kind().is_quic())
     }
 
     /// A counter that grows while links to a datacenter receive something without UDP.
     pub(crate) fn progress_without_udp(&self, datacenter: &str) -> u64 {
-        let links = self.by_datacenter.get(datacenter).into_iter().flat_map(|route| &route.links);
-        links.filter(|link| !link.conn.kind().is_quic()).map(|link| link.conn.progress()).sum()
+        let links = self
+            .by_datacenter
+            .get(datacenter)
+            .into_iter()
+            .flat_map(|route| &route.links);
+        links
+            .filter(|link| !link.conn.kind().is_quic())
+            .map(|link| link.conn.progress())
+            .sum()
     }
 
     /// The round trips of all links that use the UDP socket directly.
     pub(crate) fn round_trips_over_udp(&self) -> impl Iterator<Item = Duration> {
         let links = self.by_datacenter.values().flat_map(|route| &route.links);
-        links.filter(|link| link.conn.kind().is_quic()).map(|link| link.conn.rtt())
+        links
+            .filter(|link| link.conn.kind().is_quic())
+            .map(|link| link.conn.rtt())
     }
 
     /// Selects a direct link to a neighbour.
     pub(crate) fn neighbour(&self, datacenter: &str) -> Option<Arc<Link>> {
-        pick(self.by_datacenter.get(datacenter)?.links.iter().filter(|l| l.conn.kind() != TransportKind::Relay))
+        pick(
+            self.by_datacenter
+                .get(datacenter)?
+                .links
+                .iter()
+                .filter(|l| l.conn.kind() != TransportKind::Relay),
+        )
     }
 
-    /// Selects the next link for a relayed stream to `target`; never to a datacenter that it passed.
+    /// Selects the next link for a relayed stream to `target`; never to a datacenter that it
+    /// passed.
     pub(crate) fn next(&self, target: &str, passed: &[String]) -> Option<Arc<Link>> {
-        let direct: Vec<DirectLink<'_>> =
-            self.direct.iter().map(|(conn, dc, rtt)| DirectLink { conn: *conn, datacenter: dc, rtt: *rtt }).collect();
+        let direct: Vec<DirectLink<'_>> = self
+            .direct
+            .iter()
+            .map(|(conn, dc, rtt)| DirectLink {
+                conn: *conn,
+                datacenter: dc,
+                rtt: *rtt,
+            })
+            .collect();
         let routes = self.net.paths(&self.own, &direct, passed);
-        routes.get(target)?.iter().find_map(|route| self.neighbour(&route.via))
+        routes
+            .get(target)?
+            .iter()
+            .find_map(|route| self.neighbour(&route.via))
     }
 }
 
@@ -196,7 +257,11 @@ fn pick<'a>(links: impl Iterator<Item = &'a Arc<Link>>) -> Option<Arc<Link>> {
     usable.retain(|l| l.conn.kind().class() == class);
     let position = match usable.as_slice() {
         [] | [_] => 0,
-        several => path::pick(several.iter().map(|l| (l.conn.rtt(), l.busy.load(Ordering::Relaxed))))?,
+        several => path::pick(
+            several
+                .iter()
+                .map(|l| (l.conn.rtt(), l.busy.load(Ordering::Relaxed))),
+        )?,
     };
     usable.get(position).map(|l| Arc::clone(l))
 }
@@ -211,7 +276,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) suspected: &'a BTreeSet<String>,
     /// Datacenters to which a link is dialled again, and until when to wait for it.
     pub(crate) redialled: &'a BTreeMap<String, Instant>,
-    /// Datacenters to which a relayed link is being dialled, or would be on demand; and whether no dial has failed.
+    /// Datacenters to which a relayed link is being dialled, or would be on demand; and whether no
+    /// dial has failed.
     pub(crate) promising: &'a BTreeMap<String, bool>,
     /// Receives requests for links on demand.
     pub(crate) link_requests: &'a mpsc::Sender<LinkEvent>,
@@ -229,18 +295,36 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
     }
 
     // Linked before its record arrived, or despite it: a datacenter that left has no working link.
-    names.extend(from.up.iter().map(|link| (link.datacenter.as_str(), NameStatus::Yes)));
+    names.extend(
+        from.up
+            .iter()
+            .map(|link| (link.datacenter.as_str(), NameStatus::Yes)),
+    );
     permits.retain(|name, _| names.contains_key(name.as_str()));
     let mut by_datacenter = HashMap::with_capacity(names.len());
 
     for (name, known) in names {
-        let links = from.up.iter().filter(|l| l.datacenter == name).cloned().collect();
-        let permits = permits.entry(name.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(from.calls)));
+        let links = from
+            .up
+            .iter()
+            .filter(|l| l.datacenter == name)
+            .cloned()
+            .collect();
+        let permits = permits
+            .entry(name.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(from.calls)));
         let may_recover = from.suspected.contains(name) || from.promising.contains_key(name);
         let redial_until = from.redialled.get(name).copied();
         let permits = Arc::clone(permits);
-        let route =
-            Route { known, links, siblings: Vec::new(), may_recover, redial_until, permits, unlinked_since: None };
+        let route = Route {
+            known,
+            links,
+            siblings: Vec::new(),
+            may_recover,
+            redial_until,
+            permits,
+            unlinked_since: None,
+        };
         by_datacenter.insert(name.to_owned(), route);
     }
     Routes {

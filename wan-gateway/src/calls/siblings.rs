@@ -1,8 +1,9 @@
 //! Routes through the siblings of a gateway, which are the other gateways of its datacenter.
 //!
-//! A gateway without a usable link to a datacenter passes calls, views, flows and relayed links to a sibling that reports one. It calls the
-//! sibling's `gateway.lan_port` as a server does, so a sibling of an earlier release serves all but relayed links too. Each request is marked,
-//! and a marked request is never passed on again: outdated reports cannot cause a loop.
+//! A gateway without a usable link to a datacenter passes calls, views, flows and relayed links to
+//! a sibling that reports one. It calls the sibling's `gateway.lan_port` as a server does, so a
+//! sibling of an earlier release serves all but relayed links too. Each request is marked, and a
+//! marked request is never passed on again: outdated reports cannot cause a loop.
 
 pub(crate) mod client;
 
@@ -13,15 +14,19 @@ use causeway_proto::channel::{Channel, Request, Response, TransportError};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use tonic::body::Body;
 
-/// Marks a request from a sibling. The value is the name of our datacenter, since gateways of earlier releases send the header on to others.
+/// Marks a request from a sibling. The value is the name of our datacenter, since gateways of
+/// earlier releases send the header on to others.
 const SIBLING_HEADER: HeaderName = HeaderName::from_static("causeway-sibling-of");
 
-/// Connections to a sibling for flows and relayed links, so that a bulk transfer delays neither calls nor all other flows.
+/// Connections to a sibling for flows and relayed links, so that a bulk transfer delays neither
+/// calls nor all other flows.
 const BULK_CONNECTIONS: usize = 8;
 
 /// Whether a sibling passed this request to us. `own`: our datacenter.
 pub(crate) fn is_from_sibling(headers: &HeaderMap, own: &str) -> bool {
-    headers.get(SIBLING_HEADER).is_some_and(|datacenter| datacenter == own)
+    headers
+        .get(SIBLING_HEADER)
+        .is_some_and(|datacenter| datacenter == own)
 }
 
 /// The connections to a sibling. Each is opened by its first request.
@@ -50,7 +55,9 @@ impl Sibling {
 
     /// Passes a call or a subscription to the sibling.
     pub(crate) async fn call(&self, mut request: Request) -> Result<Response, TransportError> {
-        request.headers_mut().insert(SIBLING_HEADER, self.mark.clone());
+        request
+            .headers_mut()
+            .insert(SIBLING_HEADER, self.mark.clone());
         self.calls.call(request).await
     }
 
@@ -65,7 +72,9 @@ impl Sibling {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = Uri::from_static(path);
         *request.headers_mut() = headers;
-        request.headers_mut().insert(SIBLING_HEADER, self.mark.clone());
+        request
+            .headers_mut()
+            .insert(SIBLING_HEADER, self.mark.clone());
 
         let lane = &self.lanes[self.next_lane.fetch_add(1, Ordering::Relaxed) % BULK_CONNECTIONS];
         lane.call(request).await

@@ -1,4 +1,5 @@
-//! The two halves of a call's stream. Dropping one before its end cancels the call at the other gateway.
+//! The two halves of a call's stream. Dropping one before its end cancels the call at the other
+//! gateway.
 
 use std::sync::Arc;
 
@@ -44,10 +45,17 @@ pub(crate) struct Incoming {
 impl Incoming {
     /// Reads calls from a stream, and counts their bytes.
     pub(crate) fn new(stream: RecvHalf, traffic: Arc<Traffic>) -> Self {
-        Self { stream, decoder: Decoder::default(), buffer: Bytes::new(), open: true, traffic }
+        Self {
+            stream,
+            decoder: Decoder::default(),
+            buffer: Bytes::new(),
+            open: true,
+            traffic,
+        }
     }
 
-    /// Bytes of the current frame that were not read yet. The peer has them all, and is sending them.
+    /// Bytes of the current frame that were not read yet. The peer has them all, and is sending
+    /// them.
     pub(crate) fn missing(&self) -> usize {
         self.decoder.missing()
     }
@@ -100,7 +108,11 @@ impl Outgoing {
     /// Writes calls to a stream, and counts their bytes.
     pub(crate) fn new(stream: SendHalf, priority: i32, traffic: Arc<Traffic>) -> Self {
         stream.set_priority(priority);
-        Self { stream, open: true, traffic }
+        Self {
+            stream,
+            open: true,
+            traffic,
+        }
     }
 
     /// Changes the priority.

@@ -1,7 +1,9 @@
-//! Shares views of other datacenters: however many subscribers a remote topic has here, one stream crosses the WAN.
+//! Shares views of other datacenters: however many subscribers a remote topic has here, one stream
+//! crosses the WAN.
 //!
-//! [`multiplexer`] follows the remote stream; [`topic`] keeps its last snapshot and the changes since; subscribers receive these from memory, at
-//! their own pace. Events are kept as bytes: [`wire`] reads only heartbeats, and where a snapshot begins and ends. A subscriber has a
+//! [`multiplexer`] follows the remote stream; [`topic`] keeps its last snapshot and the changes
+//! since; subscribers receive these from memory, at their own pace. Events are kept as bytes:
+//! [`wire`] reads only heartbeats, and where a snapshot begins and ends. A subscriber has a
 //! position instead of a queue, so a slow one costs nothing.
 
 mod freshness;
@@ -22,14 +24,16 @@ pub(crate) struct ViewKey {
     pub(crate) datacenter: String,
     /// ACL token, which may affect what is visible.
     token: Option<String>,
-    /// Its permissions when the stream was requested. Once they change, the token gets nothing that was read before.
+    /// Its permissions when the stream was requested. Once they change, the token gets nothing that
+    /// was read before.
     version: TokenVersion,
     /// The encoded request, which names the topic.
     request: Bytes,
 }
 
 impl ViewKey {
-    /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message or names no datacenter.
+    /// ViewKey for a request; `None`: it cannot be shared, since it is no valid gRPC message or
+    /// names no datacenter.
     pub(crate) fn of(meta: &Meta, request_body: &Bytes) -> Option<Self> {
         let datacenter = meta.datacenter.clone()?;
         (request_body.len() >= wire::PREFIX).then(|| Self {

@@ -1,4 +1,5 @@
-//! Connectivity checks: names, UDP, TCP, proxy, MTU, membership, certificate and clock, each with a result and advice. Changes nothing.
+//! Connectivity checks: names, UDP, TCP, proxy, MTU, membership, certificate and clock, each with a
+//! result and advice. Changes nothing.
 
 pub(crate) mod probes;
 pub(crate) mod wire;
@@ -38,8 +39,20 @@ impl CheckResult {
 }
 
 /// Names of all checks.
-pub(crate) const CHECKS: [&str; 12] =
-    ["line", "link", "names", "name", "membership", "udp", "tcp", "proxy", "mtu", "certificate", "clock", "far end"];
+pub(crate) const CHECKS: [&str; 12] = [
+    "line",
+    "link",
+    "names",
+    "name",
+    "membership",
+    "udp",
+    "tcp",
+    "proxy",
+    "mtu",
+    "certificate",
+    "clock",
+    "far end",
+];
 
 /// Result of one check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +61,8 @@ pub struct Finding {
     pub at: String,
     /// Result.
     pub verdict: CheckResult,
-    /// The check: `line`, `link`, `names`, `name`, `membership`, `udp`, `tcp`, `proxy`, `mtu`, `certificate`, `clock`, `far end`.
+    /// The check: `line`, `link`, `names`, `name`, `membership`, `udp`, `tcp`, `proxy`, `mtu`,
+    /// `certificate`, `clock`, `far end`.
     pub check: &'static str,
     /// Checked datacenter or address.
     pub subject: String,
@@ -64,8 +78,21 @@ pub struct Finding {
 pub struct UnknownDatacenter(pub String);
 
 impl Finding {
-    fn new(verdict: CheckResult, check: &'static str, subject: &str, found: String, advice: &str) -> Self {
-        Self { at: String::new(), verdict, check, subject: subject.to_owned(), found, advice: advice.to_owned() }
+    fn new(
+        verdict: CheckResult,
+        check: &'static str,
+        subject: &str,
+        found: String,
+        advice: &str,
+    ) -> Self {
+        Self {
+            at: String::new(),
+            verdict,
+            check,
+            subject: subject.to_owned(),
+            found,
+            advice: advice.to_owned(),
+        }
     }
 }
 
@@ -77,9 +104,19 @@ const MIN_MTU: u16 = 1200;
 /// Checks a datacenter's clock; `skew_ms`: its clock minus ours, if linked.
 fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
     let Some(skew) = skew_ms else {
-        return Finding::new(CheckResult::Skip, "clock", subject, "no link to measure it on".to_owned(), "");
+        return Finding::new(
+            CheckResult::Skip,
+            "clock",
+            subject,
+            "no link to measure it on".to_owned(),
+            "",
+        );
     };
-    let text = format!("{} ms {} ours", skew.unsigned_abs(), if skew < 0 { "behind" } else { "ahead of" });
+    let text = format!(
+        "{} ms {} ours",
+        skew.unsigned_abs(),
+        if skew < 0 { "behind" } else { "ahead of" }
+    );
     if Duration::from_millis(skew.unsigned_abs()) < MAX_CLOCK_SKEW {
         Finding::new(CheckResult::Pass, "clock", subject, text, "")
     } else {
@@ -106,7 +143,9 @@ fn certificate(
         _ if !names.iter().any(|n| n == expected) => (
             CheckResult::Fail,
             format!("speaks for [{}] and not for {expected}", names.join(", ")),
-            format!("issue one with `causeway tls cert create -gateway -dc {subject}`, or join anew"),
+            format!(
+                "issue one with `causeway tls cert create -gateway -dc {subject}`, or join anew"
+            ),
         ),
         None => (
             CheckResult::Fail,
@@ -116,8 +155,16 @@ fn certificate(
             ),
         ),
         Some(days) => {
-            let result = if notice.is_some() { CheckResult::Fail } else { CheckResult::Pass };
-            (result, format!("{expected}, {days} days left"), notice.unwrap_or_default().to_owned())
+            let result = if notice.is_some() {
+                CheckResult::Fail
+            } else {
+                CheckResult::Pass
+            };
+            (
+                result,
+                format!("{expected}, {days} days left"),
+                notice.unwrap_or_default().to_owned(),
+            )
         }
     };
     Finding::new(verdict, "certificate", subject, found, &advice)
@@ -125,7 +172,11 @@ fn certificate(
 
 /// Advice to open the firewall, complete enough to be forwarded.
 fn firewall_advice(protocol: &str, from: &str, to: &str) -> String {
-    let from = if from.is_empty() { "this gateway".to_owned() } else { format!("this gateway ({from})") };
+    let from = if from.is_empty() {
+        "this gateway".to_owned()
+    } else {
+        format!("this gateway ({from})")
+    };
     let (host, port) = to.rsplit_once(':').unwrap_or((to, "443"));
     format!(
         "ask those who run the firewall: let {protocol} out from {from} to {host} port {port}, and the answers back in; nothing need be let in from outside"
@@ -141,12 +192,15 @@ pub(crate) fn needs_certificate(datacenter: &str) -> String {
 
 /// Expiry of our certificate as text; `None`: it has expired by our clock.
 pub(crate) fn valid_until(not_after: SystemTime, now: SystemTime) -> Option<String> {
-    let end = not_after.duration_since(SystemTime::UNIX_EPOCH).ok().filter(|_| now < not_after)?;
+    let end = not_after
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .ok()
+        .filter(|_| now < not_after)?;
     Some(verify::format_time(UnixTime::since_unix_epoch(end)))
 }
 
-/// Advice if others reject our own datacenter's certificate. `valid_until`: set if they consider it expired or premature, but it is valid
-/// until then by our clock.
+/// Advice if others reject our own datacenter's certificate. `valid_until`: set if they consider it
+/// expired or premature, but it is valid until then by our clock.
 pub(crate) fn rejected_certificate(own: &str, valid_until: Option<&str>) -> String {
     match valid_until {
         Some(end) => format!(
@@ -169,7 +223,8 @@ pub(crate) struct Address {
     pub(crate) datacenter: Option<String>,
     /// Gateway that advertises it.
     pub(crate) gateway: Option<String>,
-    /// Whether its datacenter needs new certificates if they do not match: it was readmitted, or other datacenters accept ours.
+    /// Whether its datacenter needs new certificates if they do not match: it was readmitted, or
+    /// other datacenters accept ours.
     pub(crate) is_behind: bool,
     /// Whether the datacenter's other gateways no longer know this one.
     pub(crate) retired: bool,
@@ -190,14 +245,19 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// Whether a dial may fail in a healthy federation: a private address is for its own network, and its datacenter is linked at another address.
+    /// Whether a dial may fail in a healthy federation: a private address is for its own network,
+    /// and its datacenter is linked at another address.
     fn is_optional(&self) -> bool {
         self.private && self.is_linked && !self.is_proven && !self.is_requested
     }
 
-    /// Whether this failure is the one of an optional address: it leads nowhere, or to another machine.
+    /// Whether this failure is the one of an optional address: it leads nowhere, or to another
+    /// machine.
     fn is_out_of_reach(&self, fault: Fault) -> bool {
-        let leads_elsewhere = matches!(fault, Fault::Refused | Fault::BrokenOff | Fault::Protocol | Fault::Authority);
+        let leads_elsewhere = matches!(
+            fault,
+            Fault::Refused | Fault::BrokenOff | Fault::Protocol | Fault::Authority
+        );
         self.is_optional() && (is_network_fault(fault) || fault == Fault::Mute || leads_elsewhere)
     }
 
@@ -273,22 +333,31 @@ impl Address {
         if fault != Fault::NoRoute {
             return firewall_advice(protocol, &self.from, &self.text);
         }
-        let host = self.text.rsplit_once(':').map_or(self.text.as_str(), |(host, _)| host);
-        format!("look at this machine's interfaces and routes (`ip route get {host}`), then at the routers on the way")
+        let host = self
+            .text
+            .rsplit_once(':')
+            .map_or(self.text.as_str(), |(host, _)| host);
+        format!(
+            "look at this machine's interfaces and routes (`ip route get {host}`), then at the routers on the way"
+        )
     }
 }
 
-/// Whether a gateway has a UDP link that it dialled: then it may be behind a firewall, and need not be reachable.
+/// Whether a gateway has a UDP link that it dialled: then it may be behind a firewall, and need not
+/// be reachable.
 fn dials_us(status: &GatewayStatus, gateway: &str) -> bool {
     let quic = TransportKind::Quic.as_str();
-    let up = |link: &&LinkStatus| link.gateway == gateway && link.transport == quic && link.state == State::Up.as_str();
+    let up = |link: &&LinkStatus| {
+        link.gateway == gateway && link.transport == quic && link.state == State::Up.as_str()
+    };
     status.links.iter().filter(up).any(|link| !link.dialled)
 }
 
-/// Cause of a timeout over UDP, given the result over TCP: a gateway that hangs or does not run, and a missing route, are no firewall
-/// problems.
+/// Cause of a timeout over UDP, given the result over TCP: a gateway that hangs or does not run,
+/// and a missing route, are no firewall problems.
 fn timeout_cause(tcp: Option<Fault>) -> Fault {
-    tcp.filter(|fault| matches!(fault, Fault::Mute | Fault::Refused | Fault::NoRoute)).unwrap_or(Fault::Silent)
+    tcp.filter(|fault| matches!(fault, Fault::Mute | Fault::Refused | Fault::NoRoute))
+        .unwrap_or(Fault::Silent)
 }
 
 /// Whether the network failed, and not the peer.
@@ -299,39 +368,66 @@ fn is_network_fault(fault: Fault) -> bool {
 /// Result of dialling a gateway over one transport, with its datacenter if known.
 type DialResult = (Option<String>, Result<(), Fault>);
 
-/// Checks the link to another datacenter, and combines the results of all transports into advice. `own`: our datacenter; `linked`: the
-/// datacenters linked now.
-fn link(own: &str, status: &GatewayStatus, dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
+/// Checks the link to another datacenter, and combines the results of all transports into advice.
+/// `own`: our datacenter; `linked`: the datacenters linked now.
+fn link(
+    own: &str,
+    status: &GatewayStatus,
+    dialled: &[DialResult],
+    linked: &BTreeSet<String>,
+) -> Option<Finding> {
     let record = status.record.as_ref()?;
     let dc = record.datacenter.as_str();
-    let finding = |verdict, found: String, advice: &str| Some(Finding::new(verdict, "link", dc, found, advice));
+    let finding = |verdict, found: String, advice: &str| {
+        Some(Finding::new(verdict, "link", dc, found, advice))
+    };
     match status.state() {
-        GatewayState::Linked => return finding(CheckResult::Pass, format!("up, by {}", status.path), ""),
+        GatewayState::Linked => {
+            return finding(CheckResult::Pass, format!("up, by {}", status.path), "");
+        }
         GatewayState::Left => {
             let advice = "start a gateway there, where it is to be back";
-            return finding(CheckResult::Skip, "its gateways left the federation in good order".to_owned(), advice);
+            return finding(
+                CheckResult::Skip,
+                "its gateways left the federation in good order".to_owned(),
+                advice,
+            );
         }
         GatewayState::Unreachable | GatewayState::Unspecified => {}
     }
 
     let since = duration::format(Duration::from_secs(status.since_ms / 1000));
-    let results: Vec<Result<(), Fault>> =
-        dialled.iter().filter(|(of, _)| of.as_deref() == Some(dc)).map(|(_, result)| *result).collect();
-    if results.is_empty() && record.gateways.iter().all(|gateway| gateway.addresses.is_empty()) {
+    let results: Vec<Result<(), Fault>> = dialled
+        .iter()
+        .filter(|(of, _)| of.as_deref() == Some(dc))
+        .map(|(_, result)| *result)
+        .collect();
+    if results.is_empty()
+        && record
+            .gateways
+            .iter()
+            .all(|gateway| gateway.addresses.is_empty())
+    {
         let found = format!("none for {since}; it tells no address, so that only it can dial");
-        let advice =
-            format!("look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?");
+        let advice = format!(
+            "look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?"
+        );
         return finding(CheckResult::Fail, found, &advice);
     }
 
-    let is_silent =
-        |result: &Result<(), Fault>| result.is_err_and(|fault| is_network_fault(fault) || fault == Fault::Mute);
+    let is_silent = |result: &Result<(), Fault>| {
+        result.is_err_and(|fault| is_network_fault(fault) || fault == Fault::Mute)
+    };
     let is_silent = !results.is_empty() && results.iter().all(is_silent);
     let others = Vec::from_iter(linked.iter().map(String::as_str)).join(", ");
     if is_silent && !linked.is_empty() {
-        let found = format!("none for {since}: its gateway does not answer, while links to {others} are up");
+        let found = format!(
+            "none for {since}: its gateway does not answer, while links to {others} are up"
+        );
         let advice = if results.contains(&Err(Fault::Mute)) {
-            format!("this machine's line works. Look in {dc} whether its gateway hangs, and restart it")
+            format!(
+                "this machine's line works. Look in {dc} whether its gateway hangs, and restart it"
+            )
         } else {
             format!(
                 "this machine's line works. Look in {dc} first: does its gateway run, and is its line up? If so, what is in between is named below"
@@ -341,51 +437,79 @@ fn link(own: &str, status: &GatewayStatus, dialled: &[DialResult], linked: &BTre
     }
 
     let advice = if results.contains(&Ok(())) {
-        format!("its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`")
+        format!(
+            "its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`"
+        )
     } else {
         "the other checks say what is in the way".to_owned()
     };
     finding(CheckResult::Fail, format!("none for {since}"), &advice)
 }
 
-/// Checks our own network connection: fails if no dial succeeds, which no single firewall rule explains. `None`: a dial succeeded, or there
-/// is a link.
+/// Checks our own network connection: fails if no dial succeeds, which no single firewall rule
+/// explains. `None`: a dial succeeded, or there is a link.
 fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> {
-    if !linked.is_empty() || dialled.len() < 2 || !dialled.iter().all(|(_, result)| result.is_err_and(is_network_fault))
+    if !linked.is_empty()
+        || dialled.len() < 2
+        || !dialled
+            .iter()
+            .all(|(_, result)| result.is_err_and(is_network_fault))
     {
         return None;
     }
     let found = format!("none of {} ways to other gateways answers", dialled.len());
-    let advice =
-        "look at this machine's own line first: cable, interface, default route (`ip route`); then at its firewall";
+    let advice = "look at this machine's own line first: cable, interface, default route (`ip route`); then at its firewall";
     Some(Finding::new(CheckResult::Fail, "line", "-", found, advice))
 }
 
 /// Advice at the end of a conflict between two datacenters of one name.
 pub(crate) const RENAME_ADVICE: &str = "Give one of them another name, or stop it";
-const NAME_TAKEN_ADVICE: &str =
-    "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
+const NAME_TAKEN_ADVICE: &str = "give one of the two datacenters another name, or stop it; this check passes within five minutes after that";
 
 /// Reports a datacenter whose name another one uses; `text` ends with [`RENAME_ADVICE`].
 fn name_taken(datacenter: &str, text: &str) -> Finding {
-    let found = text.strip_suffix(RENAME_ADVICE).unwrap_or(text).trim_end_matches([' ', '.']);
-    Finding::new(CheckResult::Fail, "name", datacenter, found.to_owned(), NAME_TAKEN_ADVICE)
+    let found = text
+        .strip_suffix(RENAME_ADVICE)
+        .unwrap_or(text)
+        .trim_end_matches([' ', '.']);
+    Finding::new(
+        CheckResult::Fail,
+        "name",
+        datacenter,
+        found.to_owned(),
+        NAME_TAKEN_ADVICE,
+    )
 }
 
-/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter was requested by name, which `is_requested` says.
+/// Reports a removed datacenter. Since that was intended, it is a failure only if the datacenter
+/// was requested by name, which `is_requested` says.
 fn removed(datacenter: &str, is_requested: bool) -> Finding {
-    let advice =
-        format!("`causeway federation remove -undo {datacenter}` takes that back; it needs new certificates then");
+    let advice = format!(
+        "`causeway federation remove -undo {datacenter}` takes that back; it needs new certificates then"
+    );
     let found = "it was removed from the federation: its certificates are refused".to_owned();
-    let verdict = if is_requested { CheckResult::Fail } else { CheckResult::Skip };
+    let verdict = if is_requested {
+        CheckResult::Fail
+    } else {
+        CheckResult::Skip
+    };
     Finding::new(verdict, "membership", datacenter, found, &advice)
 }
 
 /// Reports a datacenter that dials us with a certificate that we reject.
 fn refused_caller(datacenter: &str, reason: &DialError) -> Finding {
-    let address = Address { datacenter: Some(datacenter.to_owned()), ..Address::default() };
+    let address = Address {
+        datacenter: Some(datacenter.to_owned()),
+        ..Address::default()
+    };
     let found = format!("its gateway dials this one, and {}", reason.text);
-    Finding::new(CheckResult::Fail, "certificate", datacenter, found, &address.advice("TCP", reason.fault))
+    Finding::new(
+        CheckResult::Fail,
+        "certificate",
+        datacenter,
+        found,
+        &address.advice("TCP", reason.fault),
+    )
 }
 
 /// Reports a datacenter whose gateways have different servers: two clusters use its name.
@@ -409,7 +533,10 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
         }
         Err(error)
             if address.dials_us
-                && matches!(error.fault, Fault::Silent | Fault::NoRoute | Fault::Refused | Fault::Mute) =>
+                && matches!(
+                    error.fault,
+                    Fault::Silent | Fault::NoRoute | Fault::Refused | Fault::Mute
+                ) =>
         {
             let found = format!("{error}; not needed while its gateway dials this one");
             Finding::new(CheckResult::Skip, "udp", &address.text, found, "")
@@ -423,19 +550,33 @@ fn udp(address: &Address, dialled: &Result<Duration, DialError>) -> Finding {
                 _ => "udp",
             };
             let advice = address.advice("UDP", error.fault);
-            Finding::new(CheckResult::Fail, check, &address.text, error.to_string(), &advice)
+            Finding::new(
+                CheckResult::Fail,
+                check,
+                &address.text,
+                error.to_string(),
+                &advice,
+            )
         }
     }
 }
 
 /// Whether UDP and TCP failed for the same problem of certificates.
 fn is_same(udp: Fault, tcp: Fault) -> bool {
-    udp == tcp && udp.concerns_certificate() || (udp, tcp) == (Fault::TwoAuthorities, Fault::Authority)
+    udp == tcp && udp.concerns_certificate()
+        || (udp, tcp) == (Fault::TwoAuthorities, Fault::Authority)
 }
 
-/// Evaluates TCP if the peer answers over UDP, and one end refuses the other; the reason is reported for UDP.
+/// Evaluates TCP if the peer answers over UDP, and one end refuses the other; the reason is
+/// reported for UDP.
 fn tcp_refused(address: &Address) -> Finding {
-    Finding::new(CheckResult::Pass, "tcp", &address.text, "connected; refused as over UDP".to_owned(), "")
+    Finding::new(
+        CheckResult::Pass,
+        "tcp",
+        &address.text,
+        "connected; refused as over UDP".to_owned(),
+        "",
+    )
 }
 
 /// Evaluates a dial over TCP, which fails only if UDP fails too.
@@ -446,7 +587,10 @@ fn tcp(address: &Address, dialled: &Result<Duration, DialError>, udp_passes: boo
             Finding::new(CheckResult::Pass, "tcp", &address.text, found, "")
         }
         Err(error) => {
-            let certificate = matches!(error.fault, Fault::Authority | Fault::Time | Fault::Certificate);
+            let certificate = matches!(
+                error.fault,
+                Fault::Authority | Fault::Time | Fault::Certificate
+            );
             if udp_passes && !certificate {
                 let found = format!("{error}; not needed while UDP passes");
                 return Finding::new(CheckResult::Skip, "tcp", &address.text, found, "");
@@ -455,13 +599,24 @@ fn tcp(address: &Address, dialled: &Result<Duration, DialError>, udp_passes: boo
                 return address.skipped("tcp", error);
             }
             let advice = address.advice("TCP", error.fault);
-            Finding::new(CheckResult::Fail, "tcp", &address.text, error.to_string(), &advice)
+            Finding::new(
+                CheckResult::Fail,
+                "tcp",
+                &address.text,
+                error.to_string(),
+                &advice,
+            )
         }
     }
 }
 
 /// Evaluates a dial through the proxy, for an address that requires it.
-fn proxy(address: &Address, proxy: &str, dialled: &Result<Duration, DialError>, needed: bool) -> Finding {
+fn proxy(
+    address: &Address,
+    proxy: &str,
+    dialled: &Result<Duration, DialError>,
+    needed: bool,
+) -> Finding {
     match dialled {
         Ok(rtt) => {
             let found = format!("through {proxy}, TLS done in {} ms", rtt.as_millis());
@@ -469,11 +624,17 @@ fn proxy(address: &Address, proxy: &str, dialled: &Result<Duration, DialError>, 
         }
         Err(error) => {
             let advice = match error.fault {
-                Fault::ProxyLogin => "correct user and password in gateway.proxy or HTTPS_PROXY".to_owned(),
+                Fault::ProxyLogin => {
+                    "correct user and password in gateway.proxy or HTTPS_PROXY".to_owned()
+                }
                 Fault::ProxyScheme => format!(
                     "gateways log in by Basic only: ask those who run the proxy {proxy} to let this gateway through without a login or by Basic, or run a local proxy that speaks NTLM (cntlm, px) and name that in gateway.proxy"
                 ),
-                fault if fault.is_refusal() || fault.concerns_certificate() || fault == Fault::BrokenOff => {
+                fault
+                    if fault.is_refusal()
+                        || fault.concerns_certificate()
+                        || fault == Fault::BrokenOff =>
+                {
                     address.advice("TCP", fault)
                 }
                 _ => format!(
@@ -483,7 +644,11 @@ fn proxy(address: &Address, proxy: &str, dialled: &Result<Duration, DialError>, 
             };
             let is_of_proxy = matches!(error.fault, Fault::ProxyLogin | Fault::ProxyScheme);
             let needed = needed && (is_of_proxy || !address.is_optional());
-            let result = if needed { CheckResult::Fail } else { CheckResult::Skip };
+            let result = if needed {
+                CheckResult::Fail
+            } else {
+                CheckResult::Skip
+            };
             Finding::new(result, "proxy", &address.text, error.to_string(), &advice)
         }
     }
@@ -491,10 +656,22 @@ fn proxy(address: &Address, proxy: &str, dialled: &Result<Duration, DialError>, 
 
 fn mtu(address: &str, bytes: u16) -> Finding {
     if bytes >= MIN_MTU {
-        return Finding::new(CheckResult::Pass, "mtu", address, format!("packets of {bytes} bytes pass"), "");
+        return Finding::new(
+            CheckResult::Pass,
+            "mtu",
+            address,
+            format!("packets of {bytes} bytes pass"),
+            "",
+        );
     }
     let advice = "let packets of 1280 bytes pass on the way, or ICMP type 3 code 4";
-    Finding::new(CheckResult::Fail, "mtu", address, format!("only packets of {bytes} bytes pass"), advice)
+    Finding::new(
+        CheckResult::Fail,
+        "mtu",
+        address,
+        format!("only packets of {bytes} bytes pass"),
+        advice,
+    )
 }
 
 #[cfg(test)]
@@ -506,14 +683,28 @@ mod tests {
 
     #[test]
     fn an_old_peer_and_an_address_of_our_own_are_told_from_a_firewall_and_a_stopped_gateway() {
-        let peer = |has_links| Address { text: "198.51.100.1:443".into(), has_links, ..Address::default() };
-        let is_old = |has_links| peer(has_links).advice("UDP", Fault::Silent).contains("gateway.peers");
+        let peer = |has_links| Address {
+            text: "198.51.100.1:443".into(),
+            has_links,
+            ..Address::default()
+        };
+        let is_old = |has_links| {
+            peer(has_links)
+                .advice("UDP", Fault::Silent)
+                .contains("gateway.peers")
+        };
         assert!(is_old(true) && !is_old(false));
         let advice = |from: &str| {
             let text = "10.2.0.1:443".into();
             let datacenter = Some("dc2".into());
-            Address { text, datacenter, private: true, from: from.into(), ..Address::default() }
-                .advice("TCP", Fault::Refused)
+            Address {
+                text,
+                datacenter,
+                private: true,
+                from: from.into(),
+                ..Address::default()
+            }
+            .advice("TCP", Fault::Refused)
         };
         assert!(advice("10.2.0.1").starts_with("this machine has that private address"));
         assert!(advice("10.2.0.7").contains("start it"));
@@ -527,32 +718,85 @@ mod tests {
         assert_eq!(clock("dc2", Some(-600_000)).verdict, Fail);
         let names = ["gateway.dc1.consul".to_owned()];
         let day = Duration::from_secs(86_400);
-        assert_eq!(certificate("dc1", &names, "gateway.dc1.consul", Some(day * 300), None).verdict, Pass);
         assert_eq!(
-            certificate("dc1", &names, "gateway.dc1.consul", Some(day * 3), Some("issue one")).advice,
+            certificate("dc1", &names, "gateway.dc1.consul", Some(day * 300), None).verdict,
+            Pass
+        );
+        assert_eq!(
+            certificate(
+                "dc1",
+                &names,
+                "gateway.dc1.consul",
+                Some(day * 3),
+                Some("issue one")
+            )
+            .advice,
             "issue one"
         );
-        assert_eq!(certificate("dc1", &names, "gateway.dc1.consul", None, None).verdict, Fail);
-        assert_eq!(certificate("dc1", &names, "gateway.dc2.consul", Some(day * 300), None).verdict, Fail);
-        let at = |text: &str| Address { text: text.into(), datacenter: Some("dc2".into()), ..Address::default() };
+        assert_eq!(
+            certificate("dc1", &names, "gateway.dc1.consul", None, None).verdict,
+            Fail
+        );
+        assert_eq!(
+            certificate("dc1", &names, "gateway.dc2.consul", Some(day * 300), None).verdict,
+            Fail
+        );
+        let at = |text: &str| Address {
+            text: text.into(),
+            datacenter: Some("dc2".into()),
+            ..Address::default()
+        };
         let failed = |fault| Err(DialError::new(fault, "why"));
         assert_eq!(udp(&at("a:1"), &Ok(day)).verdict, Pass);
         assert_eq!(udp(&at("a:1"), &failed(Fault::Silent)).check, "udp");
-        let far = Address { from: "10.1.0.2".into(), ..at("198.51.100.2:443") };
+        let far = Address {
+            from: "10.1.0.2".into(),
+            ..at("198.51.100.2:443")
+        };
         let advice_text = udp(&far, &failed(Fault::Silent)).advice;
-        assert!(advice_text.contains("UDP out from this gateway (10.1.0.2) to 198.51.100.2 port 443"), "{advice_text}");
-        assert_eq!(udp(&at("a:1"), &failed(Fault::Certificate)).check, "certificate");
+        assert!(
+            advice_text.contains("UDP out from this gateway (10.1.0.2) to 198.51.100.2 port 443"),
+            "{advice_text}"
+        );
+        assert_eq!(
+            udp(&at("a:1"), &failed(Fault::Certificate)).check,
+            "certificate"
+        );
         assert_eq!(tcp(&at("a:1"), &failed(Fault::Refused), true).verdict, Skip);
-        assert_eq!(tcp(&at("a:1"), &failed(Fault::Refused), false).verdict, Fail);
+        assert_eq!(
+            tcp(&at("a:1"), &failed(Fault::Refused), false).verdict,
+            Fail
+        );
         assert_eq!(tcp(&at("a:1"), &Ok(day), false).verdict, Pass);
         let opened = tcp(&at("a:1"), &failed(Fault::Authority), true);
-        assert!(opened.verdict == Fail && opened.advice.contains("unopened"), "{opened:?}");
-        assert!(proxy(&at("a:1"), "p:1", &failed(Fault::ProxyLogin), true).advice.contains("password"));
-        assert!(proxy(&at("a:1"), "p:1", &failed(Fault::ProxyScheme), true).advice.contains("NTLM"));
-        assert_eq!(proxy(&at("a:1"), "p:1", &failed(Fault::Refused), false).verdict, Skip);
-        assert_eq!((mtu("a:1", 1200).verdict, mtu("a:1", 1199).verdict), (Pass, Fail));
+        assert!(
+            opened.verdict == Fail && opened.advice.contains("unopened"),
+            "{opened:?}"
+        );
+        assert!(
+            proxy(&at("a:1"), "p:1", &failed(Fault::ProxyLogin), true)
+                .advice
+                .contains("password")
+        );
+        assert!(
+            proxy(&at("a:1"), "p:1", &failed(Fault::ProxyScheme), true)
+                .advice
+                .contains("NTLM")
+        );
+        assert_eq!(
+            proxy(&at("a:1"), "p:1", &failed(Fault::Refused), false).verdict,
+            Skip
+        );
+        assert_eq!(
+            (mtu("a:1", 1200).verdict, mtu("a:1", 1199).verdict),
+            (Pass, Fail)
+        );
         // Each failure includes advice.
-        for finding in [clock("a", Some(i64::MAX)), udp(&at("a"), &failed(Fault::Other)), mtu("a", 0)] {
+        for finding in [
+            clock("a", Some(i64::MAX)),
+            udp(&at("a"), &failed(Fault::Other)),
+            mtu("a", 0),
+        ] {
             assert!(finding.verdict == Fail && !finding.advice.is_empty());
         }
     }
@@ -562,17 +806,32 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let advice = |now, fault| {
             let valid_until = valid_until(at(1_700_000_000), at(now));
-            let address = Address { own: "dc1".into(), valid_until, ..Address::default() };
+            let address = Address {
+                own: "dc1".into(),
+                valid_until,
+                ..Address::default()
+            };
             udp(&address, &Err(DialError::new(fault, "why"))).advice
         };
         let valid = 1_690_000_000;
         let expired = 1_700_000_001;
         let renew = needs_certificate("dc1");
-        assert!(renew.contains("token create -renew -datacenter dc1") && !renew.contains("clock"), "{renew}");
-        assert_eq!([advice(expired, Fault::Untimely), advice(valid, Fault::Distrusted)], [renew.clone(), renew]);
+        assert!(
+            renew.contains("token create -renew -datacenter dc1") && !renew.contains("clock"),
+            "{renew}"
+        );
+        assert_eq!(
+            [
+                advice(expired, Fault::Untimely),
+                advice(valid, Fault::Distrusted)
+            ],
+            [renew.clone(), renew]
+        );
         let clock = advice(valid, Fault::Untimely);
         assert!(
-            clock.starts_with("a clock is wrong") && clock.contains("22:13:20") && clock.contains("NTP"),
+            clock.starts_with("a clock is wrong")
+                && clock.contains("22:13:20")
+                && clock.contains("NTP"),
             "{clock}"
         );
     }
@@ -580,15 +839,32 @@ mod tests {
     /// TLS inspection affects TCP, and not QUIC.
     #[test]
     fn two_authorities_are_distinguished_from_inspection() {
-        let here = Address { own: "dc1".into(), datacenter: Some("dc3".into()), ..Address::default() };
-        let advice = |address: &Address, fault| udp(address, &Err(DialError::new(fault, "why"))).advice;
+        let here = Address {
+            own: "dc1".into(),
+            datacenter: Some("dc3".into()),
+            ..Address::default()
+        };
+        let advice =
+            |address: &Address, fault| udp(address, &Err(DialError::new(fault, "why"))).advice;
         assert!(advice(&here, Fault::Authority).contains("(inspection)"));
         let unknown = advice(&here, Fault::TwoAuthorities);
-        assert!(unknown.contains("dc1 and dc3 have different authorities") && !unknown.contains("inspection"));
-        let behind = Address { is_behind: true, ..here };
-        assert!(advice(&behind, Fault::TwoAuthorities).contains("token create -renew -datacenter dc3"));
-        assert!(is_same(Fault::TwoAuthorities, Fault::Authority) && is_same(Fault::Time, Fault::Time));
-        assert!(!is_same(Fault::Silent, Fault::Silent) && !is_same(Fault::Authority, Fault::Silent));
+        assert!(
+            unknown.contains("dc1 and dc3 have different authorities")
+                && !unknown.contains("inspection")
+        );
+        let behind = Address {
+            is_behind: true,
+            ..here
+        };
+        assert!(
+            advice(&behind, Fault::TwoAuthorities).contains("token create -renew -datacenter dc3")
+        );
+        assert!(
+            is_same(Fault::TwoAuthorities, Fault::Authority) && is_same(Fault::Time, Fault::Time)
+        );
+        assert!(
+            !is_same(Fault::Silent, Fault::Silent) && !is_same(Fault::Authority, Fault::Silent)
+        );
     }
 
     #[test]
@@ -603,46 +879,123 @@ mod tests {
     #[test]
     fn a_silent_address_is_not_always_the_firewall() {
         let silent = Err(DialError::new(Fault::Silent, "timed out"));
-        let address = Address { text: "10.1.0.2:443".into(), datacenter: Some("dc2".into()), ..Address::default() };
+        let address = Address {
+            text: "10.1.0.2:443".into(),
+            datacenter: Some("dc2".into()),
+            ..Address::default()
+        };
         let advice = |address: &Address| udp(address, &silent).advice;
         assert!(advice(&address).starts_with("ask those who run the firewall"));
-        let private = Address { private: is_private([10, 1, 0, 2].into()), ..address.clone() };
-        assert!(advice(&private).contains("set gateway.advertise there"), "{}", advice(&private));
-        let no_route = Err(DialError::new(timeout_cause(Some(Fault::NoRoute)), "no answer within 3s"));
+        let private = Address {
+            private: is_private([10, 1, 0, 2].into()),
+            ..address.clone()
+        };
+        assert!(
+            advice(&private).contains("set gateway.advertise there"),
+            "{}",
+            advice(&private)
+        );
+        let no_route = Err(DialError::new(
+            timeout_cause(Some(Fault::NoRoute)),
+            "no answer within 3s",
+        ));
         let unrouted = udp(&private, &no_route).advice;
-        assert!(unrouted.starts_with("look at this machine's interfaces and routes (`ip route get 10.1.0.2`)"));
-        assert!(!unrouted.contains("firewall") && !unrouted.contains("advertise"), "{unrouted}");
+        assert!(
+            unrouted.starts_with(
+                "look at this machine's interfaces and routes (`ip route get 10.1.0.2`)"
+            )
+        );
+        assert!(
+            !unrouted.contains("firewall") && !unrouted.contains("advertise"),
+            "{unrouted}"
+        );
         // Its gateway is linked at another address: this machine's connection works.
-        let elsewhere = Address { is_linked: true, is_requested: true, ..private.clone() };
-        assert!(udp(&elsewhere, &no_route).advice.contains("set gateway.advertise there"));
-        // That is a fault only if the datacenter is asked for: many have one public address and several private ones.
-        let optional = Address { is_requested: false, ..elsewhere.clone() };
+        let elsewhere = Address {
+            is_linked: true,
+            is_requested: true,
+            ..private.clone()
+        };
+        assert!(
+            udp(&elsewhere, &no_route)
+                .advice
+                .contains("set gateway.advertise there")
+        );
+        // That is a fault only if the datacenter is asked for: many have one public address and
+        // several private ones.
+        let optional = Address {
+            is_requested: false,
+            ..elsewhere.clone()
+        };
         let over_tcp = Err(DialError::new(Fault::NoRoute, "no route"));
-        let verdicts = |address: &Address| [udp(address, &no_route), tcp(address, &over_tcp, false)].map(|f| f.verdict);
+        let verdicts = |address: &Address| {
+            [udp(address, &no_route), tcp(address, &over_tcp, false)].map(|f| f.verdict)
+        };
         assert_eq!(verdicts(&optional), [CheckResult::Skip; 2]);
         assert_eq!(verdicts(&elsewhere), [CheckResult::Fail; 2]);
-        assert_eq!(verdicts(&Address { is_linked: false, ..optional }), [CheckResult::Fail; 2]);
+        assert_eq!(
+            verdicts(&Address {
+                is_linked: false,
+                ..optional
+            }),
+            [CheckResult::Fail; 2]
+        );
         // An address that was linked is correct.
-        let proven = Address { is_proven: true, ..private.clone() };
-        assert!(advice(&proven).starts_with("ask those who run the firewall"), "{}", advice(&proven));
+        let proven = Address {
+            is_proven: true,
+            ..private.clone()
+        };
+        assert!(
+            advice(&proven).starts_with("ask those who run the firewall"),
+            "{}",
+            advice(&proven)
+        );
         // If the port is closed, both protocols have the same advice.
         let stopped = |address: &Address| {
-            let refused = DialError::new(timeout_cause(Some(Fault::Refused)), "no answer within 3s");
+            let refused =
+                DialError::new(timeout_cause(Some(Fault::Refused)), "no answer within 3s");
             let over_udp = udp(address, &Err(refused)).advice;
-            assert_eq!(over_udp, tcp(address, &Err(DialError::new(Fault::Refused, "refused")), false).advice);
+            assert_eq!(
+                over_udp,
+                tcp(
+                    address,
+                    &Err(DialError::new(Fault::Refused, "refused")),
+                    false
+                )
+                .advice
+            );
             over_udp
         };
-        assert_eq!(stopped(&proven), "the host answers, and no gateway listens there: start it in dc2");
+        assert_eq!(
+            stopped(&proven),
+            "the host answers, and no gateway listens there: start it in dc2"
+        );
         assert!(stopped(&private).ends_with("start it, or correct gateway.advertise at dc2"));
-        let configured = Address { datacenter: None, ..address.clone() };
+        let configured = Address {
+            datacenter: None,
+            ..address.clone()
+        };
         assert!(stopped(&configured).ends_with("remove the address from gateway.peers here"));
-        assert_eq!([timeout_cause(None), timeout_cause(Some(Fault::BrokenOff))], [Fault::Silent; 2]);
-        let retired = Address { retired: true, gateway: Some("s2".into()), ..private };
-        assert!(advice(&retired).contains("causeway federation gateway remove s2"), "{}", advice(&retired));
+        assert_eq!(
+            [timeout_cause(None), timeout_cause(Some(Fault::BrokenOff))],
+            [Fault::Silent; 2]
+        );
+        let retired = Address {
+            retired: true,
+            gateway: Some("s2".into()),
+            ..private
+        };
+        assert!(
+            advice(&retired).contains("causeway federation gateway remove s2"),
+            "{}",
+            advice(&retired)
+        );
         assert!(is_private([100, 64, 0, 1].into()) && !is_private([198, 51, 100, 1].into()));
         // Any answer, even a refusal, shows that our connection works.
         let of = |results: &[Result<(), Fault>]| -> Vec<DialResult> {
-            results.iter().map(|result| (Some("dc2".to_owned()), *result)).collect()
+            results
+                .iter()
+                .map(|result| (Some("dc2".to_owned()), *result))
+                .collect()
         };
         let nobody = BTreeSet::new();
         let dark = of(&[Err(Fault::Silent), Err(Fault::NoRoute)]);
@@ -665,13 +1018,29 @@ mod tests {
             dialled,
             ..LinkStatus::default()
         };
-        let status = |links: &[LinkStatus]| GatewayStatus { links: links.to_vec(), ..GatewayStatus::default() };
-        assert!(dials_us(&status(&[link(true, "tcp"), link(false, "quic")]), "g"));
-        assert!(!dials_us(&status(&[link(true, "quic"), link(false, "tcp")]), "g"));
+        let status = |links: &[LinkStatus]| GatewayStatus {
+            links: links.to_vec(),
+            ..GatewayStatus::default()
+        };
+        assert!(dials_us(
+            &status(&[link(true, "tcp"), link(false, "quic")]),
+            "g"
+        ));
+        assert!(!dials_us(
+            &status(&[link(true, "quic"), link(false, "tcp")]),
+            "g"
+        ));
         assert!(!dials_us(&status(&[link(false, "quic")]), "other"));
-        let address = Address { text: "198.51.100.2:443".into(), dials_us: true, ..Address::default() };
+        let address = Address {
+            text: "198.51.100.2:443".into(),
+            dials_us: true,
+            ..Address::default()
+        };
         let judge = |fault| udp(&address, &Err(DialError::new(fault, "why"))).verdict;
-        assert_eq!([judge(Fault::Silent), judge(Fault::Removed)], [CheckResult::Skip, CheckResult::Fail]);
+        assert_eq!(
+            [judge(Fault::Silent), judge(Fault::Removed)],
+            [CheckResult::Skip, CheckResult::Fail]
+        );
     }
 
     /// Whatever the other checks report, a datacenter without a link never passes.
@@ -679,7 +1048,10 @@ mod tests {
     fn a_datacenter_without_a_link_never_passes() {
         let gateway = |addresses: &[&str]| Gateway {
             name: "g".into(),
-            addresses: addresses.iter().map(|address| (*address).to_owned()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| (*address).to_owned())
+                .collect(),
         };
         let status = |state: GatewayState, addresses: &[&str]| GatewayStatus {
             record: Some(GatewayRecord {
@@ -693,28 +1065,62 @@ mod tests {
             ..GatewayStatus::default()
         };
         let linked = BTreeSet::from(["dc3".to_owned()]);
-        let judge = |status: &GatewayStatus, results: &[Result<(), Fault>], linked: &BTreeSet<String>| {
-            let results: Vec<DialResult> = results.iter().map(|result| (Some("dc2".to_owned()), *result)).collect();
-            let found = link("dc1", status, &results, linked).unwrap();
-            format!("{} {} -> {}", found.verdict.as_str(), found.found, found.advice)
-        };
-        assert_eq!(judge(&status(GatewayState::Linked, &["a:1"]), &[], &linked), "PASS up, by quic -> ");
-        assert!(judge(&status(GatewayState::Left, &["a:1"]), &[], &linked).starts_with("SKIP its gateways left"));
+        let judge =
+            |status: &GatewayStatus, results: &[Result<(), Fault>], linked: &BTreeSet<String>| {
+                let results: Vec<DialResult> = results
+                    .iter()
+                    .map(|result| (Some("dc2".to_owned()), *result))
+                    .collect();
+                let found = link("dc1", status, &results, linked).unwrap();
+                format!(
+                    "{} {} -> {}",
+                    found.verdict.as_str(),
+                    found.found,
+                    found.advice
+                )
+            };
+        assert_eq!(
+            judge(&status(GatewayState::Linked, &["a:1"]), &[], &linked),
+            "PASS up, by quic -> "
+        );
+        assert!(
+            judge(&status(GatewayState::Left, &["a:1"]), &[], &linked)
+                .starts_with("SKIP its gateways left")
+        );
         let cut = status(GatewayState::Unreachable, &["a:1"]);
         let silent = judge(&cut, &[Err(Fault::Silent), Err(Fault::Silent)], &linked);
-        assert!(silent.starts_with("FAIL none for 31s: its gateway does not answer, while links to dc3"), "{silent}");
+        assert!(
+            silent
+                .starts_with("FAIL none for 31s: its gateway does not answer, while links to dc3"),
+            "{silent}"
+        );
         assert!(silent.contains("is its line up?"), "{silent}");
-        assert!(judge(&cut, &[Err(Fault::Silent), Err(Fault::Mute)], &linked).contains("whether its gateway hangs"));
+        assert!(
+            judge(&cut, &[Err(Fault::Silent), Err(Fault::Mute)], &linked)
+                .contains("whether its gateway hangs")
+        );
         for (results, words) in [
-            (&[Err(Fault::Silent), Err(Fault::Refused)][..], "the other checks say"),
+            (
+                &[Err(Fault::Silent), Err(Fault::Refused)][..],
+                "the other checks say",
+            ),
             (&[Err(Fault::Silent), Ok(())][..], "answers now"),
             (&[][..], "the other checks say"),
         ] {
             let found = judge(&cut, results, &linked);
-            assert!(found.starts_with("FAIL none for 31s ->") && found.contains(words), "{found}");
+            assert!(
+                found.starts_with("FAIL none for 31s ->") && found.contains(words),
+                "{found}"
+            );
         }
-        assert!(judge(&cut, &[Err(Fault::Silent)], &BTreeSet::new()).starts_with("FAIL none for 31s ->"));
+        assert!(
+            judge(&cut, &[Err(Fault::Silent)], &BTreeSet::new())
+                .starts_with("FAIL none for 31s ->")
+        );
         let outbound = judge(&status(GatewayState::Unreachable, &[]), &[], &linked);
-        assert!(outbound.starts_with("FAIL") && outbound.contains("`causeway federation doctor dc1`"), "{outbound}");
+        assert!(
+            outbound.starts_with("FAIL") && outbound.contains("`causeway federation doctor dc1`"),
+            "{outbound}"
+        );
     }
 }

@@ -43,12 +43,27 @@ impl History {
     /// Restores the result of [`History::changes`] after a restart.
     pub fn resume(changes: Vec<PathChange>, since: u64) -> Self {
         let entry = |change: &PathChange| {
-            let seen = LastSeen { state: change.state(), path: change.path.clone(), explained: true };
+            let seen = LastSeen {
+                state: change.state(),
+                path: change.path.clone(),
+                explained: true,
+            };
             (change.datacenter.clone(), seen)
         };
         let last_seen = changes.iter().map(entry).collect();
-        let index = changes.iter().map(|change| change.index).max().unwrap_or_default();
-        Self { resumed: !changes.is_empty(), last_seen, changes: changes.into(), since, index, ..Self::default() }
+        let index = changes
+            .iter()
+            .map(|change| change.index)
+            .max()
+            .unwrap_or_default();
+        Self {
+            resumed: !changes.is_empty(),
+            last_seen,
+            changes: changes.into(),
+            since,
+            index,
+            ..Self::default()
+        }
     }
 
     /// Records the status of all datacenters; returns whether it has changed.
@@ -70,11 +85,17 @@ impl History {
         }
         self.resumed = false;
 
-        let shown: BTreeSet<&str> =
-            statuses.iter().filter_map(|s| Some(s.record.as_ref()?.datacenter.as_str())).collect();
-        self.last_seen.retain(|name, _| shown.contains(name.as_str()));
+        let shown: BTreeSet<&str> = statuses
+            .iter()
+            .filter_map(|s| Some(s.record.as_ref()?.datacenter.as_str()))
+            .collect();
+        self.last_seen
+            .retain(|name, _| shown.contains(name.as_str()));
         while self.changes.len() > MAX_CHANGES
-            || self.changes.front().is_some_and(|first| first.time_ms + RETENTION_MS < unix_ms)
+            || self
+                .changes
+                .front()
+                .is_some_and(|first| first.time_ms + RETENTION_MS < unix_ms)
         {
             self.changes.pop_front();
             self.revision += 1;
@@ -88,13 +109,23 @@ impl History {
         let state = status.state();
         let path = path(status);
         let reason = reason(status);
-        let seen = LastSeen { state, path: path.to_owned(), explained: !reason.is_empty() };
+        let seen = LastSeen {
+            state,
+            path: path.to_owned(),
+            explained: !reason.is_empty(),
+        };
         let before = self.last_seen.get(&record.datacenter);
 
-        if let Some(before) = before.filter(|before| before.state == seen.state && before.path == seen.path) {
+        if let Some(before) =
+            before.filter(|before| before.state == seen.state && before.path == seen.path)
+        {
             // The reason for a lost link is often known a moment later.
             if !before.explained && seen.explained {
-                let last = self.changes.iter_mut().rev().find(|change| change.datacenter == record.datacenter);
+                let last = self
+                    .changes
+                    .iter_mut()
+                    .rev()
+                    .find(|change| change.datacenter == record.datacenter);
                 if let Some(last) = last {
                     reason.clone_into(&mut last.reason);
                     last.index = self.index;
@@ -110,7 +141,9 @@ impl History {
         self.changes.push_back(PathChange {
             datacenter: record.datacenter.clone(),
             time_ms: unix_ms,
-            was: before.map_or(GatewayState::Unspecified, |before| before.state).into(),
+            was: before
+                .map_or(GatewayState::Unspecified, |before| before.state)
+                .into(),
             was_path: before.map(|before| before.path.clone()).unwrap_or_default(),
             state: state.into(),
             path: seen.path.clone(),
@@ -120,7 +153,8 @@ impl History {
         self.last_seen.insert(record.datacenter.clone(), seen);
     }
 
-    /// Grows with each change of the status, including links and the datacenters' own records. Round trips and counters are ignored.
+    /// Grows with each change of the status, including links and the datacenters' own records.
+    /// Round trips and counters are ignored.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -130,11 +164,15 @@ impl History {
         self.revision
     }
 
-    /// The latest changes, oldest first, limited to this number; and the time since which none is missing, in Unix milliseconds.
+    /// The latest changes, oldest first, limited to this number; and the time since which none is
+    /// missing, in Unix milliseconds.
     pub fn changes(&self, limit: usize) -> (Vec<PathChange>, u64) {
         let left_out = self.changes.len().saturating_sub(limit);
-        let since =
-            if left_out == 0 { self.since } else { self.changes.get(left_out).map_or(0, |first| first.time_ms) };
+        let since = if left_out == 0 {
+            self.since
+        } else {
+            self.changes.get(left_out).map_or(0, |first| first.time_ms)
+        };
         (self.changes.iter().skip(left_out).cloned().collect(), since)
     }
 }
@@ -155,7 +193,9 @@ fn reason(status: &GatewayStatus) -> &str {
     let link = status.links.iter().find(|link| link.chosen);
     let candidate = status.candidates.iter().find(|candidate| candidate.chosen);
     match (link, candidate) {
-        (Some(link), _) if link.transport != "quic" && !link.fallback_reason.is_empty() => &link.fallback_reason,
+        (Some(link), _) if link.transport != "quic" && !link.fallback_reason.is_empty() => {
+            &link.fallback_reason
+        }
         (Some(link), _) => &link.reason,
         (None, Some(candidate)) => &candidate.reason,
         (None, None) => "",
@@ -164,18 +204,48 @@ fn reason(status: &GatewayStatus) -> &str {
 
 /// Hash of the status without measured values.
 fn digest(statuses: &[GatewayStatus]) -> u64 {
-    let mut sorted: Vec<_> = statuses.iter().filter_map(|status| Some((status.record.as_ref()?, status))).collect();
+    let mut sorted: Vec<_> = statuses
+        .iter()
+        .filter_map(|status| Some((status.record.as_ref()?, status)))
+        .collect();
     sorted.sort_by_key(|(record, _)| &record.datacenter);
     let mut hasher = DefaultHasher::new();
     for (record, status) in sorted {
-        (&record.datacenter, status.state, path(status), reason(status)).hash(&mut hasher);
-        (record.gateways.len(), record.servers.len(), &record.neighbours, status.warnings.len()).hash(&mut hasher);
-        record.catalog.map(|catalog| (catalog.index, catalog.digest)).hash(&mut hasher);
-        for candidate in status.candidates.iter().filter(|candidate| candidate.chosen) {
+        (
+            &record.datacenter,
+            status.state,
+            path(status),
+            reason(status),
+        )
+            .hash(&mut hasher);
+        (
+            record.gateways.len(),
+            record.servers.len(),
+            &record.neighbours,
+            status.warnings.len(),
+        )
+            .hash(&mut hasher);
+        record
+            .catalog
+            .map(|catalog| (catalog.index, catalog.digest))
+            .hash(&mut hasher);
+        for candidate in status
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.chosen)
+        {
             (&candidate.path, &candidate.via, &candidate.gateway).hash(&mut hasher);
         }
         for link in &status.links {
-            (link.id, &link.gateway, &link.transport, &link.state, link.chosen, link.fallbacks).hash(&mut hasher);
+            (
+                link.id,
+                &link.gateway,
+                &link.transport,
+                &link.state,
+                link.chosen,
+                link.fallbacks,
+            )
+                .hash(&mut hasher);
         }
     }
     hasher.finish()
@@ -188,7 +258,10 @@ mod tests {
     use super::*;
 
     fn status(state: GatewayState, path: &str, reason: &str) -> GatewayStatus {
-        let record = GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() };
+        let record = GatewayRecord {
+            datacenter: "dc2".into(),
+            ..GatewayRecord::default()
+        };
         let link = LinkStatus {
             chosen: true,
             transport: path.into(),
@@ -220,12 +293,21 @@ mod tests {
         for (at, current) in shown {
             assert!(history.record(at, std::slice::from_ref(&current)));
             assert_eq!(history.index(), at);
-            let same = GatewayStatus { rtt_us: 7, since_ms: 9, ..current };
-            assert!(!history.record(at + 50, &[same]), "a round trip is no change");
+            let same = GatewayStatus {
+                rtt_us: 7,
+                since_ms: 9,
+                ..current
+            };
+            assert!(
+                !history.record(at + 50, &[same]),
+                "a round trip is no change"
+            );
         }
         let (changes, since) = history.changes(10);
-        let summary: Vec<_> =
-            changes.iter().map(|c| (c.time_ms, c.was_path.as_str(), c.path.as_str(), &*c.reason)).collect();
+        let summary: Vec<_> = changes
+            .iter()
+            .map(|c| (c.time_ms, c.was_path.as_str(), c.path.as_str(), &*c.reason))
+            .collect();
         assert_eq!(
             summary,
             [
@@ -235,9 +317,18 @@ mod tests {
                 (4000, "", "quic", ""),
             ]
         );
-        assert_eq!((since, changes[0].was(), changes[3].was()), (1000, GatewayState::Unspecified, cut));
+        assert_eq!(
+            (since, changes[0].was(), changes[3].was()),
+            (1000, GatewayState::Unspecified, cut)
+        );
         // The reason that became known later counts as a new change.
-        assert_eq!(changes.iter().map(|change| change.index).collect::<Vec<_>>(), [1000, 2000, 3100, 4000]);
+        assert_eq!(
+            changes
+                .iter()
+                .map(|change| change.index)
+                .collect::<Vec<_>>(),
+            [1000, 2000, 3100, 4000]
+        );
         let (last, since) = history.changes(2);
         assert_eq!((last.len(), last[0].time_ms, since), (2, 3000, 3000));
     }
@@ -246,13 +337,22 @@ mod tests {
     fn a_restart_loses_nothing_and_is_recorded_itself() {
         let mut history = History::default();
         history.record(1000, &[status(GatewayState::Linked, "quic", "")]);
-        history.record(2000, &[status(GatewayState::Linked, "tcp", "no answer to probes")]);
+        history.record(
+            2000,
+            &[status(GatewayState::Linked, "tcp", "no answer to probes")],
+        );
         let (before, since) = history.changes(usize::MAX);
         let resume = || History::resume(before.clone(), since);
 
         let mut same = resume();
-        same.record(3000, &[status(GatewayState::Linked, "tcp", "no answer to probes")]);
-        assert_eq!((same.changes(usize::MAX), same.revision()), ((before.clone(), 1000), 0));
+        same.record(
+            3000,
+            &[status(GatewayState::Linked, "tcp", "no answer to probes")],
+        );
+        assert_eq!(
+            (same.changes(usize::MAX), same.revision()),
+            ((before.clone(), 1000), 0)
+        );
 
         let mut history = resume();
         history.record(3000, &[status(GatewayState::Unreachable, "", "")]);
@@ -263,7 +363,10 @@ mod tests {
             (changes[2].was(), &*changes[2].was_path, &*changes[2].reason),
             (GatewayState::Linked, "tcp", RESTART_REASON)
         );
-        assert_eq!((changes[3].was(), &*changes[3].reason), (GatewayState::Unreachable, ""));
+        assert_eq!(
+            (changes[3].was(), &*changes[3].reason),
+            (GatewayState::Unreachable, "")
+        );
     }
 
     #[test]
@@ -275,8 +378,14 @@ mod tests {
         }
         let (changes, since) = history.changes(usize::MAX);
         assert_eq!((changes.len(), since), (MAX_CHANGES, 6));
-        history.record(RETENTION_MS + 100 + MAX_CHANGES as u64, &[status(GatewayState::Left, "", "")]);
+        history.record(
+            RETENTION_MS + 100 + MAX_CHANGES as u64,
+            &[status(GatewayState::Left, "", "")],
+        );
         let (changes, since) = history.changes(usize::MAX);
-        assert_eq!((changes.len(), since), (1, RETENTION_MS + 100 + MAX_CHANGES as u64));
+        assert_eq!(
+            (changes.len(), since),
+            (1, RETENTION_MS + 100 + MAX_CHANGES as u64)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Status of links, and history of their transports, for operators. Read only: no decision depends on it.
+//! Status of links, and history of their transports, for operators. Read only: no decision depends
+//! on it.
 
 pub(crate) mod collector;
 
@@ -10,7 +11,8 @@ use causeway_proto::federation::v1::{LinkStatus, LinkTraffic};
 use crate::link::State;
 use crate::transport::TransportKind;
 
-/// Shortest use of a worse transport that counts as a fallback: when a gateway stops, its links end one by one.
+/// Shortest use of a worse transport that counts as a fallback: when a gateway stops, its links end
+/// one by one.
 const MIN_FALLBACK_TIME: Duration = Duration::from_millis(500);
 /// Gateways remembered; beyond that, those without a link are forgotten.
 const MAX_GATEWAYS: usize = 4096;
@@ -19,8 +21,8 @@ const MAX_GATEWAYS: usize = 4096;
 const MAX_MEASURED_GATEWAYS: usize = 256;
 const OTHERS_LABEL: &str = "(others)";
 
-/// Gateways with metrics of their own, by datacenter. They choose their names, and a time series lives as long as this process, so they are
-/// limited.
+/// Gateways with metrics of their own, by datacenter. They choose their names, and a time series
+/// lives as long as this process, so they are limited.
 #[derive(Debug, Default)]
 pub struct MeasuredGateways(BTreeMap<String, BTreeSet<String>>);
 
@@ -164,15 +166,21 @@ pub struct TransportHistory {
 
 impl TransportHistory {
     fn of(&mut self, datacenter: &str, gateway: &str) -> &mut GatewayHistory {
-        self.gateways.entry((datacenter.to_owned(), gateway.to_owned())).or_default()
+        self.gateways
+            .entry((datacenter.to_owned(), gateway.to_owned()))
+            .or_default()
     }
 
     /// Notes that a link ended.
     pub fn ended(&mut self, datacenter: &str, gateway: &str, kind: TransportKind, reason: String) {
-        self.of(datacenter, gateway).end_reasons.entry(kind).or_insert(reason);
+        self.of(datacenter, gateway)
+            .end_reasons
+            .entry(kind)
+            .or_insert(reason);
     }
 
-    /// Records the established links of a gateway, each with its origin; returns a change of transport.
+    /// Records the established links of a gateway, each with its origin; returns a change of
+    /// transport.
     pub fn record(
         &mut self,
         now: Instant,
@@ -183,7 +191,9 @@ impl TransportHistory {
         let history = self.of(datacenter, gateway);
         history.linked = !up.is_empty();
         // The reason is kept until a link with this transport works again.
-        history.end_reasons.retain(|kind, _| !up.iter().any(|(k, _)| k == kind));
+        history
+            .end_reasons
+            .retain(|kind, _| !up.iter().any(|(k, _)| k == kind));
         let Some((best, origin)) = up.iter().min() else {
             history.pending_fallback = None;
             return None;
@@ -191,20 +201,34 @@ impl TransportHistory {
 
         let before = match history.kind {
             Some(kind) => kind,
-            // A relayed link from the start is no fallback: the datacenter may be unreachable by design.
-            None if matches!(best, TransportKind::Tcp | TransportKind::Proxy) => TransportKind::Quic,
+            // A relayed link from the start is no fallback: the datacenter may be unreachable by
+            // design.
+            None if matches!(best, TransportKind::Tcp | TransportKind::Proxy) => {
+                TransportKind::Quic
+            }
             None => *best,
         };
         if best.class() <= before.class() {
             history.pending_fallback = None;
             history.kind = Some(*best);
-            return (best.class() < before.class()).then_some(Change::Return { from: before, to: *best });
+            return (best.class() < before.class()).then_some(Change::Return {
+                from: before,
+                to: *best,
+            });
         }
 
-        let reason = history.end_reasons.get(&before).map_or(*origin, String::as_str);
+        let reason = history
+            .end_reasons
+            .get(&before)
+            .map_or(*origin, String::as_str);
         let pending_fallback = match history.pending_fallback.take() {
             Some(pending_fallback) if pending_fallback.to == *best => pending_fallback,
-            _ => Fallback { from: before, to: *best, reason: reason.to_owned(), at: now },
+            _ => Fallback {
+                from: before,
+                to: *best,
+                reason: reason.to_owned(),
+                at: now,
+            },
         };
         if now.saturating_duration_since(pending_fallback.at) < MIN_FALLBACK_TIME {
             history.pending_fallback = Some(pending_fallback);
@@ -229,25 +253,40 @@ impl TransportHistory {
     /// Removes gateways of unknown datacenters.
     pub fn retain(&mut self, known: impl Fn(&str) -> bool) {
         let many = self.gateways.len() > MAX_GATEWAYS;
-        self.gateways.retain(|(dc, _), t| known(dc) && (t.linked || !many));
+        self.gateways
+            .retain(|(dc, _), t| known(dc) && (t.linked || !many));
     }
 
     /// Why calls use a link with this transport.
-    fn reason<'a>(history: Option<&'a GatewayHistory>, kind: TransportKind, origin: &'a str) -> &'a str {
-        let Some(history) = history else { return origin };
+    fn reason<'a>(
+        history: Option<&'a GatewayHistory>,
+        kind: TransportKind,
+        origin: &'a str,
+    ) -> &'a str {
+        let Some(history) = history else {
+            return origin;
+        };
         let fallen = match &history.pending_fallback {
             Some(pending_fallback) => Some(pending_fallback),
             None => history.last.as_ref().filter(|_| history.kind == Some(kind)),
         };
-        fallen.filter(|f| f.to == kind).map_or(origin, |f| f.reason.as_str())
+        fallen
+            .filter(|f| f.to == kind)
+            .map_or(origin, |f| f.reason.as_str())
     }
 
     /// Status of a link.
     pub fn status(&self, now: Instant, datacenter: &str, link: LinkSnapshot<'_>) -> LinkStatus {
-        let history = self.gateways.get(&(datacenter.to_owned(), link.gateway.to_owned()));
+        let history = self
+            .gateways
+            .get(&(datacenter.to_owned(), link.gateway.to_owned()));
         let metrics = link.metrics;
         let (chosen, standing) = link.standing;
-        let reason = if chosen { Self::reason(history, link.kind, link.origin) } else { link.origin };
+        let reason = if chosen {
+            Self::reason(history, link.kind, link.origin)
+        } else {
+            link.origin
+        };
         let last = history.and_then(|t| t.last.as_ref());
         let packets = metrics.packets;
         let traffic = |(sent, received)| Some(LinkTraffic { sent, received });
@@ -293,11 +332,20 @@ mod tests {
     #[test]
     fn gateways_that_name_themselves_anew_make_no_metrics_without_end() {
         let mut measured = MeasuredGateways::default();
-        let names: Vec<String> = (0..2 * MAX_MEASURED_GATEWAYS).map(|n| format!("g{n}")).collect();
-        let shown: BTreeSet<&str> = names.iter().map(|name| measured.name("dc3", name)).collect();
+        let names: Vec<String> = (0..2 * MAX_MEASURED_GATEWAYS)
+            .map(|n| format!("g{n}"))
+            .collect();
+        let shown: BTreeSet<&str> = names
+            .iter()
+            .map(|name| measured.name("dc3", name))
+            .collect();
         assert_eq!(shown.len(), MAX_MEASURED_GATEWAYS + 1);
         assert_eq!(
-            [measured.name("dc3", "g0"), measured.name("dc3", "g999"), measured.name("dc2", "g999")],
+            [
+                measured.name("dc3", "g0"),
+                measured.name("dc3", "g999"),
+                measured.name("dc2", "g999")
+            ],
             ["g0", OTHERS_LABEL, "g999"]
         );
     }
@@ -326,11 +374,24 @@ mod tests {
         let at = |s: f64| t0 + Duration::from_secs_f64(s);
         assert_eq!(t.record(at(0.0), "b", "g", &[QUIC]), None);
         assert_eq!(t.record(at(1.0), "b", "g", &[TCP, QUIC]), None);
-        t.ended("b", "g", TransportKind::Quic, "quic: no answer to 2 probes in a row".into());
+        t.ended(
+            "b",
+            "g",
+            TransportKind::Quic,
+            "quic: no answer to 2 probes in a row".into(),
+        );
         // Later errors are consequences, not the cause.
         t.ended("b", "g", TransportKind::Quic, "quic: timed out".into());
-        assert_eq!(t.record(at(2.0), "b", "g", &[TCP]), None, "may be over in a moment");
-        assert_eq!(reason(&t, TCP), "quic: no answer to 2 probes in a row", "told at once");
+        assert_eq!(
+            t.record(at(2.0), "b", "g", &[TCP]),
+            None,
+            "may be over in a moment"
+        );
+        assert_eq!(
+            reason(&t, TCP),
+            "quic: no answer to 2 probes in a row",
+            "told at once"
+        );
         let change = t.record(at(3.0), "b", "g", &[TCP]);
         let expected = Fallback {
             from: TransportKind::Quic,
@@ -341,10 +402,17 @@ mod tests {
         assert_eq!(change, Some(Change::Fallback(expected)));
         assert_eq!(t.record(at(9.0), "b", "g", &[TCP]), None);
         assert_eq!(fallbacks(&t), 1);
-        let back = Change::Return { from: TransportKind::Tcp, to: TransportKind::Quic };
+        let back = Change::Return {
+            from: TransportKind::Tcp,
+            to: TransportKind::Quic,
+        };
         assert_eq!(t.record(at(10.0), "b", "g", &[TCP, QUIC]), Some(back));
         assert_eq!(reason(&t, QUIC), "UDP answered first");
-        assert_eq!(reason(&t, TCP), "stands by for QUIC", "the old reason is over");
+        assert_eq!(
+            reason(&t, TCP),
+            "stands by for QUIC",
+            "the old reason is over"
+        );
         assert_eq!(fallbacks(&t), 1);
     }
 
@@ -361,12 +429,27 @@ mod tests {
         assert_eq!(fallbacks(&t), 0);
         // No link for a while, and then TCP only.
         t.record(at(10_000), "b", "g", &[]);
-        t.record(at(20_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
-        let change = t.record(at(21_000), "b", "g", &[(TransportKind::Proxy, "quic: no answer within 0.3 s")]);
-        assert!(matches!(change, Some(Change::Fallback(f)) if f.reason == "quic: no answer within 0.3 s"));
+        t.record(
+            at(20_000),
+            "b",
+            "g",
+            &[(TransportKind::Proxy, "quic: no answer within 0.3 s")],
+        );
+        let change = t.record(
+            at(21_000),
+            "b",
+            "g",
+            &[(TransportKind::Proxy, "quic: no answer within 0.3 s")],
+        );
+        assert!(
+            matches!(change, Some(Change::Fallback(f)) if f.reason == "quic: no answer within 0.3 s")
+        );
         // Then a relayed link.
         t.record(at(30_000), "b", "g", &[RELAY]);
-        assert!(matches!(t.record(at(31_000), "b", "g", &[RELAY]), Some(Change::Fallback(_))));
+        assert!(matches!(
+            t.record(at(31_000), "b", "g", &[RELAY]),
+            Some(Change::Fallback(_))
+        ));
         assert_eq!(fallbacks(&t), 2);
     }
 
@@ -375,7 +458,12 @@ mod tests {
         let t0 = start();
         let mut t = TransportHistory::default();
         for s in 0..3 {
-            t.record(t0 + Duration::from_secs(s), "b", "g", &[(TransportKind::Tcp, "quic: blocked; tcp answered")]);
+            t.record(
+                t0 + Duration::from_secs(s),
+                "b",
+                "g",
+                &[(TransportKind::Tcp, "quic: blocked; tcp answered")],
+            );
             t.record(t0 + Duration::from_secs(s), "c", "g", &[RELAY]);
         }
         assert_eq!(fallbacks(&t), 1);
@@ -388,7 +476,10 @@ mod tests {
     fn what_is_not_known_is_missing() {
         let now = start();
         let t = TransportHistory::default();
-        let metrics = LinkMetrics { rpc: (1, 2), ..LinkMetrics::default() };
+        let metrics = LinkMetrics {
+            rpc: (1, 2),
+            ..LinkMetrics::default()
+        };
         let link = LinkSnapshot {
             id: 7,
             gateway: "g",
@@ -404,8 +495,25 @@ mod tests {
             metrics: &metrics,
         };
         let shown = t.status(now + Duration::from_secs(2), "b", link);
-        assert_eq!((shown.lost_packets, shown.mtu, shown.migrations, shown.rtt_us), (None, None, None, None));
-        assert_eq!((shown.clock_skew_ms, shown.fallback_ms, shown.age_ms), (None, None, 2000));
-        assert_eq!(shown.rpc, Some(LinkTraffic { sent: 1, received: 2 }));
+        assert_eq!(
+            (
+                shown.lost_packets,
+                shown.mtu,
+                shown.migrations,
+                shown.rtt_us
+            ),
+            (None, None, None, None)
+        );
+        assert_eq!(
+            (shown.clock_skew_ms, shown.fallback_ms, shown.age_ms),
+            (None, None, 2000)
+        );
+        assert_eq!(
+            shown.rpc,
+            Some(LinkTraffic {
+                sent: 1,
+                received: 2
+            })
+        );
     }
 }

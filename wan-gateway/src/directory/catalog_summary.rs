@@ -8,8 +8,8 @@ use causeway_proto::federation::v1::CatalogSummary;
 
 /// Shortest interval between announcements.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Added interval for each datacenter. With fifty datacenters whose catalogs change all the time, a hub forwards a few hundred messages a
-/// second.
+/// Added interval for each datacenter. With fifty datacenters whose catalogs change all the time, a
+/// hub forwards a few hundred messages a second.
 const INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(100);
 /// Interval for changes of the index alone, which show that the summary is current.
 const INDEX_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,7 +38,11 @@ pub(crate) struct AnnouncementLimiter {
 impl AnnouncementLimiter {
     /// Updates the newest summary. Older ones are ignored, since a server may lag behind.
     pub(crate) fn update(&mut self, catalog: CatalogSummary) {
-        if self.newest.as_ref().is_none_or(|newest| newest.index <= catalog.index) {
+        if self
+            .newest
+            .as_ref()
+            .is_none_or(|newest| newest.index <= catalog.index)
+        {
             self.newest = Some(catalog);
         }
     }
@@ -46,12 +50,22 @@ impl AnnouncementLimiter {
     /// When the next announcement is due; `None`: there is no summary.
     pub(crate) fn due(&self, datacenters: usize) -> Option<Due> {
         let newest = self.newest.as_ref()?;
-        let Some((at, announced)) = &self.announced else { return Some(Due::Now) };
-        let least =
-            MIN_INTERVAL.max(INTERVAL_PER_DATACENTER.saturating_mul(u32::try_from(datacenters).unwrap_or(u32::MAX)));
+        let Some((at, announced)) = &self.announced else {
+            return Some(Due::Now);
+        };
+        let least = MIN_INTERVAL.max(
+            INTERVAL_PER_DATACENTER.saturating_mul(u32::try_from(datacenters).unwrap_or(u32::MAX)),
+        );
         match () {
             () if newest == announced => Some(Due::At(*at + REPEAT_INTERVAL)),
-            () if (CatalogSummary { index: 0, ..*newest }) != (CatalogSummary { index: 0, ..*announced }) => {
+            () if (CatalogSummary {
+                index: 0,
+                ..*newest
+            }) != (CatalogSummary {
+                index: 0,
+                ..*announced
+            }) =>
+            {
                 Some(Due::At(*at + least))
             }
             () => Some(Due::At(*at + INDEX_INTERVAL.max(least))),
@@ -82,7 +96,12 @@ mod tests {
     use super::*;
 
     fn catalog(index: u64, services: u32) -> CatalogSummary {
-        CatalogSummary { index, digest: u64::from(services), services, ..CatalogSummary::default() }
+        CatalogSummary {
+            index,
+            digest: u64::from(services),
+            services,
+            ..CatalogSummary::default()
+        }
     }
 
     #[test]
@@ -116,7 +135,8 @@ mod tests {
         assert_eq!(pace.take(at(36_000), 50), Some(catalog(9, 4)));
     }
 
-    /// However often the catalog changes, at most one announcement is made each second, and the last state is announced in the end.
+    /// However often the catalog changes, at most one announcement is made each second, and the
+    /// last state is announced in the end.
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
     fn never_a_storm() {
@@ -136,8 +156,15 @@ mod tests {
                 announced += u32::from(pace.take(start + Duration::from_millis(ms), 3).is_some());
             }
             assert!(announced <= 16, "seed {seed}: told {announced} times");
-            let same = |a: CatalogSummary, b: CatalogSummary| (a.digest, a.services) == (b.digest, b.services);
-            assert!(pace.announced.zip(last).is_some_and(|((_, a), b)| same(a, b)), "seed {seed}");
+            let same = |a: CatalogSummary, b: CatalogSummary| {
+                (a.digest, a.services) == (b.digest, b.services)
+            };
+            assert!(
+                pace.announced
+                    .zip(last)
+                    .is_some_and(|((_, a), b)| same(a, b)),
+                "seed {seed}"
+            );
         }
     }
 }

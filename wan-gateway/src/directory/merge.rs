@@ -49,7 +49,8 @@ use std::time::Instant;
 
 use causeway_proto::federation::v1::{CatalogSummary, Gateway, GatewayRecord, SignedRecord};
 
-/// How far in the future an incarnation may lie, in milliseconds. Certificates tolerate as much clock skew.
+/// How far in the future an incarnation may lie, in milliseconds. Certificates tolerate as much
+/// clock skew.
 const MAX_INCARNATION_LEAD_MS: u64 = 3_600_000;
 /// Addresses of one gateway.
 const MAX_ADDRESSES: usize = 16;
@@ -59,10 +60,15 @@ pub(super) fn is_plausible(incarnation: u64, unix_ms: u64) -> bool {
     incarnation <= unix_ms.saturating_add(MAX_INCARNATION_LEAD_MS)
 }
 
-/// Order of the records of one gateway: by version, then by catalog. Records from the future rank lowest, so that no number is too high to
-/// be replaced.
+/// Order of the records of one gateway: by version, then by catalog. Records from the future rank
+/// lowest, so that no number is too high to be replaced.
 pub(super) fn rank(record: &GatewayRecord, unix_ms: u64) -> (bool, u64, u64, u64) {
-    (is_plausible(record.incarnation, unix_ms), record.incarnation, record.version, number(record))
+    (
+        is_plausible(record.incarnation, unix_ms),
+        record.incarnation,
+        record.version,
+        number(record),
+    )
 }
 
 /// Number of the catalog summary.
@@ -124,22 +130,42 @@ pub(super) enum RecordChange {
 impl Entry {
     pub(super) fn new(now: Instant, record: GatewayRecord, from: Origin) -> Self {
         let (sources, proof) = from.parts();
-        Self { newest: record.clone(), sources, proof, own: None, combined: record, alive: now }
+        Self {
+            newest: record.clone(),
+            sources,
+            proof,
+            own: None,
+            combined: record,
+            alive: now,
+        }
     }
 
     /// Merges another record of the same gateway.
-    pub(super) fn merge(&mut self, now: Instant, unix_ms: u64, record: GatewayRecord, from: Origin) -> RecordChange {
+    pub(super) fn merge(
+        &mut self,
+        now: Instant,
+        unix_ms: u64,
+        record: GatewayRecord,
+        from: Origin,
+    ) -> RecordChange {
         let (sources, proof) = from.parts();
         let rank = |record: &GatewayRecord| rank(record, unix_ms);
         let order = |record: &GatewayRecord| (record.incarnation, record.version);
         let first_hand = sources.is_empty();
 
-        // A first-hand record competes with the last first-hand one, and hearsay with the newest of all.
-        let own = if self.sources.is_empty() { Some(&self.newest) } else { self.own.as_ref() };
+        // A first-hand record competes with the last first-hand one, and hearsay with the newest of
+        // all.
+        let own = if self.sources.is_empty() {
+            Some(&self.newest)
+        } else {
+            self.own.as_ref()
+        };
         let known = if first_hand { own } else { Some(&self.newest) };
         // A signature that arrives after the record makes it one that can be forwarded.
         let proves = proof.is_some() && self.proof.is_none();
-        if known.is_some_and(|known| rank(&record) < rank(known) || rank(&record) == rank(known) && !proves) {
+        if known.is_some_and(|known| {
+            rank(&record) < rank(known) || rank(&record) == rank(known) && !proves
+        }) {
             return RecordChange::No;
         }
 
@@ -179,10 +205,15 @@ impl Entry {
                 }
                 self.sources = sources;
                 if spoke && !self.is_confirmed() {
-                    // Its own record is not kept (`distrust`, files of older releases), but the fact that there was one is.
+                    // Its own record is not kept (`distrust`, files of older releases), but the
+                    // fact that there was one is.
                     self.sources.push(String::new());
                 }
-                if catalog { RecordChange::CatalogSummary } else { RecordChange::Yes }
+                if catalog {
+                    RecordChange::CatalogSummary
+                } else {
+                    RecordChange::Yes
+                }
             }
         };
 
@@ -190,7 +221,10 @@ impl Entry {
         if change != RecordChange::Here || self.own.is_none() {
             self.proof = proof;
         }
-        self.combined = self.own.as_ref().map_or_else(|| self.newest.clone(), |own| with_reports(own, &self.newest));
+        self.combined = self.own.as_ref().map_or_else(
+            || self.newest.clone(),
+            |own| with_reports(own, &self.newest),
+        );
         self.alive = now;
         change
     }
@@ -200,10 +234,13 @@ impl Entry {
         self.proof.as_ref()
     }
 
-    /// If one of these expired certificates signed the newest record, treats it as hearsay until the gateway signs again. Returns whether
-    /// it did.
+    /// If one of these expired certificates signed the newest record, treats it as hearsay until
+    /// the gateway signs again. Returns whether it did.
     pub(super) fn distrust(&mut self, certificates: &BTreeSet<Vec<u8>>) -> bool {
-        let signed = self.proof.take_if(|proof| certificates.contains(&proof.certificate)).is_some();
+        let signed = self
+            .proof
+            .take_if(|proof| certificates.contains(&proof.certificate))
+            .is_some();
         if signed {
             self.sources = vec![String::new()];
         }
@@ -212,7 +249,11 @@ impl Entry {
 
     /// Whether a signed record would change anything.
     pub(super) fn needs(&self, record: &GatewayRecord, unix_ms: u64) -> bool {
-        let own = if self.sources.is_empty() { Some(&self.newest) } else { self.own.as_ref() };
+        let own = if self.sources.is_empty() {
+            Some(&self.newest)
+        } else {
+            self.own.as_ref()
+        };
         let new = rank(record, unix_ms);
         let known = own.map(|own| rank(own, unix_ms));
         known.is_none_or(|known| new > known || new == known && self.proof.is_none())
@@ -230,19 +271,32 @@ impl Entry {
 
     /// The newest record, as it is forwarded.
     pub(super) fn outgoing(&self) -> GatewayRecord {
-        GatewayRecord { told_by: self.sources.clone(), ..self.newest.clone() }
+        GatewayRecord {
+            told_by: self.sources.clone(),
+            ..self.newest.clone()
+        }
     }
 
     /// The records to save; the last source is the gateway's own datacenter if that sent them.
     pub(super) fn saved(&self) -> impl Iterator<Item = GatewayRecord> {
-        let own = |record: &GatewayRecord| GatewayRecord { told_by: vec![record.datacenter.clone()], ..record.clone() };
-        let newest = if self.sources.is_empty() { own(&self.newest) } else { self.outgoing() };
+        let own = |record: &GatewayRecord| GatewayRecord {
+            told_by: vec![record.datacenter.clone()],
+            ..record.clone()
+        };
+        let newest = if self.sources.is_empty() {
+            own(&self.newest)
+        } else {
+            self.outgoing()
+        };
         self.own.as_ref().map(own).into_iter().chain([newest])
     }
 
     /// The datacenter that last forwarded it, if its own datacenter never confirmed it.
     pub(super) fn sole_source(&self) -> Option<&str> {
-        self.own.is_none().then(|| self.sources.last().map(String::as_str)).flatten()
+        self.own
+            .is_none()
+            .then(|| self.sources.last().map(String::as_str))
+            .flatten()
     }
 
     /// Whether its own datacenter ever confirmed it.
@@ -255,7 +309,9 @@ impl Entry {
         if !self.sources.iter().any(|dc| removed.contains(dc)) {
             return true;
         }
-        let Some(own) = self.own.take() else { return false };
+        let Some(own) = self.own.take() else {
+            return false;
+        };
         self.newest = own.clone();
         self.sources = Vec::new();
         self.combined = own;
@@ -264,14 +320,30 @@ impl Entry {
 
     /// Panics if an invariant of the module comment is violated.
     pub(super) fn check_invariants(&self) {
-        assert!(self.proof.is_none() || self.sources.is_empty(), "a signed record counts as hearsay: {self:?}");
+        assert!(
+            self.proof.is_none() || self.sources.is_empty(),
+            "a signed record counts as hearsay: {self:?}"
+        );
 
         let Some(own) = &self.own else {
-            return assert_eq!(self.combined, self.newest, "the record in use is not the newest");
+            return assert_eq!(
+                self.combined, self.newest,
+                "the record in use is not the newest"
+            );
         };
-        assert!(!self.sources.is_empty(), "two first-hand records are kept: {self:?}");
-        assert_eq!(self.combined, with_reports(own, &self.newest), "the record in use is outdated");
-        assert!(own.left || !self.combined.left, "hearsay made a gateway leave: {self:?}");
+        assert!(
+            !self.sources.is_empty(),
+            "two first-hand records are kept: {self:?}"
+        );
+        assert_eq!(
+            self.combined,
+            with_reports(own, &self.newest),
+            "the record in use is outdated"
+        );
+        assert!(
+            own.left || !self.combined.left,
+            "hearsay made a gateway leave: {self:?}"
+        );
     }
 }
 
@@ -282,19 +354,33 @@ fn with_reports(own: &GatewayRecord, reported: &GatewayRecord) -> GatewayRecord 
     record.left &= reported.left;
     let known: BTreeSet<&String> = own.neighbours.iter().collect();
     record.neighbour_rtt_us.resize(record.neighbours.len(), 0);
-    for (i, neighbour) in reported.neighbours.iter().enumerate().filter(|(_, n)| !known.contains(n)) {
+    for (i, neighbour) in reported
+        .neighbours
+        .iter()
+        .enumerate()
+        .filter(|(_, n)| !known.contains(n))
+    {
         record.neighbours.push(neighbour.clone());
-        record.neighbour_rtt_us.push(reported.neighbour_rtt_us.get(i).copied().unwrap_or(0));
+        record
+            .neighbour_rtt_us
+            .push(reported.neighbour_rtt_us.get(i).copied().unwrap_or(0));
     }
 
     for Gateway { name, addresses } in &reported.gateways {
         match record.gateways.iter_mut().find(|g| g.name == *name) {
             Some(gateway) => {
-                let new = addresses.iter().filter(|a| !gateway.addresses.contains(a)).cloned().collect::<Vec<_>>();
+                let new = addresses
+                    .iter()
+                    .filter(|a| !gateway.addresses.contains(a))
+                    .cloned()
+                    .collect::<Vec<_>>();
                 gateway.addresses.extend(new);
                 gateway.addresses.truncate(MAX_ADDRESSES);
             }
-            None => record.gateways.push(Gateway { name: name.clone(), addresses: addresses.clone() }),
+            None => record.gateways.push(Gateway {
+                name: name.clone(),
+                addresses: addresses.clone(),
+            }),
         }
     }
 
@@ -310,7 +396,10 @@ mod tests {
     const NOW: u64 = 1_800_000_000_000;
 
     fn gateway_record(incarnation: u64, version: u64) -> GatewayRecord {
-        let gateways = vec![Gateway { name: "g".into(), addresses: vec![format!("10.0.0.{version}:443")] }];
+        let gateways = vec![Gateway {
+            name: "g".into(),
+            addresses: vec![format!("10.0.0.{version}:443")],
+        }];
         let neighbours = vec![format!("n{version}")];
         GatewayRecord {
             datacenter: "b".into(),
@@ -331,18 +420,31 @@ mod tests {
     fn others_add_to_what_a_gateway_says_and_take_nothing_back() {
         let now = Instant::now();
         let mut entry = Entry::new(now, gateway_record(NOW, 1), Origin::Own);
-        let reported = GatewayRecord { left: true, ..gateway_record(NOW + 1, 2) };
-        assert_eq!(entry.merge(now, NOW, reported.clone(), others()), RecordChange::Yes);
+        let reported = GatewayRecord {
+            left: true,
+            ..gateway_record(NOW + 1, 2)
+        };
+        assert_eq!(
+            entry.merge(now, NOW, reported.clone(), others()),
+            RecordChange::Yes
+        );
         assert_eq!((entry.combined.left, entry.newest().left), (false, true));
         assert_eq!(entry.combined.neighbours, ["n1", "n2"]);
-        assert_eq!(entry.combined.gateways[0].addresses, ["10.0.0.1:443", "10.0.0.2:443"]);
+        assert_eq!(
+            entry.combined.gateways[0].addresses,
+            ["10.0.0.1:443", "10.0.0.2:443"]
+        );
         assert_eq!(entry.merge(now, NOW, reported, others()), RecordChange::No);
 
         // The same after a restart.
         let mut again: Option<Entry> = None;
         for mut record in entry.saved() {
             let sources = std::mem::take(&mut record.told_by);
-            let from = if sources == ["b"] { Origin::Own } else { Origin::Others(sources) };
+            let from = if sources == ["b"] {
+                Origin::Own
+            } else {
+                Origin::Others(sources)
+            };
             match &mut again {
                 Some(entry) => assert_eq!(entry.merge(now, NOW, record, from), RecordChange::Yes),
                 None => again = Some(Entry::new(now, record, from)),
@@ -350,19 +452,34 @@ mod tests {
         }
         assert_eq!(again.unwrap().combined, entry.combined);
 
-        // Its own record counts, although another one has a higher number. Once it is the newest, it alone counts.
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own), RecordChange::Here);
+        // Its own record counts, although another one has a higher number. Once it is the newest,
+        // it alone counts.
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own),
+            RecordChange::Here
+        );
         assert_eq!(entry.combined.neighbours, ["n3", "n2"]);
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW + 2, 4), Origin::Own), RecordChange::Yes);
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW + 2, 4), Origin::Own),
+            RecordChange::Yes
+        );
         assert_eq!(entry.combined, gateway_record(NOW + 2, 4));
 
         // Also once the datacenters that reported more are removed.
         entry.merge(now, NOW, gateway_record(NOW + 3, 5), others());
-        assert!(entry.forget(&BTreeSet::from(["x".to_owned()])) && entry.combined.neighbours.len() == 2);
-        assert!(entry.forget(&BTreeSet::from(["c".to_owned()])) && entry.combined == gateway_record(NOW + 2, 4));
+        assert!(
+            entry.forget(&BTreeSet::from(["x".to_owned()])) && entry.combined.neighbours.len() == 2
+        );
+        assert!(
+            entry.forget(&BTreeSet::from(["c".to_owned()]))
+                && entry.combined == gateway_record(NOW + 2, 4)
+        );
 
         let mut second_hand = Entry::new(now, gateway_record(NOW, 1), others());
-        assert!(second_hand.sole_source() == Some("c") && !second_hand.forget(&BTreeSet::from(["c".to_owned()])));
+        assert!(
+            second_hand.sole_source() == Some("c")
+                && !second_hand.forget(&BTreeSet::from(["c".to_owned()]))
+        );
     }
 
     #[test]
@@ -370,8 +487,14 @@ mod tests {
         let now = Instant::now();
         for from in [Origin::Own, others()] {
             let mut entry = Entry::new(now, gateway_record(u64::MAX, u64::MAX), from.clone());
-            assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), from.clone()), RecordChange::Yes);
-            assert_eq!(entry.merge(now, NOW, gateway_record(u64::MAX, u64::MAX), from), RecordChange::No);
+            assert_eq!(
+                entry.merge(now, NOW, gateway_record(NOW, 1), from.clone()),
+                RecordChange::Yes
+            );
+            assert_eq!(
+                entry.merge(now, NOW, gateway_record(u64::MAX, u64::MAX), from),
+                RecordChange::No
+            );
             assert_eq!(entry.combined, gateway_record(NOW, 1));
         }
     }
@@ -379,37 +502,84 @@ mod tests {
     #[test]
     fn what_a_gateway_signed_counts_whatever_others_tell() {
         let now = Instant::now();
-        let signed = |n| Origin::Signed(SignedRecord { signature: vec![n], ..SignedRecord::default() });
+        let signed = |n| {
+            Origin::Signed(SignedRecord {
+                signature: vec![n],
+                ..SignedRecord::default()
+            })
+        };
         let mut entry = Entry::new(now, gateway_record(NOW + 9, 9), others());
         assert!(entry.needs(&gateway_record(NOW, 1), NOW));
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), signed(1)), RecordChange::Here);
-        assert_eq!((&entry.combined, entry.newest()), (&gateway_record(NOW, 1), &gateway_record(NOW, 1)));
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW + 9, 9), others()), RecordChange::No);
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 1), signed(2)), RecordChange::No);
-        assert!(!entry.needs(&gateway_record(NOW, 1), NOW) && entry.needs(&gateway_record(NOW, 2), NOW));
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 2), signed(3)), RecordChange::Yes);
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 1), signed(1)),
+            RecordChange::Here
+        );
+        assert_eq!(
+            (&entry.combined, entry.newest()),
+            (&gateway_record(NOW, 1), &gateway_record(NOW, 1))
+        );
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW + 9, 9), others()),
+            RecordChange::No
+        );
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 1), signed(2)),
+            RecordChange::No
+        );
+        assert!(
+            !entry.needs(&gateway_record(NOW, 1), NOW) && entry.needs(&gateway_record(NOW, 2), NOW)
+        );
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 2), signed(3)),
+            RecordChange::Yes
+        );
         assert_eq!(entry.proof().unwrap().signature, [3]);
-        // It is downgraded to a release that does not sign, and says so itself; then it signs the same record.
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own), RecordChange::Yes);
+        // It is downgraded to a release that does not sign, and says so itself; then it signs the
+        // same record.
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 3), Origin::Own),
+            RecordChange::Yes
+        );
         assert!(entry.proof().is_none() && entry.needs(&gateway_record(NOW, 3), NOW));
-        assert_eq!(entry.merge(now, NOW, gateway_record(NOW, 3), signed(4)), RecordChange::Here);
-        assert_eq!((entry.proof().unwrap().signature.as_slice(), &entry.combined), (&[4][..], &gateway_record(NOW, 3)));
+        assert_eq!(
+            entry.merge(now, NOW, gateway_record(NOW, 3), signed(4)),
+            RecordChange::Here
+        );
+        assert_eq!(
+            (entry.proof().unwrap().signature.as_slice(), &entry.combined),
+            (&[4][..], &gateway_record(NOW, 3))
+        );
         // Its certificate expires: it stays known, and its next signed record counts.
         assert!(entry.distrust(&BTreeSet::from([Vec::new()])) && entry.proof().is_none());
-        assert!(entry.combined == gateway_record(NOW, 3) && entry.needs(&gateway_record(NOW, 1), NOW));
+        assert!(
+            entry.combined == gateway_record(NOW, 3) && entry.needs(&gateway_record(NOW, 1), NOW)
+        );
     }
 
     #[test]
     fn a_new_catalog_alone_is_a_lesser_change() {
         let now = Instant::now();
         let reported = |number| GatewayRecord {
-            catalog: Some(CatalogSummary { number, index: number, ..CatalogSummary::default() }),
+            catalog: Some(CatalogSummary {
+                number,
+                index: number,
+                ..CatalogSummary::default()
+            }),
             ..gateway_record(NOW, 1)
         };
         let mut entry = Entry::new(now, reported(1), Origin::Own);
-        assert_eq!(entry.merge(now, NOW, reported(2), others()), RecordChange::CatalogSummary);
-        assert_eq!(entry.merge(now, NOW, reported(2), Origin::Own), RecordChange::Here);
-        assert_eq!(entry.merge(now, NOW, reported(1), others()), RecordChange::No);
+        assert_eq!(
+            entry.merge(now, NOW, reported(2), others()),
+            RecordChange::CatalogSummary
+        );
+        assert_eq!(
+            entry.merge(now, NOW, reported(2), Origin::Own),
+            RecordChange::Here
+        );
+        assert_eq!(
+            entry.merge(now, NOW, reported(1), others()),
+            RecordChange::No
+        );
         assert_eq!(entry.combined, reported(2));
     }
 }

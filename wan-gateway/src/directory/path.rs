@@ -1,8 +1,9 @@
 //! Computes the paths to each datacenter: a table of next hops, cheapest first.
 //!
-//! Direct links are paths of one hop. Relay paths are computed from the neighbours and round trips that each datacenter reports. An edge
-//! counts only if both ends report it, so that outdated records of a dead datacenter have no effect. Only direct links are reported, so no
-//! relay path leads over another one.
+//! Direct links are paths of one hop. Relay paths are computed from the neighbours and round trips
+//! that each datacenter reports. An edge counts only if both ends report it, so that outdated
+//! records of a dead datacenter have no effect. Only direct links are reported, so no relay path
+//! leads over another one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -50,15 +51,22 @@ pub struct Graph {
 impl Graph {
     /// A graph without known round trips.
     pub fn unmeasured(neighbours: &BTreeMap<String, BTreeSet<String>>) -> Self {
-        let edges = neighbours
-            .iter()
-            .map(|(datacenter, near)| (datacenter.clone(), near.iter().map(|n| (n.clone(), None)).collect()));
-        Self { edges: edges.collect(), closed: BTreeSet::new() }
+        let edges = neighbours.iter().map(|(datacenter, near)| {
+            (
+                datacenter.clone(),
+                near.iter().map(|n| (n.clone(), None)).collect(),
+            )
+        });
+        Self {
+            edges: edges.collect(),
+            closed: BTreeSet::new(),
+        }
     }
 }
 
-/// The graph in the form in which it is searched: datacenters are numbers, and only edges reported by both ends remain. Built after changes
-/// of the graph; the search runs after each change of a round trip.
+/// The graph in the form in which it is searched: datacenters are numbers, and only edges reported
+/// by both ends remain. Built after changes of the graph; the search runs after each change of a
+/// round trip.
 #[derive(Debug, Default)]
 pub struct Topology {
     /// Sorted.
@@ -87,28 +95,39 @@ impl Topology {
                 // If the two ends differ, an update is in flight: assume the higher cost.
                 Some((number(to)?, there.max(back).unwrap_or(DEFAULT_EDGE_COST)))
             };
-            Node { near: edges.iter().filter_map(edge).collect(), closed: graph.closed.contains(name) }
+            Node {
+                near: edges.iter().filter_map(edge).collect(),
+                closed: graph.closed.contains(name),
+            }
         };
         let nodes = graph.edges.iter().map(node).collect();
         Self { names, nodes }
     }
 
     fn number(&self, name: &str) -> Option<usize> {
-        self.names.binary_search_by(|known| known.as_str().cmp(name)).ok()
+        self.names
+            .binary_search_by(|known| known.as_str().cmp(name))
+            .ok()
     }
 
-    /// Computes the table by lowest round trip, without the datacenters of `avoid` (split horizon: those that a relayed link has passed).
-    /// No path through a neighbour leads back through us.
+    /// Computes the table by lowest round trip, without the datacenters of `avoid` (split horizon:
+    /// those that a relayed link has passed). No path through a neighbour leads back through us.
     pub fn paths(&self, own: &str, links: &[DirectLink<'_>], avoid: &[String]) -> Table {
         let mut table: Table = BTreeMap::new();
         let mut best: BTreeMap<&str, DirectLink<'_>> = BTreeMap::new();
-        for link in links.iter().filter(|l| l.datacenter != own && avoid.iter().all(|a| a != l.datacenter)) {
-            table.entry(link.datacenter.to_owned()).or_default().push(Route {
-                conn: link.conn,
-                via: link.datacenter.to_owned(),
-                cost: link.rtt,
-                hops: 1,
-            });
+        for link in links
+            .iter()
+            .filter(|l| l.datacenter != own && avoid.iter().all(|a| a != l.datacenter))
+        {
+            table
+                .entry(link.datacenter.to_owned())
+                .or_default()
+                .push(Route {
+                    conn: link.conn,
+                    via: link.datacenter.to_owned(),
+                    cost: link.rtt,
+                    hops: 1,
+                });
             best.entry(link.datacenter)
                 .and_modify(|b| {
                     if link.rtt < b.rtt {
@@ -118,12 +137,20 @@ impl Topology {
                 .or_insert(*link);
         }
 
-        let passed: BTreeSet<usize> =
-            avoid.iter().map(String::as_str).chain([own]).filter_map(|name| self.number(name)).collect();
+        let passed: BTreeSet<usize> = avoid
+            .iter()
+            .map(String::as_str)
+            .chain([own])
+            .filter_map(|name| self.number(name))
+            .collect();
         for (first, link) in &best {
-            let Some(from) = self.number(first) else { continue };
+            let Some(from) = self.number(first) else {
+                continue;
+            };
             for (target, found) in self.names.iter().zip(self.distances(from, &passed)) {
-                let Some((cost, hops)) = found.filter(|(_, hops)| *hops > 0) else { continue };
+                let Some((cost, hops)) = found.filter(|(_, hops)| *hops > 0) else {
+                    continue;
+                };
                 table.entry(target.clone()).or_default().push(Route {
                     conn: link.conn,
                     via: (*first).to_owned(),
@@ -139,7 +166,8 @@ impl Topology {
         table
     }
 
-    /// Cost and edges of the paths from one datacenter to all others, without passing `passed` or datacenters that do not relay.
+    /// Cost and edges of the paths from one datacenter to all others, without passing `passed` or
+    /// datacenters that do not relay.
     fn distances(&self, from: usize, passed: &BTreeSet<usize>) -> Vec<Found> {
         let mut found: Vec<Found> = vec![None; self.nodes.len()];
         let mut queue = BinaryHeap::from([Reverse((Duration::ZERO, 0_u32, from))]);
@@ -152,7 +180,9 @@ impl Topology {
             if found.get(at).is_none_or(|best| *best != Some((cost, hops))) {
                 continue;
             }
-            let Some(node) = self.nodes.get(at).filter(|node| !node.closed) else { continue };
+            let Some(node) = self.nodes.get(at).filter(|node| !node.closed) else {
+                continue;
+            };
             for (next, edge) in node.near.iter().filter(|(next, _)| !passed.contains(next)) {
                 let route = (cost + *edge, hops + 1);
                 if let Some(best) = found.get_mut(*next)
@@ -167,8 +197,13 @@ impl Topology {
     }
 }
 
-/// Computes the table of a graph that is searched once. `neighbours`: those that each other datacenter reports.
-pub fn table(own: &str, links: &[DirectLink<'_>], neighbours: &BTreeMap<String, BTreeSet<String>>) -> Table {
+/// Computes the table of a graph that is searched once. `neighbours`: those that each other
+/// datacenter reports.
+pub fn table(
+    own: &str,
+    links: &[DirectLink<'_>],
+    neighbours: &BTreeMap<String, BTreeSet<String>>,
+) -> Table {
     paths(own, links, &Graph::unmeasured(neighbours), &[])
 }
 
@@ -177,12 +212,16 @@ pub fn paths(own: &str, links: &[DirectLink<'_>], graph: &Graph, avoid: &[String
     Topology::of(graph).paths(own, links, avoid)
 }
 
-/// Selects the link for the next call: the least busy one of those about as near as the nearest. `links`: round trip and calls in flight;
-/// returns the index.
+/// Selects the link for the next call: the least busy one of those about as near as the nearest.
+/// `links`: round trip and calls in flight; returns the index.
 pub fn pick(links: impl Iterator<Item = (Duration, usize)> + Clone) -> Option<usize> {
     let nearest = links.clone().map(|(rtt, _)| rtt).min()?;
     let near_enough = nearest + nearest / 4 + Duration::from_millis(2);
-    links.enumerate().filter(|(_, (rtt, _))| *rtt <= near_enough).min_by_key(|(_, (_, busy))| *busy).map(|(i, _)| i)
+    links
+        .enumerate()
+        .filter(|(_, (rtt, _))| *rtt <= near_enough)
+        .min_by_key(|(_, (_, busy))| *busy)
+        .map(|(i, _)| i)
 }
 
 #[cfg(test)]
@@ -190,7 +229,10 @@ mod tests {
     use super::*;
 
     fn graph(edges: &[(&str, &[&str])]) -> BTreeMap<String, BTreeSet<String>> {
-        edges.iter().map(|(s, n)| ((*s).to_owned(), n.iter().map(|n| (*n).to_owned()).collect())).collect()
+        edges
+            .iter()
+            .map(|(s, n)| ((*s).to_owned(), n.iter().map(|n| (*n).to_owned()).collect()))
+            .collect()
     }
 
     /// Edges reported by both ends, with their round trips.
@@ -198,7 +240,11 @@ mod tests {
         let mut graph = Graph::default();
         for (a, b, cost) in edges {
             for (from, to) in [(a, b), (b, a)] {
-                graph.edges.entry((*from).to_owned()).or_default().insert((*to).to_owned(), Some(ms(*cost)));
+                graph
+                    .edges
+                    .entry((*from).to_owned())
+                    .or_default()
+                    .insert((*to).to_owned(), Some(ms(*cost)));
             }
         }
         graph
@@ -211,26 +257,69 @@ mod tests {
     #[test]
     fn direct_before_relayed_and_near_before_far() {
         let links = [
-            DirectLink { conn: 1, datacenter: "b", rtt: ms(300) },
-            DirectLink { conn: 2, datacenter: "b", rtt: ms(200) },
-            DirectLink { conn: 3, datacenter: "c", rtt: ms(10) },
+            DirectLink {
+                conn: 1,
+                datacenter: "b",
+                rtt: ms(300),
+            },
+            DirectLink {
+                conn: 2,
+                datacenter: "b",
+                rtt: ms(200),
+            },
+            DirectLink {
+                conn: 3,
+                datacenter: "c",
+                rtt: ms(10),
+            },
         ];
-        let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["a", "b"])]));
-        let b: Vec<_> = table["b"].iter().map(|route| (route.conn, route.hops)).collect();
+        let table = table(
+            "a",
+            &links,
+            &graph(&[("b", &["a", "c"]), ("c", &["a", "b"])]),
+        );
+        let b: Vec<_> = table["b"]
+            .iter()
+            .map(|route| (route.conn, route.hops))
+            .collect();
         assert_eq!(b, [(2, 1), (1, 1), (3, 2)]);
     }
 
     #[test]
     fn a_path_through_two_others() {
-        let links = [DirectLink { conn: 1, datacenter: "b", rtt: ms(10) }];
-        let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["b", "d"]), ("d", &["c"])]));
-        assert_eq!(table["d"], [Route { conn: 1, via: "b".into(), cost: ms(10) + DEFAULT_EDGE_COST * 2, hops: 3 }]);
+        let links = [DirectLink {
+            conn: 1,
+            datacenter: "b",
+            rtt: ms(10),
+        }];
+        let table = table(
+            "a",
+            &links,
+            &graph(&[("b", &["a", "c"]), ("c", &["b", "d"]), ("d", &["c"])]),
+        );
+        assert_eq!(
+            table["d"],
+            [Route {
+                conn: 1,
+                via: "b".into(),
+                cost: ms(10) + DEFAULT_EDGE_COST * 2,
+                hops: 3
+            }]
+        );
     }
 
     #[test]
     fn an_edge_that_one_end_denies_is_none_and_no_path_comes_back_through_us() {
-        let links = [DirectLink { conn: 1, datacenter: "b", rtt: ms(10) }];
-        let table = table("a", &links, &graph(&[("b", &["a", "c"]), ("c", &["a"]), ("d", &["a"])]));
+        let links = [DirectLink {
+            conn: 1,
+            datacenter: "b",
+            rtt: ms(10),
+        }];
+        let table = table(
+            "a",
+            &links,
+            &graph(&[("b", &["a", "c"]), ("c", &["a"]), ("d", &["a"])]),
+        );
         assert!(!table.contains_key("c"), "b says so, c does not");
         assert!(!table.contains_key("d") && !table.contains_key("a"));
     }
@@ -238,25 +327,60 @@ mod tests {
     #[test]
     fn the_least_round_trip_wins_over_the_fewest_hops() {
         let links = [
-            DirectLink { conn: 1, datacenter: "b", rtt: ms(10) },
-            DirectLink { conn: 2, datacenter: "c", rtt: ms(20) },
+            DirectLink {
+                conn: 1,
+                datacenter: "b",
+                rtt: ms(10),
+            },
+            DirectLink {
+                conn: 2,
+                datacenter: "c",
+                rtt: ms(20),
+            },
         ];
-        let graph = measured(&[("a", "b", 10), ("a", "c", 20), ("b", "z", 200), ("c", "d", 20), ("d", "z", 20)]);
+        let graph = measured(&[
+            ("a", "b", 10),
+            ("a", "c", 20),
+            ("b", "z", 200),
+            ("c", "d", 20),
+            ("d", "z", 20),
+        ]);
         let table = paths("a", &links, &graph, &[]);
-        let z: Vec<_> = table["z"].iter().map(|route| (route.via.as_str(), route.cost, route.hops)).collect();
+        let z: Vec<_> = table["z"]
+            .iter()
+            .map(|route| (route.via.as_str(), route.cost, route.hops))
+            .collect();
         assert_eq!(z, [("c", ms(60), 3), ("b", ms(210), 2)]);
     }
 
     #[test]
     fn visited_datacenters_and_those_that_carry_nothing_are_passed_by() {
         let links = [
-            DirectLink { conn: 1, datacenter: "b", rtt: ms(10) },
-            DirectLink { conn: 2, datacenter: "c", rtt: ms(20) },
+            DirectLink {
+                conn: 1,
+                datacenter: "b",
+                rtt: ms(10),
+            },
+            DirectLink {
+                conn: 2,
+                datacenter: "c",
+                rtt: ms(20),
+            },
         ];
-        let mut graph = measured(&[("a", "b", 10), ("a", "c", 20), ("b", "z", 10), ("c", "z", 10)]);
+        let mut graph = measured(&[
+            ("a", "b", 10),
+            ("a", "c", 20),
+            ("b", "z", 10),
+            ("c", "z", 10),
+        ]);
         let vias = |graph: &Graph, avoid: &[String]| -> Vec<String> {
             let table = paths("a", &links, graph, avoid);
-            table.get("z").into_iter().flatten().map(|route| route.via.clone()).collect()
+            table
+                .get("z")
+                .into_iter()
+                .flatten()
+                .map(|route| route.via.clone())
+                .collect()
         };
         assert_eq!(vias(&graph, &[]), ["b", "c"]);
         assert_eq!(vias(&graph, &["b".to_owned()]), ["c"]);
@@ -269,9 +393,17 @@ mod tests {
 
     #[test]
     fn of_two_words_on_one_edge_the_worse_is_believed() {
-        let links = [DirectLink { conn: 1, datacenter: "b", rtt: ms(10) }];
+        let links = [DirectLink {
+            conn: 1,
+            datacenter: "b",
+            rtt: ms(10),
+        }];
         let mut graph = measured(&[("a", "b", 10), ("b", "z", 10)]);
-        graph.edges.get_mut("z").unwrap().insert("b".into(), Some(ms(90)));
+        graph
+            .edges
+            .get_mut("z")
+            .unwrap()
+            .insert("b".into(), Some(ms(90)));
         assert_eq!(paths("a", &links, &graph, &[])["z"][0].cost, ms(100));
         graph.edges.get_mut("z").unwrap().insert("b".into(), None);
         assert_eq!(paths("a", &links, &graph, &[])["z"][0].cost, ms(20));
@@ -288,17 +420,29 @@ mod tests {
             let names: Vec<String> = (0..7).map(|n| format!("s{n}")).collect();
             let mut edges = Vec::new();
             for (i, a) in names.iter().enumerate() {
-                for b in names.iter().skip(i + 1).filter(|_| rng.random_bool(0.4)).collect::<Vec<_>>() {
+                for b in names
+                    .iter()
+                    .skip(i + 1)
+                    .filter(|_| rng.random_bool(0.4))
+                    .collect::<Vec<_>>()
+                {
                     edges.push((a.as_str(), b.as_str(), rng.random_range(1..100)));
                 }
             }
             let graph = measured(&edges);
-            let links = [DirectLink { conn: 1, datacenter: "s1", rtt: ms(10) }];
+            let links = [DirectLink {
+                conn: 1,
+                datacenter: "s1",
+                rtt: ms(10),
+            }];
             let found = paths("s0", &links, &graph, &[]);
             // Costs from s1 without s0, relaxed until nothing changes (Bellman-Ford).
             let mut costs = BTreeMap::from([("s1", ms(0))]);
             for _ in 0..names.len() {
-                for (a, b, cost) in edges.iter().flat_map(|(a, b, c)| [(*a, *b, *c), (*b, *a, *c)]) {
+                for (a, b, cost) in edges
+                    .iter()
+                    .flat_map(|(a, b, c)| [(*a, *b, *c), (*b, *a, *c)])
+                {
                     if let (Some(from), true) = (costs.get(a).copied(), b != "s0" && a != "s0") {
                         let best = costs.entry(b).or_insert(Duration::MAX);
                         *best = (*best).min(from + ms(cost));
@@ -306,16 +450,23 @@ mod tests {
                 }
             }
             let relayed = costs.iter().filter(|(name, _)| **name != "s1");
-            let expected: BTreeMap<&str, Duration> = relayed.map(|(name, cost)| (*name, *cost + ms(10))).collect();
+            let expected: BTreeMap<&str, Duration> = relayed
+                .map(|(name, cost)| (*name, *cost + ms(10)))
+                .collect();
             let found = found.iter().filter(|(name, _)| *name != "s1");
-            let found: BTreeMap<&str, Duration> = found.map(|(name, routes)| (name.as_str(), routes[0].cost)).collect();
+            let found: BTreeMap<&str, Duration> = found
+                .map(|(name, routes)| (name.as_str(), routes[0].cost))
+                .collect();
             assert_eq!(found, expected, "seed {seed}");
         }
     }
 
     #[test]
     fn calls_are_spread_over_near_links_only() {
-        assert_eq!(pick([(ms(10), 5), (ms(11), 1), (ms(200), 0)].into_iter()), Some(1));
+        assert_eq!(
+            pick([(ms(10), 5), (ms(11), 1), (ms(200), 0)].into_iter()),
+            Some(1)
+        );
         assert_eq!(pick(std::iter::empty()), None);
     }
 }

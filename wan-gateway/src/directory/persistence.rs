@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "keeps last known addresses on disk")]
-//! Saves the known records, so that a restarted gateway finds the others even if its configured peers are gone.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "keeps last known addresses on disk"
+)]
+//! Saves the known records, so that a restarted gateway finds the others even if its configured
+//! peers are gone.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};
@@ -14,12 +18,14 @@ const FILE_NAME: &str = "wan-sites.pb";
 /// Field numbers in it.
 const RECORDS_FIELD: u64 = 4;
 const LINKED_FIELD: u64 = 40;
-/// Largest record that is read, in bytes. Older releases saved longer ones unchecked, which are skipped.
+/// Largest record that is read, in bytes. Older releases saved longer ones unchecked, which are
+/// skipped.
 const MAX_SAVED_RECORD_BYTES: u64 = 1 << 20;
 /// Total size of the records that are read, in bytes.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Content of the file. Older releases wrote an encoded `causeway.federation.v1.GossipFrame`, and read this as one.
+/// Content of the file. Older releases wrote an encoded `causeway.federation.v1.GossipFrame`, and
+/// read this as one.
 #[derive(Clone, PartialEq, Message)]
 struct File {
     #[prost(message, repeated, tag = "4")]
@@ -42,7 +48,8 @@ pub(crate) struct SavedRecords {
     pub(crate) skipped: usize,
 }
 
-/// Loads the saved records. A missing file counts as empty. A damaged one is logged, and yields the records before the damage.
+/// Loads the saved records. A missing file counts as empty. A damaged one is logged, and yields the
+/// records before the damage.
 pub(crate) fn load(dir: &Path) -> SavedRecords {
     let path = file(dir);
     let mut saved = SavedRecords::default();
@@ -63,7 +70,8 @@ pub(crate) fn load(dir: &Path) -> SavedRecords {
     saved
 }
 
-/// Reads an encoded `GossipFrame` record by record, so that long ones can be skipped without being read into memory.
+/// Reads an encoded `GossipFrame` record by record, so that long ones can be skipped without being
+/// read into memory.
 fn read(mut input: impl BufRead, saved: &mut SavedRecords) -> io::Result<()> {
     let mut all = 0;
     while !input.fill_buf()?.is_empty() {
@@ -118,12 +126,24 @@ fn varint(input: &mut impl Read) -> io::Result<u64> {
 }
 
 /// Saves the records atomically. Blocks.
-pub(crate) fn save(dir: &Path, records: Vec<GatewayRecord>, linked: Vec<String>) -> std::io::Result<()> {
-    files::replace(&file(dir), File { sites: records, linked }.encode_to_vec(), files::PRIVATE)
+pub(crate) fn save(
+    dir: &Path,
+    records: Vec<GatewayRecord>,
+    linked: Vec<String>,
+) -> std::io::Result<()> {
+    files::replace(
+        &file(dir),
+        File {
+            sites: records,
+            linked,
+        }
+        .encode_to_vec(),
+        files::PRIVATE,
+    )
 }
 
-/// Loads or creates the key for QUIC stateless resets. With the same key after a restart, packets for old connections are answered by valid
-/// resets, so that peers dial again at once.
+/// Loads or creates the key for QUIC stateless resets. With the same key after a restart, packets
+/// for old connections are answered by valid resets, so that peers dial again at once.
 pub(crate) fn reset_key(dir: &Path) -> std::io::Result<[u8; 32]> {
     let path = dir.join("wan-reset.key");
     match std::fs::read(&path) {
@@ -174,7 +194,10 @@ mod tests {
         for cut in 1..whole.len() {
             std::fs::write(file(&dir), &whole[..cut]).unwrap();
             let (read, skipped) = loaded();
-            assert!(records.starts_with(&read) && read.len() + skipped > 0, "{cut} bytes");
+            assert!(
+                records.starts_with(&read) && read.len() + skipped > 0,
+                "{cut} bytes"
+            );
         }
         std::fs::write(file(&dir), b"\xff\xff\xff").unwrap();
         assert_eq!(loaded(), (vec![], 1));
@@ -188,10 +211,26 @@ mod tests {
     fn records_that_are_too_long_are_passed_over_and_the_others_read() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().join("data");
-        let good = GatewayRecord { datacenter: "b".into(), gateway: "g".into(), ..GatewayRecord::default() };
-        let server = Server { name: "x".repeat(9 << 20), address: String::new() };
-        let long = GatewayRecord { datacenter: "c".into(), servers: vec![server], ..good.clone() };
-        save(&dir, vec![long.clone(), good.clone(), long.clone(), long], Vec::new()).unwrap();
+        let good = GatewayRecord {
+            datacenter: "b".into(),
+            gateway: "g".into(),
+            ..GatewayRecord::default()
+        };
+        let server = Server {
+            name: "x".repeat(9 << 20),
+            address: String::new(),
+        };
+        let long = GatewayRecord {
+            datacenter: "c".into(),
+            servers: vec![server],
+            ..good.clone()
+        };
+        save(
+            &dir,
+            vec![long.clone(), good.clone(), long.clone(), long],
+            Vec::new(),
+        )
+        .unwrap();
         let saved = load(&dir);
         assert_eq!((saved.records, saved.skipped), (vec![good], 3));
     }

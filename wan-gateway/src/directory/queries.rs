@@ -10,38 +10,70 @@ use super::path::Graph;
 use super::{Directory, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
 
 impl Directory {
-    /// Gateways of other datacenters to dial. Their own addresses come first, then those that another gateway of their datacenter reports,
-    /// which helps to find one that moved while it was unreachable.
+    /// Gateways of other datacenters to dial. Their own addresses come first, then those that
+    /// another gateway of their datacenter reports, which helps to find one that moved while it was
+    /// unreachable.
     pub fn dialable(&self) -> impl Iterator<Item = Dialable<'_>> {
         let all: Vec<&Entry> = self.others_records().collect();
         let mut found = Vec::new();
-        for records in all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter) {
+        for records in all.chunk_by(|one, next| one.combined.datacenter == next.combined.datacenter)
+        {
             // A gateway's own record comes last and takes precedence.
             let named = |own: bool| {
-                let all = records
-                    .iter()
-                    .flat_map(|entry| entry.combined.gateways.iter().map(move |of| (&entry.combined, of)));
+                let all = records.iter().flat_map(|entry| {
+                    entry
+                        .combined
+                        .gateways
+                        .iter()
+                        .map(move |of| (&entry.combined, of))
+                });
                 all.filter(move |(record, of)| (of.name == record.gateway) == own)
             };
-            let gateways = named(false).chain(named(true)).map(|(_, of)| (of.name.as_str(), of.addresses.as_slice()));
+            let gateways = named(false)
+                .chain(named(true))
+                .map(|(_, of)| (of.name.as_str(), of.addresses.as_slice()));
             for (gateway, own) in gateways.collect::<BTreeMap<_, _>>() {
-                let others = records.iter().filter(|entry| entry.combined.gateway != gateway);
+                let others = records
+                    .iter()
+                    .filter(|entry| entry.combined.gateway != gateway);
                 let witness = others.max_by_key(|entry| entry.alive);
-                let seen = witness.and_then(|other| other.combined.gateways.iter().find(|seen| seen.name == gateway));
+                let seen = witness.and_then(|other| {
+                    other
+                        .combined
+                        .gateways
+                        .iter()
+                        .find(|seen| seen.name == gateway)
+                });
                 let mut addresses = own.to_vec();
-                let more = seen.into_iter().flat_map(|seen| &seen.addresses).filter(|address| !own.contains(address));
+                let more = seen
+                    .into_iter()
+                    .flat_map(|seen| &seen.addresses)
+                    .filter(|address| !own.contains(address));
                 addresses.extend(more.cloned());
-                let datacenter = records.first().map_or("", |entry| entry.combined.datacenter.as_str());
-                found.push(Dialable { datacenter, gateway, addresses, seen: seen.is_some() });
+                let datacenter = records
+                    .first()
+                    .map_or("", |entry| entry.combined.datacenter.as_str());
+                found.push(Dialable {
+                    datacenter,
+                    gateway,
+                    addresses,
+                    seen: seen.is_some(),
+                });
             }
         }
-        found.into_iter().filter(|found| !found.addresses.is_empty())
+        found
+            .into_iter()
+            .filter(|found| !found.addresses.is_empty())
     }
 
     /// Whether this datacenter has a gateway with an address.
     pub fn can_dial(&self, datacenter: &str) -> bool {
-        let others = self.of(datacenter).filter(|s| s.datacenter != self.own.datacenter && !s.left);
-        others.flat_map(|s| &s.gateways).any(|g| !g.addresses.is_empty())
+        let others = self
+            .of(datacenter)
+            .filter(|s| s.datacenter != self.own.datacenter && !s.left);
+        others
+            .flat_map(|s| &s.gateways)
+            .any(|g| !g.addresses.is_empty())
     }
 
     /// Records of this datacenter's gateways.
@@ -51,20 +83,28 @@ impl Directory {
 
     fn records_of(&self, datacenter: &str) -> impl Iterator<Item = &Entry> {
         let records = self.records.range((datacenter.to_owned(), String::new())..);
-        records.map(|(_, entry)| entry).take_while(move |entry| entry.combined.datacenter == datacenter)
+        records
+            .map(|(_, entry)| entry)
+            .take_while(move |entry| entry.combined.datacenter == datacenter)
     }
 
     /// Records of other datacenters' gateways that did not leave.
     fn others_records(&self) -> impl Iterator<Item = &Entry> {
-        self.records.values().filter(|r| r.combined.datacenter != self.own.datacenter && !r.combined.left)
+        self.records
+            .values()
+            .filter(|r| r.combined.datacenter != self.own.datacenter && !r.combined.left)
     }
 
-    /// Unsigned records to send to a peer that signs: as many as it accepts, those received first-hand first. Those reported by one other
-    /// datacenter are limited to [`MAX_UNSIGNED`].
+    /// Unsigned records to send to a peer that signs: as many as it accepts, those received
+    /// first-hand first. Those reported by one other datacenter are limited to [`MAX_UNSIGNED`].
     pub fn unsigned_to_forward(&self) -> BTreeSet<(String, String)> {
-        let unsigned =
-            self.records.iter().filter(|(_, r)| r.proof().is_none() && r.combined.datacenter != self.own.datacenter);
-        let mut unsigned: Vec<_> = unsigned.map(|(key, r)| (r.sources().len(), key, r.sources().last())).collect();
+        let unsigned = self
+            .records
+            .iter()
+            .filter(|(_, r)| r.proof().is_none() && r.combined.datacenter != self.own.datacenter);
+        let mut unsigned: Vec<_> = unsigned
+            .map(|(key, r)| (r.sources().len(), key, r.sources().last()))
+            .collect();
         unsigned.sort_unstable();
         let mut forwarded = BTreeMap::<_, usize>::new();
         unsigned.retain(|(_, _, forwarder)| {
@@ -74,7 +114,11 @@ impl Directory {
                 *forwarded <= MAX_UNSIGNED
             })
         });
-        unsigned.into_iter().take(MAX_SECOND_HAND).map(|(_, key, _)| key.clone()).collect()
+        unsigned
+            .into_iter()
+            .take(MAX_SECOND_HAND)
+            .map(|(_, key, _)| key.clone())
+            .collect()
     }
 
     /// Status of a datacenter's name.
@@ -83,43 +127,58 @@ impl Directory {
             return NameStatus::Yes;
         }
         self.of(datacenter).fold(NameStatus::No, |sum, s| {
-            if sum == NameStatus::Yes || !s.left { NameStatus::Yes } else { NameStatus::Left }
+            if sum == NameStatus::Yes || !s.left {
+                NameStatus::Yes
+            } else {
+                NameStatus::Left
+            }
         })
     }
 
     /// All other datacenters with their status.
     pub fn datacenters(&self) -> BTreeMap<&str, NameStatus> {
-        self.records.values().filter(|r| r.combined.datacenter != self.own.datacenter).fold(
-            BTreeMap::new(),
-            |mut map, r| {
-                let known = map.entry(r.combined.datacenter.as_str()).or_insert(NameStatus::Left);
+        self.records
+            .values()
+            .filter(|r| r.combined.datacenter != self.own.datacenter)
+            .fold(BTreeMap::new(), |mut map, r| {
+                let known = map
+                    .entry(r.combined.datacenter.as_str())
+                    .or_insert(NameStatus::Left);
                 if !r.combined.left {
                     *known = NameStatus::Yes;
                 }
                 map
-            },
-        )
+            })
     }
 
     /// All other datacenters that were not removed, and are proven.
     pub fn counted(&self, removed: &BTreeSet<String>) -> BTreeMap<&str, NameStatus> {
-        self.proven().into_iter().filter(|dc| !removed.contains(*dc)).map(|dc| (dc, self.known(dc))).collect()
+        self.proven()
+            .into_iter()
+            .filter(|dc| !removed.contains(*dc))
+            .map(|dc| (dc, self.known(dc)))
+            .collect()
     }
 
-    /// Other datacenters confirmed by one of their own gateways, signed or over its link, and thus not invented. They stay proven after the
-    /// certificate expires. So do those from files of older releases, which list no source.
+    /// Other datacenters confirmed by one of their own gateways, signed or over its link, and thus
+    /// not invented. They stay proven after the certificate expires. So do those from files of
+    /// older releases, which list no source.
     pub fn proven(&self) -> BTreeSet<&str> {
         let confirmed = self.records.values().filter(|r| r.is_confirmed());
-        confirmed.map(|r| r.combined.datacenter.as_str()).filter(|dc| *dc != self.own.datacenter).collect()
+        confirmed
+            .map(|r| r.combined.datacenter.as_str())
+            .filter(|dc| *dc != self.own.datacenter)
+            .collect()
     }
 
-    /// The proven datacenters whose gateways did not all leave, and whether the servers of each accept derived tokens, according to its own
-    /// gateways.
+    /// The proven datacenters whose gateways did not all leave, and whether the servers of each
+    /// accept derived tokens, according to its own gateways.
     pub fn takes_derived(&self) -> BTreeMap<&str, bool> {
         let of = |dc| {
             let there = self.records_of(dc).filter(|r| !r.combined.left);
-            let takes =
-                there.map(|r| r.combined.takes_derived && r.sole_source().is_none()).reduce(|one, other| one | other);
+            let takes = there
+                .map(|r| r.combined.takes_derived && r.sole_source().is_none())
+                .reduce(|one, other| one | other);
             Some((dc, takes?))
         };
         self.proven().into_iter().filter_map(of).collect()
@@ -135,17 +194,21 @@ impl Directory {
         datacenter == self.own.datacenter || self.records_of(datacenter).any(Entry::is_confirmed)
     }
 
-    /// Whether a gateway of this datacenter signed its record; then reports by others are ignored. Not if it left, since the remaining
-    /// gateways may run the previous release.
+    /// Whether a gateway of this datacenter signed its record; then reports by others are ignored.
+    /// Not if it left, since the remaining gateways may run the previous release.
     pub(super) fn signs(&self, datacenter: &str) -> bool {
-        self.records_of(datacenter).any(|entry| entry.proof().is_some() && !entry.combined.left)
+        self.records_of(datacenter)
+            .any(|entry| entry.proof().is_some() && !entry.combined.left)
     }
 
     /// The records to gossip: without unproven datacenters, which may be invented.
     pub fn gossiped(&self) -> Vec<GatewayRecord> {
         let mut forwarded = self.proven();
         forwarded.insert(&self.own.datacenter);
-        let others = forwarded.into_iter().flat_map(|dc| self.records_of(dc)).map(Entry::outgoing);
+        let others = forwarded
+            .into_iter()
+            .flat_map(|dc| self.records_of(dc))
+            .map(Entry::outgoing);
         std::iter::once(self.own.clone()).chain(others).collect()
     }
 
@@ -153,41 +216,68 @@ impl Directory {
     pub fn neighbours(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut map: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
-            map.entry(record.datacenter.clone()).or_default().extend(record.neighbours.iter().cloned());
+            map.entry(record.datacenter.clone())
+                .or_default()
+                .extend(record.neighbours.iter().cloned());
         }
         map
     }
 
-    /// Contradictions between the records of other datacenters, for diagnoses. `linked`: whether a gateway is linked.
+    /// Contradictions between the records of other datacenters, for diagnoses. `linked`: whether a
+    /// gateway is linked.
     pub fn anomalies(&self, linked: impl Fn(&str, &str) -> bool) -> Anomalies {
         let mut found = Anomalies::default();
         for datacenter in self.proven() {
-            let all: Vec<&GatewayRecord> = self.of(datacenter).filter(|record| !record.left).collect();
-            let linked: Vec<&&GatewayRecord> =
-                all.iter().filter(|record| linked(datacenter, &record.gateway)).collect();
-            let alive: BTreeSet<&str> =
-                linked.iter().flat_map(|record| &record.gateways).map(|g| g.name.as_str()).collect();
-            let gone = all.iter().filter(|record| !linked.is_empty() && !alive.contains(record.gateway.as_str()));
-            found.retired.extend(gone.map(|record| (datacenter.to_owned(), record.gateway.clone())));
-            let servers =
-                |record: &GatewayRecord| record.servers.iter().map(|s| s.name.clone()).collect::<BTreeSet<_>>();
+            let all: Vec<&GatewayRecord> =
+                self.of(datacenter).filter(|record| !record.left).collect();
+            let linked: Vec<&&GatewayRecord> = all
+                .iter()
+                .filter(|record| linked(datacenter, &record.gateway))
+                .collect();
+            let alive: BTreeSet<&str> = linked
+                .iter()
+                .flat_map(|record| &record.gateways)
+                .map(|g| g.name.as_str())
+                .collect();
+            let gone = all
+                .iter()
+                .filter(|record| !linked.is_empty() && !alive.contains(record.gateway.as_str()));
+            found
+                .retired
+                .extend(gone.map(|record| (datacenter.to_owned(), record.gateway.clone())));
+            let servers = |record: &GatewayRecord| {
+                record
+                    .servers
+                    .iter()
+                    .map(|s| s.name.clone())
+                    .collect::<BTreeSet<_>>()
+            };
             let apart = linked.iter().enumerate().any(|(i, one)| {
                 let one = servers(one);
                 let others = linked.iter().skip(i + 1).map(|other| servers(other));
-                others.into_iter().any(|other| !one.is_empty() && !other.is_empty() && one.is_disjoint(&other))
+                others
+                    .into_iter()
+                    .any(|other| !one.is_empty() && !other.is_empty() && one.is_disjoint(&other))
             });
             if apart {
                 let of = |record: &&&GatewayRecord| {
-                    format!("{} ({})", record.gateway, servers(record).into_iter().collect::<Vec<_>>().join(" "))
+                    format!(
+                        "{} ({})",
+                        record.gateway,
+                        servers(record).into_iter().collect::<Vec<_>>().join(" ")
+                    )
                 };
                 let clusters: Vec<String> = linked.iter().map(of).collect();
-                found.split.insert(datacenter.to_owned(), clusters.join(", "));
+                found
+                    .split
+                    .insert(datacenter.to_owned(), clusters.join(", "));
             }
         }
         found
     }
 
-    /// The graph of links with round trips, and the datacenters that do not relay, for the computation of paths.
+    /// The graph of links with round trips, and the datacenters that do not relay, for the
+    /// computation of paths.
     pub fn graph(&self) -> Graph {
         let mut graph = Graph::default();
         let mut open = BTreeSet::new();
@@ -208,14 +298,22 @@ impl Directory {
             }
         }
 
-        graph.closed = graph.edges.keys().filter(|dc| !open.contains(*dc)).cloned().collect();
+        graph.closed = graph
+            .edges
+            .keys()
+            .filter(|dc| !open.contains(*dc))
+            .cloned()
+            .collect();
         graph
     }
 
-    /// Combines the records of a datacenter's gateways: all gateways and neighbours, and the newest servers.
+    /// Combines the records of a datacenter's gateways: all gateways and neighbours, and the newest
+    /// servers.
     pub fn merged(&self, datacenter: &str) -> Option<GatewayRecord> {
         let own = Some((true, &self.own)).filter(|(_, own)| own.datacenter == datacenter);
-        let records = self.records_of(datacenter).map(|entry| (entry.is_confirmed(), &entry.combined));
+        let records = self
+            .records_of(datacenter)
+            .map(|entry| (entry.is_confirmed(), &entry.combined));
         let mut all: Vec<(bool, &GatewayRecord)> = own.into_iter().chain(records).collect();
 
         // Gateways known by hearsay add to confirmed ones, but replace none of their data.
@@ -224,7 +322,11 @@ impl Directory {
         let newest = (*all.last()?).clone();
 
         // Gateways of older releases have no identity.
-        let identity = all.iter().rev().map(|s| &s.identity).find(|identity| !identity.is_empty());
+        let identity = all
+            .iter()
+            .rev()
+            .map(|s| &s.identity)
+            .find(|identity| !identity.is_empty());
         let all = self.identified(all);
         let newest = all.last().map_or(newest, |newest| (*newest).clone());
         let mut neighbours = BTreeSet::new();
@@ -238,7 +340,11 @@ impl Directory {
             neighbours: neighbours.into_iter().collect(),
             gateways: gateways.into_values().collect(),
             // All gateways of a datacenter poll the same servers, at different times.
-            catalog: all.iter().filter(|s| !s.left).filter_map(|s| s.catalog).max_by_key(|c| c.index),
+            catalog: all
+                .iter()
+                .filter(|s| !s.left)
+                .filter_map(|s| s.catalog)
+                .max_by_key(|c| c.index),
             // These lists belong to each gateway's own neighbours.
             neighbour_rtt_us: Vec::new(),
             neighbour_identities: Vec::new(),
@@ -248,10 +354,13 @@ impl Directory {
         })
     }
 
-    /// Leaves out gateways that stopped before they knew their identity, if others have one: they may belong to another cluster that was
-    /// refused this name. Gateways of older releases, which do not sign, never have one.
+    /// Leaves out gateways that stopped before they knew their identity, if others have one: they
+    /// may belong to another cluster that was refused this name. Gateways of older releases, which
+    /// do not sign, never have one.
     fn identified<'a>(&self, mut all: Vec<&'a GatewayRecord>) -> Vec<&'a GatewayRecord> {
-        let is_own = |s: &GatewayRecord| s.datacenter == self.own.datacenter && s.gateway == self.own.gateway;
+        let is_own = |s: &GatewayRecord| {
+            s.datacenter == self.own.datacenter && s.gateway == self.own.gateway
+        };
         if all.iter().any(|s| !s.left && !s.identity.is_empty()) {
             all.retain(|s| !s.identity.is_empty() || s.until == 0 || is_own(s));
         }

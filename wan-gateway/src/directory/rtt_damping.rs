@@ -24,16 +24,26 @@ fn differs(announced: Duration, now: Duration) -> bool {
 
 impl RttDamping {
     /// Records measured round trips; returns whether to announce them.
-    pub(super) fn set_round_trips(&mut self, now: Instant, rtts: &BTreeMap<String, Duration>) -> bool {
+    pub(super) fn set_round_trips(
+        &mut self,
+        now: Instant,
+        rtts: &BTreeMap<String, Duration>,
+    ) -> bool {
         let refilled = *self.refilled.get_or_insert(now);
-        let more = u32::try_from(now.saturating_duration_since(refilled).as_millis() / REFILL_INTERVAL.as_millis())
-            .unwrap_or(UPDATE_BURST);
+        let more = u32::try_from(
+            now.saturating_duration_since(refilled).as_millis() / REFILL_INTERVAL.as_millis(),
+        )
+        .unwrap_or(UPDATE_BURST);
         if more > 0 {
             self.spent = self.spent.saturating_sub(more);
             self.refilled = Some(now);
         }
         let fresh = rtts.keys().any(|dc| !self.rtts.contains_key(dc));
-        let changed = rtts.iter().any(|(dc, rtt)| self.rtts.get(dc).is_some_and(|announced| differs(*announced, *rtt)));
+        let changed = rtts.iter().any(|(dc, rtt)| {
+            self.rtts
+                .get(dc)
+                .is_some_and(|announced| differs(*announced, *rtt))
+        });
         self.rtts.retain(|dc, _| rtts.contains_key(dc));
         if !fresh && (!changed || self.spent >= UPDATE_BURST) {
             return false;
@@ -47,8 +57,11 @@ impl RttDamping {
 
     /// Round trips in the order of `neighbours`, in microseconds; 0: unknown.
     pub(super) fn aligned(&self, neighbours: &[String]) -> Vec<u32> {
-        let us =
-            |dc: &String| self.rtts.get(dc).map_or(0, |rtt| u32::try_from(rtt.as_micros().max(1)).unwrap_or(u32::MAX));
+        let us = |dc: &String| {
+            self.rtts.get(dc).map_or(0, |rtt| {
+                u32::try_from(rtt.as_micros().max(1)).unwrap_or(u32::MAX)
+            })
+        };
         neighbours.iter().map(us).collect()
     }
 }
@@ -66,14 +79,18 @@ mod tests {
     fn changes_are_told_jitter_is_not_and_flapping_only_for_a_while() {
         let mut now = Instant::now();
         let mut announced = RttDamping::default();
-        assert!(announced.set_round_trips(now, &rtts(100)), "the first is always told");
+        assert!(
+            announced.set_round_trips(now, &rtts(100)),
+            "the first is always told"
+        );
         assert!(!announced.set_round_trips(now, &rtts(115)));
         assert!(announced.set_round_trips(now, &rtts(130)));
         assert_eq!(announced.aligned(&["a".into(), "b".into()]), [0, 130_000]);
         let mut changed = 0;
         for i in 0..240 {
             now += Duration::from_millis(250);
-            changed += u32::from(announced.set_round_trips(now, &rtts(if i % 2 == 0 { 10 } else { 300 })));
+            changed +=
+                u32::from(announced.set_round_trips(now, &rtts(if i % 2 == 0 { 10 } else { 300 })));
         }
         assert!((12..=20).contains(&changed), "{changed} in a minute");
     }

@@ -1,7 +1,8 @@
-//! Reports of the other gateways of our datacenter about their links, which complete our own status.
+//! Reports of the other gateways of our datacenter about their links, which complete our own
+//! status.
 //!
-//! A report holds only what its gateway knows by itself, never what it has from other reports. So a link that is lost cannot stay alive in
-//! reports that confirm each other.
+//! A report holds only what its gateway knows by itself, never what it has from other reports. So a
+//! link that is lost cannot stay alive in reports that confirm each other.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ pub struct SiblingReports(BTreeMap<String, Report>);
 #[derive(Debug)]
 struct Report {
     sites: Vec<GatewayStatus>,
-    /// Why the sibling no longer answers. Its datacenters stay known then, but its links do not count.
+    /// Why the sibling no longer answers. Its datacenters stay known then, but its links do not
+    /// count.
     failure: Option<String>,
 }
 
@@ -29,7 +31,10 @@ struct Entry<'a> {
 }
 
 fn datacenter(status: &GatewayStatus) -> &str {
-    status.record.as_ref().map_or("", |record| record.datacenter.as_str())
+    status
+        .record
+        .as_ref()
+        .map_or("", |record| record.datacenter.as_str())
 }
 
 impl Entry<'_> {
@@ -37,10 +42,16 @@ impl Entry<'_> {
         self.failure.is_none() && self.status.state() == GatewayState::Linked
     }
 
-    /// Order of preference: working links by their transport, then links that were lost with their gateway. Round trips are left out, so
-    /// that the choice is stable.
+    /// Order of preference: working links by their transport, then links that were lost with their
+    /// gateway. Round trips are left out, so that the choice is stable.
     fn rank(&self) -> (bool, i32, u8) {
-        let transport = match self.status.links.iter().find(|link| link.chosen).map(|link| link.transport.as_str()) {
+        let transport = match self
+            .status
+            .links
+            .iter()
+            .find(|link| link.chosen)
+            .map(|link| link.transport.as_str())
+        {
             Some("quic") => 0,
             Some("relay") => 2,
             Some(_) => 1,
@@ -52,12 +63,16 @@ impl Entry<'_> {
     /// Why the datacenter cannot be reached through this sibling.
     fn error(&self) -> String {
         match self.failure {
-            Some(reason) => format!("the gateway {} of this datacenter does not answer: {reason}", self.gateway),
+            Some(reason) => format!(
+                "the gateway {} of this datacenter does not answer: {reason}",
+                self.gateway
+            ),
             None => self.status.last_error.clone(),
         }
     }
 
-    /// Our status of a datacenter that is reached through this sibling. `own`: the one without the sibling.
+    /// Our status of a datacenter that is reached through this sibling. `own`: the one without the
+    /// sibling.
     fn through(&self, own: Option<&GatewayStatus>) -> GatewayStatus {
         let prefix = format!("through the gateway {} of this datacenter", self.gateway);
         let mut status = self.status.clone();
@@ -69,12 +84,19 @@ impl Entry<'_> {
         }
 
         let Some(own) = own else { return status };
-        status.candidates.extend(own.candidates.iter().map(|candidate| Candidate {
-            chosen: false,
-            reason: format!("from this gateway: {}", candidate.reason),
-            ..candidate.clone()
-        }));
-        status.warnings.extend(own.warnings.iter().filter(|own| !self.status.warnings.contains(own)).cloned());
+        status
+            .candidates
+            .extend(own.candidates.iter().map(|candidate| Candidate {
+                chosen: false,
+                reason: format!("from this gateway: {}", candidate.reason),
+                ..candidate.clone()
+            }));
+        status.warnings.extend(
+            own.warnings
+                .iter()
+                .filter(|own| !self.status.warnings.contains(own))
+                .cloned(),
+        );
         if !own.name_taken.is_empty() {
             status.name_taken.clone_from(&own.name_taken);
         }
@@ -83,8 +105,11 @@ impl Entry<'_> {
 
     /// Our status of a datacenter that only this sibling knows, and does not reach.
     fn unreached(&self) -> GatewayStatus {
-        let state =
-            if self.status.state() == GatewayState::Left { GatewayState::Left } else { GatewayState::Unreachable };
+        let state = if self.status.state() == GatewayState::Left {
+            GatewayState::Left
+        } else {
+            GatewayState::Unreachable
+        };
         GatewayStatus {
             record: self.status.record.clone(),
             state: state.into(),
@@ -97,7 +122,13 @@ impl Entry<'_> {
 impl SiblingReports {
     /// Replaces the report of a sibling.
     pub fn received(&mut self, gateway: &str, statuses: Vec<GatewayStatus>) {
-        self.0.insert(gateway.to_owned(), Report { sites: statuses, failure: None });
+        self.0.insert(
+            gateway.to_owned(),
+            Report {
+                sites: statuses,
+                failure: None,
+            },
+        );
     }
 
     /// Notes that a sibling does not answer. The first reason is kept.
@@ -116,12 +147,21 @@ impl SiblingReports {
     fn entries(&self) -> BTreeMap<&str, Vec<Entry<'_>>> {
         let mut all: BTreeMap<&str, Vec<Entry<'_>>> = BTreeMap::new();
         for (gateway, report) in &self.0 {
-            for status in report.sites.iter().filter(|status| !status.local && status.record.is_some()) {
-                let entry = Entry { gateway, status, failure: report.failure.as_deref() };
+            for status in report
+                .sites
+                .iter()
+                .filter(|status| !status.local && status.record.is_some())
+            {
+                let entry = Entry {
+                    gateway,
+                    status,
+                    failure: report.failure.as_deref(),
+                };
                 all.entry(datacenter(status)).or_default().push(entry);
             }
         }
-        all.values_mut().for_each(|entries| entries.sort_by_key(Entry::rank));
+        all.values_mut()
+            .for_each(|entries| entries.sort_by_key(Entry::rank));
         all
     }
 
@@ -129,8 +169,11 @@ impl SiblingReports {
     pub fn linked(&self) -> BTreeMap<&str, Vec<&str>> {
         let mut linked = BTreeMap::new();
         for (datacenter, entries) in self.entries() {
-            let gateways: Vec<&str> =
-                entries.iter().filter(|entry| entry.is_linked()).map(|entry| entry.gateway).collect();
+            let gateways: Vec<&str> = entries
+                .iter()
+                .filter(|entry| entry.is_linked())
+                .map(|entry| entry.gateway)
+                .collect();
             if !gateways.is_empty() {
                 linked.insert(datacenter, gateways);
             }
@@ -153,10 +196,13 @@ impl SiblingReports {
         }
     }
 
-    /// Completes our own status of all datacenters: each is linked if any gateway of ours has a link, and known if any knows it.
+    /// Completes our own status of all datacenters: each is linked if any gateway of ours has a
+    /// link, and known if any knows it.
     pub fn complete_status(&self, statuses: &mut Vec<GatewayStatus>) {
         for (name, entries) in self.entries() {
-            let Some(best) = entries.first() else { continue };
+            let Some(best) = entries.first() else {
+                continue;
+            };
             match statuses.iter_mut().find(|own| datacenter(own) == name) {
                 None if best.is_linked() => statuses.push(best.through(None)),
                 None => statuses.push(best.unreached()),
@@ -172,10 +218,21 @@ impl SiblingReports {
         }
 
         // Siblings of earlier releases send no record, which would name their neighbours.
-        let answering = self.0.values().filter(|report| report.failure.is_none()).flat_map(|report| &report.sites);
-        let theirs = answering.filter(|status| status.local).filter_map(|status| status.record.as_ref());
-        if let Some(own) = statuses.iter_mut().find(|status| status.local).and_then(|status| status.record.as_mut()) {
-            own.neighbours.extend(theirs.flat_map(|record| &record.neighbours).cloned());
+        let answering = self
+            .0
+            .values()
+            .filter(|report| report.failure.is_none())
+            .flat_map(|report| &report.sites);
+        let theirs = answering
+            .filter(|status| status.local)
+            .filter_map(|status| status.record.as_ref());
+        if let Some(own) = statuses
+            .iter_mut()
+            .find(|status| status.local)
+            .and_then(|status| status.record.as_mut())
+        {
+            own.neighbours
+                .extend(theirs.flat_map(|record| &record.neighbours).cloned());
             own.neighbours.sort_unstable();
             own.neighbours.dedup();
         }
@@ -190,12 +247,28 @@ mod tests {
 
     /// The status of dc2, with a link over this transport; `""`: it is unreachable.
     fn dc2(transport: &str) -> GatewayStatus {
-        let link = LinkStatus { transport: transport.to_owned(), chosen: true, ..LinkStatus::default() };
+        let link = LinkStatus {
+            transport: transport.to_owned(),
+            chosen: true,
+            ..LinkStatus::default()
+        };
         GatewayStatus {
-            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
-            state: if transport.is_empty() { GatewayState::Unreachable } else { GatewayState::Linked }.into(),
+            record: Some(GatewayRecord {
+                datacenter: "dc2".into(),
+                ..GatewayRecord::default()
+            }),
+            state: if transport.is_empty() {
+                GatewayState::Unreachable
+            } else {
+                GatewayState::Linked
+            }
+            .into(),
             path: transport.to_owned(),
-            links: if transport.is_empty() { Vec::new() } else { vec![link] },
+            links: if transport.is_empty() {
+                Vec::new()
+            } else {
+                vec![link]
+            },
             ..GatewayStatus::default()
         }
     }
@@ -217,8 +290,14 @@ mod tests {
         assert_eq!(completed(&reports, vec![dc2("relay")]), dc2("relay"));
         for own in [vec![], vec![dc2("")]] {
             let status = completed(&reports, own);
-            assert_eq!((status.state(), status.path.as_str()), (GatewayState::Linked, "quic"));
-            assert_eq!(status.links[0].reason, "through the gateway d of this datacenter: ");
+            assert_eq!(
+                (status.state(), status.path.as_str()),
+                (GatewayState::Linked, "quic")
+            );
+            assert_eq!(
+                status.links[0].reason,
+                "through the gateway d of this datacenter: "
+            );
         }
     }
 
@@ -235,7 +314,10 @@ mod tests {
         for own in [vec![], vec![dc2("")]] {
             let status = completed(&reports, own);
             assert_eq!(status.state(), GatewayState::Unreachable);
-            assert_eq!(status.last_error, "the gateway a of this datacenter does not answer: connection refused");
+            assert_eq!(
+                status.last_error,
+                "the gateway a of this datacenter does not answer: connection refused"
+            );
         }
 
         reports.retain(|_| false);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 /// Largest difference without a warning, in milliseconds.
 const MAX_SKEW_MS: u64 = 5_000;
-/// A probe that was delayed looks like a clock that is behind, but delays vary. So a difference must stay within this many milliseconds
-/// for this time.
+/// A probe that was delayed looks like a clock that is behind, but delays vary. So a difference
+/// must stay within this many milliseconds for this time.
 const MAX_SKEW_JITTER_MS: u64 = 500;
 const MIN_SKEW_DURATION: Duration = Duration::from_secs(10);
 /// Interval between warnings about one datacenter.
@@ -16,7 +16,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Debug, Default)]
 pub struct SkewWarnings {
     warned_at: BTreeMap<String, Instant>,
-    /// Differences that were not warned of yet, and since when they are measured. By link, since each gateway has its own clock.
+    /// Differences that were not warned of yet, and since when they are measured. By link, since
+    /// each gateway has its own clock.
     seen: BTreeMap<u64, (Instant, i64)>,
 }
 
@@ -29,8 +30,10 @@ impl SkewWarnings {
         }
 
         // Forget old entries, so that datacenters that come and go take up no memory.
-        self.warned_at.retain(|_, warned_at| now.saturating_duration_since(*warned_at) < WARNING_INTERVAL);
-        self.seen.retain(|_, (since, _)| now.saturating_duration_since(*since) < MIN_SKEW_DURATION * 6);
+        self.warned_at
+            .retain(|_, warned_at| now.saturating_duration_since(*warned_at) < WARNING_INTERVAL);
+        self.seen
+            .retain(|_, (since, _)| now.saturating_duration_since(*since) < MIN_SKEW_DURATION * 6);
         if self.warned_at.contains_key(datacenter) {
             return false;
         }
@@ -59,9 +62,16 @@ mod tests {
         let mut warnings = SkewWarnings::default();
         for &(second, datacenter, skew_ms, expected) in probes {
             let now = start + Duration::from_secs(second);
-            assert!(!warnings.due(now, datacenter, 0, 0), "another gateway there has the right time");
+            assert!(
+                !warnings.due(now, datacenter, 0, 0),
+                "another gateway there has the right time"
+            );
             let link = if datacenter == "dc2" { 2 } else { 3 };
-            assert_eq!(warnings.due(now, datacenter, link, skew_ms), expected, "{datacenter} at {second} s");
+            assert_eq!(
+                warnings.due(now, datacenter, link, skew_ms),
+                expected,
+                "{datacenter} at {second} s"
+            );
         }
     }
 

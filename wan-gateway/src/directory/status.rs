@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-use causeway_proto::federation::v1::{Candidate, GatewayRecord, GatewayState, GatewayStatus, LinkStatus};
+use causeway_proto::federation::v1::{
+    Candidate, GatewayRecord, GatewayState, GatewayStatus, LinkStatus,
+};
 
 use super::{Directory, NameStatus};
 
@@ -38,7 +40,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// Status of all datacenters: our own first, then by state and round trip. Those known by hearsay only are left out.
+    /// Status of all datacenters: our own first, then by state and round trip. Those known by
+    /// hearsay only are left out.
     pub fn show(
         &mut self,
         now: Instant,
@@ -48,17 +51,17 @@ impl Status {
         self.dated(now, Self::list(directory, links))
     }
 
-    /// The first half of [`Status::show`]: the status of all datacenters without times, in no order.
+    /// The first half of [`Status::show`]: the status of all datacenters without times, in no
+    /// order.
     pub fn list(directory: &Directory, links: &BTreeMap<String, LinkView>) -> Vec<GatewayStatus> {
         let own = directory.own().datacenter.clone();
         let mut all = directory.counted(&BTreeSet::new());
         all.insert(&own, NameStatus::Yes);
 
         // A refused datacenter may have no record.
-        for (dc, _) in links
-            .iter()
-            .filter(|(dc, link)| !link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No)
-        {
+        for (dc, _) in links.iter().filter(|(dc, link)| {
+            !link.name_taken.is_empty() || link.up && directory.known(dc) != NameStatus::No
+        }) {
             all.entry(dc).or_insert(NameStatus::Yes);
         }
 
@@ -74,12 +77,19 @@ impl Status {
             };
 
             out.push(GatewayStatus {
-                record: directory
-                    .merged(dc)
-                    .or_else(|| Some(GatewayRecord { datacenter: dc.to_owned(), ..GatewayRecord::default() })),
+                record: directory.merged(dc).or_else(|| {
+                    Some(GatewayRecord {
+                        datacenter: dc.to_owned(),
+                        ..GatewayRecord::default()
+                    })
+                }),
                 state: state.into(),
                 local,
-                rtt_us: if local { 0 } else { u64::try_from(link.rtt.as_micros()).unwrap_or(u64::MAX) },
+                rtt_us: if local {
+                    0
+                } else {
+                    u64::try_from(link.rtt.as_micros()).unwrap_or(u64::MAX)
+                },
                 clock_skew_ms: link.skew_ms,
                 path: link.path.clone(),
                 last_error: link.last_error.clone(),
@@ -93,26 +103,45 @@ impl Status {
         out
     }
 
-    /// The second half of [`Status::show`]: adds for how long each datacenter has been in its state, and sorts them.
+    /// The second half of [`Status::show`]: adds for how long each datacenter has been in its
+    /// state, and sorts them.
     pub fn dated(&mut self, now: Instant, mut statuses: Vec<GatewayStatus>) -> Vec<GatewayStatus> {
         let mut before = std::mem::take(&mut self.since);
         for status in &mut statuses {
-            let Some(name) = status.record.as_ref().map(|record| record.datacenter.clone()) else { continue };
-            let since = before.remove(&name).filter(|(state, _)| *state == status.state()).map_or(now, |(_, at)| at);
-            status.since_ms = u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
+            let Some(name) = status
+                .record
+                .as_ref()
+                .map(|record| record.datacenter.clone())
+            else {
+                continue;
+            };
+            let since = before
+                .remove(&name)
+                .filter(|(state, _)| *state == status.state())
+                .map_or(now, |(_, at)| at);
+            status.since_ms =
+                u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX);
             self.since.insert(name, (status.state(), since));
         }
 
-        statuses.sort_by_key(|s| (!s.local, s.state, if s.rtt_us == 0 { u64::MAX } else { s.rtt_us }));
+        statuses.sort_by_key(|s| {
+            (
+                !s.local,
+                s.state,
+                if s.rtt_us == 0 { u64::MAX } else { s.rtt_us },
+            )
+        });
         statuses
     }
 }
 
-/// A hash that changes when a datacenter appears, disappears or changes its state; never 0. Gateways with the same view return the same
-/// value.
+/// A hash that changes when a datacenter appears, disappears or changes its state; never 0.
+/// Gateways with the same view return the same value.
 pub fn index(statuses: &[GatewayStatus]) -> u64 {
-    let mut states: Vec<_> =
-        statuses.iter().filter_map(|s| Some((s.record.as_ref()?.datacenter.as_str(), s.state, s.local))).collect();
+    let mut states: Vec<_> = statuses
+        .iter()
+        .filter_map(|s| Some((s.record.as_ref()?.datacenter.as_str(), s.state, s.local)))
+        .collect();
     states.sort_unstable();
     let mut hasher = DefaultHasher::new();
     states.hash(&mut hasher);
@@ -138,17 +167,42 @@ mod tests {
             ..GatewayRecord::default()
         };
 
-        for (from, dc, left) in [("b", "b", false), ("c", "c", false), ("d", "d", true), ("b", "hearsay", false)] {
-            directory.merge(now, Source { datacenter: from, unix_ms: 1, signs: false }, vec![record(dc, left)]);
+        for (from, dc, left) in [
+            ("b", "b", false),
+            ("c", "c", false),
+            ("d", "d", true),
+            ("b", "hearsay", false),
+        ] {
+            directory.merge(
+                now,
+                Source {
+                    datacenter: from,
+                    unix_ms: 1,
+                    signs: false,
+                },
+                vec![record(dc, left)],
+            );
         }
-        let up = LinkView { up: true, rtt: Duration::from_millis(5), ..LinkView::default() };
+        let up = LinkView {
+            up: true,
+            rtt: Duration::from_millis(5),
+            ..LinkView::default()
+        };
         let mut status = Status::default();
         let links = BTreeMap::from([("c".to_owned(), up)]);
         status.show(now, &directory, &links);
 
         let listed = status.show(now + Duration::from_secs(3), &directory, &links);
-        let states: Vec<_> =
-            listed.iter().map(|s| (s.record.as_ref().unwrap().datacenter.as_str(), s.state(), s.since_ms)).collect();
+        let states: Vec<_> = listed
+            .iter()
+            .map(|s| {
+                (
+                    s.record.as_ref().unwrap().datacenter.as_str(),
+                    s.state(),
+                    s.since_ms,
+                )
+            })
+            .collect();
         assert_eq!(
             states,
             [
@@ -160,7 +214,10 @@ mod tests {
         );
 
         let listed = status.show(now + Duration::from_secs(4), &directory, &BTreeMap::new());
-        let c = listed.iter().find(|s| s.record.as_ref().unwrap().datacenter == "c").unwrap();
+        let c = listed
+            .iter()
+            .find(|s| s.record.as_ref().unwrap().datacenter == "c")
+            .unwrap();
         assert_eq!((c.state(), c.since_ms), (GatewayState::Unreachable, 0));
     }
 
@@ -168,12 +225,26 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "any instant")]
     fn a_disputed_name_is_shown_where_nothing_else_is_known_of_it() {
         let directory = Directory::new("a", "g", 1, vec![]);
-        let refused = LinkView { name_taken: "two datacenters answer to it".into(), ..LinkView::default() };
-        let links = BTreeMap::from([("b".to_owned(), refused), ("c".to_owned(), LinkView::default())]);
+        let refused = LinkView {
+            name_taken: "two datacenters answer to it".into(),
+            ..LinkView::default()
+        };
+        let links = BTreeMap::from([
+            ("b".to_owned(), refused),
+            ("c".to_owned(), LinkView::default()),
+        ]);
         let status = Status::default().show(Instant::now(), &directory, &links);
-        let names: Vec<_> =
-            status.iter().map(|s| (s.record.as_ref().unwrap().datacenter.as_str(), s.state())).collect();
-        assert_eq!(names, [("a", GatewayState::Linked), ("b", GatewayState::Unreachable)]);
+        let names: Vec<_> = status
+            .iter()
+            .map(|s| (s.record.as_ref().unwrap().datacenter.as_str(), s.state()))
+            .collect();
+        assert_eq!(
+            names,
+            [
+                ("a", GatewayState::Linked),
+                ("b", GatewayState::Unreachable)
+            ]
+        );
         assert_eq!(status[1].name_taken, "two datacenters answer to it");
     }
 }

@@ -21,20 +21,25 @@ const MAX_SOURCES: usize = 8;
 pub(super) const MAX_COLLEAGUES: usize = MAX_ADDRESSES - 1;
 
 fn address(text: &str) -> bool {
-    !text.is_empty() && text.len() <= MAX_ADDRESS_BYTES && text.bytes().all(|b| b.is_ascii_graphic())
+    !text.is_empty()
+        && text.len() <= MAX_ADDRESS_BYTES
+        && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-/// Checks a record from a peer: names and addresses must be well-formed, and it must fit into [`MAX_RECORD_BYTES`]. `None`: rejected.
+/// Checks a record from a peer: names and addresses must be well-formed, and it must fit into
+/// [`MAX_RECORD_BYTES`]. `None`: rejected.
 ///
-/// Lists that are too long are truncated, as by their author. Servers with malformed names are left out, since their own datacenter may
-/// allow them.
+/// Lists that are too long are truncated, as by their author. Servers with malformed names are left
+/// out, since their own datacenter may allow them.
 pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
     let datacenter = |text: &String| name::own_datacenter(text).is_ok_and(|name| name == *text);
     let well_formed = datacenter(&record.datacenter)
         && name::node(&record.gateway).is_ok()
         && record.gateways.len() <= MAX_ADDRESSES
         && record.gateways.iter().all(|g| {
-            name::node(&g.name).is_ok() && g.addresses.len() <= MAX_ADDRESSES && g.addresses.iter().all(|a| address(a))
+            name::node(&g.name).is_ok()
+                && g.addresses.len() <= MAX_ADDRESSES
+                && g.addresses.iter().all(|a| address(a))
         })
         && record.servers.len() <= MAX_LIST_ENTRIES
         && record.neighbours.len() <= MAX_LIST_ENTRIES
@@ -44,15 +49,21 @@ pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
         && record.contested.len() <= MAX_CONTESTED
         && record.contested.iter().all(datacenter)
         && record.claims.len() <= MAX_CLAIMS
-        && record.claims.iter().all(|claim| claim.encoded_len() <= MAX_CLAIM_BYTES);
+        && record
+            .claims
+            .iter()
+            .all(|claim| claim.encoded_len() <= MAX_CLAIM_BYTES);
     if !well_formed {
         return None;
     }
-    record.servers.retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
+    record
+        .servers
+        .retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
     fit(record)
 }
 
-/// Takes the list of forwarding datacenters out of a record, and adds the peer's. Empty: received from its own datacenter.
+/// Takes the list of forwarding datacenters out of a record, and adds the peer's. Empty: received
+/// from its own datacenter.
 pub(super) fn take_sources(record: &mut GatewayRecord, forwarder: &str) -> Vec<String> {
     let mut sources = std::mem::take(&mut record.told_by);
     if forwarder == record.datacenter {
@@ -65,7 +76,8 @@ pub(super) fn take_sources(record: &mut GatewayRecord, forwarder: &str) -> Vec<S
     sources
 }
 
-/// Truncates the lists of servers and neighbours until the record fits; `None`: it is too long without them.
+/// Truncates the lists of servers and neighbours until the record fits; `None`: it is too long
+/// without them.
 pub(super) fn fit(mut record: GatewayRecord) -> Option<GatewayRecord> {
     while record.encoded_len() > MAX_RECORD_BYTES {
         // By an eighth at a time: few steps, little loss.
@@ -75,7 +87,9 @@ pub(super) fn fit(mut record: GatewayRecord) -> Option<GatewayRecord> {
         } else if !record.neighbours.is_empty() {
             record.neighbours.truncate(shorter(record.neighbours.len()));
             record.neighbour_rtt_us.truncate(record.neighbours.len());
-            record.neighbour_identities.truncate(record.neighbours.len());
+            record
+                .neighbour_identities
+                .truncate(record.neighbours.len());
         } else {
             return None;
         }
@@ -102,29 +116,77 @@ mod tests {
     fn long_claim() -> NameClaim {
         NameClaim {
             since: 1,
-            proof: Some(SignedRecord { record: vec![0; MAX_CLAIM_BYTES], ..SignedRecord::default() }),
+            proof: Some(SignedRecord {
+                record: vec![0; MAX_CLAIM_BYTES],
+                ..SignedRecord::default()
+            }),
         }
     }
 
     #[test]
     fn a_record_that_is_not_well_formed_is_refused() {
-        let gateway = |name: &str, addresses: Vec<String>| Gateway { name: name.into(), addresses };
+        let gateway = |name: &str, addresses: Vec<String>| Gateway {
+            name: name.into(),
+            addresses,
+        };
         let bad = [
-            GatewayRecord { datacenter: String::new(), ..gateway_record() },
-            GatewayRecord { datacenter: "B".into(), ..gateway_record() },
-            GatewayRecord { gateway: String::new(), ..gateway_record() },
-            GatewayRecord { gateway: "g/x".into(), ..gateway_record() },
-            GatewayRecord { gateways: vec![gateway("g", vec!["a:1".into(); 100])], ..gateway_record() },
-            GatewayRecord { gateways: vec![gateway("g", vec!["a\n:1".into()])], ..gateway_record() },
-            GatewayRecord { gateways: vec![gateway("\u{1b}[31m", vec![])], ..gateway_record() },
-            GatewayRecord { neighbours: vec!["x".repeat(65)], ..gateway_record() },
-            GatewayRecord { neighbour_rtt_us: vec![1], ..gateway_record() },
-            GatewayRecord { neighbour_identities: vec![1], ..gateway_record() },
-            GatewayRecord { contested: vec!["a\nb".into()], ..gateway_record() },
-            GatewayRecord { claims: vec![NameClaim::default(); 5], ..gateway_record() },
-            GatewayRecord { claims: vec![long_claim()], ..gateway_record() },
+            GatewayRecord {
+                datacenter: String::new(),
+                ..gateway_record()
+            },
+            GatewayRecord {
+                datacenter: "B".into(),
+                ..gateway_record()
+            },
+            GatewayRecord {
+                gateway: String::new(),
+                ..gateway_record()
+            },
+            GatewayRecord {
+                gateway: "g/x".into(),
+                ..gateway_record()
+            },
+            GatewayRecord {
+                gateways: vec![gateway("g", vec!["a:1".into(); 100])],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                gateways: vec![gateway("g", vec!["a\n:1".into()])],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                gateways: vec![gateway("\u{1b}[31m", vec![])],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                neighbours: vec!["x".repeat(65)],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                neighbour_rtt_us: vec![1],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                neighbour_identities: vec![1],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                contested: vec!["a\nb".into()],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                claims: vec![NameClaim::default(); 5],
+                ..gateway_record()
+            },
+            GatewayRecord {
+                claims: vec![long_claim()],
+                ..gateway_record()
+            },
             // Too long even without servers and neighbours.
-            GatewayRecord { gateways: vec![gateway("g", vec!["a".repeat(262); 16]); 2], ..gateway_record() },
+            GatewayRecord {
+                gateways: vec![gateway("g", vec!["a".repeat(262); 16]); 2],
+                ..gateway_record()
+            },
         ];
         for record in bad {
             assert_eq!(checked(record.clone()), None, "{record:?}");
@@ -134,18 +196,34 @@ mod tests {
 
     #[test]
     fn a_record_names_the_datacenters_that_passed_it_on() {
-        let mut reported = GatewayRecord { told_by: vec!["c".into(), "not one".into()], ..gateway_record() };
+        let mut reported = GatewayRecord {
+            told_by: vec!["c".into(), "not one".into()],
+            ..gateway_record()
+        };
         assert_eq!(take_sources(&mut reported.clone(), "d"), ["c", "d"]);
-        assert_eq!(take_sources(&mut reported, "b"), [""; 0], "its own gateways are believed");
+        assert_eq!(
+            take_sources(&mut reported, "b"),
+            [""; 0],
+            "its own gateways are believed"
+        );
         assert_eq!(reported, gateway_record());
-        let mut long = GatewayRecord { told_by: (0..99).map(|n| n.to_string()).collect(), ..gateway_record() };
+        let mut long = GatewayRecord {
+            told_by: (0..99).map(|n| n.to_string()).collect(),
+            ..gateway_record()
+        };
         let sources = take_sources(&mut long, "d");
-        assert!(sources.len() == MAX_SOURCES && sources.ends_with(&["98".into(), "d".into()]), "{sources:?}");
+        assert!(
+            sources.len() == MAX_SOURCES && sources.ends_with(&["98".into(), "d".into()]),
+            "{sources:?}"
+        );
     }
 
     #[test]
     fn servers_with_malformed_names_are_left_out() {
-        let server = |name: &str| Server { name: name.into(), address: "10.0.0.1:8300".into() };
+        let server = |name: &str| Server {
+            name: name.into(),
+            address: "10.0.0.1:8300".into(),
+        };
         let reported = GatewayRecord {
             servers: vec![server(&"s".repeat(3 << 20)), server("s1"), server("a\nb")],
             ..gateway_record()
@@ -156,7 +234,11 @@ mod tests {
     #[test]
     fn long_lists_are_shortened_until_the_record_fits() {
         let neighbours: Vec<String> = (0..1000).map(|n| format!("datacenter-{n}")).collect();
-        let long = GatewayRecord { neighbour_rtt_us: vec![80_000; 1000], neighbours, ..gateway_record() };
+        let long = GatewayRecord {
+            neighbour_rtt_us: vec![80_000; 1000],
+            neighbours,
+            ..gateway_record()
+        };
         let short = checked(long.clone()).unwrap();
         assert!(
             (MAX_RECORD_BYTES * 3 / 4..=MAX_RECORD_BYTES).contains(&short.encoded_len()),

@@ -1,10 +1,14 @@
-//! Joins a datacenter to the federation: a token created at a gateway is exchanged for the certificates of a new datacenter.
+//! Joins a datacenter to the federation: a token created at a gateway is exchanged for the
+//! certificates of a new datacenter.
 //!
-//! The token ([`token`]) holds addresses, the authority's fingerprint, the datacenter's name and a one-time secret. The new datacenter
-//! generates its keys and has them signed by a gateway, over QUIC, TCP or an HTTP proxy, whichever answers first. It needs no certificate
-//! for that, since [`causeway_certs::tls_config::join::JOIN_ALPN`] serves nothing else. Token records ([`token_record`]) are stored by the
-//! servers of the issuing datacenter, so that any gateway there with the authority's key can redeem one. Neither a restart, a lost response
-//! nor simultaneous requests can admit two datacenters with one token. Expiry is checked by the issuing gateway's clock.
+//! The token ([`token`]) holds addresses, the authority's fingerprint, the datacenter's name and a
+//! one-time secret. The new datacenter generates its keys and has them signed by a gateway, over
+//! QUIC, TCP or an HTTP proxy, whichever answers first. It needs no certificate for that, since
+//! [`causeway_certs::tls_config::join::JOIN_ALPN`] serves nothing else. Token records
+//! ([`token_record`]) are stored by the servers of the issuing datacenter, so that any gateway
+//! there with the authority's key can redeem one. Neither a restart, a lost response nor
+//! simultaneous requests can admit two datacenters with one token. Expiry is checked by the issuing
+//! gateway's clock.
 
 mod attempt_limit;
 pub(crate) mod service;
@@ -77,13 +81,18 @@ pub enum CreateError {
     )]
     Own(String),
     /// The datacenter was removed.
-    #[error("{0} was removed from the federation: take that back first with `causeway federation remove -undo {0}`")]
+    #[error(
+        "{0} was removed from the federation: take that back first with `causeway federation remove -undo {0}`"
+    )]
     Removed(String),
     /// The lifetime is out of range.
     #[error("a token is valid for one second to seven days")]
     Lifetime,
     /// Too many tokens are unused.
-    #[error("{} join tokens are unused already: wait until some expire", self::token_record::MAX_OPEN)]
+    #[error(
+        "{} join tokens are unused already: wait until some expire",
+        self::token_record::MAX_OPEN
+    )]
     Full,
     /// The servers could not store the token.
     #[error("the servers of this datacenter could not store the token ({0}); none was created")]
@@ -120,9 +129,11 @@ pub enum JoinError {
 /// Certificates and settings that a token was exchanged for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinGrant {
-    /// Certificates in PEM format, in the order of [`Kind::ALL`]. With a token for a gateway, that of servers is empty.
+    /// Certificates in PEM format, in the order of [`Kind::ALL`]. With a token for a gateway, that
+    /// of servers is empty.
     pub certificates: Vec<String>,
-    /// Certificate for [`Keys::command_line`] in PEM format; `None`: the token is for a gateway, or an earlier release answered.
+    /// Certificate for [`Keys::command_line`] in PEM format; `None`: the token is for a gateway, or
+    /// an earlier release answered.
     pub cli_certificate: Option<String>,
     /// Trusted authorities in PEM format.
     pub authorities: String,
@@ -130,7 +141,8 @@ pub struct JoinGrant {
     pub peers: Vec<String>,
     /// Transport that worked: `quic`, `tcp` or `proxy`.
     pub path: &'static str,
-    /// The gateway's clock minus ours, in milliseconds, as exact as the duration of the request; `None`: unknown.
+    /// The gateway's clock minus ours, in milliseconds, as exact as the duration of the request;
+    /// `None`: unknown.
     pub clock_skew_ms: Option<i64>,
     /// Access control of the federation; `None`: it is off.
     pub access: Option<Access>,
@@ -138,15 +150,21 @@ pub struct JoinGrant {
     pub tokens: Vec<Secret>,
 }
 
-/// Clock difference from which to warn; certificates tolerate [`causeway_certs::verify::TOLERANCE`].
+/// Clock difference from which to warn; certificates tolerate
+/// [`causeway_certs::verify::TOLERANCE`].
 pub const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl JoinGrant {
-    /// A warning if the clocks differ by more than [`SKEW_WARNING_THRESHOLD`]; `ours`: our time in Unix milliseconds.
+    /// A warning if the clocks differ by more than [`SKEW_WARNING_THRESHOLD`]; `ours`: our time in
+    /// Unix milliseconds.
     pub fn clock_warning(&self, ours: u64) -> Option<String> {
-        let skew = self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > SKEW_WARNING_THRESHOLD)?;
+        let skew = self
+            .clock_skew_ms
+            .filter(|ms| Duration::from_millis(ms.unsigned_abs()) > SKEW_WARNING_THRESHOLD)?;
         let at = |ms: u64| {
-            causeway_certs::verify::format_time(rustls_pki_types::UnixTime::since_unix_epoch(Duration::from_millis(ms)))
+            causeway_certs::verify::format_time(rustls_pki_types::UnixTime::since_unix_epoch(
+                Duration::from_millis(ms),
+            ))
         };
         let theirs = ours.saturating_add_signed(skew);
         let tolerated_minutes = causeway_certs::verify::CLOCK_SKEW_TOLERANCE.as_secs() / 60;
@@ -176,8 +194,17 @@ mod tests {
             tokens: Vec::new(),
         };
         let now = 1_700_000_000_000;
-        assert_eq!((of(299_000).clock_warning(now), of(-299_000).clock_warning(now)), (None, None));
+        assert_eq!(
+            (
+                of(299_000).clock_warning(now),
+                of(-299_000).clock_warning(now)
+            ),
+            (None, None)
+        );
         let text = of(-7_200_000).clock_warning(now).unwrap();
-        assert!(text.contains("22:13:20") && text.contains("20:13:20") && text.contains("120 min"), "{text}");
+        assert!(
+            text.contains("22:13:20") && text.contains("20:13:20") && text.contains("120 min"),
+            "{text}"
+        );
     }
 }

@@ -1,13 +1,16 @@
 //! Removed datacenters, and the signed notices about them.
 //!
-//! A removal or readmission counts everywhere if it is signed with the key of a trusted authority, which is also the key that admits
-//! datacenters. Gateways with that key sign ([`Notice`]), and every gateway verifies. The transport does not matter: gossip, the
-//! datacenter's own store, or a file. Of two notices about a datacenter, the one with the higher version counts. A gateway without the key
-//! can block a datacenter for itself only.
+//! A removal or readmission counts everywhere if it is signed with the key of a trusted authority,
+//! which is also the key that admits datacenters. Gateways with that key sign ([`Notice`]), and
+//! every gateway verifies. The transport does not matter: gossip, the datacenter's own store, or a
+//! file. Of two notices about a datacenter, the one with the higher version counts. A gateway
+//! without the key can block a datacenter for itself only.
 //!
-//! A datacenter may be removed because a key was stolen, so a readmission includes a time: certificates issued before it are refused. Older
-//! releases ignore that time, but verify and forward the rest of the notice. Of two notices with the same version, the one with the later
-//! time counts, so that such copies replace nothing. If the removal was a mistake, an operator may restore the previous time ([`Bound`]).
+//! A datacenter may be removed because a key was stolen, so a readmission includes a time:
+//! certificates issued before it are refused. Older releases ignore that time, but verify and
+//! forward the rest of the notice. Of two notices with the same version, the one with the later
+//! time counts, so that such copies replace nothing. If the removal was a mistake, an operator may
+//! restore the previous time ([`Bound`]).
 
 pub(crate) mod persistence;
 
@@ -45,7 +48,9 @@ pub enum RemoveError {
     #[error("{0} is this gateway's own datacenter: run `causeway leave` at its gateways instead")]
     Own(String),
     /// It is unknown.
-    #[error("unknown datacenter {0}, and no token for it was used: `causeway federation list` shows the known ones")]
+    #[error(
+        "unknown datacenter {0}, and no token for it was used: `causeway federation list` shows the known ones"
+    )]
     Unknown(String),
     /// It is not removed.
     #[error(
@@ -77,7 +82,8 @@ pub(crate) const MAX_NOTICES: usize = 4096;
 pub enum Readmission {
     /// Those issued after the readmission.
     NewCertificates,
-    /// Also those from before its last removal, which was a mistake. May be applied after a readmission without them.
+    /// Also those from before its last removal, which was a mistake. May be applied after a
+    /// readmission without them.
     AllCertificates,
 }
 
@@ -86,34 +92,60 @@ pub enum Readmission {
 pub struct Bound {
     /// Current value.
     pub issued_after: u64,
-    /// Value before the last readmission. Older ones are not kept, since an earlier removal may have been for a stolen key.
+    /// Value before the last readmission. Older ones are not kept, since an earlier removal may
+    /// have been for a stolen key.
     pub before: u64,
 }
 
 impl Bound {
-    /// Applies an operator's decision. `removed`: whether the datacenter was removed; `now`: Unix seconds.
+    /// Applies an operator's decision. `removed`: whether the datacenter was removed; `now`: Unix
+    /// seconds.
     #[must_use]
     pub fn after(self, readmission: Option<Readmission>, removed: bool, now: u64) -> Self {
         match (readmission, removed) {
             (None, _) => self,
-            (Some(Readmission::NewCertificates), _) => {
-                Self { issued_after: now.max(self.issued_after), before: self.issued_after }
-            }
-            (Some(Readmission::AllCertificates), true) => Self { before: self.issued_after, ..self },
-            (Some(Readmission::AllCertificates), false) => Self { issued_after: self.before, ..self },
+            (Some(Readmission::NewCertificates), _) => Self {
+                issued_after: now.max(self.issued_after),
+                before: self.issued_after,
+            },
+            (Some(Readmission::AllCertificates), true) => Self {
+                before: self.issued_after,
+                ..self
+            },
+            (Some(Readmission::AllCertificates), false) => Self {
+                issued_after: self.before,
+                ..self
+            },
         }
     }
 }
 
 /// The bytes signed by [`Notice::signature`].
 pub(crate) fn body(notice: &Notice) -> Vec<u8> {
-    let Notice { datacenter, removed, version, .. } = notice.clone();
-    Notice { datacenter, removed, version, ..Notice::default() }.encode_to_vec()
+    let Notice {
+        datacenter,
+        removed,
+        version,
+        ..
+    } = notice.clone();
+    Notice {
+        datacenter,
+        removed,
+        version,
+        ..Notice::default()
+    }
+    .encode_to_vec()
 }
 
 /// The bytes signed by [`Notice::bound_signature`].
 pub(crate) fn bound_body(notice: &Notice) -> Vec<u8> {
-    Notice { scheme: 0, signature: Vec::new(), bound_signature: Vec::new(), ..notice.clone() }.encode_to_vec()
+    Notice {
+        scheme: 0,
+        signature: Vec::new(),
+        bound_signature: Vec::new(),
+        ..notice.clone()
+    }
+    .encode_to_vec()
 }
 
 /// All removals and readmissions. The encoded message is the file.
@@ -136,7 +168,11 @@ pub struct Membership {
 impl Membership {
     /// Datacenters that are refused.
     pub fn removed(&self) -> BTreeSet<String> {
-        let signed = self.notices.iter().filter(|n| n.removed).map(|n| &n.datacenter);
+        let signed = self
+            .notices
+            .iter()
+            .filter(|n| n.removed)
+            .map(|n| &n.datacenter);
         self.local.iter().chain(signed).cloned().collect()
     }
 
@@ -156,14 +192,20 @@ impl Membership {
 
     /// Signed bound on a datacenter's certificates.
     pub fn bound(&self, datacenter: &str) -> Bound {
-        let of = |n: &Notice| Bound { issued_after: n.issued_after, before: n.issued_after_before };
+        let of = |n: &Notice| Bound {
+            issued_after: n.issued_after,
+            before: n.issued_after_before,
+        };
         self.notice(datacenter).map(of).unwrap_or_default()
     }
 
     /// Local bound on a datacenter's certificates.
     pub fn local_bound(&self, datacenter: &str) -> Bound {
         let of = |all: &BTreeMap<String, u64>| all.get(datacenter).copied().unwrap_or_default();
-        Bound { issued_after: of(&self.issued_after), before: of(&self.issued_after_before) }
+        Bound {
+            issued_after: of(&self.issued_after),
+            before: of(&self.issued_after_before),
+        }
     }
 
     /// Effective bounds for all datacenters, signed and local.
@@ -176,14 +218,26 @@ impl Membership {
         all
     }
 
-    /// Applies a notice if it is newer and `is_verified` holds for it; returns whether it was applied.
-    pub fn apply_notice(&mut self, notice: &Notice, is_verified: impl FnOnce(&Notice) -> bool) -> bool {
-        let named = causeway_proto::name::datacenter(&notice.datacenter).is_ok_and(|name| name == notice.datacenter);
-        let known = (self.version(&notice.datacenter), self.bound(&notice.datacenter).issued_after);
+    /// Applies a notice if it is newer and `is_verified` holds for it; returns whether it was
+    /// applied.
+    pub fn apply_notice(
+        &mut self,
+        notice: &Notice,
+        is_verified: impl FnOnce(&Notice) -> bool,
+    ) -> bool {
+        let named = causeway_proto::name::datacenter(&notice.datacenter)
+            .is_ok_and(|name| name == notice.datacenter);
+        let known = (
+            self.version(&notice.datacenter),
+            self.bound(&notice.datacenter).issued_after,
+        );
         if !named || (notice.version, notice.issued_after) <= known {
             return false;
         }
-        let position = self.notices.iter().position(|n| n.datacenter == notice.datacenter);
+        let position = self
+            .notices
+            .iter()
+            .position(|n| n.datacenter == notice.datacenter);
         if position.is_none() && self.notices.len() >= MAX_NOTICES || !is_verified(notice) {
             return false;
         }
@@ -196,7 +250,10 @@ impl Membership {
 
     /// Sets the local bound on a datacenter's certificates.
     pub fn set_local_bound(&mut self, datacenter: &str, bound: Bound) {
-        let times = [(&mut self.issued_after, bound.issued_after), (&mut self.issued_after_before, bound.before)];
+        let times = [
+            (&mut self.issued_after, bound.issued_after),
+            (&mut self.issued_after_before, bound.before),
+        ];
         for (all, time) in times {
             all.remove(datacenter);
             if time > 0 {
@@ -221,58 +278,111 @@ mod tests {
     use super::*;
 
     fn notice(dc: &str, removed: bool, version: u64) -> Notice {
-        Notice { datacenter: dc.into(), removed, version, ..Notice::default() }
+        Notice {
+            datacenter: dc.into(),
+            removed,
+            version,
+            ..Notice::default()
+        }
     }
 
     #[test]
     fn the_newest_verified_notice_counts_in_any_order() {
-        let notices = [notice("b", true, 1), notice("b", false, 2), notice("b", true, 3), notice("c", true, 7)];
+        let notices = [
+            notice("b", true, 1),
+            notice("b", false, 2),
+            notice("b", true, 3),
+            notice("c", true, 7),
+        ];
         for turn in 0..notices.len() {
             let mut all = Membership::default();
             for i in 0..notices.len() {
                 all.apply_notice(&notices[(i + turn) % notices.len()], |_| true);
             }
-            assert_eq!(all.removed(), BTreeSet::from(["b".to_owned(), "c".to_owned()]), "{turn}");
+            assert_eq!(
+                all.removed(),
+                BTreeSet::from(["b".to_owned(), "c".to_owned()]),
+                "{turn}"
+            );
             assert!(!all.apply_notice(&notices[2], |_| panic!("not new")));
             assert!(!all.apply_notice(&notice("b", false, 9), |_| false));
-            assert!(all.apply_notice(&notice("b", false, 9), |_| true) && !all.removed().contains("b"));
+            assert!(
+                all.apply_notice(&notice("b", false, 9), |_| true) && !all.removed().contains("b")
+            );
         }
         assert!(!Membership::default().apply_notice(&notice("A.b", true, 1), |_| true));
     }
 
     #[test]
     fn a_readmission_bounds_the_age_of_certificates_whoever_repeats_it() {
-        let bounded = |version, issued_after| Notice { issued_after, ..notice("b", false, version) };
+        let bounded = |version, issued_after| Notice {
+            issued_after,
+            ..notice("b", false, version)
+        };
         let mut all = Membership::default();
         assert!(all.apply_notice(&notice("b", true, 1), |_| true) && all.bounds().is_empty());
-        assert!(all.apply_notice(&notice("b", false, 2), |_| true), "by an older release, which drops the time");
+        assert!(
+            all.apply_notice(&notice("b", false, 2), |_| true),
+            "by an older release, which drops the time"
+        );
         assert!(all.apply_notice(&bounded(2, 100), |_| true));
-        assert!(!all.apply_notice(&notice("b", false, 2), |_| panic!("not new")), "nor does it take the time back");
-        let local = |issued_after| Bound { issued_after, before: 0 };
+        assert!(
+            !all.apply_notice(&notice("b", false, 2), |_| panic!("not new")),
+            "nor does it take the time back"
+        );
+        let local = |issued_after| Bound {
+            issued_after,
+            before: 0,
+        };
         all.set_local_bound("b", local(70));
         all.set_local_bound("c", local(50));
         let all = Membership::decode(all.encode_to_vec().as_slice()).unwrap();
-        assert_eq!(all.bounds(), BTreeMap::from([("b".to_owned(), 100), ("c".to_owned(), 50)]));
-        // The first signature covers the notice without the time, as older releases verify it. The second covers the time too.
-        assert_eq!(body(&bounded(2, 100)), notice("b", false, 2).encode_to_vec());
+        assert_eq!(
+            all.bounds(),
+            BTreeMap::from([("b".to_owned(), 100), ("c".to_owned(), 50)])
+        );
+        // The first signature covers the notice without the time, as older releases verify it. The
+        // second covers the time too.
+        assert_eq!(
+            body(&bounded(2, 100)),
+            notice("b", false, 2).encode_to_vec()
+        );
         assert_ne!(bound_body(&bounded(2, 100)), bound_body(&bounded(2, 99)));
     }
 
     #[test]
     fn an_operator_may_go_back_to_the_certificates_before_the_last_removal_and_no_further() {
         use Readmission::{AllCertificates, NewCertificates};
-        let bound = |issued_after, before| Bound { issued_after, before };
-        let removed = |from: Bound, how, now| from.after(None, false, now).after(Some(how), true, now);
-        // Readmitted at 100 without its old certificates, which are restored later; repeating that changes nothing.
+        let bound = |issued_after, before| Bound {
+            issued_after,
+            before,
+        };
+        let removed =
+            |from: Bound, how, now| from.after(None, false, now).after(Some(how), true, now);
+        // Readmitted at 100 without its old certificates, which are restored later; repeating that
+        // changes nothing.
         let stolen = removed(Bound::default(), NewCertificates, 100);
         assert_eq!(stolen, bound(100, 0));
         let taken_back = stolen.after(Some(AllCertificates), false, 150);
-        assert_eq!((taken_back, taken_back.after(Some(AllCertificates), false, 160)), (bound(0, 0), bound(0, 0)));
-        // Certificates refused before another removal stay refused, however often that one is undone.
+        assert_eq!(
+            (
+                taken_back,
+                taken_back.after(Some(AllCertificates), false, 160)
+            ),
+            (bound(0, 0), bound(0, 0))
+        );
+        // Certificates refused before another removal stay refused, however often that one is
+        // undone.
         let mistake = removed(stolen, AllCertificates, 200);
-        assert_eq!((mistake, mistake.after(Some(AllCertificates), false, 210)), (bound(100, 100), bound(100, 100)));
+        assert_eq!(
+            (mistake, mistake.after(Some(AllCertificates), false, 210)),
+            (bound(100, 100), bound(100, 100))
+        );
         let again = removed(stolen, NewCertificates, 200);
-        assert_eq!((again, again.after(Some(AllCertificates), false, 210)), (bound(200, 100), bound(100, 100)));
+        assert_eq!(
+            (again, again.after(Some(AllCertificates), false, 210)),
+            (bound(200, 100), bound(100, 100))
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Renews certificates of servers, gateways, agents and command lines of any datacenter, at a gateway with the authority's key.
+//! Renews certificates of servers, gateways, agents and command lines of any datacenter, at a
+//! gateway with the authority's key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,11 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     /// Reissues a certificate to the holder of its key.
-    pub(crate) fn renew(&self, request: &RenewRequest, now: SystemTime) -> Result<RenewReply, Status> {
+    pub(crate) fn renew(
+        &self,
+        request: &RenewRequest,
+        now: SystemTime,
+    ) -> Result<RenewReply, Status> {
         let Some(authority) = &self.authority else {
             let text = "no gateway here has the authority's key (\"gateway.ca_key_file\")";
             return Err(Reason::NoPath.status(text));
@@ -42,27 +47,54 @@ impl Renewal {
         let domain = self.material.domain();
         let datacenters = datacenters_of(&certificate, domain);
         let removed = self.removed.load();
-        if let Some(datacenter) = datacenters.iter().find(|datacenter| removed.contains(*datacenter)) {
-            return Err(Reason::Denied.status(format!("{datacenter} was removed from the federation")));
+        if let Some(datacenter) = datacenters
+            .iter()
+            .find(|datacenter| removed.contains(*datacenter))
+        {
+            return Err(
+                Reason::Denied.status(format!("{datacenter} was removed from the federation"))
+            );
         }
 
-        // A previous authority may still be trusted while it is replaced because its key was stolen.
+        // A previous authority may still be trusted while it is replaced because its key was
+        // stolen.
         let authority = authority.load();
         let changes_authority = !authority.has_issued(&certificate);
-        if changes_authority && !succession::is_vouched_for(&authority, &certificate, domain, &request.proof) {
-            // With this reason the caller asks other gateways, and then its operators. Release 0.2.0 does so, too.
+        if changes_authority
+            && !succession::is_vouched_for(&authority, &certificate, domain, &request.proof)
+        {
+            // With this reason the caller asks other gateways, and then its operators. Release
+            // 0.2.0 does so, too.
             return Err(Reason::NoPath.status(
                 "the certificate is of another authority than this gateway's: only `causeway federation rotate authority` renews it, for a member that runs a later release than 0.2.0",
             ));
         }
 
-        let readmitted = datacenters.iter().filter_map(|datacenter| self.material.readmitted(datacenter)).max();
-        let renewed = authority.reissue(&certificate, &request.csr, domain, after_readmission(now, readmitted));
+        let readmitted = datacenters
+            .iter()
+            .filter_map(|datacenter| self.material.readmitted(datacenter))
+            .max();
+        let renewed = authority.reissue(
+            &certificate,
+            &request.csr,
+            domain,
+            after_readmission(now, readmitted),
+        );
         let renewed = renewed.map_err(|error| Reason::Invalid.status(error.to_string()))?;
         let names = peer_identities(std::slice::from_ref(&certificate), domain);
-        let names: Vec<String> = names.iter().map(causeway_proto::peer::Identity::dns_name).collect();
-        tracing::info!(?datacenters, ?names, changes_authority, "renewed a certificate");
-        Ok(RenewReply { certificate: renewed })
+        let names: Vec<String> = names
+            .iter()
+            .map(causeway_proto::peer::Identity::dns_name)
+            .collect();
+        tracing::info!(
+            ?datacenters,
+            ?names,
+            changes_authority,
+            "renewed a certificate"
+        );
+        Ok(RenewReply {
+            certificate: renewed,
+        })
     }
 }
 
@@ -88,11 +120,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, authority.cert_pem()).unwrap();
-        let trust = || Material::load(Files { ca: vec![ca.clone()], cert: None, key: None }, "consul").unwrap();
+        let trust = || {
+            Material::load(
+                Files {
+                    ca: vec![ca.clone()],
+                    cert: None,
+                    key: None,
+                },
+                "consul",
+            )
+            .unwrap()
+        };
         let of = |authority: &Option<Arc<Authority>>, removed: &[&str]| Renewal {
-            authority: authority.clone().map(|authority| Arc::new(ArcSwap::new(authority))),
+            authority: authority
+                .clone()
+                .map(|authority| Arc::new(ArcSwap::new(authority))),
             material: trust(),
-            removed: Arc::new(ArcSwap::from_pointee(removed.iter().map(|dc| (*dc).to_owned()).collect())),
+            removed: Arc::new(ArcSwap::from_pointee(
+                removed.iter().map(|dc| (*dc).to_owned()).collect(),
+            )),
         };
         let subject = Subject {
             kind: Kind::Server,
@@ -103,23 +149,49 @@ mod tests {
             additional_ips: Vec::new(),
         };
         let old = authority.issue(&subject, 365, now - day * 300).unwrap();
-        let certificate = CertificateDer::from_pem_slice(old.cert_pem.as_bytes()).unwrap().to_vec();
+        let certificate = CertificateDer::from_pem_slice(old.cert_pem.as_bytes())
+            .unwrap()
+            .to_vec();
         let csr = KeyRequest::new(Some(&old.key_pem)).unwrap().csr;
-        let request = RenewRequest { certificate, csr, proof: Vec::new() };
+        let request = RenewRequest {
+            certificate,
+            csr,
+            proof: Vec::new(),
+        };
         let reason = |renewal: &Renewal, request: &RenewRequest| {
-            renewal.renew(request, now).err().map(|s| Reason::from_status(&s))
+            renewal
+                .renew(request, now)
+                .err()
+                .map(|s| Reason::from_status(&s))
         };
 
         let keeper = of(&Some(Arc::clone(&authority)), &["dc3"]);
         assert_eq!(reason(&keeper, &request), None);
-        assert_eq!(reason(&of(&None, &[]), &request), Some(Reason::NoPath), "another gateway is asked then");
-        assert_eq!(reason(&of(&Some(Arc::clone(&authority)), &["dc2"]), &request), Some(Reason::Denied));
-        let other = RenewRequest { csr: KeyRequest::new(None).unwrap().csr, ..request.clone() };
+        assert_eq!(
+            reason(&of(&None, &[]), &request),
+            Some(Reason::NoPath),
+            "another gateway is asked then"
+        );
+        assert_eq!(
+            reason(&of(&Some(Arc::clone(&authority)), &["dc2"]), &request),
+            Some(Reason::Denied)
+        );
+        let other = RenewRequest {
+            csr: KeyRequest::new(None).unwrap().csr,
+            ..request.clone()
+        };
         assert_eq!(reason(&keeper, &other), Some(Reason::Invalid));
 
-        let revoked = authority.revoke(&[CertificateDer::from(request.certificate.clone())], authority.cert_pem(), now);
+        let revoked = authority.revoke(
+            &[CertificateDer::from(request.certificate.clone())],
+            authority.cert_pem(),
+            now,
+        );
         std::fs::write(&ca, revoked.unwrap()).unwrap();
-        assert_eq!(reason(&of(&Some(authority), &[]), &request), Some(Reason::Denied));
+        assert_eq!(
+            reason(&of(&Some(authority), &[]), &request),
+            Some(Reason::Denied)
+        );
     }
 
     #[test]
@@ -129,9 +201,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca.pem");
         std::fs::write(&ca, [old.cert_pem(), new.cert_pem()].concat()).unwrap();
-        let material = Material::load(Files { ca: vec![ca], cert: None, key: None }, "consul").unwrap();
+        let material = Material::load(
+            Files {
+                ca: vec![ca],
+                cert: None,
+                key: None,
+            },
+            "consul",
+        )
+        .unwrap();
         let authority = Some(Arc::new(ArcSwap::new(Arc::clone(&new))));
-        let renewal = Renewal { authority, material, removed: Arc::default() };
+        let renewal = Renewal {
+            authority,
+            material,
+            removed: Arc::default(),
+        };
 
         let request = |kind, additional: &[&str], voucher: &[u8]| {
             let subject = Subject {
@@ -143,27 +227,63 @@ mod tests {
                 additional_ips: Vec::new(),
             };
             let issued = old.issue(&subject, 30, now).unwrap();
-            let certificate = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes()).unwrap().to_vec();
+            let certificate = CertificateDer::from_pem_slice(issued.cert_pem.as_bytes())
+                .unwrap()
+                .to_vec();
             let proof = succession::proof(voucher, &certificate);
-            RenewRequest { certificate, csr: KeyRequest::new(Some(&issued.key_pem)).unwrap().csr, proof }
+            RenewRequest {
+                certificate,
+                csr: KeyRequest::new(Some(&issued.key_pem)).unwrap().csr,
+                proof,
+            }
         };
         let voucher = succession::voucher(&new, "dc2");
 
         for kind in [Kind::Server, Kind::Gateway, Kind::Client, Kind::Cli] {
-            let renewed = renewal.renew(&request(kind, &[], &voucher), now).unwrap().certificate;
-            assert!(new.has_issued(&CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap()), "{kind:?}");
+            let renewed = renewal
+                .renew(&request(kind, &[], &voucher), now)
+                .unwrap()
+                .certificate;
+            assert!(
+                new.has_issued(&CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap()),
+                "{kind:?}"
+            );
         }
 
         let server = || request(Kind::Server, &[], &voucher);
         for (case, refused) in [
-            ("no proof", RenewRequest { proof: Vec::new(), ..server() }),
+            (
+                "no proof",
+                RenewRequest {
+                    proof: Vec::new(),
+                    ..server()
+                },
+            ),
             ("no voucher", request(Kind::Server, &[], &[])),
-            ("a voucher from the old key", request(Kind::Server, &[], &succession::voucher(&old, "dc2"))),
-            ("the voucher of another datacenter", request(Kind::Server, &[], &succession::voucher(&new, "dc3"))),
-            ("the proof for another certificate", RenewRequest { proof: server().proof, ..server() }),
-            ("a name in another datacenter", request(Kind::Server, &["server.dc1.consul"], &voucher)),
+            (
+                "a voucher from the old key",
+                request(Kind::Server, &[], &succession::voucher(&old, "dc2")),
+            ),
+            (
+                "the voucher of another datacenter",
+                request(Kind::Server, &[], &succession::voucher(&new, "dc3")),
+            ),
+            (
+                "the proof for another certificate",
+                RenewRequest {
+                    proof: server().proof,
+                    ..server()
+                },
+            ),
+            (
+                "a name in another datacenter",
+                request(Kind::Server, &["server.dc1.consul"], &voucher),
+            ),
         ] {
-            let reason = renewal.renew(&refused, now).err().map(|status| Reason::from_status(&status));
+            let reason = renewal
+                .renew(&refused, now)
+                .err()
+                .map(|status| Reason::from_status(&status));
             assert_eq!(reason, Some(Reason::NoPath), "{case}");
         }
     }

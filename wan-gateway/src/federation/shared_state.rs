@@ -1,8 +1,10 @@
-//! State shared by the gateways of one datacenter, so that any of them can continue the work of another: a few entries at its servers,
-//! addressed as keys below [`ROOT`] and changed by compare-and-swap.
+//! State shared by the gateways of one datacenter, so that any of them can continue the work of
+//! another: a few entries at its servers, addressed as keys below [`ROOT`] and changed by
+//! compare-and-swap.
 //!
-//! Servers keep users away from these keys. Every server and gateway can change them, as could users of earlier releases, so join tokens
-//! and removals are sealed or signed with the authority's key.
+//! Servers keep users away from these keys. Every server and gateway can change them, as could
+//! users of earlier releases, so join tokens and removals are sealed or signed with the authority's
+//! key.
 
 pub(crate) mod store;
 

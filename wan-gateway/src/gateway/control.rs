@@ -1,6 +1,7 @@
 //! The control loop: owns the state machines of a gateway and publishes the table of routes.
 //!
-//! Its pure parts are public for `tests/federation`, which simulates gateways together with everything else.
+//! Its pure parts are public for `tests/federation`, which simulates gateways together with
+//! everything else.
 
 pub(crate) mod event_loop;
 pub mod gossip;

@@ -1,5 +1,6 @@
-//! Limits concurrent handshakes fairly. When all slots are taken, the address with the most handshakes loses its oldest to an address with
-//! fewer, so that a flood of unfinished handshakes locks nobody else out.
+//! Limits concurrent handshakes fairly. When all slots are taken, the address with the most
+//! handshakes loses its oldest to an address with fewer, so that a flood of unfinished handshakes
+//! locks nobody else out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Age from which a handshake is slow: if each address has only one, the oldest slow one makes room for a new one.
+/// Age from which a handshake is slow: if each address has only one, the oldest slow one makes room
+/// for a new one.
 const SLOW_HANDSHAKE_AGE: Duration = Duration::from_secs(2);
 
 /// Handshakes in flight, by address.
@@ -55,7 +57,11 @@ fn network(ip: IpAddr) -> IpAddr {
 impl Handshakes {
     /// Allows `max_per_address` handshakes for one address and `max_total` in total.
     pub(super) fn new(max_per_address: usize, max_total: usize) -> Arc<Self> {
-        Arc::new(Self { max_per_address, max_total, pending: Mutex::default() })
+        Arc::new(Self {
+            max_per_address,
+            max_total,
+            pending: Mutex::default(),
+        })
     }
 
     /// Handshakes in flight.
@@ -63,7 +69,8 @@ impl Handshakes {
         self.pending.lock().count
     }
 
-    /// Takes a slot for a handshake with this address; `None`: refused. `displaced` is cancelled if another address gets the slot.
+    /// Takes a slot for a handshake with this address; `None`: refused. `displaced` is cancelled if
+    /// another address gets the slot.
     pub(super) fn take(
         self: &Arc<Self>,
         now: Instant,
@@ -87,10 +94,23 @@ impl Handshakes {
         let number = pending.next;
         pending.next += 1;
         pending.count += 1;
-        let handshake = Handshake { number, started: now, displaced: displaced.clone() };
-        pending.by_address.entry(from).or_default().push_back(handshake);
+        let handshake = Handshake {
+            number,
+            started: now,
+            displaced: displaced.clone(),
+        };
+        pending
+            .by_address
+            .entry(from)
+            .or_default()
+            .push_back(handshake);
         drop(pending);
-        Some(HandshakeSlot { handshakes: Arc::clone(self), from, number, displaced })
+        Some(HandshakeSlot {
+            handshakes: Arc::clone(self),
+            from,
+            number,
+            displaced,
+        })
     }
 }
 
@@ -99,15 +119,22 @@ impl PendingHandshakes {
     fn make_room(&mut self, now: Instant, own: usize) -> bool {
         let oldest = |of: &VecDeque<Handshake>| of.front().map(|handshake| handshake.started);
         // Among addresses with equally many, the one with the oldest handshake.
-        let busiest = self.by_address.iter().max_by(|(_, a), (_, b)| (a.len(), oldest(b)).cmp(&(b.len(), oldest(a))));
-        let Some((address, busiest)) = busiest else { return false };
-        let is_slow =
-            oldest(busiest).is_some_and(|started| now.saturating_duration_since(started) >= SLOW_HANDSHAKE_AGE);
+        let busiest = self
+            .by_address
+            .iter()
+            .max_by(|(_, a), (_, b)| (a.len(), oldest(b)).cmp(&(b.len(), oldest(a))));
+        let Some((address, busiest)) = busiest else {
+            return false;
+        };
+        let is_slow = oldest(busiest)
+            .is_some_and(|started| now.saturating_duration_since(started) >= SLOW_HANDSHAKE_AGE);
         if busiest.len() <= own + 1 && (own > 0 || !is_slow) {
             return false;
         }
 
-        let Some(number) = busiest.front().map(|handshake| handshake.number) else { return false };
+        let Some(number) = busiest.front().map(|handshake| handshake.number) else {
+            return false;
+        };
         let address = *address;
         if let Some(handshake) = self.remove(address, number) {
             handshake.displaced.cancel();
@@ -117,7 +144,9 @@ impl PendingHandshakes {
 
     fn remove(&mut self, from: IpAddr, number: u64) -> Option<Handshake> {
         let theirs = self.by_address.get_mut(&from)?;
-        let at = theirs.iter().position(|handshake| handshake.number == number)?;
+        let at = theirs
+            .iter()
+            .position(|handshake| handshake.number == number)?;
         let removed = theirs.remove(at);
         if theirs.is_empty() {
             self.by_address.remove(&from);
@@ -137,7 +166,10 @@ impl HandshakeSlot {
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         // A displaced handshake has been removed already.
-        self.handshakes.pending.lock().remove(self.from, self.number);
+        self.handshakes
+            .pending
+            .lock()
+            .remove(self.from, self.number);
     }
 }
 
@@ -156,26 +188,58 @@ mod tests {
         let handshakes = Handshakes::new(6, 8);
         let take = |last| handshakes.take(now, address(last), CancellationToken::new());
         let greedy = [1, 1, 1, 1, 1, 1, 2, 2].map(|last| take(last).unwrap());
-        let displaced = || greedy.iter().map(|slot| slot.displaced.is_cancelled()).collect::<Vec<_>>();
+        let displaced = || {
+            greedy
+                .iter()
+                .map(|slot| slot.displaced.is_cancelled())
+                .collect::<Vec<_>>()
+        };
         assert!(take(1).is_none(), "it has its part");
         assert!(displaced().iter().all(|displaced| !displaced));
         let newcomer = take(3).unwrap();
-        assert_eq!(displaced(), [true, false, false, false, false, false, false, false], "the oldest of the greediest");
+        assert_eq!(
+            displaced(),
+            [true, false, false, false, false, false, false, false],
+            "the oldest of the greediest"
+        );
         let _more = [2, 3].map(|last| take(last).unwrap());
-        assert_eq!(displaced(), [true, true, true, false, false, false, false, false]);
-        assert!([1, 2].into_iter().all(|last| take(last).is_none()), "all have as many");
+        assert_eq!(
+            displaced(),
+            [true, true, true, false, false, false, false, false]
+        );
+        assert!(
+            [1, 2].into_iter().all(|last| take(last).is_none()),
+            "all have as many"
+        );
         assert!(!newcomer.displaced.is_cancelled());
         assert_eq!(handshakes.count(), 8);
         drop((greedy, newcomer));
-        assert_eq!((handshakes.count(), handshakes.pending.lock().by_address.len()), (2, 2), "what ended is forgotten");
+        assert_eq!(
+            (
+                handshakes.count(),
+                handshakes.pending.lock().by_address.len()
+            ),
+            (2, 2),
+            "what ended is forgotten"
+        );
     }
 
     #[test]
     fn a_network_counts_as_one_address() {
         let handshakes = Handshakes::new(1, 8);
-        let take = |from: &str| handshakes.take(Instant::now(), from.parse().unwrap(), CancellationToken::new());
+        let take = |from: &str| {
+            handshakes.take(
+                Instant::now(),
+                from.parse().unwrap(),
+                CancellationToken::new(),
+            )
+        };
         let _slots = ["2001:db8::1", "2001:db8:0:1::1", "10.0.0.1"].map(|from| take(from).unwrap());
-        assert!(["2001:db8::2", "::ffff:10.0.0.1"].into_iter().all(|from| take(from).is_none()));
+        assert!(
+            ["2001:db8::2", "::ffff:10.0.0.1"]
+                .into_iter()
+                .all(|from| take(from).is_none())
+        );
     }
 
     #[test]
@@ -183,9 +247,16 @@ mod tests {
         let now = Instant::now();
         let handshakes = Handshakes::new(2, 3);
         let take = |last, at| handshakes.take(at, address(last), CancellationToken::new());
-        let slots = [3, 2, 1].map(|last| take(last, now + SLOW_HANDSHAKE_AGE / u32::from(last)).unwrap());
-        assert!(take(4, now + SLOW_HANDSHAKE_AGE).is_none(), "they are under way");
+        let slots =
+            [3, 2, 1].map(|last| take(last, now + SLOW_HANDSHAKE_AGE / u32::from(last)).unwrap());
+        assert!(
+            take(4, now + SLOW_HANDSHAKE_AGE).is_none(),
+            "they are under way"
+        );
         let _newcomer = take(4, now + SLOW_HANDSHAKE_AGE * 3 / 2).unwrap();
-        assert_eq!(slots.each_ref().map(|slot| slot.displaced.is_cancelled()), [true, false, false]);
+        assert_eq!(
+            slots.each_ref().map(|slot| slot.displaced.is_cancelled()),
+            [true, false, false]
+        );
     }
 }

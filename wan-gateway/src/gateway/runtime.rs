@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "starts and stops the gateway's tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "starts and stops the gateway's tasks"
+)]
 //! Starts and stops a gateway.
 
 mod acceptor;
@@ -96,7 +99,8 @@ struct Listeners {
 }
 
 impl Gateway {
-    /// Opens the sockets and starts to dial and accept. `stop` ends everything at once; [`Gateway::stop`] shuts down gracefully.
+    /// Opens the sockets and starts to dial and accept. `stop` ends everything at once;
+    /// [`Gateway::stop`] shuts down gracefully.
     pub async fn start(
         config: Config,
         dependencies: Dependencies,
@@ -105,20 +109,30 @@ impl Gateway {
         Self::start_issuing(config, dependencies, None, stop).await
     }
 
-    /// Starts a gateway at which new datacenters can join: with an authority it creates join tokens ([`Gateway::create_token`]) and signs
-    /// the keys of those that redeem one.
+    /// Starts a gateway at which new datacenters can join: with an authority it creates join tokens
+    /// ([`Gateway::create_token`]) and signs the keys of those that redeem one.
     pub async fn start_issuing(
         config: Config,
         dependencies: Dependencies,
         authority: Option<Arc<Authority>>,
         stop: CancellationToken,
     ) -> Result<Self, StartError> {
-        Self::start_with(config, dependencies, Extras { authority, ..Extras::default() }, stop).await
+        Self::start_with(
+            config,
+            dependencies,
+            Extras {
+                authority,
+                ..Extras::default()
+            },
+            stop,
+        )
+        .await
     }
 
     /// Starts a gateway that shares state with the other gateways of its datacenter.
     ///
-    /// Boxed, so that the future is compiled with this crate and not with each program that starts a gateway.
+    /// Boxed, so that the future is compiled with this crate and not with each program that starts
+    /// a gateway.
     pub fn start_with(
         config: Config,
         dependencies: Dependencies,
@@ -128,30 +142,40 @@ impl Gateway {
         Box::pin(async move {
             let gateway = Self::open(config, dependencies, extras, stop).await?;
             if let Some(join) = &gateway.join {
-                gateway.tasks.spawn(Arc::clone(join).expire_unused(gateway.stop.clone()));
+                gateway
+                    .tasks
+                    .spawn(Arc::clone(join).expire_unused(gateway.stop.clone()));
             }
             Ok(gateway)
         })
     }
 
-    /// Starts to use the links and the records of the other gateways among these members, each of which serves [`Gateway::channel`] at its
-    /// `gateway.lan_port`.
+    /// Starts to use the links and the records of the other gateways among these members, each of
+    /// which serves [`Gateway::channel`] at its `gateway.lan_port`.
     pub fn use_siblings(&self, members: watch::Receiver<Members>) {
         let watcher = SiblingWatcher {
             config: Arc::clone(&self.config),
-            dialer: Dialer::new(Some(Arc::clone(&self.material)), &self.config.datacenter, &self.config.domain),
+            dialer: Dialer::new(
+                Some(Arc::clone(&self.material)),
+                &self.config.datacenter,
+                &self.config.domain,
+            ),
             commands: self.commands.clone(),
             context: self.dialler.context.clone(),
         };
         self.tasks.spawn(watcher.run(members));
     }
 
-    /// The channel for this datacenter's servers and other gateways: takes calls with the header `causeway-dc` for other datacenters, and those
-    /// of `Directory`.
+    /// The channel for this datacenter's servers and other gateways: takes calls with the header
+    /// `causeway-dc` for other datacenters, and those of `Directory`.
     pub fn channel(&self) -> Channel {
         let removed = self.removals.removed();
-        let remote =
-            remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(&self.secrets), removed);
+        let remote = remote_channel(
+            Arc::clone(&self.routes),
+            Arc::clone(&self.config),
+            Arc::clone(&self.secrets),
+            removed,
+        );
         let views = self.views.clone();
         let tunnel = self.tunnel.clone();
         let config = Arc::clone(&self.config);
@@ -182,7 +206,10 @@ impl Gateway {
                 if request.uri().path() == causeway_proto::tunnel::OPEN {
                     return Ok(tunnel.call(request).await);
                 }
-                if matches!(request.uri().path(), causeway_proto::tunnel::ATTACH | causeway_proto::tunnel::TAKE) {
+                if matches!(
+                    request.uri().path(),
+                    causeway_proto::tunnel::ATTACH | causeway_proto::tunnel::TAKE
+                ) {
                     return tunnel.end_here(request).await;
                 }
 
@@ -190,8 +217,10 @@ impl Gateway {
                     return Ok(Box::pin(sibling_service.call(request)).await);
                 }
 
-                // A sibling shares its view itself. If it joined one here that we follow through it, each would wait for the other.
-                let is_view = method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream);
+                // A sibling shares its view itself. If it joined one here that we follow through
+                // it, each would wait for the other.
+                let is_view =
+                    method::find(request.uri().path()).is_some_and(|m| m.kind == Kind::Stream);
                 if is_view && !is_from_sibling(request.headers(), &config.datacenter) {
                     return Ok(Box::pin(views.call(request)).await);
                 }
@@ -215,17 +244,29 @@ impl Gateway {
     /// Whether another datacenter of this name is in the federation, linked or not.
     pub fn is_federated_with(&self, datacenter: &str) -> bool {
         let named = |record: &GatewayRecord| record.datacenter.eq_ignore_ascii_case(datacenter);
-        let is_member = |status: &GatewayStatus| !status.local && status.state() != GatewayState::Left;
+        let is_member =
+            |status: &GatewayStatus| !status.local && status.state() != GatewayState::Left;
         let statuses = self.statuses.borrow();
-        statuses.iter().any(|status| is_member(status) && status.record.as_ref().is_some_and(named))
-            && !self.removals.removed().load().contains(&datacenter.to_ascii_lowercase())
+        statuses
+            .iter()
+            .any(|status| is_member(status) && status.record.as_ref().is_some_and(named))
+            && !self
+                .removals
+                .removed()
+                .load()
+                .contains(&datacenter.to_ascii_lowercase())
     }
 
-    /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from gossip, a redeemed token or a removal.
+    /// Whether there is or was a datacenter of this name, as far as this gateway remembers: from
+    /// gossip, a redeemed token or a removal.
     pub async fn remembers(&self, datacenter: &str) -> bool {
         let datacenter = datacenter.to_ascii_lowercase();
-        let named =
-            |status: &GatewayStatus| status.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        let named = |status: &GatewayStatus| {
+            status
+                .record
+                .as_ref()
+                .is_some_and(|record| record.datacenter == datacenter)
+        };
         if self.statuses.borrow().iter().any(named) || self.removals.remembers(&datacenter) {
             return true;
         }
@@ -235,31 +276,38 @@ impl Gateway {
         }
     }
 
-    /// Earliest issue time of certificates that are accepted from a readmitted datacenter, in Unix seconds; `None`: no limit.
+    /// Earliest issue time of certificates that are accepted from a readmitted datacenter, in Unix
+    /// seconds; `None`: no limit.
     pub fn readmitted_at(&self, datacenter: &str) -> Option<u64> {
         self.material.readmitted(&datacenter.to_ascii_lowercase())
     }
 
     /// Whether this gateway issues certificates with the authority of this certificate (DER).
     pub fn signs_with(&self, authority: &[u8]) -> bool {
-        self.authority.as_ref().is_some_and(|own| own.load().der() == authority)
+        self.authority
+            .as_ref()
+            .is_some_and(|own| own.load().der() == authority)
     }
 
-    /// Replaces the authority that issues certificates, and signs removals of datacenters anew. Without effect where the gateway started
-    /// without an authority.
+    /// Replaces the authority that issues certificates, and signs removals of datacenters anew.
+    /// Without effect where the gateway started without an authority.
     pub fn set_authority(&self, new: Arc<Authority>) {
-        let Some(authority) = &self.authority else { return };
+        let Some(authority) = &self.authority else {
+            return;
+        };
         if authority.load().der() != new.der() {
             tracing::info!("the gateway has another certificate authority");
         }
         authority.store(new);
 
         let removals = Arc::clone(&self.removals);
-        self.tasks.spawn_blocking(move || removals.renew_signatures());
+        self.tasks
+            .spawn_blocking(move || removals.renew_signatures());
     }
 
-    /// Creates a token with which machines of a datacenter get certificates. `addresses`: addresses to dial; empty: the advertised ones.
-    /// `tokens`: ACL tokens that the datacenter receives with its certificates.
+    /// Creates a token with which machines of a datacenter get certificates. `addresses`: addresses
+    /// to dial; empty: the advertised ones. `tokens`: ACL tokens that the datacenter receives with
+    /// its certificates.
     pub fn create_token(
         &self,
         datacenter: String,
@@ -270,52 +318,77 @@ impl Gateway {
     ) -> impl Future<Output = Result<CreatedToken, CreateError>> + Send + 'static {
         let join = self.join.clone();
         async move {
-            let Some(join) = join else { return Err(CreateError::NoAuthority) };
-            join.create(&datacenter, purpose, lifetime, addresses, &tokens).await
+            let Some(join) = join else {
+                return Err(CreateError::NoAuthority);
+            };
+            join.create(&datacenter, purpose, lifetime, addresses, &tokens)
+                .await
         }
     }
 
-    /// Removes a datacenter from the federation: its certificates are refused, its links closed, and calls are routed neither to it nor
-    /// through it. Holds for every gateway of every datacenter if this one has the authority's key (`true`), else for this gateway
-    /// (`false`). Saved on disk.
+    /// Removes a datacenter from the federation: its certificates are refused, its links closed,
+    /// and calls are routed neither to it nor through it. Holds for every gateway of every
+    /// datacenter if this one has the authority's key (`true`), else for this gateway (`false`).
+    /// Saved on disk.
     pub async fn remove(&self, datacenter: String) -> Result<bool, RemoveError> {
         self.set_removed(datacenter, None).await
     }
 
     /// Takes the removal of a datacenter back, with the same reach as [`Gateway::remove`].
-    pub async fn readmit(&self, datacenter: String, readmission: Readmission) -> Result<bool, RemoveError> {
+    pub async fn readmit(
+        &self,
+        datacenter: String,
+        readmission: Readmission,
+    ) -> Result<bool, RemoveError> {
         self.set_removed(datacenter, Some(readmission)).await
     }
 
-    async fn set_removed(&self, datacenter: String, readmission: Option<Readmission>) -> Result<bool, RemoveError> {
+    async fn set_removed(
+        &self,
+        datacenter: String,
+        readmission: Option<Readmission>,
+    ) -> Result<bool, RemoveError> {
         let datacenter = causeway_proto::name::own_datacenter(&datacenter)?;
         if datacenter == self.config.datacenter {
             return Err(RemoveError::Own(datacenter));
         }
 
-        let mut known =
-            self.statuses.borrow().iter().filter_map(|s| s.record.as_ref()).any(|s| s.datacenter == datacenter);
+        let mut known = self
+            .statuses
+            .borrow()
+            .iter()
+            .filter_map(|s| s.record.as_ref())
+            .any(|s| s.datacenter == datacenter);
         // A datacenter that redeemed a token holds a certificate, whether or not it has linked.
         if let (false, None, Some(join)) = (known, readmission, &self.join) {
             known = join.has_certified(&datacenter).await;
         }
 
         let removals = Arc::clone(&self.removals);
-        let set = tokio::task::spawn_blocking(move || removals.set(&datacenter, readmission, known)).await;
+        let set =
+            tokio::task::spawn_blocking(move || removals.set(&datacenter, readmission, known))
+                .await;
         set.unwrap_or_else(|dead| Err(RemoveError::Disk(dead.to_string())))
     }
 
-    /// Removes the record of another gateway of our datacenter, which is gone, at every gateway of every datacenter.
+    /// Removes the record of another gateway of our datacenter, which is gone, at every gateway of
+    /// every datacenter.
     pub async fn remove_gateway(&self, name: String) -> Result<(), GatewayError> {
         let (done, wait) = tokio::sync::oneshot::channel();
-        self.commands.send(Command::RemoveGateway { name, done }).await.map_err(|_| GatewayError::Stopping)?;
+        self.commands
+            .send(Command::RemoveGateway { name, done })
+            .await
+            .map_err(|_| GatewayError::Stopping)?;
         wait.await.unwrap_or(Err(GatewayError::Stopping))
     }
 
-    /// Checks the requirements of links to all known datacenters, or to one, from this end and, over existing links, from the other.
-    /// Changes nothing.
+    /// Checks the requirements of links to all known datacenters, or to one, from this end and,
+    /// over existing links, from the other. Changes nothing.
     pub async fn doctor(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
-        self.examiner().examine(datacenter).await.map_err(|error| error.to_string())
+        self.examiner()
+            .examine(datacenter)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     fn examiner(&self) -> Examiner {
@@ -330,8 +403,9 @@ impl Gateway {
         }
     }
 
-    /// Changes the directory for qlog traces of QUIC connections, one file each; `None`: no traces. Existing links are replaced, so that
-    /// they are traced too; calls in flight finish on the old ones.
+    /// Changes the directory for qlog traces of QUIC connections, one file each; `None`: no traces.
+    /// Existing links are replaced, so that they are traced too; calls in flight finish on the old
+    /// ones.
     pub fn set_qlog(&self, dir: Option<PathBuf>) {
         self.dialler.qlog.set(dir);
     }
@@ -345,7 +419,8 @@ impl Gateway {
         }
     }
 
-    /// The addresses (`host:port`) that this gateway announces now. A change is followed by an update of [`Gateway::sites`].
+    /// The addresses (`host:port`) that this gateway announces now. A change is followed by an
+    /// update of [`Gateway::sites`].
     pub fn advertised(&self) -> Vec<String> {
         self.advertised.load().to_vec()
     }
@@ -360,8 +435,9 @@ impl Gateway {
         self.local_addr
     }
 
-    /// Where other gateways share this one's address: closes the TCP port, so that the health checks of a load balancer fail, and returns
-    /// `true`. Links go on, and so does forwarding for the others, until this gateway is stopped.
+    /// Where other gateways share this one's address: closes the TCP port, so that the health
+    /// checks of a load balancer fail, and returns `true`. Links go on, and so does forwarding for
+    /// the others, until this gateway is stopped.
     pub fn fail_health_checks(&self) -> bool {
         let is_shared = self.config.listen.is_some() && self.listeners.packet_forwarding.any();
         if is_shared {
@@ -370,24 +446,32 @@ impl Gateway {
         is_shared
     }
 
-    /// Announces that this gateway leaves for good (if it is the last one, that the datacenter leaves), and stops.
+    /// Announces that this gateway leaves for good (if it is the last one, that the datacenter
+    /// leaves), and stops.
     pub async fn leave(&self) {
         self.end(true).await;
     }
 
-    /// Stops within a second: asks the other datacenters for no new calls, lets those in flight finish for a moment, closes the links.
+    /// Stops within a second: asks the other datacenters for no new calls, lets those in flight
+    /// finish for a moment, closes the links.
     pub async fn stop(&self) {
         self.end(false).await;
     }
 
     async fn end(&self, leave: bool) {
         let (done, wait) = tokio::sync::oneshot::channel();
-        if self.commands.send(Command::Drain { leave, done }).await.is_ok() {
+        if self
+            .commands
+            .send(Command::Drain { leave, done })
+            .await
+            .is_ok()
+        {
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, wait).await;
         }
 
         self.stop.cancel();
-        self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+        self.endpoint
+            .close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
         self.tasks.close();
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, async {
             self.tasks.wait().await;
@@ -401,13 +485,15 @@ impl Gateway {
 fn is_for_directory(request: &Request, own: &str) -> bool {
     match request.uri().path() {
         EXAMINE => true,
-        RENEW | LIST_DATACENTERS => Meta::read(request.headers()).datacenter.is_none_or(|datacenter| datacenter == own),
+        RENEW | LIST_DATACENTERS => Meta::read(request.headers())
+            .datacenter
+            .is_none_or(|datacenter| datacenter == own),
         _ => false,
     }
 }
 
-/// The channel for all calls to other datacenters, one stream each. All ACL tokens sent to them pass here, where they are derived, unless a
-/// sibling takes the call and derives its token.
+/// The channel for all calls to other datacenters, one stream each. All ACL tokens sent to them
+/// pass here, where they are derived, unless a sibling takes the call and derives its token.
 fn remote_channel(
     routes: Arc<ArcSwap<Routes>>,
     config: Arc<Config>,
@@ -417,7 +503,9 @@ fn remote_channel(
     Channel::from_fn(move |request: Request| {
         let removed = removed.load();
         let is_removed = !removed.is_empty()
-            && Meta::read(request.headers()).datacenter.is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
+            && Meta::read(request.headers())
+                .datacenter
+                .is_some_and(|dc| removed.contains(&dc.to_ascii_lowercase()));
         let routes = Arc::clone(&routes);
         let config = Arc::clone(&config);
         let secrets = Arc::clone(&secrets);
@@ -428,14 +516,25 @@ fn remote_channel(
 
             let limit = config.limits.request_bytes;
             let siblings_for = |datacenter: &str| routes.load().siblings(datacenter).to_vec();
-            let routed = Box::pin(siblings::client::call(siblings_for, &config.datacenter, limit, request));
+            let routed = Box::pin(siblings::client::call(
+                siblings_for,
+                &config.datacenter,
+                limit,
+                request,
+            ));
             let mut request = match routed.await {
                 Routed::Answered(response) => return Ok(response),
                 Routed::Unsent(request) => request,
             };
 
             credentials::derive(request.headers_mut(), &secrets.load());
-            Ok(Box::pin(crate::calls::forward::call(&routes, &config.datacenter, limit, request)).await)
+            Ok(Box::pin(crate::calls::forward::call(
+                &routes,
+                &config.datacenter,
+                limit,
+                request,
+            ))
+            .await)
         }
     })
 }
@@ -443,6 +542,7 @@ fn remote_channel(
 impl Drop for Gateway {
     fn drop(&mut self) {
         self.stop.cancel();
-        self.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+        self.endpoint
+            .close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
     }
 }

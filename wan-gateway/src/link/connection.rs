@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "runs connections, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runs connections, under deadlines"
+)]
 //! Runs the connection of a link: receives gossip, answers probes, detects its end.
 
 pub(crate) mod handle;
@@ -17,7 +20,9 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
 use self::handle::{Link, LinkEvent};
-use self::message::{DRAIN, EXAMINE, FLOWS, FRAME, Probe, Question, RENEW, REPORT, Report, decoded, encoded, tagged};
+use self::message::{
+    DRAIN, EXAMINE, FLOWS, FRAME, Probe, Question, RENEW, REPORT, Report, decoded, encoded, tagged,
+};
 use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
 use super::{ConnId, State};
 use crate::transport::happy_eyeballs::race::nobody_listens;
@@ -41,7 +46,8 @@ pub(crate) fn beside_calls<T>(may_be_long: bool, work: impl FnOnce() -> T) -> T 
     }
 }
 
-/// Runs a connection until it is closed: receives gossip, answers probes. `calls` serves its calls, and ends with it.
+/// Runs a connection until it is closed: receives gossip, answers probes. `calls` serves its calls,
+/// and ends with it.
 pub(crate) async fn run(
     link: Arc<Link>,
     budget: Arc<PeerBudget>,
@@ -58,40 +64,60 @@ pub(crate) async fn run(
     let _ = events.send(LinkEvent::Closed(link.id, error)).await;
 }
 
-/// Completes once the link is silent and the peer's host reports the port closed: the gateway's process is gone. Otherwise calls would wait
-/// as long as for a network outage. If gateways share the address, the port may be that of another one, to which a load balancer still leads.
+/// Completes once the link is silent and the peer's host reports the port closed: the gateway's
+/// process is gone. Otherwise calls would wait as long as for a network outage. If gateways share
+/// the address, the port may be that of another one, to which a load balancer still leads.
 async fn port_closed(link: &Link) -> DisconnectReason {
     let mut state = link.watch();
     loop {
         // An error means that the link is closed.
-        let _ = state.wait_for(|s| matches!(s, State::Suspected | State::Lost)).await;
-        let Some(port) = link.conn.dialled_port() else { return std::future::pending().await };
+        let _ = state
+            .wait_for(|s| matches!(s, State::Suspected | State::Lost))
+            .await;
+        let Some(port) = link.conn.dialled_port() else {
+            return std::future::pending().await;
+        };
         let is_closed = !link.shares_address() && nobody_listens(port, PORT_PROBE_INTERVAL).await;
         if is_closed && matches!(*state.borrow(), State::Suspected | State::Lost) {
             link.close(CloseCode::Silent);
-            return DisconnectReason::gone(format!("no answer to probes, and nobody listens at {port}"));
+            return DisconnectReason::gone(format!(
+                "no answer to probes, and nobody listens at {port}"
+            ));
         }
         tokio::time::sleep(PORT_PROBE_INTERVAL).await;
     }
 }
 
-async fn receive_frames(link: &Link, budget: &PeerBudget, events: &mpsc::Sender<LinkEvent>) -> DisconnectReason {
+async fn receive_frames(
+    link: &Link,
+    budget: &PeerBudget,
+    events: &mpsc::Sender<LinkEvent>,
+) -> DisconnectReason {
     let mut wait = Duration::ZERO;
     loop {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-        let (event, cost) = match link.conn.receive_message(MAX_FRAME_BYTES, FRAME_TIMEOUT).await {
+        let (event, cost) = match link
+            .conn
+            .receive_message(MAX_FRAME_BYTES, FRAME_TIMEOUT)
+            .await
+        {
             Ok(ReceivedFrame::Whole(bytes)) => {
                 link.traffic.gossip.received(bytes.len());
-                let event = beside_calls(bytes.len() >= LONG_FRAME_BYTES, || parse_message(link.id, &bytes));
+                let event = beside_calls(bytes.len() >= LONG_FRAME_BYTES, || {
+                    parse_message(link.id, &bytes)
+                });
                 let records = match &event {
                     Some(LinkEvent::Frame(_, frame)) => frame.records.len() + frame.signed.len(),
                     _ => 0,
                 };
                 (event, cost_of_frame(bytes.len(), records))
             }
-            Ok(ReceivedFrame::TooLong) => (Some(LinkEvent::Refused(link.id, Bound::Frame)), MAX_FRAME_BYTES),
+            Ok(ReceivedFrame::TooLong) => (
+                Some(LinkEvent::Refused(link.id, Bound::Frame)),
+                MAX_FRAME_BYTES,
+            ),
             Ok(ReceivedFrame::Broken) => (None, 0),
             Err(closed) => return closed,
         };
@@ -110,8 +136,12 @@ fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
         FRAME => decoded(body).map(|frame| LinkEvent::Frame(id, frame)),
         DRAIN => Some(LinkEvent::Drain(id)),
         RENEW => Some(LinkEvent::Renew(id)),
-        EXAMINE => Question::decode(body).ok().map(|question| LinkEvent::Examine(id, question)),
-        REPORT => Report::decode(body).ok().map(|report| LinkEvent::Report(id, report)),
+        EXAMINE => Question::decode(body)
+            .ok()
+            .map(|question| LinkEvent::Examine(id, question)),
+        REPORT => Report::decode(body)
+            .ok()
+            .map(|report| LinkEvent::Report(id, report)),
         FLOWS => Some(LinkEvent::TunnelRequested(id)),
         _ => None,
     }
@@ -126,18 +156,24 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
         if let Some((&FRAME, body)) = bytes.split_first() {
             link.traffic.gossip.received(bytes.len());
             if let Some(frame) = decoded(body) {
-                // Dropped while the control loop is busy, as it may be on the network: the digests will show it.
+                // Dropped while the control loop is busy, as it may be on the network: the digests
+                // will show it.
                 let _ = events.try_send(LinkEvent::Frame(link.id, frame));
             }
             continue;
         }
 
-        let Ok(probe) = Probe::decode(bytes) else { continue };
+        let Ok(probe) = Probe::decode(bytes) else {
+            continue;
+        };
         let event = if probe.reply {
             link.probe_answered();
             LinkEvent::Answered(link.id)
         } else {
-            let reply = Probe { reply: true, ..Probe::default() };
+            let reply = Probe {
+                reply: true,
+                ..Probe::default()
+            };
             link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
             LinkEvent::Probed {
                 conn: link.id,
@@ -154,9 +190,14 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
 /// Sends a message on a one-way stream; `wait_for_ack`: waits for the acknowledgement.
 async fn send_message(link: Arc<Link>, bytes: Vec<u8>, wait_for_ack: bool) {
     link.traffic.gossip.sent(bytes.len());
-    let sent = tokio::time::timeout(FRAME_TIMEOUT, link.conn.send_message(bytes, wait_for_ack)).await;
+    let sent =
+        tokio::time::timeout(FRAME_TIMEOUT, link.conn.send_message(bytes, wait_for_ack)).await;
     if !matches!(sent, Ok(Ok(()))) {
-        tracing::debug!(link = link.id, datacenter = link.datacenter, "cannot send gossip on a link");
+        tracing::debug!(
+            link = link.id,
+            datacenter = link.datacenter,
+            "cannot send gossip on a link"
+        );
     }
 }
 
@@ -167,8 +208,8 @@ pub(crate) async fn send_gossip(link: Arc<Link>, frames: Vec<GossipFrame>) {
     }
 }
 
-/// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next probes show a loss. Larger ones, and all
-/// over TCP, go on a stream.
+/// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next
+/// probes show a loss. Larger ones, and all over TCP, go on a stream.
 pub(crate) async fn send_update(link: Arc<Link>, frame: GossipFrame) {
     let bytes = encoded(&frame);
     if link.conn.fits_datagram(bytes.len()) {

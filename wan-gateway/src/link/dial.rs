@@ -22,32 +22,37 @@ const MAX_OLD_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);
 const SUPERSEDED_BACKOFF: Duration = Duration::from_secs(5);
 /// Backoff after a gateway of our own datacenter answered.
 const OWN_DATACENTER_BACKOFF: Duration = Duration::from_secs(60);
-/// Backoff after the peer refused our datacenter as removed; longest backoff while it closes each new connection.
+/// Backoff after the peer refused our datacenter as removed; longest backoff while it closes each
+/// new connection.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
 /// Longest backoff after the peer rejected our certificate. A renewed certificate ends it.
 const MAX_DISTRUSTED_BACKOFF: Duration = Duration::from_secs(60);
 /// First and longest backoff after another gateway answered that shares the address.
 const MIN_SHARED_ADDRESS_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_SHARED_ADDRESS_BACKOFF: Duration = Duration::from_secs(300);
-/// Shortest and longest backoff for gateways known from gossip that never answered, and may be invented. Between these, the backoff is a
-/// quarter of the time without an answer.
+/// Shortest and longest backoff for gateways known from gossip that never answered, and may be
+/// invented. Between these, the backoff is a quarter of the time without an answer.
 const MIN_UNPROVEN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_UNPROVEN_BACKOFF: Duration = Duration::from_secs(300);
-/// Timeout for an attempt. Every fourth one has [`LONG_DIAL_TIMEOUT`], for lossy links with a round trip of a second.
+/// Timeout for an attempt. Every fourth one has [`LONG_DIAL_TIMEOUT`], for lossy links with a round
+/// trip of a second.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 const LONG_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Delay of the first dial at the end with the greater name, so that two datacenters that learn of each other do not both dial.
+/// Delay of the first dial at the end with the greater name, so that two datacenters that learn of
+/// each other do not both dial.
 const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_millis(300);
 /// Time after its deadline when an attempt without a result counts as failed.
 const DIAL_RESULT_GRACE: Duration = Duration::from_secs(2);
 
-/// Addresses that are dialled at a time for the gateways of one datacenter that never answered, and may be invented.
+/// Addresses that are dialled at a time for the gateways of one datacenter that never answered, and
+/// may be invented.
 pub(super) const MAX_UNPROVEN_ADDRESSES: usize = 4;
 
 /// Head start of QUIC over TCP.
 const TCP_DIAL_DELAY: Duration = Duration::from_millis(300);
-/// Interval at which each transport is restarted within an attempt during an outage. QUIC resends its first packet only after 0.3, 0.9 and
-/// 2.1 s, TCP after 1 and 3 s; a link that heals in between would have to wait for the next.
+/// Interval at which each transport is restarted within an attempt during an outage. QUIC resends
+/// its first packet only after 0.3, 0.9 and 2.1 s, TCP after 1 and 3 s; a link that heals in
+/// between would have to wait for the next.
 const TRANSPORT_RESTART_INTERVAL: Duration = Duration::from_millis(1200);
 /// TCP's second start, between its first one and the kernel's first retransmission.
 const TCP_RESTART_DELAY: Duration = Duration::from_millis(500);
@@ -99,7 +104,11 @@ fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
 
 impl Dialing {
     pub(super) fn new(now: Instant, target: Target, answered: bool, rng: &mut StdRng) -> Self {
-        let first = if target.peer_dials_first { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
+        let first = if target.peer_dials_first {
+            PEER_DIALS_FIRST_DELAY
+        } else {
+            Duration::ZERO
+        };
         let state = DialState::Backoff(now + first + jitter(rng, Duration::from_millis(20)));
         Self {
             target,
@@ -119,8 +128,8 @@ impl Dialing {
         }
     }
 
-    /// Updates the target. New addresses, or a report that it is alive again, bring the next attempt forward: other gateways behind its
-    /// address may have answered in its place for long.
+    /// Updates the target. New addresses, or a report that it is alive again, bring the next
+    /// attempt forward: other gateways behind its address may have answered in its place for long.
     pub(super) fn update(&mut self, now: Instant, target: Target) {
         if self.target.addresses != target.addresses || target.seen && !self.target.seen {
             self.answered_by_others = 0;
@@ -135,10 +144,12 @@ impl Dialing {
         self.target = target;
     }
 
-    /// Datacenter of the attempt in flight, and whether the gateway ever answered; `None` without an attempt, and for configured targets.
+    /// Datacenter of the attempt in flight, and whether the gateway ever answered; `None` without
+    /// an attempt, and for configured targets.
     pub(super) fn attempt_in_flight(&self) -> Option<(&str, bool)> {
         let (datacenter, _) = self.target.discovered.as_ref()?;
-        matches!(self.state, DialState::Attempt { .. }).then_some((datacenter.as_str(), self.answered))
+        matches!(self.state, DialState::Attempt { .. })
+            .then_some((datacenter.as_str(), self.answered))
     }
 
     /// If an attempt is due: whether the gateway ever answered, and since when it is due.
@@ -149,7 +160,8 @@ impl Dialing {
         }
     }
 
-    /// Whether the first attempt since the target was linked is due or in flight, up to the peer's greeting.
+    /// Whether the first attempt since the target was linked is due or in flight, up to the peer's
+    /// greeting.
     pub(super) fn is_first_attempt(&self) -> bool {
         self.failures == 0 && (self.state != DialState::Linked || self.greeting)
     }
@@ -159,14 +171,19 @@ impl Dialing {
         self.answered
     }
 
-    /// Queues the attempt until another one ends, since a limit is reached. Returns whether it was not queued before.
+    /// Queues the attempt until another one ends, since a limit is reached. Returns whether it was
+    /// not queued before.
     pub(super) fn queue(&mut self) -> bool {
         !std::mem::replace(&mut self.queued, true)
     }
 
     /// Datacenter and gateway, where known.
     pub(super) fn identity(&self) -> Option<(&str, &str)> {
-        self.target.discovered.as_ref().or(self.found.as_ref()).map(|(dc, gw)| (dc.as_str(), gw.as_str()))
+        self.target
+            .discovered
+            .as_ref()
+            .or(self.found.as_ref())
+            .map(|(dc, gw)| (dc.as_str(), gw.as_str()))
     }
 
     pub(super) fn datacenter(&self) -> Option<&str> {
@@ -184,7 +201,8 @@ impl Dialing {
 
     /// Notes that there is a connection; `up`: it is established.
     pub(super) fn set_connected(&mut self, up: bool) {
-        // An attempt in flight ends by itself; its connection replaces an older one of the same direction.
+        // An attempt in flight ends by itself; its connection replaces an older one of the same
+        // direction.
         self.state = DialState::Linked;
         self.greeting = !up;
         if !up {
@@ -224,18 +242,33 @@ impl Dialing {
     pub(super) fn start(&mut self, now: Instant, attempts: &mut u64) {
         *attempts += 1;
         self.queued = false;
-        self.deadline = if self.failures % 4 == 3 { LONG_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
-        self.state = DialState::Attempt { number: *attempts, until: now + self.deadline + DIAL_RESULT_GRACE };
+        self.deadline = if self.failures % 4 == 3 {
+            LONG_DIAL_TIMEOUT
+        } else {
+            DIAL_TIMEOUT
+        };
+        self.state = DialState::Attempt {
+            number: *attempts,
+            until: now + self.deadline + DIAL_RESULT_GRACE,
+        };
     }
 
     pub(super) fn effect(&self) -> Effect {
-        let attempt = if let DialState::Attempt { number, .. } = self.state { number } else { 0 };
+        let attempt = if let DialState::Attempt { number, .. } = self.state {
+            number
+        } else {
+            0
+        };
         Effect::Dial {
             key: self.target.key.clone(),
             attempt,
             addresses: self.addresses(),
             expect: self.target.discovered.as_ref().map(|(dc, _)| dc.clone()),
-            gateway: self.target.discovered.as_ref().map(|(_, gateway)| gateway.clone()),
+            gateway: self
+                .target
+                .discovered
+                .as_ref()
+                .map(|(_, gateway)| gateway.clone()),
             transports: self.transports(),
             deadline: self.deadline,
         }
@@ -246,29 +279,42 @@ impl Dialing {
         self.target.discovered.is_some() && !self.answered
     }
 
-    /// The addresses of the next attempt, or of the one in flight. Those of an unproven target take turns.
+    /// The addresses of the next attempt, or of the one in flight. Those of an unproven target take
+    /// turns.
     fn addresses(&self) -> Vec<String> {
         let all = &self.target.addresses;
         if !self.is_unproven() || all.len() <= MAX_UNPROVEN_ADDRESSES {
             return all.clone();
         }
         let first = (self.failures as usize % all.len()) * MAX_UNPROVEN_ADDRESSES % all.len();
-        all.iter().cycle().skip(first).take(MAX_UNPROVEN_ADDRESSES).cloned().collect()
+        all.iter()
+            .cycle()
+            .skip(first)
+            .take(MAX_UNPROVEN_ADDRESSES)
+            .cloned()
+            .collect()
     }
 
     /// The part of [`MAX_UNPROVEN_ADDRESSES`] that an attempt takes.
     pub(super) fn new_addresses(&self) -> usize {
-        if self.is_unproven() { self.target.addresses.len().min(MAX_UNPROVEN_ADDRESSES) } else { 0 }
+        if self.is_unproven() {
+            self.target.addresses.len().min(MAX_UNPROVEN_ADDRESSES)
+        } else {
+            0
+        }
     }
 
-    /// Transports to race. QUIC has a head start, unless another one connected last or the last attempt failed.
+    /// Transports to race. QUIC has a head start, unless another one connected last or the last
+    /// attempt failed.
     fn transports(&self) -> Vec<DelayedTransport> {
         let delayed = |kind, after| DelayedTransport { kind, after };
         let (tcp, proxy) = match self.last_transport {
             _ if self.failures > 0 => (Duration::ZERO, Duration::ZERO),
             Some(TransportKind::Tcp) => (Duration::ZERO, PROXY_DIAL_DELAY),
             Some(TransportKind::Proxy) => (TCP_DIAL_DELAY, Duration::ZERO),
-            Some(TransportKind::Quic | TransportKind::Relay) | None => (TCP_DIAL_DELAY, PROXY_DIAL_DELAY),
+            Some(TransportKind::Quic | TransportKind::Relay) | None => {
+                (TCP_DIAL_DELAY, PROXY_DIAL_DELAY)
+            }
         };
 
         let mut transports = vec![
@@ -279,8 +325,9 @@ impl Dialing {
 
         if self.failures > 0 {
             let mut again = |kind, first: Duration| {
-                let times =
-                    (0..).map(|n| first + TRANSPORT_RESTART_INTERVAL * n).take_while(|after| *after < self.deadline);
+                let times = (0..)
+                    .map(|n| first + TRANSPORT_RESTART_INTERVAL * n)
+                    .take_while(|after| *after < self.deadline);
                 transports.extend(times.map(|after| delayed(kind, after)));
             };
             again(TransportKind::Quic, TRANSPORT_RESTART_INTERVAL);
@@ -295,14 +342,18 @@ impl Dialing {
     }
 
     pub(super) fn failed(&mut self, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
-        let DialState::Attempt { number, .. } = self.state else { return };
+        let DialState::Attempt { number, .. } = self.state else {
+            return;
+        };
         if number != attempt {
             return;
         }
         let outage = *self.outage.get_or_insert(now);
         let silent = now.saturating_duration_since(outage);
         let max = match silent {
-            _ if self.is_unproven() => (silent / 4).clamp(MIN_UNPROVEN_BACKOFF, MAX_UNPROVEN_BACKOFF),
+            _ if self.is_unproven() => {
+                (silent / 4).clamp(MIN_UNPROVEN_BACKOFF, MAX_UNPROVEN_BACKOFF)
+            }
             _ if silent < OLD_OUTAGE_AGE => MAX_BACKOFF,
             _ => MAX_OLD_OUTAGE_BACKOFF,
         };
@@ -318,7 +369,11 @@ impl Dialing {
     /// Retries after a growing backoff.
     fn retry_later(&mut self, now: Instant, max: Duration, rng: &mut StdRng) {
         self.failures = self.failures.saturating_add(1);
-        self.back_off(now, backoff::delay_without_jitter(MIN_BACKOFF, max, self.failures), rng);
+        self.back_off(
+            now,
+            backoff::delay_without_jitter(MIN_BACKOFF, max, self.failures),
+            rng,
+        );
     }
 
     /// Notes that the handshake is done; the peer's greeting must follow.
@@ -335,7 +390,8 @@ impl Dialing {
         self.found = Some((datacenter.to_owned(), gateway.to_owned()));
     }
 
-    /// Another gateway answered, which shares the address. It serves the datacenter as well, so the next attempt can wait.
+    /// Another gateway answered, which shares the address. It serves the datacenter as well, so the
+    /// next attempt can wait.
     pub(super) fn other_gateway_answered(&mut self, now: Instant, gateway: &str, rng: &mut StdRng) {
         self.set_error(format!("{gateway} answered, which shares the address"));
         self.answered_by_others = self.answered_by_others.saturating_add(1);
@@ -361,8 +417,10 @@ impl Dialing {
         }
         self.distrusted |= matches!(end, End::Distrusted | End::Untimely);
 
-        // TLS over TCP reports only that a certificate was refused. QUIC reports the reason, which is kept.
-        let is_refused = matches!(end, End::Gone | End::Distrusted | End::Untimely) && self.greeting;
+        // TLS over TCP reports only that a certificate was refused. QUIC reports the reason, which
+        // is kept.
+        let is_refused =
+            matches!(end, End::Gone | End::Distrusted | End::Untimely) && self.greeting;
         let explains = is_refused && self.last_transport.is_some_and(TransportKind::is_quic);
         if explains || !(is_refused && self.explained) {
             self.error = reason;
@@ -370,10 +428,12 @@ impl Dialing {
         }
 
         match end {
-            // The peer refused us after the handshake: in TLS 1.3 the client finishes before the server has checked its certificate. Over
-            // TCP this may look like a broken connection.
+            // The peer refused us after the handshake: in TLS 1.3 the client finishes before the
+            // server has checked its certificate. Over TCP this may look like a broken connection.
             End::Distrusted | End::Untimely => self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng),
-            End::Gone if self.greeting && self.distrusted => self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng),
+            End::Gone if self.greeting && self.distrusted => {
+                self.retry_later(now, MAX_DISTRUSTED_BACKOFF, rng)
+            }
             End::Gone | End::Silent if self.greeting => self.retry_later(now, REFUSED_BACKOFF, rng),
             End::Gone | End::Silent => self.back_off(now, MIN_BACKOFF, rng),
             End::Superseded => self.back_off(now, SUPERSEDED_BACKOFF, rng),

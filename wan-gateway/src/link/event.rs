@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use super::ConnId;
 use crate::transport::{CloseCode, DelayedTransport, End, TransportKind};
 
-/// State of a connection. Callers rely on the order: the later a state, the less the connection can be used.
+/// State of a connection. Callers rely on the order: the later a state, the less the connection can
+/// be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     /// Established; calls may use it.
@@ -102,7 +103,8 @@ pub enum Event {
         /// Smoothed round trip.
         rtt: Duration,
     },
-    /// The peer acknowledged data. Connections are polled for that, so it may have happened a while ago.
+    /// The peer acknowledged data. Connections are polled for that, so it may have happened a while
+    /// ago.
     Acknowledged {
         /// The connection.
         conn: ConnId,
@@ -125,7 +127,8 @@ pub enum Event {
         /// Cause, for operators.
         reason: String,
     },
-    /// A certificate was renewed after the handshake: replace the connection. Only for connections dialled from here.
+    /// A certificate was renewed after the handshake: replace the connection. Only for connections
+    /// dialled from here.
     Renew {
         /// The connection.
         conn: ConnId,

@@ -1,4 +1,5 @@
-//! Opening and closing of connections: the greeting, replacement by a newer connection, and draining.
+//! Opening and closing of connections: the greeting, replacement by a newer connection, and
+//! draining.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -29,7 +30,9 @@ impl Links {
         }
 
         // The silent link recovered while we dialled: keep it, with its calls in flight.
-        let identity = dialled.as_ref().and_then(|(key, _)| self.dialings.get(key)?.identity());
+        let identity = dialled
+            .as_ref()
+            .and_then(|(key, _)| self.dialings.get(key)?.identity());
         let has_recovered = identity.is_some_and(|(dc, gateway)| {
             self.conns.values().any(|c| {
                 c.state == State::Up
@@ -45,9 +48,21 @@ impl Links {
         }
 
         let expected = dialled.as_ref().and_then(|(key, attempt)| {
-            let standby = self.standbys.iter().find(|(_, standby)| standby.is_attempt(*attempt));
-            let discovered = self.dialings.get(key).and_then(|dialing| dialing.target.discovered.as_ref());
-            Some((*attempt, discovered.or(standby.map(|(identity, _)| identity))?.1.clone()))
+            let standby = self
+                .standbys
+                .iter()
+                .find(|(_, standby)| standby.is_attempt(*attempt));
+            let discovered = self
+                .dialings
+                .get(key)
+                .and_then(|dialing| dialing.target.discovered.as_ref());
+            Some((
+                *attempt,
+                discovered
+                    .or(standby.map(|(identity, _)| identity))?
+                    .1
+                    .clone(),
+            ))
         });
         let dialled = dialled.map(|(key, attempt)| {
             if let Some(dialing) = self.dialings.get_mut(&key) {
@@ -72,7 +87,11 @@ impl Links {
                 silent_since: now,
                 probe_sent_at: None,
                 misses: 0,
-                next_probe: if kind == TransportKind::Relay { now } else { now + PROBE_INTERVAL },
+                next_probe: if kind == TransportKind::Relay {
+                    now
+                } else {
+                    now + PROBE_INTERVAL
+                },
                 active: kind == TransportKind::Relay,
                 tcp_closed_at: None,
                 renew: false,
@@ -82,9 +101,18 @@ impl Links {
         );
     }
 
-    /// Puts a connection in use once the peer has named its gateway, and replaces older connections to that gateway.
-    pub(super) fn on_greeting(&mut self, now: Instant, id: ConnId, gateway: String, incarnation: u64) {
-        let Some(conn) = self.conns.get_mut(&id) else { return };
+    /// Puts a connection in use once the peer has named its gateway, and replaces older connections
+    /// to that gateway.
+    pub(super) fn on_greeting(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        gateway: String,
+        incarnation: u64,
+    ) {
+        let Some(conn) = self.conns.get_mut(&id) else {
+            return;
+        };
         if conn.state != State::Greeting {
             return;
         }
@@ -96,7 +124,9 @@ impl Links {
             return;
         }
 
-        let Some(conn) = self.conns.get_mut(&id) else { return };
+        let Some(conn) = self.conns.get_mut(&id) else {
+            return;
+        };
         conn.gateway = Some(gateway.clone());
         conn.incarnation = incarnation;
         let datacenter = conn.datacenter.clone();
@@ -107,8 +137,9 @@ impl Links {
         }
         self.set_state(now, id, State::Up);
 
-        // The newest connection replaces an older one dialled from the same end, and any that is silent. Two that were dialled from both
-        // ends at once both stay: if each end chose one, both might be closed.
+        // The newest connection replaces an older one dialled from the same end, and any that is
+        // silent. Two that were dialled from both ends at once both stay: if each end chose one,
+        // both might be closed.
         let older: Vec<ConnId> = self
             .conns
             .iter()
@@ -125,12 +156,15 @@ impl Links {
             .collect();
 
         for other in older {
-            let works = |c: &&Conn| c.state == State::Up && c.incarnation == incarnation && incarnation != 0;
+            let works = |c: &&Conn| {
+                c.state == State::Up && c.incarnation == incarnation && incarnation != 0
+            };
             let Some(old) = self.conns.get(&other).filter(works) else {
                 self.drop_conn(other, CloseCode::Superseded);
                 continue;
             };
-            // The old connection recovered during the dial, or two targets led to one gateway: its calls in flight may finish.
+            // The old connection recovered during the dial, or two targets led to one gateway: its
+            // calls in flight may finish.
             if dialled.is_some() {
                 self.set_state(now, other, State::Draining);
                 self.effects.push(Effect::SendDrain(other));
@@ -142,22 +176,36 @@ impl Links {
         self.drain_replaced(now);
     }
 
-    /// Handles an answer from another gateway of the datacenter, which shares the address; the expected one is down, or of an older release
-    /// that the others do not forward to. Returns whether to keep the connection: only if it is the first to the gateway that answered.
+    /// Handles an answer from another gateway of the datacenter, which shares the address; the
+    /// expected one is down, or of an older release that the others do not forward to. Returns
+    /// whether to keep the connection: only if it is the first to the gateway that answered.
     fn on_other_gateway(&mut self, now: Instant, id: ConnId, attempt: u64, gateway: &str) -> bool {
-        let Some(conn) = self.conns.get(&id) else { return false };
+        let Some(conn) = self.conns.get(&id) else {
+            return false;
+        };
         let datacenter = conn.datacenter.clone();
         let class = conn.kind.class();
 
-        if let Some(dialing) = conn.dialled.as_ref().and_then(|key| self.dialings.get_mut(key)) {
+        if let Some(dialing) = conn
+            .dialled
+            .as_ref()
+            .and_then(|key| self.dialings.get_mut(key))
+        {
             dialing.other_gateway_answered(now, gateway, &mut self.rng);
         }
         for standby in self.standbys.values_mut() {
-            standby.ended(now, attempt, "another gateway answered, which shares the address", &mut self.rng);
+            standby.ended(
+                now,
+                attempt,
+                "another gateway answered, which shares the address",
+                &mut self.rng,
+            );
         }
 
         let linked = self.conns.iter().any(|(other, c)| {
-            let same = c.datacenter == datacenter && c.gateway.as_deref() == Some(gateway) && c.kind.class() == class;
+            let same = c.datacenter == datacenter
+                && c.gateway.as_deref() == Some(gateway)
+                && c.kind.class() == class;
             *other != id && same && c.state == State::Up && !c.renew
         });
         if linked {
@@ -168,33 +216,51 @@ impl Links {
         !linked
     }
 
-    /// Whether this end sends its greeting first. Not if several gateways share the dialled address: another one may answer that has a link
-    /// already, and would replace it with this one.
+    /// Whether this end sends its greeting first. Not if several gateways share the dialled
+    /// address: another one may answer that has a link already, and would replace it with this one.
     pub fn greets_first(&self, conn: ConnId) -> bool {
-        let Some(conn) = self.conns.get(&conn) else { return false };
-        let Some((_, expected)) = &conn.expected else { return true };
+        let Some(conn) = self.conns.get(&conn) else {
+            return false;
+        };
+        let Some((_, expected)) = &conn.expected else {
+            return true;
+        };
         !self.is_dialled_with_others(&conn.datacenter, expected)
     }
 
     /// Whether packets of the connection may pass through another gateway behind the same address.
     pub fn may_be_forwarded(&self, conn: ConnId) -> bool {
-        self.conns.get(&conn).is_some_and(|conn| self.is_behind_shared_address(conn))
+        self.conns
+            .get(&conn)
+            .is_some_and(|conn| self.is_behind_shared_address(conn))
     }
 
     /// As [`Links::may_be_forwarded`]. If it is TCP, it breaks with that gateway.
     fn is_behind_shared_address(&self, conn: &Conn) -> bool {
         match &conn.gateway {
-            Some(gateway) if conn.dialled.is_some() => self.is_dialled_with_others(&conn.datacenter, gateway),
+            Some(gateway) if conn.dialled.is_some() => {
+                self.is_dialled_with_others(&conn.datacenter, gateway)
+            }
             _ => self.shares_address,
         }
     }
 
     /// Whether other gateways of the datacenter are dialled at an address of this one.
     fn is_dialled_with_others(&self, datacenter: &str, gateway: &str) -> bool {
-        let there = || self.dialings.values().filter(|d| d.datacenter() == Some(datacenter));
+        let there = || {
+            self.dialings
+                .values()
+                .filter(|d| d.datacenter() == Some(datacenter))
+        };
         let is_it = |d: &&Dialing| d.identity().is_some_and(|(_, name)| name == gateway);
-        let dialled: BTreeSet<&String> = there().filter(is_it).flat_map(|d| &d.target.addresses).collect();
-        there().filter(|d| !is_it(d)).flat_map(|d| &d.target.addresses).any(|address| dialled.contains(address))
+        let dialled: BTreeSet<&String> = there()
+            .filter(is_it)
+            .flat_map(|d| &d.target.addresses)
+            .collect();
+        there()
+            .filter(|d| !is_it(d))
+            .flat_map(|d| &d.target.addresses)
+            .any(|address| dialled.contains(address))
     }
 
     /// Drains links that have been replaced.
@@ -207,19 +273,26 @@ impl Links {
             .filter_map(|c| Some((c.datacenter.clone(), c.gateway.clone()?, c.kind.is_quic())))
             .collect();
         let replaced = |c: &Conn| {
-            c.gateway.as_ref().is_some_and(|g| fresh.contains(&(c.datacenter.clone(), g.clone(), c.kind.is_quic())))
+            c.gateway.as_ref().is_some_and(|g| {
+                fresh.contains(&(c.datacenter.clone(), g.clone(), c.kind.is_quic()))
+            })
         };
 
-        let to_drain: Vec<ConnId> =
-            self.conns.iter().filter(|(_, c)| up(c) && c.renew && replaced(c)).map(|(id, _)| *id).collect();
+        let to_drain: Vec<ConnId> = self
+            .conns
+            .iter()
+            .filter(|(_, c)| up(c) && c.renew && replaced(c))
+            .map(|(id, _)| *id)
+            .collect();
         for id in to_drain {
             self.set_state(now, id, State::Draining);
             self.effects.push(Effect::SendDrain(id));
         }
     }
 
-    /// Drains connections that the peer has given up. An unidentified connection may be the replacement: until its greeting arrives, the
-    /// old one stays in use, as calls would find no link.
+    /// Drains connections that the peer has given up. An unidentified connection may be the
+    /// replacement: until its greeting arrives, the old one stays in use, as calls would find no
+    /// link.
     pub(super) fn follow_peer_drains(&mut self, now: Instant) {
         let awaits = |id: ConnId, old: &Conn| {
             self.conns.iter().any(|(other, c)| {
@@ -229,26 +302,40 @@ impl Links {
                     && c.kind.class() == old.kind.class()
             })
         };
-        let is_over = |id: ConnId, c: &Conn| c.peer_is_draining && c.state != State::Draining && !awaits(id, c);
-        let to_drain: Vec<ConnId> = self.conns.iter().filter(|(id, c)| is_over(**id, c)).map(|(id, _)| *id).collect();
+        let is_over = |id: ConnId, c: &Conn| {
+            c.peer_is_draining && c.state != State::Draining && !awaits(id, c)
+        };
+        let to_drain: Vec<ConnId> = self
+            .conns
+            .iter()
+            .filter(|(id, c)| is_over(**id, c))
+            .map(|(id, _)| *id)
+            .collect();
         for id in to_drain {
             self.set_state(now, id, State::Draining);
         }
     }
 
-    /// Forgets a connection that the transport reports as closed, and tells its target how it ended.
+    /// Forgets a connection that the transport reports as closed, and tells its target how it
+    /// ended.
     pub(super) fn on_closed(&mut self, now: Instant, id: ConnId, end: End, reason: String) {
-        let Some(conn) = self.conns.remove(&id) else { return };
+        let Some(conn) = self.conns.remove(&id) else {
+            return;
+        };
         self.effects.push(Effect::State(id, State::Closed));
 
-        let was_greeted_over_tcp =
-            matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy) && conn.gateway.is_some();
+        let was_greeted_over_tcp = matches!(conn.kind, TransportKind::Tcp | TransportKind::Proxy)
+            && conn.gateway.is_some();
         let may_be_forwarded = self.is_behind_shared_address(&conn);
         if may_be_forwarded && conn.state == State::Up {
             self.broken.insert(conn.datacenter.clone(), now);
         }
 
-        if end == End::Gone && was_greeted_over_tcp && conn.state != State::Draining && !may_be_forwarded {
+        if end == End::Gone
+            && was_greeted_over_tcp
+            && conn.state != State::Draining
+            && !may_be_forwarded
+        {
             // The kernel of a killed gateway closes TCP at once; probe QUIC to confirm.
             for other in self.conns.values_mut().filter(|c| {
                 c.datacenter == conn.datacenter

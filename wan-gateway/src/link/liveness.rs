@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use super::timeouts::{
-    GREETING_TIMEOUT, LOST_TIMEOUT, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT, PROCESS_PAUSE_THRESHOLD,
-    RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_DELAY, TCP_CLOSED_PROBE_TIMEOUT,
+    GREETING_TIMEOUT, LOST_TIMEOUT, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT,
+    PROCESS_PAUSE_THRESHOLD, RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT,
+    TCP_CLOSED_PROBE_DELAY, TCP_CLOSED_PROBE_TIMEOUT,
 };
 use super::{ConnId, Effect, Links, State};
 use crate::transport::CloseCode;
@@ -12,7 +13,9 @@ use crate::transport::CloseCode;
 impl Links {
     /// Sets whether a relayed link was used lately; an idle one is probed less often.
     pub fn set_active(&mut self, now: Instant, conn: ConnId, active: bool) {
-        let Some(conn) = self.conns.get_mut(&conn) else { return };
+        let Some(conn) = self.conns.get_mut(&conn) else {
+            return;
+        };
         if active && !conn.active && conn.probe_sent_at.is_none() {
             conn.next_probe = conn.next_probe.min(now);
         }
@@ -20,16 +23,26 @@ impl Links {
     }
 
     /// Processes a sign of life that arrived between `since` and now.
-    pub(super) fn on_sign_of_life(&mut self, now: Instant, id: ConnId, rtt: Duration, since: Instant) {
+    pub(super) fn on_sign_of_life(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        rtt: Duration,
+        since: Instant,
+    ) {
         let standby = self.is_standby(id);
-        let Some(conn) = self.conns.get_mut(&id) else { return };
+        let Some(conn) = self.conns.get_mut(&id) else {
+            return;
+        };
 
         conn.rtt = rtt;
         conn.last_heard = now;
         let has_recovered = std::mem::take(&mut conn.misses) > 0;
-        // Packets sent before the gateway died may arrive up to a round trip later. Anything after that proves that it lives, and normal
-        // timeouts apply again.
-        conn.tcp_closed_at = conn.tcp_closed_at.filter(|at| since < *at + TCP_CLOSED_PROBE_DELAY.max(rtt));
+        // Packets sent before the gateway died may arrive up to a round trip later. Anything after
+        // that proves that it lives, and normal timeouts apply again.
+        conn.tcp_closed_at = conn
+            .tcp_closed_at
+            .filter(|at| since < *at + TCP_CLOSED_PROBE_DELAY.max(rtt));
 
         // The outstanding probe counts as answered: schedule the next one.
         if conn.probe_sent_at.take().is_some() {
@@ -51,9 +64,14 @@ impl Links {
 
     /// Whether the connection is a standby: not QUIC, while QUIC to the same gateway works.
     fn is_standby(&self, id: ConnId) -> bool {
-        let Some(conn) = self.conns.get(&id).filter(|c| !c.kind.is_quic()) else { return false };
+        let Some(conn) = self.conns.get(&id).filter(|c| !c.kind.is_quic()) else {
+            return false;
+        };
         self.conns.values().any(|c| {
-            c.kind.is_quic() && c.state == State::Up && c.datacenter == conn.datacenter && c.gateway == conn.gateway
+            c.kind.is_quic()
+                && c.state == State::Up
+                && c.datacenter == conn.datacenter
+                && c.gateway == conn.gateway
         })
     }
 
@@ -61,9 +79,16 @@ impl Links {
     pub(super) fn on_tick(&mut self, now: Instant) {
         self.discount_pause(now);
 
-        let due: Vec<ConnId> = self.conns.iter().filter(|(_, c)| c.due() <= now).map(|(id, _)| *id).collect();
+        let due: Vec<ConnId> = self
+            .conns
+            .iter()
+            .filter(|(_, c)| c.due() <= now)
+            .map(|(id, _)| *id)
+            .collect();
         for id in due {
-            let Some(conn) = self.conns.get_mut(&id) else { continue };
+            let Some(conn) = self.conns.get_mut(&id) else {
+                continue;
+            };
 
             // Close the connection if its state has timed out.
             let age = now.saturating_duration_since(conn.since);
@@ -84,7 +109,10 @@ impl Links {
             }
 
             // Count a probe that was not answered in time.
-            if conn.probe_sent_at.is_some_and(|probe_sent_at| probe_sent_at + conn.probe_timeout() <= now) {
+            if conn
+                .probe_sent_at
+                .is_some_and(|probe_sent_at| probe_sent_at + conn.probe_timeout() <= now)
+            {
                 conn.misses = conn.misses.saturating_add(1);
                 conn.probe_sent_at = None;
                 conn.next_probe = now;
@@ -93,10 +121,15 @@ impl Links {
                 }
             }
 
-            let missed = self.conns.get(&id).is_some_and(|c| c.state == State::Up && c.misses > 0);
+            let missed = self
+                .conns
+                .get(&id)
+                .is_some_and(|c| c.state == State::Up && c.misses > 0);
             let other_is_suspected = missed && self.other_just_suspected(now, id);
             let awaits_dial = self.state(id) == State::Suspected && self.is_dialled_again(id);
-            let Some(conn) = self.conns.get_mut(&id) else { continue };
+            let Some(conn) = self.conns.get_mut(&id) else {
+                continue;
+            };
 
             // Send the next probe.
             if conn.probe_sent_at.is_none() && conn.next_probe <= now {
@@ -105,8 +138,9 @@ impl Links {
             }
 
             let tcp_is_closed = conn.tcp_closed_at.is_some();
-            // The peer gets time to answer, counted from the break of the TCP connection: the network may just have recovered. QUIC's next
-            // retransmission comes after at most as long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
+            // The peer gets time to answer, counted from the break of the TCP connection: the
+            // network may just have recovered. QUIC's next retransmission comes after at most as
+            // long as the silence lasted (RFC 9002, 6.2.1). A firewall that loses its state breaks
             // TCP, too: an end that can dial lets the first dial decide.
             let tcp_grace_is_over = !awaits_dial
                 && conn.tcp_closed_at.is_some_and(|at| {
@@ -115,16 +149,21 @@ impl Links {
                 });
 
             // Change the state if enough probes were missed.
-            if conn.state == State::Greeting && conn.dialled.is_some() && conn.misses >= MISSES_TO_SUSPECT {
+            if conn.state == State::Greeting
+                && conn.dialled.is_some()
+                && conn.misses >= MISSES_TO_SUSPECT
+            {
                 // The handshake got through, but nothing after it: UDP is partly blocked.
                 self.drop_conn(id, CloseCode::Silent);
             } else if conn.state == State::Up
-                && (conn.misses >= MISSES_TO_SUSPECT || (tcp_is_closed || other_is_suspected) && conn.misses > 0)
+                && (conn.misses >= MISSES_TO_SUSPECT
+                    || (tcp_is_closed || other_is_suspected) && conn.misses > 0)
             {
                 self.suspect(now, id);
                 self.probe_others(now, id);
             } else if conn.state == State::Suspected
-                && (now >= conn.silent_since + SUSPECT_TIMEOUT || tcp_grace_is_over && conn.misses > MISSES_TO_SUSPECT)
+                && (now >= conn.silent_since + SUSPECT_TIMEOUT
+                    || tcp_grace_is_over && conn.misses > MISSES_TO_SUSPECT)
             {
                 self.set_state(now, id, State::Lost);
             }
@@ -133,32 +172,56 @@ impl Links {
 
     /// Discounts a pause of this process, in which it read nothing: it is no silence of the peers.
     fn discount_pause(&mut self, now: Instant) {
-        let late = self.conns.values().map(|conn| now.saturating_duration_since(conn.due())).max();
-        let Some(late) = late.filter(|late| *late >= PROCESS_PAUSE_THRESHOLD) else { return };
+        let late = self
+            .conns
+            .values()
+            .map(|conn| now.saturating_duration_since(conn.due()))
+            .max();
+        let Some(late) = late.filter(|late| *late >= PROCESS_PAUSE_THRESHOLD) else {
+            return;
+        };
         tracing::debug!(late_ms = late.as_millis(), "timers of links fired late");
         for conn in self.conns.values_mut() {
             // Operators are shown since when a connection is up, and no timer depends on it.
             let since = (conn.state != State::Up).then_some(&mut conn.since);
-            let times = [&mut conn.last_heard, &mut conn.silent_since, &mut conn.next_probe];
-            let optional = [&mut conn.probe_sent_at, &mut conn.tcp_closed_at, &mut conn.transferred];
-            for at in times.into_iter().chain(since).chain(optional.into_iter().flatten()) {
+            let times = [
+                &mut conn.last_heard,
+                &mut conn.silent_since,
+                &mut conn.next_probe,
+            ];
+            let optional = [
+                &mut conn.probe_sent_at,
+                &mut conn.tcp_closed_at,
+                &mut conn.transferred,
+            ];
+            for at in times
+                .into_iter()
+                .chain(since)
+                .chain(optional.into_iter().flatten())
+            {
                 *at = (*at + late).min(now);
             }
         }
     }
 
-    /// Suspects a connection. A standby is probed rarely, so its silence is noticed later than that of the main connection. If it was last
-    /// heard before that one fell silent, both count as silent since the same time, and calls on either fail together.
+    /// Suspects a connection. A standby is probed rarely, so its silence is noticed later than that
+    /// of the main connection. If it was last heard before that one fell silent, both count as
+    /// silent since the same time, and calls on either fail together.
     fn suspect(&mut self, now: Instant, id: ConnId) {
         self.set_state(now, id, State::Suspected);
-        let Some(conn) = self.conns.get(&id) else { return };
+        let Some(conn) = self.conns.get(&id) else {
+            return;
+        };
         let beside = self.conns.values().filter(|c| {
             c.datacenter == conn.datacenter
                 && c.gateway == conn.gateway
                 && matches!(c.state, State::Suspected | State::Lost)
                 && c.silent_since > conn.last_heard
         });
-        let silent = beside.map(|c| c.silent_since).min().map_or(now, |since| since.min(now));
+        let silent = beside
+            .map(|c| c.silent_since)
+            .min()
+            .map_or(now, |since| since.min(now));
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.silent_since = silent;
         }
@@ -166,32 +229,49 @@ impl Links {
 
     /// Whether the gateway of this connection is being dialled, and no attempt has failed yet.
     fn is_dialled_again(&self, id: ConnId) -> bool {
-        let to = self.conns.get(&id).and_then(|conn| Some((conn.datacenter.as_str(), conn.gateway.as_deref()?)));
-        to.is_some() && self.dialings.values().any(|dialing| dialing.identity() == to && dialing.is_first_attempt())
+        let to = self
+            .conns
+            .get(&id)
+            .and_then(|conn| Some((conn.datacenter.as_str(), conn.gateway.as_deref()?)));
+        to.is_some()
+            && self
+                .dialings
+                .values()
+                .any(|dialing| dialing.identity() == to && dialing.is_first_attempt())
     }
 
-    /// Other connections to the same gateway; they are probed from the first missed probe on, since they may have to take over.
+    /// Other connections to the same gateway; they are probed from the first missed probe on, since
+    /// they may have to take over.
     fn others_to_gateway(&self, id: ConnId) -> impl Iterator<Item = ConnId> {
         let conn = self.conns.get(&id);
         self.conns.iter().filter_map(move |(other, c)| {
             let conn = conn?;
-            let same = conn.gateway.is_some() && c.gateway == conn.gateway && c.datacenter == conn.datacenter;
+            let same = conn.gateway.is_some()
+                && c.gateway == conn.gateway
+                && c.datacenter == conn.datacenter;
             (*other != id && same).then_some(*other)
         })
     }
 
     fn probe_others(&mut self, now: Instant, id: ConnId) {
         for other in self.others_to_gateway(id).collect::<Vec<_>>() {
-            if let Some(other) = self.conns.get_mut(&other).filter(|c| c.probe_sent_at.is_none()) {
+            if let Some(other) = self
+                .conns
+                .get_mut(&other)
+                .filter(|c| c.probe_sent_at.is_none())
+            {
                 other.next_probe = other.next_probe.min(now);
             }
         }
     }
 
-    /// Whether another connection to the same gateway was suspected just now. Then a single missed probe is no accident: the network is
-    /// down. A long-standing suspicion says nothing about connections that worked since.
+    /// Whether another connection to the same gateway was suspected just now. Then a single missed
+    /// probe is no accident: the network is down. A long-standing suspicion says nothing about
+    /// connections that worked since.
     fn other_just_suspected(&self, now: Instant, id: ConnId) -> bool {
-        let mut beside = self.others_to_gateway(id).filter_map(|other| self.conns.get(&other));
+        let mut beside = self
+            .others_to_gateway(id)
+            .filter_map(|other| self.conns.get(&other));
         beside.any(|c| {
             let just_now = now.saturating_duration_since(c.since) < PROBE_TIMEOUT * 2;
             !c.relayed() && c.state == State::Suspected && just_now

@@ -9,7 +9,10 @@ use super::{ConnId, Links, State};
 impl Links {
     /// Keys of the gateways known from gossip that were ever linked.
     pub fn answered(&self) -> Vec<String> {
-        let answered = self.dialings.values().filter(|d| d.target.discovered.is_some() && d.answered());
+        let answered = self
+            .dialings
+            .values()
+            .filter(|d| d.target.discovered.is_some() && d.answered());
         answered.map(|d| d.target.key.clone()).collect()
     }
 
@@ -26,15 +29,21 @@ impl Links {
         self.conns.get(&conn).map_or(State::Closed, |c| c.state)
     }
 
-    /// Datacenters with an established direct link. Relayed links are left out, so that no relay path leads over another one.
+    /// Datacenters with an established direct link. Relayed links are left out, so that no relay
+    /// path leads over another one.
     pub fn neighbours(&self) -> BTreeSet<String> {
-        let direct = self.conns.values().filter(|c| c.state == State::Up && c.gateway.is_some() && !c.relayed());
+        let direct = self
+            .conns
+            .values()
+            .filter(|c| c.state == State::Up && c.gateway.is_some() && !c.relayed());
         direct.map(|c| c.datacenter.clone()).collect()
     }
 
     /// Whether an established connection has missed a probe.
     pub fn silent(&self, conn: ConnId) -> bool {
-        self.conns.get(&conn).is_some_and(|c| c.state == State::Up && c.misses > 0)
+        self.conns
+            .get(&conn)
+            .is_some_and(|c| c.state == State::Up && c.misses > 0)
     }
 
     /// The peer's gateway, once it sent its greeting.
@@ -54,13 +63,21 @@ impl Links {
 
     /// Datacenters with a suspected link.
     pub fn suspected(&self) -> BTreeSet<String> {
-        self.conns.values().filter(|c| c.state == State::Suspected).map(|c| c.datacenter.clone()).collect()
+        self.conns
+            .values()
+            .filter(|c| c.state == State::Suspected)
+            .map(|c| c.datacenter.clone())
+            .collect()
     }
 
-    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]), and until when to wait for it.
+    /// Datacenters to which a link is dialled again ([`REDIAL_TIMEOUT`]), and until when to wait
+    /// for it.
     pub fn redialled(&mut self, now: Instant) -> BTreeMap<String, Instant> {
         self.broken.retain(|_, at| now < *at + REDIAL_TIMEOUT);
-        self.broken.iter().map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL_TIMEOUT)).collect()
+        self.broken
+            .iter()
+            .map(|(datacenter, at)| (datacenter.clone(), *at + REDIAL_TIMEOUT))
+            .collect()
     }
 
     /// Last error of dialling a datacenter, or `""`.
@@ -72,26 +89,38 @@ impl Links {
             .map_or("", |dialing| dialing.error.as_str())
     }
 
-    /// Last error of dialling a configured address that never answered, or `""`. `is_placed`: whether a known gateway advertises it.
+    /// Last error of dialling a configured address that never answered, or `""`. `is_placed`:
+    /// whether a known gateway advertises it.
     pub fn unplaced_error(&self, is_placed: impl Fn(&str) -> bool) -> &str {
         self.dialings
             .values()
             .find(|dialing| {
-                dialing.datacenter().is_none() && !dialing.error.is_empty() && !is_placed(&dialing.target.key)
+                dialing.datacenter().is_none()
+                    && !dialing.error.is_empty()
+                    && !is_placed(&dialing.target.key)
             })
             .map_or("", |dialing| dialing.error.as_str())
     }
 
     /// Last error of dialling this target, or `""`.
     pub fn target_error(&self, key: &str) -> &str {
-        self.dialings.get(key).map_or("", |dialing| dialing.error.as_str())
+        self.dialings
+            .get(key)
+            .map_or("", |dialing| dialing.error.as_str())
     }
 
     /// Last error of dialling this gateway or its standby connection, or `""`.
     pub fn gateway_error(&self, datacenter: &str, gateway: &str) -> &str {
         let identity = (datacenter.to_owned(), gateway.to_owned());
-        let dialings = self.dialings.values().filter(|dialing| dialing.identity() == Some((datacenter, gateway)));
+        let dialings = self
+            .dialings
+            .values()
+            .filter(|dialing| dialing.identity() == Some((datacenter, gateway)));
         let standby = self.standbys.get(&identity).map(|s| s.error.as_str());
-        dialings.map(|dialing| dialing.error.as_str()).chain(standby).find(|e| !e.is_empty()).unwrap_or("")
+        dialings
+            .map(|dialing| dialing.error.as_str())
+            .chain(standby)
+            .find(|e| !e.is_empty())
+            .unwrap_or("")
     }
 }

@@ -11,7 +11,8 @@ use super::{Conn, Effect, Links, State, Target};
 pub const MAX_DIALS: usize = 32;
 /// Concurrent dials to one datacenter.
 pub const MAX_DIALS_PER_DATACENTER: usize = 2;
-/// Concurrent dials to gateways that never answered: gossip may have invented them, and they must not delay others.
+/// Concurrent dials to gateways that never answered: gossip may have invented them, and they must
+/// not delay others.
 pub const MAX_UNPROVEN_DIALS: usize = 16;
 
 /// A standby connection to be dialled.
@@ -33,7 +34,10 @@ impl Links {
                 Some(dialing) => dialing.update(now, target),
                 None => {
                     let answered = self.remembered.contains(&target.key);
-                    self.dialings.insert(target.key.clone(), Dialing::new(now, target, answered, &mut self.rng));
+                    self.dialings.insert(
+                        target.key.clone(),
+                        Dialing::new(now, target, answered, &mut self.rng),
+                    );
                 }
             }
         }
@@ -41,7 +45,11 @@ impl Links {
 
     /// Whether a dial is due.
     pub(super) fn dials_due(&self, now: Instant) -> bool {
-        let mut due = self.dialings.values().filter_map(Dialing::due).chain(self.standbys.values().map(Standby::due));
+        let mut due = self
+            .dialings
+            .values()
+            .filter_map(Dialing::due)
+            .chain(self.standbys.values().map(Standby::due));
         due.any(|due| due <= now)
     }
 
@@ -50,14 +58,18 @@ impl Links {
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
             let direct = || self.conns.values().filter(|c| !c.relayed());
-            let own = |c: &&Conn| c.dialled.as_ref() == Some(key) && matches!(c.state, State::Up | State::Greeting);
+            let own = |c: &&Conn| {
+                c.dialled.as_ref() == Some(key) && matches!(c.state, State::Up | State::Greeting)
+            };
             let same = |c: &Conn| {
-                let to = |(dc, gw): (&str, &str)| c.datacenter == dc && c.gateway.as_deref() == Some(gw);
+                let to =
+                    |(dc, gw): (&str, &str)| c.datacenter == dc && c.gateway.as_deref() == Some(gw);
                 c.state == State::Up && !c.renew && dialing.identity().is_some_and(to)
             };
-            // A connection to be replaced is dialled anew even while another one to the gateway is up.
-            let linked =
-                direct().filter(own).any(|c| !c.renew) || (direct().filter(own).count() == 0 && direct().any(same));
+            // A connection to be replaced is dialled anew even while another one to the gateway is
+            // up.
+            let linked = direct().filter(own).any(|c| !c.renew)
+                || (direct().filter(own).count() == 0 && direct().any(same));
             if linked {
                 dialing.set_connected(direct().filter(own).all(|c| c.state == State::Up));
                 continue;
@@ -85,7 +97,9 @@ impl Links {
         let mut each = BTreeMap::<String, usize>::new();
         let mut new_addresses = BTreeMap::<String, usize>::new();
         for dialing in self.dialings.values() {
-            let Some((datacenter, answered)) = dialing.attempt_in_flight() else { continue };
+            let Some((datacenter, answered)) = dialing.attempt_in_flight() else {
+                continue;
+            };
             *new_addresses.entry(datacenter.to_owned()).or_default() += dialing.new_addresses();
             all += 1;
             new += usize::from(!answered);
@@ -93,13 +107,16 @@ impl Links {
         }
 
         for key in ready {
-            let Some(dialing) = self.dialings.get_mut(&key) else { continue };
+            let Some(dialing) = self.dialings.get_mut(&key) else {
+                continue;
+            };
             if let Some((datacenter, _)) = dialing.target.discovered.clone() {
                 let addresses = new_addresses.entry(datacenter.clone()).or_default();
                 let there = each.entry(datacenter).or_default();
                 let unproven_addresses = dialing.new_addresses();
                 let is_full = *there >= MAX_DIALS_PER_DATACENTER
-                    || unproven_addresses > 0 && *addresses + unproven_addresses > MAX_UNPROVEN_ADDRESSES;
+                    || unproven_addresses > 0
+                        && *addresses + unproven_addresses > MAX_UNPROVEN_ADDRESSES;
                 let answered = dialing.ready(now).is_some_and(|(answered, _)| answered);
                 if all >= MAX_DIALS || is_full || !answered && new >= MAX_UNPROVEN_DIALS {
                     if dialing.queue()
@@ -128,30 +145,64 @@ impl Links {
             .conns
             .values()
             .filter(|c| !c.relayed() && c.state == State::Up && !c.renew)
-            .filter_map(|c| Some((c.datacenter.as_str(), c.gateway.as_deref()?, c.kind.is_quic())))
+            .filter_map(|c| {
+                Some((
+                    c.datacenter.as_str(),
+                    c.gateway.as_deref()?,
+                    c.kind.is_quic(),
+                ))
+            })
             .collect();
 
         // Find the gateways that are linked over only one of QUIC and TCP.
         let mut missing: BTreeMap<(String, String), MissingLink> = BTreeMap::new();
         for dialing in self.dialings.values() {
-            let Some((dc, gateway)) = dialing.identity() else { continue };
-            let quic = match (up.contains(&(dc, gateway, true)), up.contains(&(dc, gateway, false))) {
+            let Some((dc, gateway)) = dialing.identity() else {
+                continue;
+            };
+            let quic = match (
+                up.contains(&(dc, gateway, true)),
+                up.contains(&(dc, gateway, false)),
+            ) {
                 (true, false) => false,
                 (false, true) => true,
                 _ => continue,
             };
-            let link = missing.entry((dc.to_owned(), gateway.to_owned())).or_default();
+            let link = missing
+                .entry((dc.to_owned(), gateway.to_owned()))
+                .or_default();
             link.quic = quic;
-            link.addresses.extend(dialing.target.addresses.iter().cloned());
+            link.addresses
+                .extend(dialing.target.addresses.iter().cloned());
             link.peer_dials_first |= dialing.target.peer_dials_first;
         }
 
-        self.standbys.retain(|identity, standby| missing.get(identity).is_some_and(|link| link.quic == standby.quic));
-        for (identity, MissingLink { addresses, peer_dials_first, quic }) in missing {
+        self.standbys.retain(|identity, standby| {
+            missing
+                .get(identity)
+                .is_some_and(|link| link.quic == standby.quic)
+        });
+        for (
+            identity,
+            MissingLink {
+                addresses,
+                peer_dials_first,
+                quic,
+            },
+        ) in missing
+        {
             let rng = &mut self.rng;
-            let standby =
-                self.standbys.entry(identity.clone()).or_insert_with(|| Standby::new(now, quic, peer_dials_first, rng));
-            self.effects.extend(standby.start(now, &identity, addresses, &mut self.attempts, &mut self.rng));
+            let standby = self
+                .standbys
+                .entry(identity.clone())
+                .or_insert_with(|| Standby::new(now, quic, peer_dials_first, rng));
+            self.effects.extend(standby.start(
+                now,
+                &identity,
+                addresses,
+                &mut self.attempts,
+                &mut self.rng,
+            ));
         }
     }
 }

@@ -13,7 +13,8 @@ use crate::transport::{DelayedTransport, TransportKind};
 const TCP_STANDBY_DELAY: Duration = Duration::from_secs(1);
 /// Extra delay at the end with the greater name, so that not both dial.
 const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_secs(2);
-/// First and longest backoff between dials in a recent outage; QUIC is back within 30 s of recovery.
+/// First and longest backoff between dials in a recent outage; QUIC is back within 30 s of
+/// recovery.
 const MIN_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(25);
 /// Age at which an outage counts as old.
@@ -43,9 +44,21 @@ pub(super) struct Standby {
 impl Standby {
     pub(super) fn new(now: Instant, quic: bool, peer_dials_first: bool, rng: &mut StdRng) -> Self {
         let wait = if quic { MIN_BACKOFF } else { TCP_STANDBY_DELAY };
-        let wait = wait + if peer_dials_first { PEER_DIALS_FIRST_DELAY } else { Duration::ZERO };
+        let wait = wait
+            + if peer_dials_first {
+                PEER_DIALS_FIRST_DELAY
+            } else {
+                Duration::ZERO
+            };
         let next = now + wait.mul_f64(rng.random_range(0.8..1.0));
-        Self { quic, since: now, next, failures: 0, attempt: None, error: String::new() }
+        Self {
+            quic,
+            since: now,
+            next,
+            failures: 0,
+            attempt: None,
+            error: String::new(),
+        }
     }
 
     /// Whether this is its dial in flight.
@@ -82,7 +95,10 @@ impl Standby {
         let transports = if self.quic {
             vec![delayed(TransportKind::Quic, Duration::ZERO)]
         } else {
-            vec![delayed(TransportKind::Tcp, Duration::ZERO), delayed(TransportKind::Proxy, PROXY_DIAL_DELAY)]
+            vec![
+                delayed(TransportKind::Tcp, Duration::ZERO),
+                delayed(TransportKind::Proxy, PROXY_DIAL_DELAY),
+            ]
         };
 
         let (datacenter, gateway) = identity;
@@ -111,6 +127,7 @@ impl Standby {
             MAX_OLD_OUTAGE_BACKOFF
         };
         self.next = now
-            + backoff::delay_without_jitter(MIN_BACKOFF, longest, self.failures).mul_f64(rng.random_range(0.8..1.0));
+            + backoff::delay_without_jitter(MIN_BACKOFF, longest, self.failures)
+                .mul_f64(rng.random_range(0.8..1.0));
     }
 }

@@ -8,7 +8,8 @@ pub const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Probe interval of a standby connection.
 pub const STANDBY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// Probe interval of a relayed link with calls on it: if the relay dies, another path must be found within a second.
+/// Probe interval of a relayed link with calls on it: if the relay dies, another path must be found
+/// within a second.
 pub const RELAY_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// [`PROBE_TIMEOUT`] of a relayed link.
 pub const RELAY_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -16,29 +17,35 @@ pub const RELAY_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 pub const MISSES_TO_SUSPECT: u32 = 2;
 /// Probe interval of a suspected connection, shorter so that it recovers sooner.
 pub const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time from suspicion to [`State::Lost`](super::State::Lost), when calls in flight fail. Counted from the first suspected connection to the same gateway. With
-/// the second until suspicion, it outlasts a blackout of three seconds, the next probe and its round trip, on a busy machine too. If the
-/// remote host reports the port closed, the link is closed at once (`link/connection.rs`). A lost connection may still recover until QUIC times out.
+/// Time from suspicion to [`State::Lost`](super::State::Lost), when calls in flight fail. Counted
+/// from the first suspected connection to the same gateway. With the second until suspicion, it
+/// outlasts a blackout of three seconds, the next probe and its round trip, on a busy machine too.
+/// If the remote host reports the port closed, the link is closed at once (`link/connection.rs`). A
+/// lost connection may still recover until QUIC times out.
 pub const SUSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time to answer a probe, or two round trips, after the TCP connection to the same gateway broke.
 pub const TCP_CLOSED_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Shortest delay before the next probe then: the first answer may have been sent before the gateway died.
+/// Shortest delay before the next probe then: the first answer may have been sent before the
+/// gateway died.
 pub(super) const TCP_CLOSED_PROBE_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a lost connection is closed, if QUIC has not timed out.
 pub const LOST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timers that are later than this show that this process was paused: under load they are late by less.
+/// Timers that are later than this show that this process was paused: under load they are late by
+/// less.
 pub(super) const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout for the first gossip frame of the peer.
 pub const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time in which calls wait for a new link after one behind a shared address broke: when a load balancer or a gateway that forwards stops, all
-/// TCP links through it break. Dials reach the gateway that died until the load balancer has noticed, so calls wait as long as for a silent link.
+/// Time in which calls wait for a new link after one behind a shared address broke: when a load
+/// balancer or a gateway that forwards stops, all TCP links through it break. Dials reach the
+/// gateway that died until the load balancer has noticed, so calls wait as long as for a silent
+/// link.
 pub const REDIAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time after which a draining connection is closed, counted from the last sign of a transfer on it: bytes that were written may still be in
-/// buffers along the way.
+/// Time after which a draining connection is closed, counted from the last sign of a transfer on
+/// it: bytes that were written may still be in buffers along the way.
 pub const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which it is closed whatever it carries.
 pub const MAX_DRAIN_TIME: Duration = Duration::from_secs(600);
 
-/// Two connections dialled at once may be greeted in a different order at each end. If they came within this time, the end that dialled
-/// them decides which one stays.
+/// Two connections dialled at once may be greeted in a different order at each end. If they came
+/// within this time, the end that dialled them decides which one stays.
 pub(super) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);

@@ -1,7 +1,7 @@
 //! Congestion control of QUIC connections: connects quinn to [`model`].
 //!
-//! quinn's own BBR allows two windows, paced at two and a half times the rate, so that a router with a queue of 50 ms drops a third of the
-//! packets.
+//! quinn's own BBR allows two windows, paced at two and a half times the rate, so that a router
+//! with a queue of 50 ms drops a third of the packets.
 
 mod cross_traffic;
 mod model;
@@ -22,16 +22,22 @@ pub(crate) struct PathModel {
 }
 
 impl PathModel {
-    /// `now` and `since_epoch` are the same moment. Gateways whose clocks agree drain the queues that they share at the same times.
+    /// `now` and `since_epoch` are the same moment. Gateways whose clocks agree drain the queues
+    /// that they share at the same times.
     pub(crate) fn new(now: Instant, since_epoch: Duration) -> Self {
-        Self { epoch: Model::epoch(now, since_epoch) }
+        Self {
+            epoch: Model::epoch(now, since_epoch),
+        }
     }
 }
 
 impl ControllerFactory for PathModel {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let model = Model::new(now, current_mtu, self.epoch);
-        Box::new(PathController { initial: model.window(), model })
+        Box::new(PathController {
+            initial: model.window(),
+            model,
+        })
     }
 }
 
@@ -57,11 +63,23 @@ impl Controller for PathController {
         self.model.acknowledged(sent, bytes);
     }
 
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, _largest: Option<u64>) {
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        app_limited: bool,
+        _largest: Option<u64>,
+    ) {
         self.model.end_batch(now, in_flight, app_limited);
     }
 
-    fn on_congestion_event(&mut self, _now: Instant, _sent: Instant, is_persistent_congestion: bool, lost_bytes: u64) {
+    fn on_congestion_event(
+        &mut self,
+        _now: Instant,
+        _sent: Instant,
+        is_persistent_congestion: bool,
+        lost_bytes: u64,
+    ) {
         self.model.lost(lost_bytes, is_persistent_congestion);
     }
 

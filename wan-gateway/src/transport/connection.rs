@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "sends and receives on connections")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "sends and receives on connections"
+)]
 //! One interface to QUIC and TCP connections.
 
 use std::io;
@@ -11,9 +14,13 @@ use rustls_pki_types::CertificateDer;
 
 use super::fault::{DialError, Fault};
 pub(crate) use super::tcp::connection::{Tcp, TcpPeer};
-use super::{CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError, TransportKind, quic, tcp};
+use super::{
+    CloseCode, DisconnectReason, End, GOSSIP_PRIORITY, ReadError, SendError, TransportKind, quic,
+    tcp,
+};
 
-/// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee cannot continue.
+/// Code with which a stream is reset or stopped: the caller cancelled the call, or the callee
+/// cannot continue.
 const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Most bytes read from a QUIC stream at once.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -42,7 +49,9 @@ pub(crate) struct Counts {
 
 /// Certificate chain of a QUIC peer.
 pub(crate) fn chain(conn: &Connection) -> Vec<CertificateDer<'static>> {
-    let identity = conn.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let identity = conn
+        .peer_identity()
+        .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     identity.map_or_else(Vec::new, |chain| *chain)
 }
 
@@ -93,8 +102,8 @@ impl Transport {
         }
     }
 
-    /// The UDP port that we dialled. `None` if the peer dialled, as its port may be a NAT's, open to us alone; and for TCP, where the
-    /// kernel detects a closed port.
+    /// The UDP port that we dialled. `None` if the peer dialled, as its port may be a NAT's, open
+    /// to us alone; and for TCP, where the kernel detects a closed port.
     pub(crate) fn dialled_port(&self) -> Option<SocketAddr> {
         match self {
             Self::Quic(conn) if conn.side().is_client() => Some(conn.remote_address()),
@@ -102,7 +111,8 @@ impl Transport {
         }
     }
 
-    /// Address that can be dialled again; `None`: the peer dialled, or there is a proxy or relay in between.
+    /// Address that can be dialled again; `None`: the peer dialled, or there is a proxy or relay in
+    /// between.
     pub(crate) fn dialled(&self) -> Option<SocketAddr> {
         match self {
             Self::Quic(_) => self.dialled_port(),
@@ -188,7 +198,8 @@ impl Transport {
         }
     }
 
-    /// Sets the limit of concurrent calls from the peer. HTTP/2 allocates nothing for it, and has a fixed limit.
+    /// Sets the limit of concurrent calls from the peer. HTTP/2 allocates nothing for it, and has a
+    /// fixed limit.
     pub(crate) fn allow_streams(&self, streams: u32) {
         if let Self::Quic(conn) = self {
             conn.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
@@ -221,7 +232,10 @@ impl Transport {
                 let (send, recv) = conn.open_bi().await?;
                 Ok((SendHalf::Quic(send), RecvHalf::Quic(recv)))
             }
-            Self::Tcp(tcp) => tcp.open_bi().await.map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
+            Self::Tcp(tcp) => tcp
+                .open_bi()
+                .await
+                .map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
         }
     }
 
@@ -232,12 +246,20 @@ impl Transport {
                 let (send, recv) = conn.accept_bi().await?;
                 Ok((SendHalf::Quic(send), RecvHalf::Quic(recv)))
             }
-            Self::Tcp(tcp) => tcp.accept_bi().await.map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
+            Self::Tcp(tcp) => tcp
+                .accept_bi()
+                .await
+                .map(|(send, recv)| (SendHalf::Tcp(send), RecvHalf::Tcp(recv))),
         }
     }
 
-    /// Sends a message on a stream of its own; `wait_for_ack`: waits until the peer has received it.
-    pub(crate) async fn send_message(&self, bytes: Vec<u8>, wait_for_ack: bool) -> Result<(), SendError> {
+    /// Sends a message on a stream of its own; `wait_for_ack`: waits until the peer has received
+    /// it.
+    pub(crate) async fn send_message(
+        &self,
+        bytes: Vec<u8>,
+        wait_for_ack: bool,
+    ) -> Result<(), SendError> {
         match self {
             Self::Quic(conn) => {
                 let mut stream = conn.open_uni().await?;
@@ -263,11 +285,13 @@ impl Transport {
         match self {
             Self::Quic(conn) => {
                 let mut stream = conn.accept_uni().await?;
-                Ok(match tokio::time::timeout(within, stream.read_to_end(limit)).await {
-                    Ok(Ok(bytes)) => super::ReceivedFrame::Whole(bytes),
-                    Ok(Err(ReadToEndError::TooLong)) => super::ReceivedFrame::TooLong,
-                    Ok(Err(ReadToEndError::Read(_))) | Err(_) => super::ReceivedFrame::Broken,
-                })
+                Ok(
+                    match tokio::time::timeout(within, stream.read_to_end(limit)).await {
+                        Ok(Ok(bytes)) => super::ReceivedFrame::Whole(bytes),
+                        Ok(Err(ReadToEndError::TooLong)) => super::ReceivedFrame::TooLong,
+                        Ok(Err(ReadToEndError::Read(_))) | Err(_) => super::ReceivedFrame::Broken,
+                    },
+                )
             }
             Self::Tcp(tcp) => tcp.receive_message(limit, within).await,
         }
@@ -283,12 +307,13 @@ impl Transport {
         }
     }
 
-    /// Whether a datagram of this size can be sent now. The limit follows the path's MTU. Over TCP, gossip uses streams, which drop
-    /// nothing.
+    /// Whether a datagram of this size can be sent now. The limit follows the path's MTU. Over TCP,
+    /// gossip uses streams, which drop nothing.
     pub(crate) fn fits_datagram(&self, size: usize) -> bool {
         match self {
             Self::Quic(conn) => {
-                conn.max_datagram_size().is_some_and(|max| size <= max) && conn.datagram_send_buffer_space() >= size
+                conn.max_datagram_size().is_some_and(|max| size <= max)
+                    && conn.datagram_send_buffer_space() >= size
             }
             Self::Tcp(_) => false,
         }
@@ -334,7 +359,10 @@ impl SendHalf {
     /// Writes all pieces; waits while the peer's flow control blocks.
     pub(crate) async fn write(&mut self, chunks: &mut [Bytes]) -> io::Result<()> {
         match self {
-            Self::Quic(stream) => stream.write_all_chunks(chunks).await.map_err(io::Error::other),
+            Self::Quic(stream) => stream
+                .write_all_chunks(chunks)
+                .await
+                .map_err(io::Error::other),
             Self::Tcp(stream) => stream.write(chunks).await,
         }
     }

@@ -24,7 +24,8 @@ pub(crate) enum Fault {
     Refused,
     /// The TCP connection is accepted, but nothing answers on it.
     Mute,
-    /// The peer's certificate is issued by another authority: TLS is inspected on the way, or there are two authorities.
+    /// The peer's certificate is issued by another authority: TLS is inspected on the way, or there
+    /// are two authorities.
     Authority,
     /// The same over QUIC, which is not inspected on the way: there are two authorities.
     TwoAuthorities,
@@ -59,7 +60,13 @@ pub(crate) enum Fault {
 impl Fault {
     /// Whether the cause may disappear without action by an operator.
     pub(crate) fn is_temporary(self) -> bool {
-        let stays = [Self::Authority, Self::TwoAuthorities, Self::ProxyLogin, Self::ProxyScheme, Self::ProxyDenied];
+        let stays = [
+            Self::Authority,
+            Self::TwoAuthorities,
+            Self::ProxyLogin,
+            Self::ProxyScheme,
+            Self::ProxyDenied,
+        ];
         !stays.contains(&self)
     }
 
@@ -75,7 +82,13 @@ impl Fault {
 
     /// Whether the connection works, but one end rejects the other's certificate.
     pub(crate) fn concerns_certificate(self) -> bool {
-        let ours = [Self::Authority, Self::TwoAuthorities, Self::Time, Self::Certificate, Self::Readmitted];
+        let ours = [
+            Self::Authority,
+            Self::TwoAuthorities,
+            Self::Time,
+            Self::Certificate,
+            Self::Readmitted,
+        ];
         self.is_distrust() || ours.contains(&self)
     }
 
@@ -88,8 +101,12 @@ impl Fault {
                 | CertificateError::NotValidYet
                 | CertificateError::NotValidYetContext { .. } => Self::Time,
                 CertificateError::Other(other) if other.0.is::<InvalidTime>() => Self::Time,
-                CertificateError::Other(other) if other.0.is::<UnexpectedIssuer>() => Self::Authority,
-                CertificateError::Other(other) if other.0.is::<BeforeReadmission>() => Self::Readmitted,
+                CertificateError::Other(other) if other.0.is::<UnexpectedIssuer>() => {
+                    Self::Authority
+                }
+                CertificateError::Other(other) if other.0.is::<BeforeReadmission>() => {
+                    Self::Readmitted
+                }
                 _ => Self::Certificate,
             },
             rustls::Error::AlertReceived(alert) => Self::of_alert(*alert, false),
@@ -122,7 +139,10 @@ impl Fault {
 
     /// QUIC error codes from 0x100 on are TLS alerts (RFC 9001, 4.8).
     fn of_code(code: u64, ours: bool) -> Self {
-        match code.checked_sub(0x100).and_then(|alert| u8::try_from(alert).ok()) {
+        match code
+            .checked_sub(0x100)
+            .and_then(|alert| u8::try_from(alert).ok())
+        {
             Some(alert) => Self::of_alert(AlertDescription::from(alert), ours),
             None => Self::Other,
         }
@@ -132,21 +152,26 @@ impl Fault {
         match error {
             ConnectionError::TimedOut => Self::Silent,
             ConnectionError::TransportError(error) => Self::of_code(error.code.into(), true),
-            ConnectionError::ConnectionClosed(close) => Self::of_code(close.error_code.into(), false),
+            ConnectionError::ConnectionClosed(close) => {
+                Self::of_code(close.error_code.into(), false)
+            }
             _ => Self::Other,
         }
     }
 
     fn of_io(error: &io::Error) -> Self {
-        if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        if let Some(error) = error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+        {
             return Self::of_tls(error);
         }
         match error.kind() {
             io::ErrorKind::TimedOut => Self::Silent,
             io::ErrorKind::ConnectionRefused => Self::Refused,
-            io::ErrorKind::NetworkUnreachable | io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkDown => {
-                Self::NoRoute
-            }
+            io::ErrorKind::NetworkUnreachable
+            | io::ErrorKind::HostUnreachable
+            | io::ErrorKind::NetworkDown => Self::NoRoute,
             _ => Self::Other,
         }
     }
@@ -154,7 +179,9 @@ impl Fault {
 
 /// Strips rustls' type names from the reason that a certificate verifier gave.
 fn reason(text: &str) -> &str {
-    let text = text.strip_prefix("invalid peer certificate: ").unwrap_or(text);
+    let text = text
+        .strip_prefix("invalid peer certificate: ")
+        .unwrap_or(text);
     match text.strip_prefix("Other(OtherError(") {
         // A long reason is truncated at the end of the packet.
         Some(inner) => inner.strip_suffix("))").unwrap_or(inner),
@@ -173,7 +200,10 @@ pub(crate) struct DialError {
 
 impl DialError {
     pub(crate) fn new(fault: Fault, text: impl Into<String>) -> Self {
-        Self { fault, text: text.into() }
+        Self {
+            fault,
+            text: text.into(),
+        }
     }
 
     /// An error without consequences for retries or diagnoses.
@@ -183,7 +213,10 @@ impl DialError {
 
     /// Prefixes the text with its subject.
     pub(crate) fn about(self, what: impl std::fmt::Display) -> Self {
-        Self { text: format!("{what}: {}", self.text), ..self }
+        Self {
+            text: format!("{what}: {}", self.text),
+            ..self
+        }
     }
 }
 
@@ -192,12 +225,17 @@ impl From<io::Error> for DialError {
         let fault = Fault::of_io(&error);
         let text = match fault {
             Fault::Authority => {
-                format!("the peer's certificate is issued by another CA ({error}); a firewall or proxy may inspect TLS")
+                format!(
+                    "the peer's certificate is issued by another CA ({error}); a firewall or proxy may inspect TLS"
+                )
             }
             fault if fault.is_distrust() => format!("the peer rejects our certificate ({error})"),
             _ if error.kind() == io::ErrorKind::UnexpectedEof => BROKEN_OFF.to_owned(),
             Fault::Time | Fault::Certificate | Fault::Readmitted => {
-                format!("we reject the peer's certificate: {}", reason(&error.to_string()))
+                format!(
+                    "we reject the peer's certificate: {}",
+                    reason(&error.to_string())
+                )
             }
             _ => error.to_string(),
         };
@@ -210,13 +248,22 @@ impl From<ConnectionError> for DialError {
         let fault = Fault::of_quic(&error);
         let text = match &error {
             ConnectionError::ConnectionClosed(close) if fault.is_distrust() => {
-                format!("the peer rejects our certificate: {}", reason(&String::from_utf8_lossy(&close.reason)))
+                format!(
+                    "the peer rejects our certificate: {}",
+                    reason(&String::from_utf8_lossy(&close.reason))
+                )
             }
             ConnectionError::TransportError(error) if fault == Fault::TwoAuthorities => {
-                format!("the peer's certificate is issued by another CA ({})", reason(&error.reason))
+                format!(
+                    "the peer's certificate is issued by another CA ({})",
+                    reason(&error.reason)
+                )
             }
             ConnectionError::TransportError(error) if fault.concerns_certificate() => {
-                format!("we reject the peer's certificate: {}", reason(&error.reason))
+                format!(
+                    "we reject the peer's certificate: {}",
+                    reason(&error.reason)
+                )
             }
             _ => error.to_string(),
         };
@@ -237,25 +284,65 @@ mod tests {
         let tls = |error: rustls::Error| DialError::from(io::Error::other(error)).fault;
         let certificate = |error| tls(rustls::Error::InvalidCertificate(error));
         let plain = CertificateError::Expired;
-        let wrong_time = InvalidTime { early: false, when: String::new(), now: String::new(), plain };
-        assert_eq!(certificate(CertificateError::UnknownIssuer), Fault::Authority);
-        assert_eq!(certificate(CertificateError::Other(OtherError(Arc::new(wrong_time)))), Fault::Time);
+        let wrong_time = InvalidTime {
+            early: false,
+            when: String::new(),
+            now: String::new(),
+            plain,
+        };
+        assert_eq!(
+            certificate(CertificateError::UnknownIssuer),
+            Fault::Authority
+        );
+        assert_eq!(
+            certificate(CertificateError::Other(OtherError(Arc::new(wrong_time)))),
+            Fault::Time
+        );
         assert_eq!(certificate(CertificateError::Revoked), Fault::Certificate);
 
-        let old = BeforeReadmission { datacenter: "dc3".into(), issued: "then".into(), readmitted: "later".into() };
-        let old = rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(old))));
+        let old = BeforeReadmission {
+            datacenter: "dc3".into(),
+            issued: "then".into(),
+            readmitted: "later".into(),
+        };
+        let old =
+            rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(old))));
         let reported = DialError::from(io::Error::other(old.clone()));
         assert_eq!(reported.fault, Fault::Readmitted);
         assert!(
-            reported.text.starts_with("we reject the peer's certificate: the certificate was issued then"),
+            reported
+                .text
+                .starts_with("we reject the peer's certificate: the certificate was issued then"),
             "{reported}"
         );
-        assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::UnknownCA)), Fault::Distrusted);
-        assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)), Fault::Untimely);
-        assert_eq!(tls(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)), Fault::Protocol);
-        assert_eq!(DialError::from(io::Error::from(io::ErrorKind::ConnectionRefused)).fault, Fault::Refused);
-        assert_eq!(DialError::from(io::Error::from(io::ErrorKind::NetworkUnreachable)).fault, Fault::NoRoute);
-        assert_eq!(DialError::from(ConnectionError::TimedOut).fault, Fault::Silent);
+        assert_eq!(
+            tls(rustls::Error::AlertReceived(AlertDescription::UnknownCA)),
+            Fault::Distrusted
+        );
+        assert_eq!(
+            tls(rustls::Error::AlertReceived(
+                AlertDescription::CertificateExpired
+            )),
+            Fault::Untimely
+        );
+        assert_eq!(
+            tls(rustls::Error::AlertReceived(
+                AlertDescription::NoApplicationProtocol
+            )),
+            Fault::Protocol
+        );
+        assert_eq!(
+            DialError::from(io::Error::from(io::ErrorKind::ConnectionRefused)).fault,
+            Fault::Refused
+        );
+        assert_eq!(
+            DialError::from(io::Error::from(io::ErrorKind::NetworkUnreachable)).fault,
+            Fault::NoRoute
+        );
+        assert_eq!(
+            DialError::from(ConnectionError::TimedOut).fault,
+            Fault::Silent
+        );
 
         // Unknown authority, certificate expired, no protocol.
         assert_eq!(

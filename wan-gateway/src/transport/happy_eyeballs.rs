@@ -21,8 +21,8 @@ use super::fault::{DialError, Fault};
 use super::quic::lan::Via;
 use super::{DelayedTransport, TransportKind};
 
-/// Filters addresses learnt from gossip, since a peer can name any address (SSRF). Refuses addresses of this machine, link-local ones and
-/// those at which a cloud serves its instances.
+/// Filters addresses learnt from gossip, since a peer can name any address (SSRF). Refuses
+/// addresses of this machine, link-local ones and those at which a cloud serves its instances.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Guard {
     own: Vec<SocketAddr>,
@@ -33,14 +33,31 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// `advertised`: addresses for others to dial; `listen`: address of the listening socket; `peers`: configured peers.
+    /// `advertised`: addresses for others to dial; `listen`: address of the listening socket;
+    /// `peers`: configured peers.
     pub(crate) fn new(advertised: &[String], listen: Option<SocketAddr>, peers: &[String]) -> Self {
-        let parsed = |list: &[String]| list.iter().filter_map(|a| a.parse().ok()).collect::<Vec<SocketAddr>>();
-        let own: Vec<SocketAddr> = parsed(advertised).into_iter().chain(listen).map(canonical).collect();
+        let parsed = |list: &[String]| {
+            list.iter()
+                .filter_map(|a| a.parse().ok())
+                .collect::<Vec<SocketAddr>>()
+        };
+        let own: Vec<SocketAddr> = parsed(advertised)
+            .into_iter()
+            .chain(listen)
+            .map(canonical)
+            .collect();
         let local = |list: &[SocketAddr]| list.iter().any(|a| canonical(*a).ip().is_loopback());
         // A gateway that only dials out has no own address to decide by.
-        let loopback = if advertised.is_empty() { local(&parsed(peers)) } else { local(&own) };
-        Self { own, configured: peers.iter().cloned().collect(), loopback }
+        let loopback = if advertised.is_empty() {
+            local(&parsed(peers))
+        } else {
+            local(&own)
+        };
+        Self {
+            own,
+            configured: peers.iter().cloned().collect(),
+            loopback,
+        }
     }
 
     /// Whether `host:port` is a configured peer.
@@ -50,8 +67,14 @@ impl Guard {
 
     /// Whether to ask a proxy for `host:port`, which the proxy resolves.
     pub(crate) fn allows_by_proxy(&self, address: &str) -> bool {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_end_matches('.');
-        let local = host.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"));
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host)
+            .trim_end_matches('.');
+        let local = host
+            .rsplit('.')
+            .next()
+            .is_some_and(|last| last.eq_ignore_ascii_case("localhost"));
         address.parse().map_or(!local, |addr| self.allows(addr))
     }
 
@@ -59,14 +82,22 @@ impl Guard {
     pub(crate) fn allows(&self, addr: SocketAddr) -> bool {
         let addr = canonical(addr);
         let never = match addr.ip() {
-            IpAddr::V4(ip) => ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0,
+            IpAddr::V4(ip) => {
+                ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
+            }
             IpAddr::V6(ip) => {
-                ip.is_unicast_link_local() || is_instance_service(ip) || ip.is_multicast() || ip.is_unspecified()
+                ip.is_unicast_link_local()
+                    || is_instance_service(ip)
+                    || ip.is_multicast()
+                    || ip.is_unspecified()
             }
         };
         // An address that stands for a client behind another gateway would lead anywhere.
         let never = never || Via::of(addr).is_some();
-        !never && addr.port() != 0 && (self.loopback || !addr.ip().is_loopback()) && !self.own.contains(&addr)
+        !never
+            && addr.port() != 0
+            && (self.loopback || !addr.ip().is_loopback())
+            && !self.own.contains(&addr)
     }
 }
 
@@ -78,18 +109,29 @@ fn canonical(addr: SocketAddr) -> SocketAddr {
 /// Joins the errors of all transports; equal ones are listed once.
 pub(crate) fn summary(failed: &BTreeMap<&'static str, DialError>) -> DialError {
     // An explicit refusal tells more than a timeout.
-    let fault = failed.values().map(|error| error.fault).max().unwrap_or(Fault::Other);
+    let fault = failed
+        .values()
+        .map(|error| error.fault)
+        .max()
+        .unwrap_or(Fault::Other);
     // If QUIC reports another authority as well, TLS is not inspected on the way.
-    let is_clear = failed.values().any(|error| error.fault == Fault::TwoAuthorities);
+    let is_clear = failed
+        .values()
+        .any(|error| error.fault == Fault::TwoAuthorities);
     let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
-    for (transport, error) in failed.iter().filter(|(_, error)| !is_clear || error.fault != Fault::Authority) {
+    for (transport, error) in failed
+        .iter()
+        .filter(|(_, error)| !is_clear || error.fault != Fault::Authority)
+    {
         match reasons.iter_mut().find(|(text, _)| *text == error.text) {
             Some((_, transports)) => transports.push(transport),
             None => reasons.push((&error.text, vec![transport])),
         }
     }
-    let all: Vec<String> =
-        reasons.iter().map(|(text, transports)| format!("{}: {text}", transports.join(" and "))).collect();
+    let all: Vec<String> = reasons
+        .iter()
+        .map(|(text, transports)| format!("{}: {text}", transports.join(" and ")))
+        .collect();
     DialError::new(fault, all.join("; "))
 }
 
@@ -101,7 +143,8 @@ fn format_time(time: Duration) -> String {
     }
 }
 
-/// Describes why this transport won. `errors`: those of the others; `before`: the error of the previous dial.
+/// Describes why this transport won. `errors`: those of the others; `before`: the error of the
+/// previous dial.
 pub(crate) fn origin(
     won: TransportKind,
     transports: &[DelayedTransport],
@@ -109,19 +152,30 @@ pub(crate) fn origin(
     errors: &BTreeMap<TransportKind, String>,
     before: &str,
 ) -> String {
-    let name = if won == TransportKind::Quic { "UDP" } else { won.as_str() };
+    let name = if won == TransportKind::Quic {
+        "UDP"
+    } else {
+        won.as_str()
+    };
     let after = |kind| transports.iter().find(|t| t.kind == kind).map(|t| t.after);
     let text = match (won, after(TransportKind::Quic), after(TransportKind::Tcp)) {
         (TransportKind::Quic, _, None) => format!("UDP answers again, in {}", format_time(took)),
         (TransportKind::Quic, ..) => format!("UDP answered first, in {}", format_time(took)),
-        (_, None, _) => format!("stands by for QUIC; {name} answered in {}", format_time(took)),
+        (_, None, _) => format!(
+            "stands by for QUIC; {name} answered in {}",
+            format_time(took)
+        ),
         _ => {
             // During an outage there are several starts of each transport.
             let first = |(i, transport): &(usize, &DelayedTransport)| {
                 transports.iter().position(|t| t.kind == transport.kind) == Some(*i)
             };
-            let better =
-                transports.iter().enumerate().filter(first).map(|(_, transport)| transport).filter(|t| t.kind < won);
+            let better = transports
+                .iter()
+                .enumerate()
+                .filter(first)
+                .map(|(_, transport)| transport)
+                .filter(|t| t.kind < won);
             let reason = better.map(|transport| match errors.get(&transport.kind) {
                 Some(error) => format!("{}: {error}", transport.kind.as_str()),
                 None => {
@@ -135,7 +189,11 @@ pub(crate) fn origin(
             format!("{}; {name} answered", reason.collect::<Vec<_>>().join("; "))
         }
     };
-    if before.is_empty() { text } else { format!("{text}; the dial before: {before}") }
+    if before.is_empty() {
+        text
+    } else {
+        format!("{text}; the dial before: {before}")
+    }
 }
 
 /// Describes a link that the peer dialled.
@@ -158,20 +216,41 @@ mod tests {
     #[test]
     fn a_reason_is_told_once() {
         let failed = |transports: [(&'static str, Fault, &str); 2]| {
-            summary(&transports.map(|(transport, fault, text)| (transport, DialError::new(fault, text))).into())
+            summary(
+                &transports
+                    .map(|(transport, fault, text)| (transport, DialError::new(fault, text)))
+                    .into(),
+            )
         };
-        let revoked = failed([("quic", Fault::Certificate, "revoked"), ("tcp", Fault::Certificate, "revoked")]);
-        assert_eq!(revoked, DialError::new(Fault::Certificate, "quic and tcp: revoked"));
-        let cut = failed([("quic", Fault::Silent, "no answer"), ("tcp", Fault::Refused, "refused")]);
-        assert_eq!(cut, DialError::new(Fault::Refused, "quic: no answer; tcp: refused"));
-        let rotated =
-            failed([("quic", Fault::TwoAuthorities, "another CA"), ("tcp", Fault::Authority, "TLS is opened")]);
+        let revoked = failed([
+            ("quic", Fault::Certificate, "revoked"),
+            ("tcp", Fault::Certificate, "revoked"),
+        ]);
+        assert_eq!(
+            revoked,
+            DialError::new(Fault::Certificate, "quic and tcp: revoked")
+        );
+        let cut = failed([
+            ("quic", Fault::Silent, "no answer"),
+            ("tcp", Fault::Refused, "refused"),
+        ]);
+        assert_eq!(
+            cut,
+            DialError::new(Fault::Refused, "quic: no answer; tcp: refused")
+        );
+        let rotated = failed([
+            ("quic", Fault::TwoAuthorities, "another CA"),
+            ("tcp", Fault::Authority, "TLS is opened"),
+        ]);
         assert_eq!(rotated.text, "quic: another CA");
     }
 
     #[test]
     fn who_won_and_why() {
-        let transport = |kind, after| DelayedTransport { kind, after: Duration::from_millis(after) };
+        let transport = |kind, after| DelayedTransport {
+            kind,
+            after: Duration::from_millis(after),
+        };
         let race = [
             transport(TransportKind::Quic, 0),
             transport(TransportKind::Tcp, 300),
@@ -182,10 +261,38 @@ mod tests {
         let ms = Duration::from_millis;
 
         for (won, transports, took, errors, before, expected) in [
-            (TransportKind::Quic, &race[..], ms(3), &none, "", "UDP answered first, in 3.0 ms"),
-            (TransportKind::Quic, &race[..1], ms(3), &none, "", "UDP answers again, in 3.0 ms"),
-            (TransportKind::Tcp, &race[1..], ms(9), &none, "", "stands by for QUIC; tcp answered in 9.0 ms"),
-            (TransportKind::Tcp, &race[..], ms(1500), &none, "", "quic: no answer within 1.5 s; tcp answered"),
+            (
+                TransportKind::Quic,
+                &race[..],
+                ms(3),
+                &none,
+                "",
+                "UDP answered first, in 3.0 ms",
+            ),
+            (
+                TransportKind::Quic,
+                &race[..1],
+                ms(3),
+                &none,
+                "",
+                "UDP answers again, in 3.0 ms",
+            ),
+            (
+                TransportKind::Tcp,
+                &race[1..],
+                ms(9),
+                &none,
+                "",
+                "stands by for QUIC; tcp answered in 9.0 ms",
+            ),
+            (
+                TransportKind::Tcp,
+                &race[..],
+                ms(1500),
+                &none,
+                "",
+                "quic: no answer within 1.5 s; tcp answered",
+            ),
             (
                 TransportKind::Proxy,
                 &race[..],
@@ -203,8 +310,17 @@ mod tests {
     fn gossip_leads_to_other_machines_only() {
         let list = |text: &[&str]| text.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>();
         let allowed = |guard: &Guard, addr: &str| guard.allows(addr.parse().unwrap());
-        let usual = Guard::new(&list(&["gw.example:443", "10.0.0.5:8443"]), Some(([10, 0, 0, 5], 8302).into()), &[]);
-        for addr in ["198.51.100.7:443", "10.0.0.6:8443", "10.0.0.5:443", "[2001:db8::1]:443"] {
+        let usual = Guard::new(
+            &list(&["gw.example:443", "10.0.0.5:8443"]),
+            Some(([10, 0, 0, 5], 8302).into()),
+            &[],
+        );
+        for addr in [
+            "198.51.100.7:443",
+            "10.0.0.6:8443",
+            "10.0.0.5:443",
+            "[2001:db8::1]:443",
+        ] {
             assert!(allowed(&usual, addr), "{addr}");
         }
 
@@ -245,6 +361,9 @@ mod tests {
         assert!(!allowed(&dev, "169.254.169.254:80"));
 
         let outbound = |peer: &str| Guard::new(&[], None, &list(&[peer]));
-        assert!(allowed(&outbound("127.0.0.3:1"), "127.0.0.4:1") && !allowed(&outbound("10.0.0.1:1"), "127.0.0.4:1"));
+        assert!(
+            allowed(&outbound("127.0.0.3:1"), "127.0.0.4:1")
+                && !allowed(&outbound("10.0.0.1:1"), "127.0.0.4:1")
+        );
     }
 }

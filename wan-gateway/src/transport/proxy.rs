@@ -61,26 +61,44 @@ impl Proxy {
         let rest = rest.split('/').next().unwrap_or_default();
         let decoded = |escaped: &str| String::from_utf8(percent::decode(escaped, false)?).ok();
         let (credentials, address) = match rest.rsplit_once('@') {
-            Some((credentials, address)) => (Some(decoded(credentials).ok_or(ProxyError::Form)?), address),
+            Some((credentials, address)) => {
+                (Some(decoded(credentials).ok_or(ProxyError::Form)?), address)
+            }
             None => (None, rest),
         };
 
         let credentials = credentials.map(|c| if c.contains(':') { c } else { c + ":" });
         let address = match address.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => address.to_owned(),
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+                address.to_owned()
+            }
             _ if address.is_empty() || address.contains(':') => return Err(ProxyError::Form),
             _ => format!("{address}:80"),
         };
         if address.chars().any(|c| c.is_whitespace() || c.is_control()) {
             return Err(ProxyError::Form);
         }
-        let except = no_proxy.split(',').map(|s| s.trim().to_ascii_lowercase()).filter(|s| !s.is_empty()).collect();
-        Ok(Self { address, credentials, except })
+        let except = no_proxy
+            .split(',')
+            .map(|s| s.trim().to_ascii_lowercase())
+            .filter(|s| !s.is_empty())
+            .collect();
+        Ok(Self {
+            address,
+            credentials,
+            except,
+        })
     }
 
     /// Reads `HTTPS_PROXY` and `NO_PROXY`; `env` looks up an environment variable.
-    pub fn of_environment(env: impl Fn(&str) -> Option<String>) -> Option<Result<Self, ProxyError>> {
-        let either = |upper, lower| env(upper).or_else(|| env(lower)).filter(|value| !value.is_empty());
+    pub fn of_environment(
+        env: impl Fn(&str) -> Option<String>,
+    ) -> Option<Result<Self, ProxyError>> {
+        let either = |upper, lower| {
+            env(upper)
+                .or_else(|| env(lower))
+                .filter(|value| !value.is_empty())
+        };
         let except = either("NO_PROXY", "no_proxy").unwrap_or_default();
         Some(Self::parse(&either("HTTPS_PROXY", "https_proxy")?, &except))
     }
@@ -99,7 +117,11 @@ impl Proxy {
                 return network.contains(&address);
             }
             let except = except.trim_start_matches("*.").trim_start_matches('.');
-            except == "*" || host == except || host.strip_suffix(except).is_some_and(|rest| rest.ends_with('.'))
+            except == "*"
+                || host == except
+                || host
+                    .strip_suffix(except)
+                    .is_some_and(|rest| rest.ends_with('.'))
         })
     }
 
@@ -113,7 +135,9 @@ impl Proxy {
             .as_ref()
             .map(|c| format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(c)))
             .unwrap_or_default();
-        Some(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{authorization}\r\n"))
+        Some(format!(
+            "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{authorization}\r\n"
+        ))
     }
 
     /// Checks the head of the proxy's response.
@@ -122,16 +146,23 @@ impl Proxy {
         let mut words = line.split_whitespace();
         let version = words.next().unwrap_or_default();
         let status = words.next().and_then(|s| s.parse::<u16>().ok());
-        let fault = |fault, what: &str| DialError::new(fault, format!("the proxy {} {what}", self.address));
+        let fault =
+            |fault, what: &str| DialError::new(fault, format!("the proxy {} {what}", self.address));
         match status {
             Some(status) if version.starts_with("HTTP/1.") => match status {
                 200..=299 => Ok(()),
                 407 => Err(self.login(answer)),
-                403 => Err(fault(Fault::ProxyDenied, "does not allow this address or port (403)")),
+                403 => Err(fault(
+                    Fault::ProxyDenied,
+                    "does not allow this address or port (403)",
+                )),
                 502..=504 => Err(fault(Fault::Silent, &format!("cannot reach it ({status})"))),
                 _ => Err(fault(Fault::Other, &format!("answered {status}"))),
             },
-            _ => Err(DialError::new(Fault::Protocol, format!("{} answers, but is no HTTP proxy", self.address))),
+            _ => Err(DialError::new(
+                Fault::Protocol,
+                format!("{} answers, but is no HTTP proxy", self.address),
+            )),
         }
     }
 
@@ -139,16 +170,31 @@ impl Proxy {
     fn login(&self, answer: &str) -> DialError {
         let schemes = answer.lines().filter_map(|line| {
             let (name, value) = line.split_once(':')?;
-            name.trim().eq_ignore_ascii_case("Proxy-Authenticate").then(|| value.split_whitespace().next())?
+            name.trim()
+                .eq_ignore_ascii_case("Proxy-Authenticate")
+                .then(|| value.split_whitespace().next())?
         });
         let schemes: Vec<&str> = schemes.map(|scheme| scheme.trim_end_matches(',')).collect();
-        let (fault, what) = if !schemes.is_empty() && !schemes.iter().any(|s| s.eq_ignore_ascii_case("Basic")) {
-            (Fault::ProxyScheme, format!("takes logins by {} only, and not by Basic", schemes.join(" and ")))
-        } else if self.credentials.is_some() {
-            (Fault::ProxyLogin, "refuses the user or password of gateway.proxy".to_owned())
-        } else {
-            (Fault::ProxyLogin, "wants a user and password: set them in gateway.proxy".to_owned())
-        };
+        let (fault, what) =
+            if !schemes.is_empty() && !schemes.iter().any(|s| s.eq_ignore_ascii_case("Basic")) {
+                (
+                    Fault::ProxyScheme,
+                    format!(
+                        "takes logins by {} only, and not by Basic",
+                        schemes.join(" and ")
+                    ),
+                )
+            } else if self.credentials.is_some() {
+                (
+                    Fault::ProxyLogin,
+                    "refuses the user or password of gateway.proxy".to_owned(),
+                )
+            } else {
+                (
+                    Fault::ProxyLogin,
+                    "wants a user and password: set them in gateway.proxy".to_owned(),
+                )
+            };
         DialError::new(fault, format!("the proxy {} {what} (407)", self.address))
     }
 }
@@ -162,12 +208,24 @@ mod tests {
         let proxy = Proxy::parse("http://joe:s%40cret@proxy.corp:3128/", "").unwrap();
         assert_eq!(proxy.address(), "proxy.corp:3128");
         let request = proxy.request("gw.example:443").unwrap();
-        assert!(request.starts_with("CONNECT gw.example:443 HTTP/1.1\r\nHost: gw.example:443\r\n"), "{request}");
-        assert!(request.contains(&format!("Basic {}\r\n\r\n", STANDARD.encode("joe:s@cret"))), "{request}");
+        assert!(
+            request.starts_with("CONNECT gw.example:443 HTTP/1.1\r\nHost: gw.example:443\r\n"),
+            "{request}"
+        );
+        assert!(
+            request.contains(&format!("Basic {}\r\n\r\n", STANDARD.encode("joe:s@cret"))),
+            "{request}"
+        );
         assert!(!format!("{proxy:?}").contains("cret"));
         assert_eq!(Proxy::parse("proxy", "").unwrap().address(), "proxy:80");
         assert_eq!(Proxy::parse("https://p:1", ""), Err(ProxyError::Scheme));
-        for bad in ["http://", "http://:80", "http://h:x", "http://a%zz@h:1", "http://h h:1"] {
+        for bad in [
+            "http://",
+            "http://:80",
+            "http://h:x",
+            "http://a%zz@h:1",
+            "http://h h:1",
+        ] {
             assert_eq!(Proxy::parse(bad, ""), Err(ProxyError::Form), "{bad}");
         }
         assert_eq!(proxy.request("a b:1"), None);
@@ -175,7 +233,11 @@ mod tests {
 
     #[test]
     fn exceptions_are_dialled_directly() {
-        let proxy = Proxy::parse("http://p:1", "local, .corp.example,10.0.0.1,10.1.0.0/16,fd00::/8").unwrap();
+        let proxy = Proxy::parse(
+            "http://p:1",
+            "local, .corp.example,10.0.0.1,10.1.0.0/16,fd00::/8",
+        )
+        .unwrap();
         for (target, through) in [
             ("local:443", false),
             ("gw.corp.example:443", false),
@@ -196,25 +258,42 @@ mod tests {
     fn refusals_are_named() {
         let open = Proxy::parse("http://p:1", "").unwrap();
         let with = Proxy::parse("http://u:secret@p:1", "").unwrap();
-        assert_eq!(open.judge("HTTP/1.1 200 Connection established\r\n\r\n"), Ok(()));
+        assert_eq!(
+            open.judge("HTTP/1.1 200 Connection established\r\n\r\n"),
+            Ok(())
+        );
         for (proxy, answer, says) in [
-            (&open, "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n", "set them in gateway.proxy"),
-            (&with, "HTTP/1.0 407 No\r\n\r\n", "refuses the user or password"),
+            (
+                &open,
+                "HTTP/1.1 407 Proxy Authentication Required\r\n\r\n",
+                "set them in gateway.proxy",
+            ),
+            (
+                &with,
+                "HTTP/1.0 407 No\r\n\r\n",
+                "refuses the user or password",
+            ),
             (&open, "HTTP/1.1 403 Forbidden\r\n\r\n", "does not allow"),
             (&open, "HTTP/1.1 502 Bad\r\n\r\n", "cannot reach"),
             (&open, "SSH-2.0-x\r\n\r\n", "no HTTP proxy"),
             (&open, "", "no HTTP proxy"),
         ] {
             let reason = proxy.judge(answer).unwrap_err().text;
-            assert!(reason.contains(says) && !reason.contains("secret"), "{reason}");
+            assert!(
+                reason.contains(says) && !reason.contains("secret"),
+                "{reason}"
+            );
         }
 
-        let ntlm = "HTTP/1.1 407 No\r\nProxy-Authenticate: NTLM\r\nProxy-Authenticate: Negotiate\r\n\r\n";
+        let ntlm =
+            "HTTP/1.1 407 No\r\nProxy-Authenticate: NTLM\r\nProxy-Authenticate: Negotiate\r\n\r\n";
         let error = with.judge(ntlm).unwrap_err();
         assert_eq!(error.fault, Fault::ProxyScheme);
         assert!(error.text.contains("NTLM and Negotiate only"), "{error}");
 
-        let basic = with.judge("HTTP/1.1 407 No\r\nproxy-authenticate: Basic realm=\"x\"\r\n\r\n").unwrap_err();
+        let basic = with
+            .judge("HTTP/1.1 407 No\r\nproxy-authenticate: Basic realm=\"x\"\r\n\r\n")
+            .unwrap_err();
         assert_eq!(basic.fault, Fault::ProxyLogin);
     }
 }

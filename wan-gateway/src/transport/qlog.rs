@@ -1,7 +1,8 @@
-//! Writes qlog traces of QUIC connections, for tools such as qvis: one file for each connection, on demand (`gateway.qlog_dir`).
+//! Writes qlog traces of QUIC connections, for tools such as qvis: one file for each connection, on
+//! demand (`gateway.qlog_dir`).
 //!
-//! File size, number of files and queued records are limited. Whole records beyond that are dropped; a connection never waits for its
-//! trace.
+//! File size, number of files and queued records are limited. Whole records beyond that are
+//! dropped; a connection never waits for its trace.
 
 pub(crate) mod writer;
 
@@ -18,7 +19,11 @@ const SUFFIX: &str = ".sqlog";
 /// Name of a file; names sort by age.
 fn file_name(unix_ms: u64, number: u64, dialled: bool, remote: SocketAddr) -> String {
     let how = if dialled { "to" } else { "from" };
-    let remote: String = remote.to_string().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+    let remote: String = remote
+        .to_string()
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
+        .collect();
     format!("{PREFIX}{unix_ms:014}-{number:04}-{how}-{remote}{SUFFIX}")
 }
 
@@ -85,7 +90,10 @@ mod tests {
             records.push(&big);
             bytes += records.push(b"\n").map_or(0, |r| r.len() as u64);
         }
-        assert!(bytes <= MAX_BYTES && bytes > MAX_BYTES - (2 << 20), "{bytes}");
+        assert!(
+            bytes <= MAX_BYTES && bytes > MAX_BYTES - (2 << 20),
+            "{bytes}"
+        );
         assert!(records.unfinished.is_empty());
     }
 }

@@ -5,7 +5,8 @@ use super::Proxy;
 /// Congestion control of QUIC links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Congestion {
-    /// By a model of the path, like BBR: keeps its rate under random loss, and queues in routers short.
+    /// By a model of the path, like BBR: keeps its rate under random loss, and queues in routers
+    /// short.
     #[default]
     Bbr,
     /// Fairer to TCP; for links with hardly any loss.

@@ -1,8 +1,10 @@
-//! Framing of a TCP link: two HTTP/2 connections, datagrams and a close code share one TLS connection.
+//! Framing of a TCP link: two HTTP/2 connections, datagrams and a close code share one TLS
+//! connection.
 //!
-//! In HTTP/2 only the client opens streams, so there are two connections: the dialling end is the client on channel [`DIALLER`], the
-//! accepting end on channel [`ACCEPTOR`]. HTTP/2 handles streams, their flow control and resets. A frame has a channel (1 byte), a length
-//! (3 bytes, big endian) and a payload.
+//! In HTTP/2 only the client opens streams, so there are two connections: the dialling end is the
+//! client on channel [`DIALLER`], the accepting end on channel [`ACCEPTOR`]. HTTP/2 handles
+//! streams, their flow control and resets. A frame has a channel (1 byte), a length (3 bytes, big
+//! endian) and a payload.
 
 pub(crate) mod connection;
 
@@ -40,13 +42,21 @@ mod tests {
 
     #[test]
     fn prefixes_are_read_as_written_and_others_refused() {
-        for (channel, length) in
-            [(DIALLER, 0), (ACCEPTOR, MAX_CHUNK_BYTES), (DATAGRAM, 300), (CLOSE, 4), (DIALLER, MAX_PAYLOAD_BYTES)]
-        {
+        for (channel, length) in [
+            (DIALLER, 0),
+            (ACCEPTOR, MAX_CHUNK_BYTES),
+            (DATAGRAM, 300),
+            (CLOSE, 4),
+            (DIALLER, MAX_PAYLOAD_BYTES),
+        ] {
             assert_eq!(parse(prefix(channel, length)), Some((channel, length)));
         }
         assert_eq!(parse(prefix(4, 1)), None, "an unknown channel");
-        assert_eq!(parse(prefix(DIALLER, MAX_PAYLOAD_BYTES + 1)), None, "too long");
+        assert_eq!(
+            parse(prefix(DIALLER, MAX_PAYLOAD_BYTES + 1)),
+            None,
+            "too long"
+        );
         assert_eq!(parse(*b"HTTP"), None);
     }
 }

@@ -11,7 +11,8 @@ use rustls_pki_types::CertificateDer;
 /// ALPN protocol of links over TCP.
 pub(crate) const TCP_ALPN: &[u8] = b"causeway-wan-tcp/1";
 
-/// ALPN protocol of connections for flows, over QUIC or TCP. Gateways of older releases refuse the handshake.
+/// ALPN protocol of connections for flows, over QUIC or TCP. Gateways of older releases refuse the
+/// handshake.
 pub(crate) const FLOWS_ALPN: &[u8] = b"causeway-flows/1";
 
 /// ALPN protocol of QUIC connections between gateways of one datacenter that share an address.
@@ -20,7 +21,8 @@ pub(crate) const LAN_ALPN: &[u8] = b"causeway-lan/1";
 /// ALPN protocol of relayed links.
 pub(crate) const RELAY_ALPN: &[u8] = b"causeway-wan-relay/1";
 
-/// TLS configurations of a gateway's links. Both ends present a certificate for `gateway.<datacenter>.<domain>`.
+/// TLS configurations of a gateway's links. Both ends present a certificate for
+/// `gateway.<datacenter>.<domain>`.
 #[derive(Debug, Clone)]
 pub(crate) struct Tls {
     material: Arc<Material>,
@@ -30,13 +32,23 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    pub(crate) fn new(material: Arc<Material>, domain: &str, authority: Option<CurrentAuthority>) -> Self {
-        Self { material, domain: domain.into(), authority }
+    pub(crate) fn new(
+        material: Arc<Material>,
+        domain: &str,
+        authority: Option<CurrentAuthority>,
+    ) -> Self {
+        Self {
+            material,
+            domain: domain.into(),
+            authority,
+        }
     }
 
     pub(crate) fn server(&self) -> Arc<rustls::ServerConfig> {
         match &self.authority {
-            Some(authority) => causeway_certs::tls_config::join::wan_server(&self.material, authority),
+            Some(authority) => {
+                causeway_certs::tls_config::join::wan_server(&self.material, authority)
+            }
             None => tls_config::wan_server(&self.material),
         }
     }
@@ -53,7 +65,8 @@ impl Tls {
         tls_config::wan_client(&self.material, expect)
     }
 
-    /// Server configuration for QUIC: links, connections for flows, and packet forwarding within our own datacenter.
+    /// Server configuration for QUIC: links, connections for flows, and packet forwarding within
+    /// our own datacenter.
     pub(crate) fn quic_server(&self) -> Arc<rustls::ServerConfig> {
         let mut config = self.server().as_ref().clone();
         config.alpn_protocols.push(FLOWS_ALPN.to_vec());
@@ -73,7 +86,9 @@ impl Tls {
         let mut config = self.server().as_ref().clone();
         config.alpn_protocols = vec![TCP_ALPN.to_vec(), FLOWS_ALPN.to_vec()];
         if self.authority.is_some() {
-            config.alpn_protocols.push(causeway_certs::tls_config::join::JOIN_ALPN.to_vec());
+            config
+                .alpn_protocols
+                .push(causeway_certs::tls_config::join::JOIN_ALPN.to_vec());
         }
         Arc::new(config)
     }
@@ -104,10 +119,14 @@ impl Tls {
         Arc::new(config)
     }
 
-    /// Datacenter of the gateway that a certificate names; `None`: it names no gateway of this federation.
+    /// Datacenter of the gateway that a certificate names; `None`: it names no gateway of this
+    /// federation.
     pub(crate) fn datacenter_of(&self, identities: &[Identity]) -> Option<String> {
         let gateway = |i: &&Identity| i.role == Role::Gateway && i.domain == *self.domain;
-        identities.iter().find(gateway).map(|i| i.datacenter.clone())
+        identities
+            .iter()
+            .find(gateway)
+            .map(|i| i.datacenter.clone())
     }
 
     /// Identities in a peer's certificate.

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of one class, in both directions: bodies and frames, without the overhead of QUIC, TLS and IP.
+/// Bytes of one class, in both directions: bodies and frames, without the overhead of QUIC, TLS and
+/// IP.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     sent: AtomicU64,
@@ -20,7 +21,10 @@ impl Meter {
 
     /// Total bytes sent and received.
     pub(crate) fn read(&self) -> (u64, u64) {
-        (self.sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
+        (
+            self.sent.load(Ordering::Relaxed),
+            self.received.load(Ordering::Relaxed),
+        )
     }
 }
 

@@ -1,4 +1,5 @@
-//! Links where UDP is blocked, from the start or later, and where only an HTTP proxy reaches the outside.
+//! Links where UDP is blocked, from the start or later, and where only an HTTP proxy reaches the
+//! outside.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,7 +11,10 @@ use causeway_gateway_testkit::wan::{ConnectProxy, ProxyBehaviour, Wan};
 use http_body_util::BodyExt;
 
 async fn on(dc: &TestDatacenter, datacenter: &str, expected: &str) {
-    until(&format!("{datacenter} by {expected}"), || dc.path(datacenter) == expected).await;
+    until(&format!("{datacenter} by {expected}"), || {
+        dc.path(datacenter) == expected
+    })
+    .await;
 }
 
 async fn both_ways(one: &TestDatacenter, two: &TestDatacenter) {
@@ -22,10 +26,22 @@ async fn both_ways(one: &TestDatacenter, two: &TestDatacenter) {
 
 /// Opens a flow to a datacenter, whose service sends back what it gets.
 async fn flow(from: &TestDatacenter, to: &str) -> Result<(), String> {
-    let flow = from.channel().call(request(causeway_proto::tunnel::OPEN, to, "select 1")).await.unwrap();
+    let flow = from
+        .channel()
+        .call(request(causeway_proto::tunnel::OPEN, to, "select 1"))
+        .await
+        .unwrap();
     let refusal = format!("{:?}", flow.headers().get("grpc-message"));
-    let answer = flow.into_body().collect().await.map_err(|broken| broken.to_string())?;
-    if answer.to_bytes() == "select 1" { Ok(()) } else { Err(refusal) }
+    let answer = flow
+        .into_body()
+        .collect()
+        .await
+        .map_err(|broken| broken.to_string())?;
+    if answer.to_bytes() == "select 1" {
+        Ok(())
+    } else {
+        Err(refusal)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,7 +51,12 @@ async fn where_udp_is_blocked_from_the_start_tcp_carries_all() {
     let wan = Wan::to(two.addr()).await;
     wan.block_udp(true);
     wan.delay(Duration::from_millis(20), Duration::ZERO);
-    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr])
+        .start()
+        .await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     on(&one, "dc2", "tcp").await;
@@ -43,26 +64,44 @@ async fn where_udp_is_blocked_from_the_start_tcp_carries_all() {
     both_ways(&one, &two).await;
     // Six megabytes each way, more than the pipes and windows hold at once.
     let big = vec![7_u8; 6 << 20];
-    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
+    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone())
+        .await
+        .unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
-    let (_, answer) = send_request(&two.channel(), GET, "dc1", big.clone()).await.unwrap();
+    let (_, answer) = send_request(&two.channel(), GET, "dc1", big.clone())
+        .await
+        .unwrap();
     assert!(answer == big, "{} bytes came back", answer.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_given_up_over_tcp_is_given_up_at_the_far_end_too() {
     let (_federation, _wan, one, two) = through(|wan| wan.block_udp(true)).await;
-    let mut view = one.channel().call(request(SUBSCRIBE, "dc2", "")).await.unwrap().into_body();
+    let mut view = one
+        .channel()
+        .call(request(SUBSCRIBE, "dc2", ""))
+        .await
+        .unwrap()
+        .into_body();
     for _ in 0..5 {
         assert!(view.frame().await.unwrap().unwrap().is_data());
     }
     drop(view);
-    until("the view's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
+    until("the view's end at the server", || {
+        two.toy.dropped.load(Ordering::SeqCst) == 1
+    })
+    .await;
     let channel = one.channel();
     let never = tokio::spawn(async move { send_request(&channel, NEVER, "dc2", "").await.is_ok() });
-    until("the call at the server", || two.toy.begun.load(Ordering::SeqCst) == 2).await;
+    until("the call at the server", || {
+        two.toy.begun.load(Ordering::SeqCst) == 2
+    })
+    .await;
     never.abort();
-    until("the call's end at the server", || two.toy.dropped.load(Ordering::SeqCst) == 2).await;
+    until("the call's end at the server", || {
+        two.toy.dropped.load(Ordering::SeqCst) == 2
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,14 +117,21 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
         if n == 50 {
             wan.block_udp(true);
         }
-        let (channel, back) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
+        let (channel, back) = if n % 2 == 0 {
+            (one.channel(), "dc2")
+        } else {
+            (two.channel(), "dc1")
+        };
         match tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, back, "x")).await {
             Ok(Ok(_)) => {}
             other => failed.push((n, format!("{other:?}"))),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(failed.is_empty() || longest_stall(since) > MAX_HARMLESS_STALL, "{failed:?}");
+    assert!(
+        failed.is_empty() || longest_stall(since) > MAX_HARMLESS_STALL,
+        "{failed:?}"
+    );
 
     on(&one, "dc2", "tcp").await;
     // QUIC itself has given up by then, so that the gateway has to dial again.
@@ -106,18 +152,28 @@ async fn udp_that_dies_fails_no_read_and_is_taken_up_again() {
     }
 }
 
-/// The first connection of a program to the other datacenter, before the gateways know that UDP is lost. Only dc1 can dial.
+/// The first connection of a program to the other datacenter, before the gateways know that UDP is
+/// lost. Only dc1 can dial.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flow_that_begins_as_udp_dies_is_carried_over_tcp() {
     for from in ["dc1", "dc2"] {
         let (_federation, wan, one, two) = through(|_| {}).await;
         on(&one, "dc2", "quic").await;
         standby(&one, &two).await;
-        let (datacenter, to) = if from == "dc1" { (&one, "dc2") } else { (&two, "dc1") };
+        let (datacenter, to) = if from == "dc1" {
+            (&one, "dc2")
+        } else {
+            (&two, "dc1")
+        };
         let since = Instant::now();
         wan.block_udp(true);
-        let answer = tokio::time::timeout(TEST_TIMEOUT, flow(datacenter, to)).await.expect("an answer");
-        assert!(answer.is_ok() || longest_stall(since) > MAX_HARMLESS_STALL, "from {from}: {answer:?}");
+        let answer = tokio::time::timeout(TEST_TIMEOUT, flow(datacenter, to))
+            .await
+            .expect("an answer");
+        assert!(
+            answer.is_ok() || longest_stall(since) > MAX_HARMLESS_STALL,
+            "from {from}: {answer:?}"
+        );
     }
 }
 
@@ -159,13 +215,17 @@ async fn through_a_proxy_with_and_without_a_password() {
     }
 }
 
-/// Gateways wait for a proxy that takes a second to open a tunnel. Their tunnels also survive a proxy with an idle timeout of five seconds,
-/// less than real proxies have, while there are no calls.
+/// Gateways wait for a proxy that takes a second to open a tunnel. Their tunnels also survive a
+/// proxy with an idle timeout of five seconds, less than real proxies have, while there are no
+/// calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_proxy_and_one_that_ends_idle_tunnels() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let two = federation.hub().await;
-    let manners = ProxyBehaviour { slow: Duration::from_secs(1), idle: Some(Duration::from_secs(5)) };
+    let manners = ProxyBehaviour {
+        slow: Duration::from_secs(1),
+        idle: Some(Duration::from_secs(5)),
+    };
     let proxy = ConnectProxy::with(None, two.addr(), manners).await;
     let one = federation
         .datacenter("dc1")
@@ -179,8 +239,16 @@ async fn a_slow_proxy_and_one_that_ends_idle_tunnels() {
     both_ways(&one, &two).await;
     let opened = proxy.opened.load(Ordering::SeqCst);
     tokio::time::sleep(Duration::from_secs(8)).await;
-    assert_eq!(proxy.ended.load(Ordering::SeqCst), 0, "an idle tunnel of ours was ended");
-    assert_eq!(proxy.opened.load(Ordering::SeqCst), opened, "and none was opened anew");
+    assert_eq!(
+        proxy.ended.load(Ordering::SeqCst),
+        0,
+        "an idle tunnel of ours was ended"
+    );
+    assert_eq!(
+        proxy.opened.load(Ordering::SeqCst),
+        opened,
+        "and none was opened anew"
+    );
     both_ways(&one, &two).await;
 }
 
@@ -201,7 +269,9 @@ async fn a_wrong_password_is_named_and_not_shown() {
     let reported = tokio::time::timeout(
         TEST_TIMEOUT,
         datacenters.wait_for(|datacenters| {
-            datacenters.iter().any(|s| s.local && s.last_error.contains("refuses the user or password"))
+            datacenters
+                .iter()
+                .any(|s| s.local && s.last_error.contains("refuses the user or password"))
         }),
     )
     .await;

@@ -22,8 +22,14 @@ async fn calls_both_ways_over_one_connection() {
     let (_federation, one, two) = linked_pair().await;
     let from_one = one.channel();
     let from_two = two.channel();
-    assert_eq!(send_request(&from_one, GET, "dc2", "hello").await.unwrap(), ("dc2".into(), "hello".into()));
-    assert_eq!(send_request(&from_two, GET, "dc1", "back").await.unwrap(), ("dc1".into(), "back".into()));
+    assert_eq!(
+        send_request(&from_one, GET, "dc2", "hello").await.unwrap(),
+        ("dc2".into(), "hello".into())
+    );
+    assert_eq!(
+        send_request(&from_two, GET, "dc1", "back").await.unwrap(),
+        ("dc1".into(), "back".into())
+    );
     assert!(gateway_of(&two.toy, "dc1") && gateway_of(&one.toy, "dc2"));
     assert!(!gateway_of(&two.toy, "dc2"));
 }
@@ -33,13 +39,19 @@ async fn headers_cross_and_hops_count() {
     let (_federation, one, two) = linked_pair().await;
     let mut call = request(GET, "dc2", "x");
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-    call.headers_mut().insert("traceparent", HeaderValue::from_static(trace));
-    call.headers_mut().insert("causeway-token", HeaderValue::from_static("secret"));
-    call.headers_mut().insert("causeway-hops", HeaderValue::from_static("1"));
+    call.headers_mut()
+        .insert("traceparent", HeaderValue::from_static(trace));
+    call.headers_mut()
+        .insert("causeway-token", HeaderValue::from_static("secret"));
+    call.headers_mut()
+        .insert("causeway-hops", HeaderValue::from_static("1"));
     read(one.channel().call(call).await.unwrap()).await.unwrap();
     let headers = two.toy.last_headers.lock().unwrap().clone();
     assert_eq!(headers["traceparent"], trace);
-    assert_eq!(headers["causeway-token"], DerivedToken::new("secret", "dc2").to_text());
+    assert_eq!(
+        headers["causeway-token"],
+        DerivedToken::new("secret", "dc2").to_text()
+    );
     assert_eq!(headers["causeway-hops"], "2");
 }
 
@@ -48,14 +60,17 @@ async fn large_bodies_both_ways() {
     let (_federation, one, _two) = linked_pair().await;
     for size in [0, 1, 1 << 20, 9 << 20] {
         let body = Bytes::from((0..size).map(|i| (i % 251) as u8).collect::<Vec<_>>());
-        let (_, back) = send_request(&one.channel(), GET, "dc2", body.clone()).await.unwrap();
+        let (_, back) = send_request(&one.channel(), GET, "dc2", body.clone())
+            .await
+            .unwrap();
         assert!(back == body, "{size} bytes came back as {}", back.len());
     }
     let refused = send_request(&one.channel(), GET, "dc2", vec![0; (16 << 20) + 1]).await;
     assert!(refused.is_err(), "over the limit");
 }
 
-/// Pieces of a slow response: together they take longer than an idle link is kept once it is replaced.
+/// Pieces of a slow response: together they take longer than an idle link is kept once it is
+/// replaced.
 const CHUNK_COUNT: usize = 120;
 static CHUNK: [u8; 32 << 10] = [7; 32 << 10];
 
@@ -81,12 +96,23 @@ fn slowly(servers: Channel, _: &str) -> Channel {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_response_outlives_the_replacement_of_its_link() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = Plan { wrap: Some(slowly), ..federation.datacenter("dc2") }.start().await;
-    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = Plan {
+        wrap: Some(slowly),
+        ..federation.datacenter("dc2")
+    }
+    .start()
+    .await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[two.addr()])
+        .start()
+        .await;
     until("a link over QUIC", || one.is_up("gw-dc2", "quic")).await;
     let response = one.channel().call(request(GET, "dc2", "")).await.unwrap();
     // Links are replaced to be traced.
-    one.gateway().set_qlog(Some(federation.dir.0.join("traces")));
+    one.gateway()
+        .set_qlog(Some(federation.dir.0.join("traces")));
     let (_, body) = read(response).await.unwrap();
     assert_eq!(body.len(), CHUNK_COUNT * CHUNK.len());
 }
@@ -96,9 +122,17 @@ async fn two_hundred_calls_at_once() {
     let (_federation, one, two) = linked_pair().await;
     let mut calls = tokio::task::JoinSet::new();
     for n in 0..200_u32 {
-        let (channel, dc) = if n % 2 == 0 { (one.channel(), "dc2") } else { (two.channel(), "dc1") };
-        calls
-            .spawn(async move { (n, send_request(&channel, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await) });
+        let (channel, dc) = if n % 2 == 0 {
+            (one.channel(), "dc2")
+        } else {
+            (two.channel(), "dc1")
+        };
+        calls.spawn(async move {
+            (
+                n,
+                send_request(&channel, GET, dc, Bytes::copy_from_slice(&n.to_be_bytes())).await,
+            )
+        });
     }
     while let Some(done) = calls.join_next().await {
         let (n, answer) = done.unwrap();
@@ -109,7 +143,11 @@ async fn two_hundred_calls_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_view_streams_and_its_end_is_seen_at_the_far_end() {
     let (_federation, _wan, one, two) = one_link().await;
-    let response = one.channel().call(request(SUBSCRIBE, "dc2", "")).await.unwrap();
+    let response = one
+        .channel()
+        .call(request(SUBSCRIBE, "dc2", ""))
+        .await
+        .unwrap();
     let mut body = response.into_body();
     let mut got = Vec::new();
     while got.len() < 40 {
@@ -118,7 +156,10 @@ async fn a_view_streams_and_its_end_is_seen_at_the_far_end() {
     assert_eq!(&got[..12], &[0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2]);
     assert_eq!(two.toy.dropped.load(Ordering::SeqCst), 0);
     drop(body);
-    until("the stream is dropped at the far end", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
+    until("the stream is dropped at the far end", || {
+        two.toy.dropped.load(Ordering::SeqCst) == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,9 +167,15 @@ async fn a_call_that_is_dropped_before_its_answer_is_dropped_at_the_far_end() {
     let (_federation, _wan, one, two) = one_link().await;
     let channel = one.channel();
     let call = tokio::spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
-    until("the call arrives", || two.toy.begun.load(Ordering::SeqCst) == 1).await;
+    until("the call arrives", || {
+        two.toy.begun.load(Ordering::SeqCst) == 1
+    })
+    .await;
     call.abort();
-    until("the call is dropped at the far end", || two.toy.dropped.load(Ordering::SeqCst) == 1).await;
+    until("the call is dropped at the far end", || {
+        two.toy.dropped.load(Ordering::SeqCst) == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,8 +188,11 @@ async fn a_deadline_ends_a_call_at_both_ends() {
     while started() == 0 {
         assert!(Instant::now() < end, "no call gets there");
         let mut call = request(NEVER, "dc2", "");
-        call.headers_mut().insert("grpc-timeout", HeaderValue::from_static("100m"));
-        let refusal = read(one.channel().call(call).await.unwrap()).await.unwrap_err();
+        call.headers_mut()
+            .insert("grpc-timeout", HeaderValue::from_static("100m"));
+        let refusal = read(one.channel().call(call).await.unwrap())
+            .await
+            .unwrap_err();
         assert!(matches!(refusal.0, Reason::Deadline), "{refusal:?}");
     }
     until("dropped at the far end", || started() == dropped()).await;
@@ -156,9 +206,20 @@ async fn what_does_not_cross_and_where_there_is_no_path() {
         let channel = channel.clone();
         async move { send_request(&channel, path, dc, "").await.unwrap_err() }
     };
-    assert_eq!(refusal(GET, "dc9").await, (Reason::NoPath, "No path to datacenter".into()));
-    assert_eq!(refusal("/causeway.raft.v1.Raft/Vote", "dc2").await.0, Reason::Refused);
-    assert_eq!(refusal("/causeway.federation.v1.Gossip/Exchange", "dc2").await.0, Reason::Refused);
+    assert_eq!(
+        refusal(GET, "dc9").await,
+        (Reason::NoPath, "No path to datacenter".into())
+    );
+    assert_eq!(
+        refusal("/causeway.raft.v1.Raft/Vote", "dc2").await.0,
+        Reason::Refused
+    );
+    assert_eq!(
+        refusal("/causeway.federation.v1.Gossip/Exchange", "dc2")
+            .await
+            .0,
+        Reason::Refused
+    );
     assert_eq!(refusal(GET, "dc1").await.0, Reason::Invalid);
     let started = two.toy.begun.load(Ordering::SeqCst);
     assert_eq!(started, 0, "nothing of that may reach the other site");
@@ -173,7 +234,10 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
     // A single link.
     let wan = Wan::to(two.addr()).await;
     wan.block_tcp(true);
-    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr, three.addr()]);
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr, three.addr()]);
     let one = one.with(|c| c.limits.calls_out = 8).start().await;
     one.linked("dc2").await;
     one.linked("dc3").await;
@@ -183,22 +247,43 @@ async fn too_many_calls_to_one_datacenter_are_refused_and_others_are_not_harmed(
         let channel = one.channel();
         open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
-    until("eight calls wait", || two.toy.begun.load(Ordering::SeqCst) == 8).await;
-    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    until("eight calls wait", || {
+        two.toy.begun.load(Ordering::SeqCst) == 8
+    })
+    .await;
+    assert_eq!(
+        send_request(&one.channel(), GET, "dc2", "")
+            .await
+            .unwrap_err()
+            .0,
+        Reason::Overloaded
+    );
     assert!(send_request(&one.channel(), GET, "dc3", "").await.is_ok());
 
     open.abort_all();
-    until("their end is seen", || two.toy.dropped.load(Ordering::SeqCst) == 8).await;
+    until("their end is seen", || {
+        two.toy.dropped.load(Ordering::SeqCst) == 8
+    })
+    .await;
     assert!(send_request(&one.channel(), GET, "dc2", "").await.is_ok());
 }
 
-/// A call without an early answer is hedged over the standby link. A refusal of the second attempt for lack of capacity does not end the
-/// first.
+/// A call without an early answer is hedged over the standby link. A refusal of the second attempt
+/// for lack of capacity does not end the first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_try_that_is_turned_away_does_not_end_the_first() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.datacenter("dc2").with(|c| c.limits.calls_in = 1).start().await;
-    let one = federation.datacenter("dc1").outbound_only().dials(&[two.addr()]).start().await;
+    let two = federation
+        .datacenter("dc2")
+        .with(|c| c.limits.calls_in = 1)
+        .start()
+        .await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[two.addr()])
+        .start()
+        .await;
     standby(&one, &two).await;
     two.toy.slow_ms.store(1000, Ordering::SeqCst);
     let answer = send_request(&one.channel(), APPLY, "dc2", "x").await;
@@ -208,18 +293,34 @@ async fn a_second_try_that_is_turned_away_does_not_end_the_first() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_other_end_bounds_calls_too() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let two = federation.datacenter("dc2").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let two = federation
+        .datacenter("dc2")
+        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let two = two.with(|c| c.limits.calls_in = 4).start().await;
     // A single link.
     let wan = Wan::to(two.addr()).await;
     wan.block_tcp(true);
-    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr])
+        .start()
+        .await;
     one.linked("dc2").await;
     let mut open = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let channel = one.channel();
         open.spawn(async move { channel.call(request(NEVER, "dc2", "")).await });
     }
-    until("four calls wait", || two.toy.begun.load(Ordering::SeqCst) == 4).await;
-    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Overloaded);
+    until("four calls wait", || {
+        two.toy.begun.load(Ordering::SeqCst) == 4
+    })
+    .await;
+    assert_eq!(
+        send_request(&one.channel(), GET, "dc2", "")
+            .await
+            .unwrap_err()
+            .0,
+        Reason::Overloaded
+    );
 }

@@ -14,8 +14,8 @@ fn ask_all(calls: &mut JoinSet<(Reason, String)>, datacenter: &TestDatacenter) {
     }
 }
 
-/// Calls in flight at the cut, and calls made while the link is only suspect, wait for the network to recover. They fail with the cause
-/// when the links are given up.
+/// Calls in flight at the cut, and calls made while the link is only suspect, wait for the network
+/// to recover. They fail with the cause when the links are given up.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_end_with_a_reason_when_the_links_are_given_up() {
     let (_federation, wan, one, two) = pair().await;
@@ -23,11 +23,21 @@ async fn calls_end_with_a_reason_when_the_links_are_given_up() {
     let mut calls = JoinSet::new();
     wan.blackout(true);
     ask_all(&mut calls, &one);
-    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT).await;
+    one.state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT)
+        .await;
     ask_all(&mut calls, &one);
     for (reason, text) in calls.join_all().await {
         assert_eq!(reason, Reason::Unreachable, "{text}");
-        assert!(text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "), "{text}");
+        assert!(
+            text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "),
+            "{text}"
+        );
     }
-    assert_eq!(send_request(&one.channel(), GET, "dc2", "x").await.unwrap_err().0, Reason::Unreachable);
+    assert_eq!(
+        send_request(&one.channel(), GET, "dc2", "x")
+            .await
+            .unwrap_err()
+            .0,
+        Reason::Unreachable
+    );
 }

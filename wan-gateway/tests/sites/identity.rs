@@ -15,23 +15,38 @@ use prost::Message;
 
 /// A separate cluster that is called dc2, too, and dials one gateway.
 async fn cluster(federation: &Federation, name: &str, dials: &TestDatacenter) -> TestDatacenter {
-    let plan =
-        federation.datacenter("dc2").outbound_only().dials(&[dials.addr()]).with(|c| c.node_name = name.to_owned());
-    Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await
+    let plan = federation
+        .datacenter("dc2")
+        .outbound_only()
+        .dials(&[dials.addr()])
+        .with(|c| c.node_name = name.to_owned());
+    Plan {
+        shared_state: Some(SharedState::memory()),
+        ..plan
+    }
+    .start()
+    .await
 }
 
 fn status(dc: &TestDatacenter, datacenter: &str) -> GatewayStatus {
     let datacenters = dc.gateway().statuses().borrow().clone();
     datacenters
         .iter()
-        .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter))
+        .find(|s| {
+            s.record
+                .as_ref()
+                .is_some_and(|s| s.datacenter == datacenter)
+        })
         .cloned()
         .unwrap_or_default()
 }
 
 /// Identity of the dc2 that a gateway knows.
 fn identity(datacenter: &TestDatacenter) -> String {
-    status(datacenter, "dc2").record.unwrap_or_default().identity
+    status(datacenter, "dc2")
+        .record
+        .unwrap_or_default()
+        .identity
 }
 
 /// Waits until a gateway reports this about the name dc2, also among its warnings.
@@ -40,7 +55,11 @@ async fn says(datacenter: &TestDatacenter, words: &str) {
         let status = status(datacenter, "dc2");
         status.name_taken.contains(words) && status.warnings.contains(&status.name_taken)
     };
-    eventually(&format!("{} says {words:?}", datacenter.plan.config.node_name), text).await;
+    eventually(
+        &format!("{} says {words:?}", datacenter.plan.config.node_name),
+        text,
+    )
+    .await;
 }
 
 /// Two clusters with certificates for one name: the second is refused, and all gateways say why.
@@ -49,14 +68,23 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let one = federation.datacenter("dc1").start().await;
     let first = cluster(&federation, "first", &one).await;
-    eventually("the identity of dc2 is known", || !identity(&one).is_empty()).await;
+    eventually("the identity of dc2 is known", || {
+        !identity(&one).is_empty()
+    })
+    .await;
     let second = cluster(&federation, "second", &one).await;
     says(&one, "the gateway second").await;
     says(&second, "dc1 refuses").await;
-    says(&first, "another datacenter answers to the name dc2 of this one, as seen from dc1").await;
+    says(
+        &first,
+        "another datacenter answers to the name dc2 of this one, as seen from dc1",
+    )
+    .await;
 
     let found = second.gateway().doctor(None).await.unwrap();
-    let mut named = found.iter().filter(|f| f.check == "name" && f.verdict.as_str() == "FAIL");
+    let mut named = found
+        .iter()
+        .filter(|f| f.check == "name" && f.verdict.as_str() == "FAIL");
     let words = "give one of the two datacenters another name, or stop it";
     assert!(named.any(|f| f.found.ends_with("answers to the name dc2 there") && f.advice.contains(words)), "{found:?}");
 
@@ -64,49 +92,90 @@ async fn two_datacenters_do_not_answer_to_one_name() {
     eventually("the first is linked", || first.path("dc1") == "quic").await;
     answered(&one, "dc2").await;
 
-    // The gateway of the second cluster is never listed as one of the first, neither now nor after its end.
+    // The gateway of the second cluster is never listed as one of the first, neither now nor after
+    // its end.
     second.kill().await;
     eventually("the first has one gateway", || {
         let gateways = status(&one, "dc2").record.unwrap_or_default().gateways;
-        gateways.iter().map(|gateway| gateway.name.as_str()).eq(["first"])
+        gateways
+            .iter()
+            .map(|gateway| gateway.name.as_str())
+            .eq(["first"])
     })
     .await;
 }
 
-/// Two clusters of one name are linked with different datacenters before these meet. A copied cluster has the same names of gateways, too.
+/// Two clusters of one name are linked with different datacenters before these meet. A copied
+/// cluster has the same names of gateways, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
-    // The gossiped addresses do not answer, so that dc2 is linked only where it is configured to dial.
+    // The gossiped addresses do not answer, so that dc2 is linked only where it is configured to
+    // dial.
     let silent = Silent::start().await;
     let nowhere = vec![format!("127.0.0.1:{}", silent.port)];
-    let apart = async |name| federation.datacenter(name).with(|c| c.advertise = nowhere.clone()).start().await;
+    let apart = async |name| {
+        federation
+            .datacenter(name)
+            .with(|c| c.advertise = nowhere.clone())
+            .start()
+            .await
+    };
     let one = apart("dc1").await;
     let three = apart("dc3").await;
     let first = cluster(&federation, "gw-dc2", &one).await;
-    eventually("dc1 knows the identity of the first", || !identity(&one).is_empty()).await;
+    eventually("dc1 knows the identity of the first", || {
+        !identity(&one).is_empty()
+    })
+    .await;
     let second = cluster(&federation, "gw-dc2", &three).await;
-    eventually("dc3 knows the identity of the second", || !identity(&three).is_empty()).await;
-    // A gateway of the previous release has no identity: it stays linked whatever happens to the others.
-    let old = federation.datacenter("dc2").outbound_only().dials(&[three.addr()]).with(|c| c.node_name = "old".into());
+    eventually("dc3 knows the identity of the second", || {
+        !identity(&three).is_empty()
+    })
+    .await;
+    // A gateway of the previous release has no identity: it stays linked whatever happens to the
+    // others.
+    let old = federation
+        .datacenter("dc2")
+        .outbound_only()
+        .dials(&[three.addr()])
+        .with(|c| c.node_name = "old".into());
     let old = old.start().await;
     old.linked("dc3").await;
-    eventually("both are linked", || first.path("dc1") == "quic" && second.path("dc3") == "quic").await;
+    eventually("both are linked", || {
+        first.path("dc1") == "quic" && second.path("dc3") == "quic"
+    })
+    .await;
 
-    let four = federation.datacenter("dc4").outbound_only().dials(&[one.addr(), three.addr()]).start().await;
+    let four = federation
+        .datacenter("dc4")
+        .outbound_only()
+        .dials(&[one.addr(), three.addr()])
+        .start()
+        .await;
     says(&three, "is refused while the other one is linked with dc1").await;
     says(&second, "dc3 refuses").await;
     // Other datacenters that met the second one may report it as well.
-    says(&first, "another datacenter answers to the name dc2 of this one, as seen from dc").await;
+    says(
+        &first,
+        "another datacenter answers to the name dc2 of this one, as seen from dc",
+    )
+    .await;
     for datacenter in [&one, &four] {
         says(datacenter, "two datacenters answer to the name dc2").await;
     }
     // The name belongs to the first cluster everywhere, and the records of the second are dropped.
     for datacenter in [&one, &three, &four] {
-        eventually("the name is the first one's", || identity(datacenter) == identity(&first)).await;
+        eventually("the name is the first one's", || {
+            identity(datacenter) == identity(&first)
+        })
+        .await;
     }
     assert_ne!(identity(&second), identity(&first));
-    eventually("these stay linked", || first.path("dc1") == "quic" && old.path("dc3") == "quic").await;
+    eventually("these stay linked", || {
+        first.path("dc1") == "quic" && old.path("dc3") == "quic"
+    })
+    .await;
 
     second.kill().await;
     let third = cluster(&federation, "third", &three).await;
@@ -114,29 +183,46 @@ async fn of_two_datacenters_that_are_linked_already_the_second_is_cut_off() {
     says(&third, "dc3 refuses").await;
 }
 
-/// Gateways of one datacenter are not linked with each other, and each may have met another cluster first.
+/// Gateways of one datacenter are not linked with each other, and each may have met another cluster
+/// first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
     let federation = Federation::new(&["dc1", "dc2"]);
     let shared_state = SharedState::memory();
     let gateway = async |name: &str| {
-        let plan = federation.datacenter("dc1").with(|c| c.node_name = name.to_owned());
-        Plan { shared_state: Some(shared_state.clone()), ..plan }.start().await
+        let plan = federation
+            .datacenter("dc1")
+            .with(|c| c.node_name = name.to_owned());
+        Plan {
+            shared_state: Some(shared_state.clone()),
+            ..plan
+        }
+        .start()
+        .await
     };
     let a = gateway("a").await;
     let b = gateway("b").await;
     let first = cluster(&federation, "first", &a).await;
-    eventually("a knows the identity of the first", || !identity(&a).is_empty()).await;
+    eventually("a knows the identity of the first", || {
+        !identity(&a).is_empty()
+    })
+    .await;
 
     let second = cluster(&federation, "second", &b).await;
-    eventually("b knows the identity of the second", || !identity(&b).is_empty()).await;
+    eventually("b knows the identity of the second", || {
+        !identity(&b).is_empty()
+    })
+    .await;
     // Now each cluster learns of the other gateway of dc1, and dials it.
     let member = |datacenter: &TestDatacenter| Member {
         name: datacenter.plan.config.node_name.clone(),
         addr: datacenter.addr(),
-        tags: [(tag::GATEWAY, datacenter.addr().port().to_string()), (tag::GATEWAY_WAN, datacenter.addr().to_string())]
-            .map(|(name, value)| (name.to_owned(), value))
-            .into(),
+        tags: [
+            (tag::GATEWAY, datacenter.addr().port().to_string()),
+            (tag::GATEWAY_WAN, datacenter.addr().to_string()),
+        ]
+        .map(|(name, value)| (name.to_owned(), value))
+        .into(),
         status: MemberStatus::Alive,
     };
     let members = Arc::new(vec![member(&a), member(&b)]);
@@ -144,12 +230,17 @@ async fn gateways_of_one_datacenter_agree_on_who_has_a_name() {
         datacenter.members.send_replace(Arc::clone(&members));
     }
     eventually("the name is the first one's at both", || {
-        [&a, &b].iter().all(|datacenter| identity(datacenter) == identity(&first))
+        [&a, &b]
+            .iter()
+            .all(|datacenter| identity(datacenter) == identity(&first))
     })
     .await;
     says(&second, "dc1 refuses").await;
     answered(&b, "dc2").await;
-    eventually("the first alone is linked", || first.path("dc1") == "quic" && second.path("dc1").is_empty()).await;
+    eventually("the first alone is linked", || {
+        first.path("dc1") == "quic" && second.path("dc1").is_empty()
+    })
+    .await;
 }
 
 /// A third datacenter presents what the old cluster signed, and claims to be linked with it.
@@ -159,15 +250,32 @@ async fn a_datacenter_that_was_built_anew_is_linked_whatever_others_kept_of_the_
     let one = federation.datacenter("dc1").start().await;
     let liar = Rogue::link(&federation, "dc3", &one).await;
     let now = unix_time();
-    let old = GatewayRecord { identity: "old".into(), until: now + 3600, ..record("dc2", "gone", 1) };
+    let old = GatewayRecord {
+        identity: "old".into(),
+        until: now + 3600,
+        ..record("dc2", "gone", 1)
+    };
     // Signed half an hour ago, when the old cluster was still there.
-    let name = GatewayRecord { until: now - 900, gateways: Vec::new(), ..old.clone() };
-    let linked = GatewayRecord { neighbours: vec!["dc3".into()], ..old };
-    tell(&federation, &liar, vec![linked, linked_with(&federation, &liar, 2, &name)]).await;
+    let name = GatewayRecord {
+        until: now - 900,
+        gateways: Vec::new(),
+        ..old.clone()
+    };
+    let linked = GatewayRecord {
+        neighbours: vec!["dc3".into()],
+        ..old
+    };
+    tell(
+        &federation,
+        &liar,
+        vec![linked, linked_with(&federation, &liar, 2, &name)],
+    )
+    .await;
     eventually("the old dc2 is known", || identity(&one) == "old").await;
     let new = cluster(&federation, "new", &one).await;
     says(&one, "the gateway new").await;
-    // As no proof arrives that the old cluster is alive, the new one is accepted after some refusals.
+    // As no proof arrives that the old cluster is alive, the new one is accepted after some
+    // refusals.
     answered(&one, "dc2").await;
     eventually("the new dc2 is linked", || new.path("dc1") == "quic").await;
 }
@@ -178,15 +286,39 @@ async fn a_datacenter_whose_clock_is_wrong_keeps_its_name() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let one = federation.datacenter("dc1").start().await;
     let second = cluster(&federation, "second", &one).await;
-    eventually("dc1 knows the identity of the second", || !identity(&one).is_empty()).await;
+    eventually("dc1 knows the identity of the second", || {
+        !identity(&one).is_empty()
+    })
+    .await;
     // The first cluster is linked with dc3.
     let three = Rogue::link(&federation, "dc3", &one).await;
-    let first = GatewayRecord { identity: "first".into(), until: unix_time() + 3600, ..record("dc2", "first", 1) };
-    let name = GatewayRecord { until: unix_time() - 86_400, gateways: Vec::new(), ..first.clone() };
-    tell(&federation, &three, vec![first, linked_with(&federation, &three, 2, &name)]).await;
+    let first = GatewayRecord {
+        identity: "first".into(),
+        until: unix_time() + 3600,
+        ..record("dc2", "first", 1)
+    };
+    let name = GatewayRecord {
+        until: unix_time() - 86_400,
+        gateways: Vec::new(),
+        ..first.clone()
+    };
+    tell(
+        &federation,
+        &three,
+        vec![first, linked_with(&federation, &three, 2, &name)],
+    )
+    .await;
     eventually("dc1 asks who is there", || question(&three) != 0).await;
-    let name = GatewayRecord { answers: vec![question(&three)], ..name };
-    tell(&federation, &three, vec![linked_with(&federation, &three, 3, &name)]).await;
+    let name = GatewayRecord {
+        answers: vec![question(&three)],
+        ..name
+    };
+    tell(
+        &federation,
+        &three,
+        vec![linked_with(&federation, &three, 3, &name)],
+    )
+    .await;
     says(&one, "the gateway second").await;
     says(&one, "is refused while the other one is linked with dc3").await;
     says(&second, "dc1 refuses").await;
@@ -196,26 +328,57 @@ async fn a_datacenter_whose_clock_is_wrong_keeps_its_name() {
 async fn whoever_has_a_disputed_name_signs_what_others_ask() {
     let federation = Federation::new(&["dc2", "dc3"]);
     let two = federation.datacenter("dc2");
-    let two = Plan { shared_state: Some(SharedState::memory()), ..two }.start().await;
+    let two = Plan {
+        shared_state: Some(SharedState::memory()),
+        ..two
+    }
+    .start()
+    .await;
     let three = Rogue::link(&federation, "dc3", &two).await;
-    let asks = GatewayRecord { contested: vec!["dc2".into()], question: 77, version: 2, ..three.record() };
-    tell(&federation, &three, vec![GatewayRecord { until: unix_time() + 3600, ..asks }]).await;
+    let asks = GatewayRecord {
+        contested: vec!["dc2".into()],
+        question: 77,
+        version: 2,
+        ..three.record()
+    };
+    tell(
+        &federation,
+        &three,
+        vec![GatewayRecord {
+            until: unix_time() + 3600,
+            ..asks
+        }],
+    )
+    .await;
     let answers = || {
         let names = three.frames().into_iter().filter_map(|frame| frame.name);
-        names.filter_map(|name| GatewayRecord::decode(name.record.as_slice()).ok()).any(|name| name.answers == [77])
+        names
+            .filter_map(|name| GatewayRecord::decode(name.record.as_slice()).ok())
+            .any(|name| name.answers == [77])
     };
     eventually("dc2 answers", answers).await;
 }
 
-/// The rogue disputes another name in each record. dc1 then reports both names steadily, instead of changing its own record each time.
+/// The rogue disputes another name in each record. dc1 then reports both names steadily, instead of
+/// changing its own record each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disputes_that_change_all_the_time_are_told_of_once() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
     let one = federation.datacenter("dc1").start().await;
     let mut others = Vec::new();
     for name in ["dc2", "dc4"] {
-        let plan = federation.datacenter(name).outbound_only().dials(&[one.addr()]);
-        others.push(Plan { shared_state: Some(SharedState::memory()), ..plan }.start().await);
+        let plan = federation
+            .datacenter(name)
+            .outbound_only()
+            .dials(&[one.addr()]);
+        others.push(
+            Plan {
+                shared_state: Some(SharedState::memory()),
+                ..plan
+            }
+            .start()
+            .await,
+        );
         one.linked(name).await;
     }
 
@@ -223,15 +386,27 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
     for turn in 0..8 {
         let contested = vec![["dc2", "dc4"][turn % 2].to_owned()];
         let version = 2 + turn as u64;
-        let says = GatewayRecord { contested, version, until: unix_time() + 3600, ..liar.record() };
+        let says = GatewayRecord {
+            contested,
+            version,
+            until: unix_time() + 3600,
+            ..liar.record()
+        };
         tell(&federation, &liar, vec![says]).await;
         // dc1 checks disputed names once per second.
         tokio::time::sleep(Duration::from_millis(1500)).await;
     }
 
     let names = |record: &GatewayRecord| {
-        let proofs = record.claims.iter().filter_map(|claim| claim.proof.as_ref());
-        Vec::from_iter(proofs.map(|proof| GatewayRecord::decode(proof.record.as_slice()).unwrap().datacenter))
+        let proofs = record
+            .claims
+            .iter()
+            .filter_map(|claim| claim.proof.as_ref());
+        Vec::from_iter(proofs.map(|proof| {
+            GatewayRecord::decode(proof.record.as_slice())
+                .unwrap()
+                .datacenter
+        }))
     };
     let claimed = || {
         let mut reported: Vec<GatewayRecord> = records(&liar, "dc1").collect();
@@ -240,8 +415,12 @@ async fn disputes_that_change_all_the_time_are_told_of_once() {
         claimed.dedup();
         claimed
     };
-    let is_told_of_both = |claimed: &[Vec<String>]| claimed.last().is_some_and(|names| names == &["dc2", "dc4"]);
-    eventually("dc1 tells of both", || is_told_of_both(&claimed()) || claimed().len() > 5).await;
+    let is_told_of_both =
+        |claimed: &[Vec<String>]| claimed.last().is_some_and(|names| names == &["dc2", "dc4"]);
+    eventually("dc1 tells of both", || {
+        is_told_of_both(&claimed()) || claimed().len() > 5
+    })
+    .await;
     let claimed = claimed();
     assert!(claimed.len() <= 5, "{claimed:?}");
 }
@@ -253,8 +432,8 @@ struct Probe {
     unix_ms: u64,
 }
 
-/// The only neighbour of dc1 has another clock, so dc1 assumes that other datacenters share that clock. A record from a later start then
-/// counts as newer.
+/// The only neighbour of dc1 has another clock, so dc1 assumes that other datacenters share that
+/// clock. A record from a later start then counts as newer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
     const HOUR: u64 = 3600;
@@ -262,30 +441,56 @@ async fn a_gateway_whose_clock_is_behind_prefers_the_newer_record() {
     let one = federation.datacenter("dc1").start().await;
     let three = Rogue::link(&federation, "dc3", &one).await;
     let time = unix_time() + 3 * HOUR;
-    let probe = Probe { unix_ms: time * 1000 }.encode_to_vec();
+    let probe = Probe {
+        unix_ms: time * 1000,
+    }
+    .encode_to_vec();
     eventually("dc1 knows the other clock", || {
         // A datagram may be lost.
         three.conn().send_datagram(probe.clone().into()).unwrap();
         status(&one, "dc3").clock_skew_ms > 7_200_000
     })
     .await;
-    let name = GatewayRecord { identity: "three".into(), until: time + 900, ..record("dc3", "gw-dc3", 1) };
+    let name = GatewayRecord {
+        identity: "three".into(),
+        until: time + 900,
+        ..record("dc3", "gw-dc3", 1)
+    };
     let started = |server: &str, at: u64| {
-        let server = Server { name: server.into(), address: String::new() };
-        GatewayRecord { incarnation: at * 1000, servers: vec![server], until: time + HOUR, ..record("dc2", "g", 1) }
+        let server = Server {
+            name: server.into(),
+            address: String::new(),
+        };
+        GatewayRecord {
+            incarnation: at * 1000,
+            servers: vec![server],
+            until: time + HOUR,
+            ..record("dc2", "g", 1)
+        }
     };
     let of_before = started("old", time - 24 * HOUR);
     let shows = |name: &str| {
-        status(&one, "dc2").record.is_some_and(|datacenter| datacenter.servers.iter().any(|s| s.name == name))
+        status(&one, "dc2")
+            .record
+            .is_some_and(|datacenter| datacenter.servers.iter().any(|s| s.name == name))
     };
     tell_with(&federation, &three, vec![of_before], Some(name.clone())).await;
     eventually("the old record is known", || shows("old")).await;
-    tell_with(&federation, &three, vec![started("new", time - HOUR / 2)], Some(name)).await;
+    tell_with(
+        &federation,
+        &three,
+        vec![started("new", time - HOUR / 2)],
+        Some(name),
+    )
+    .await;
     eventually("the newer record counts", || shows("new")).await;
 }
 
 fn unix_time() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
 }
 
 /// Signed records of a datacenter that the rogue received.
@@ -297,16 +502,27 @@ fn records(rogue: &Rogue, datacenter: &'static str) -> impl Iterator<Item = Gate
 
 /// Challenge of dc1 for the clusters that dispute a name; 0: none.
 fn question(rogue: &Rogue) -> u32 {
-    records(rogue, "dc1").map(|record| record.question).find(|asked| *asked != 0).unwrap_or(0)
+    records(rogue, "dc1")
+        .map(|record| record.question)
+        .find(|asked| *asked != 0)
+        .unwrap_or(0)
 }
 
 /// Record of a rogue that claims to have been linked forever with the dc2 of this name.
-fn linked_with(federation: &Federation, rogue: &Rogue, version: u64, name: &GatewayRecord) -> GatewayRecord {
+fn linked_with(
+    federation: &Federation,
+    rogue: &Rogue,
+    version: u64,
+    name: &GatewayRecord,
+) -> GatewayRecord {
     let short = ring::digest::digest(&ring::digest::SHA256, name.identity.as_bytes());
     GatewayRecord {
         neighbours: vec!["dc2".into()],
         neighbour_identities: vec![u32::from_be_bytes(*short.as_ref().first_chunk().unwrap())],
-        claims: vec![NameClaim { since: 1, proof: Some(signed(federation, "dc2", name)) }],
+        claims: vec![NameClaim {
+            since: 1,
+            proof: Some(signed(federation, "dc2", name)),
+        }],
         until: unix_time() + 3600,
         version,
         ..rogue.record()
@@ -319,14 +535,27 @@ async fn tell(federation: &Federation, rogue: &Rogue, records: Vec<GatewayRecord
 }
 
 /// Also sends a proof of the rogue's own name.
-async fn tell_with(federation: &Federation, rogue: &Rogue, records: Vec<GatewayRecord>, name: Option<GatewayRecord>) {
+async fn tell_with(
+    federation: &Federation,
+    rogue: &Rogue,
+    records: Vec<GatewayRecord>,
+    name: Option<GatewayRecord>,
+) {
     let chains = ["dc2", "dc3"].map(|dc| CertificateChain {
-        certificates: federation.material(dc).chain().iter().map(|certificate| certificate.to_vec()).collect(),
+        certificates: federation
+            .material(dc)
+            .chain()
+            .iter()
+            .map(|certificate| certificate.to_vec())
+            .collect(),
     });
     let frame = GossipFrame {
         from_datacenter: rogue.datacenter.clone(),
         from_gateway: rogue.gateway.clone(),
-        signed: records.iter().map(|record| signed(federation, &record.datacenter, record)).collect(),
+        signed: records
+            .iter()
+            .map(|record| signed(federation, &record.datacenter, record))
+            .collect(),
         chains: chains.into(),
         name: name.map(|name| signed(federation, &rogue.datacenter, &name)),
         ..GossipFrame::default()
@@ -338,7 +567,14 @@ async fn tell_with(federation: &Federation, rogue: &Rogue, records: Vec<GatewayR
 fn signed(federation: &Federation, datacenter: &str, record: &GatewayRecord) -> SignedRecord {
     let material = federation.material(datacenter);
     let body = record.encode_to_vec();
-    let certificate = ring::digest::digest(&ring::digest::SHA256, &material.chain()[0]).as_ref().to_vec();
+    let certificate = ring::digest::digest(&ring::digest::SHA256, &material.chain()[0])
+        .as_ref()
+        .to_vec();
     let signature = sign_as_self(&material, "gateway record", &body).unwrap();
-    SignedRecord { record: body, certificate, scheme: u32::from(signature.scheme), signature: signature.bytes }
+    SignedRecord {
+        record: body,
+        certificate,
+        scheme: u32::from(signature.scheme),
+        signature: signature.bytes,
+    }
 }

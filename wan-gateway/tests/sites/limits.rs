@@ -1,5 +1,5 @@
-//! One datacenter exhausts each of its limits in turn. The refusal names the limit, a metric names the datacenter, and calls between the
-//! other datacenters succeed.
+//! One datacenter exhausts each of its limits in turn. The refusal names the limit, a metric names
+//! the datacenter, and calls between the other datacenters succeed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,10 @@ impl CallingPair {
                 }
             });
         }
-        Self { answered, _asking: asking }
+        Self {
+            answered,
+            _asking: asking,
+        }
     }
 
     fn count(&self) -> [usize; 2] {
@@ -42,7 +45,12 @@ impl CallingPair {
     /// Waits until both datacenters have received some more answers.
     pub(super) async fn are_answered(&self) {
         let before = self.count();
-        let more = || self.count().iter().zip(before).all(|(now, before)| *now >= before + 20);
+        let more = || {
+            self.count()
+                .iter()
+                .zip(before)
+                .all(|(now, before)| *now >= before + 20)
+        };
         eventually("the others are answered", more).await;
     }
 }
@@ -50,7 +58,8 @@ impl CallingPair {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_datacenter_that_uses_up_each_limit_is_refused_by_its_name_and_others_are_answered() {
     metrics();
-    // Much gossip delays all further gossip of its datacenter, so each of these has a datacenter and gateways of its own.
+    // Much gossip delays all further gossip of its datacenter, so each of these has a datacenter
+    // and gateways of its own.
     let name_for = |limit: &str| match limit {
         "gossip_record" | "gossip_records" => "greedy-records",
         "gossip_frame" => "greedy-frames",
@@ -62,13 +71,22 @@ async fn a_datacenter_that_uses_up_each_limit_is_refused_by_its_name_and_others_
     for limit in LIMITS.into_iter().filter(|limit| *limit != ANSWER_BYTES) {
         shares.entry(name_for(limit)).or_default().push(limit);
     }
-    futures::future::join_all(shares.into_iter().map(|(name, limits)| uses_up(name, limits))).await;
+    futures::future::join_all(
+        shares
+            .into_iter()
+            .map(|(name, limits)| uses_up(name, limits)),
+    )
+    .await;
 }
 
 /// The datacenter of this name exhausts these limits of a new gateway in turn.
 async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
     let federation = Arc::new(Federation::new(&["dc1", "dc2", name]));
-    let two = Plan { wrap: Some(limited), ..federation.datacenter("dc2") }.with(|config| {
+    let two = Plan {
+        wrap: Some(limited),
+        ..federation.datacenter("dc2")
+    }
+    .with(|config| {
         let limits = &mut config.limits;
         limits.calls_in = 8;
         limits.views_in = 4;
@@ -80,7 +98,11 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
         limits.view_bytes = 16 << 20;
     });
     let two = two.start().await;
-    let one = federation.datacenter("dc1").dials(&[two.addr()]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .dials(&[two.addr()])
+        .start()
+        .await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     let silent = Silent::start().await;
@@ -90,7 +112,8 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
         let rogue = Rogue::link(&federation, name, &two).await;
         let mut target = LimitTarget::new(&federation, &two, rogue, &silent);
         if matches!(limit, "gossip_records" | "gossip_frame") {
-            // A single frame exceeds these limits, and costs an unoptimised gateway much processor time.
+            // A single frame exceeds these limits, and costs an unoptimised gateway much processor
+            // time.
             target.at_once = 0;
             target.pause = Duration::from_secs(5);
         }
@@ -98,7 +121,14 @@ async fn uses_up(name: &'static str, limits: Vec<&'static str>) {
         eventually(&format!("{limit} is counted"), || is_counted(name, limit)).await;
         if ANSWERED.contains(&limit) {
             let text = format!("{name} has reached the limit {limit:?}");
-            let reported = || greedy.refusals.lock().unwrap().iter().any(|refusal| refusal.contains(&text));
+            let reported = || {
+                greedy
+                    .refusals
+                    .lock()
+                    .unwrap()
+                    .iter()
+                    .any(|refusal| refusal.contains(&text))
+            };
             eventually(&format!("it is told of {limit}"), reported).await;
         }
         others.are_answered().await;
@@ -118,7 +148,11 @@ async fn several_greedy_datacenters_at_once_harm_nobody_else() {
         limits.relayed_rate = 64 << 10;
     });
     let two = two.start().await;
-    let one = federation.datacenter("dc1").dials(&[two.addr()]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .dials(&[two.addr()])
+        .start()
+        .await;
     one.linked("dc2").await;
     two.linked("dc1").await;
     let silent = Silent::start().await;
@@ -127,10 +161,16 @@ async fn several_greedy_datacenters_at_once_harm_nobody_else() {
     let mut all = Vec::new();
     for (name, limit) in names.into_iter().zip(limits) {
         let rogue = Rogue::link(&federation, name, &two).await;
-        all.push(Greedy::at(limit, LimitTarget::new(&federation, &two, rogue, &silent)));
+        all.push(Greedy::at(
+            limit,
+            LimitTarget::new(&federation, &two, rogue, &silent),
+        ));
     }
     for (name, limit) in names.into_iter().zip(limits) {
-        eventually(&format!("{name} has used up {limit}"), || is_counted(name, limit)).await;
+        eventually(&format!("{name} has used up {limit}"), || {
+            is_counted(name, limit)
+        })
+        .await;
     }
     others.are_answered().await;
 }

@@ -1,6 +1,10 @@
-#![allow(clippy::disallowed_methods, missing_docs, reason = "tests touch the world")]
-//! Gateways on real sockets, in one process and over the WAN emulator. A single target links once, and its tests, which mostly wait, run in
-//! parallel.
+#![allow(
+    clippy::disallowed_methods,
+    missing_docs,
+    reason = "tests touch the world"
+)]
+//! Gateways on real sockets, in one process and over the WAN emulator. A single target links once,
+//! and its tests, which mostly wait, run in parallel.
 
 mod blocked;
 mod calls;

@@ -11,12 +11,21 @@ use causeway_proto::federation::v1::{Candidate, GatewayState, GatewayStatus};
 
 fn status(dc: &TestDatacenter, datacenter: &str) -> GatewayStatus {
     let datacenters = dc.gateway().statuses().borrow().clone();
-    let found = datacenters.iter().find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == datacenter));
+    let found = datacenters.iter().find(|s| {
+        s.record
+            .as_ref()
+            .is_some_and(|s| s.datacenter == datacenter)
+    });
     found.cloned().unwrap_or_default()
 }
 
 /// Waits until the condition holds for the status of a datacenter.
-async fn shows(dc: &TestDatacenter, datacenter: &str, what: &str, so: impl Fn(&GatewayStatus) -> bool) {
+async fn shows(
+    dc: &TestDatacenter,
+    datacenter: &str,
+    what: &str,
+    so: impl Fn(&GatewayStatus) -> bool,
+) {
     let own = &dc.plan.config.datacenter;
     let end = Instant::now() + TEST_TIMEOUT;
     loop {
@@ -24,31 +33,48 @@ async fn shows(dc: &TestDatacenter, datacenter: &str, what: &str, so: impl Fn(&G
         if so(&status) {
             return;
         }
-        assert!(Instant::now() < end, "{own}, {datacenter}: not within {TEST_TIMEOUT:?}: {what}; {status:#?}");
+        assert!(
+            Instant::now() < end,
+            "{own}, {datacenter}: not within {TEST_TIMEOUT:?}: {what}; {status:#?}"
+        );
         tokio::time::sleep(ms(5)).await;
     }
 }
 
 /// Waits until a datacenter is linked by this path.
 async fn path(dc: &TestDatacenter, datacenter: &str, expected: &str) {
-    shows(dc, datacenter, expected, |s| s.path == expected && s.state() == GatewayState::Linked).await;
+    shows(dc, datacenter, expected, |s| {
+        s.path == expected && s.state() == GatewayState::Linked
+    })
+    .await;
 }
 
 /// Waits until calls take the path through this neighbour, with this number of links.
 async fn way(dc: &TestDatacenter, datacenter: &str, via: &str, links: u32) {
     let what = format!("{links} links by {via}");
     let chosen = |c: &Candidate| c.chosen && c.via == via && c.links == links;
-    shows(dc, datacenter, &what, |s| s.candidates.first().is_some_and(chosen)).await;
+    shows(dc, datacenter, &what, |s| {
+        s.candidates.first().is_some_and(chosen)
+    })
+    .await;
 }
 
 async fn asks(dc: &TestDatacenter, datacenter: &str) {
     let answer = send_request(&dc.channel(), GET, datacenter, "x").await;
-    assert_eq!(answer.map(|(by, body)| (by, body.to_vec())), Ok((datacenter.to_owned(), b"x".to_vec())));
+    assert_eq!(
+        answer.map(|(by, body)| (by, body.to_vec())),
+        Ok((datacenter.to_owned(), b"x".to_vec()))
+    );
 }
 
 /// A datacenter that only dials out to these addresses.
 async fn spoke(federation: &Federation, datacenter: &str, peers: &[SocketAddr]) -> TestDatacenter {
-    federation.datacenter(datacenter).outbound_only().dials(peers).start().await
+    federation
+        .datacenter(datacenter)
+        .outbound_only()
+        .dials(peers)
+        .start()
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,24 +90,42 @@ async fn two_spokes_are_linked_through_their_hub() {
 
     // Servers see the certificate of the caller, not that of the relaying datacenter.
     assert!(gateway_of(&three.toy, "dc1") && gateway_of(&one.toy, "dc3"));
-    assert_eq!(two.toy.begun.load(Ordering::SeqCst), 0, "the hub's servers see none of it");
+    assert_eq!(
+        two.toy.begun.load(Ordering::SeqCst),
+        0,
+        "the hub's servers see none of it"
+    );
 
     // Gossip does not list relayed links as edges. Links take a moment to be gossiped.
     for datacenter in [&one, &two, &three] {
         for dc in ["dc1", "dc3"] {
-            let neighbours =
-                |s: &GatewayStatus| s.record.as_ref().is_some_and(|datacenter| datacenter.neighbours == ["dc2"]);
-            shows(datacenter, dc, "dc2 is its neighbour, and no other", neighbours).await;
+            let neighbours = |s: &GatewayStatus| {
+                s.record
+                    .as_ref()
+                    .is_some_and(|datacenter| datacenter.neighbours == ["dc2"])
+            };
+            shows(
+                datacenter,
+                dc,
+                "dc2 is its neighbour, and no other",
+                neighbours,
+            )
+            .await;
         }
     }
 
     way(&one, "dc3", "dc2", 2).await;
     let direct = |c: &Candidate| c.path == "direct" && !c.chosen && c.reason.contains("no address");
-    shows(&one, "dc3", "why it is not dialled", |s| s.candidates.iter().any(direct)).await;
+    shows(&one, "dc3", "why it is not dialled", |s| {
+        s.candidates.iter().any(direct)
+    })
+    .await;
 
     // A link that the other end made serves calls of this end, too, also large ones.
     let large = vec![7_u8; 3 << 20];
-    let answer = send_request(&one.channel(), GET, "dc3", large.clone()).await.unwrap();
+    let answer = send_request(&one.channel(), GET, "dc3", large.clone())
+        .await
+        .unwrap();
     assert!(answer.1 == large);
 }
 
@@ -97,7 +141,10 @@ async fn a_relayed_link_shows_its_whole_round_trip() {
     let one = spoke(&federation, "dc1", &[left.addr]).await;
     let _three = spoke(&federation, "dc3", &[right.addr]).await;
     path(&one, "dc3", "relay via dc2").await;
-    until("a round trip of both ways together", || status(&one, "dc3").rtt_us >= 95_000).await;
+    until("a round trip of both ways together", || {
+        status(&one, "dc3").rtt_us >= 95_000
+    })
+    .await;
     asks(&one, "dc3").await;
 }
 
@@ -107,7 +154,12 @@ async fn a_line_of_four() {
     let federation = Federation::new(&["dc1", "dc2", "dc3", "dc4"]);
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
     let two = federation.datacenter("dc2").with(nowhere).start().await;
-    let three = federation.datacenter("dc3").with(nowhere).dials(&[two.addr()]).start().await;
+    let three = federation
+        .datacenter("dc3")
+        .with(nowhere)
+        .dials(&[two.addr()])
+        .start()
+        .await;
     let one = spoke(&federation, "dc1", &[two.addr()]).await;
     let four = spoke(&federation, "dc4", &[three.addr()]).await;
     let datacenters = [&one, &two, &three, &four];
@@ -119,7 +171,10 @@ async fn a_line_of_four() {
             answered(from, dc).await;
             let relayed = i.abs_diff(j) > 1;
             let what = if relayed { "relayed" } else { "direct" };
-            shows(from, dc, what, |s| !s.path.is_empty() && s.path.starts_with("relay") == relayed).await;
+            shows(from, dc, what, |s| {
+                !s.path.is_empty() && s.path.starts_with("relay") == relayed
+            })
+            .await;
         }
     }
 
@@ -153,22 +208,43 @@ impl Ring {
         let three = spoke(&federation, "dc3", &[two.addr(), four.addr()]).await;
         path(&one, "dc3", "relay via dc2").await;
         path(&three, "dc1", "relay via dc2").await;
-        Self { one, two, three, _four: four, by_two, _by_four: by_four }
+        Self {
+            one,
+            two,
+            three,
+            _four: four,
+            by_two,
+            _by_four: by_four,
+        }
     }
 }
 
-/// The relaying datacenter is killed: the other path takes over, and a read in flight is retried over it.
+/// The relaying datacenter is killed: the other path takes over, and a read in flight is retried
+/// over it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_middle_is_gone_around() {
-    let Ring { one, two, three, _four, by_two, _by_four } = Ring::new().await;
+    let Ring {
+        one,
+        two,
+        three,
+        _four,
+        by_two,
+        _by_four,
+    } = Ring::new().await;
     asks(&one, "dc3").await;
     let channel = one.channel();
     let in_flight = tokio::spawn(async move { send_request(&channel, NEVER, "dc3", "").await });
-    until("the call at dc3", || three.toy.begun.load(Ordering::SeqCst) >= 2).await;
+    until("the call at dc3", || {
+        three.toy.begun.load(Ordering::SeqCst) >= 2
+    })
+    .await;
     two.kill().await;
     drop(by_two);
     path(&one, "dc3", "relay via dc4").await;
-    until("the call at dc3 again", || three.toy.begun.load(Ordering::SeqCst) >= 3).await;
+    until("the call at dc3 again", || {
+        three.toy.begun.load(Ordering::SeqCst) >= 3
+    })
+    .await;
     in_flight.abort();
     asks(&one, "dc3").await;
     path(&three, "dc1", "relay via dc4").await;
@@ -180,28 +256,48 @@ async fn a_dead_middle_is_gone_around() {
 async fn a_path_that_becomes_dear_is_left() {
     // Runs alone, as other tests would distort the measured round trips.
     let _machine = exclusive_machine();
-    let Ring { one, two: _two, three: _three, _four, by_two, _by_four } = Ring::new().await;
+    let Ring {
+        one,
+        two: _two,
+        three: _three,
+        _four,
+        by_two,
+        _by_four,
+    } = Ring::new().await;
     asks(&one, "dc3").await;
     let channel = one.channel();
     by_two.delay(ms(600), ms(0));
     let end = Instant::now() + TEST_TIMEOUT;
     while status(&one, "dc3").path != "relay via dc4" {
         send_request(&channel, GET, "dc3", "x").await.unwrap();
-        assert!(Instant::now() < end, "not re-routed: {:#?}", status(&one, "dc3"));
+        assert!(
+            Instant::now() < end,
+            "not re-routed: {:#?}",
+            status(&one, "dc3")
+        );
     }
     // The old path is no longer chosen, and its status says why.
     way(&one, "dc3", "dc4", 2).await;
     let left = |c: &Candidate| c.via == "dc2" && !c.chosen && !c.reason.is_empty();
-    shows(&one, "dc3", "why it is not by dc2", |s| s.candidates.iter().any(left)).await;
+    shows(&one, "dc3", "why it is not by dc2", |s| {
+        s.candidates.iter().any(left)
+    })
+    .await;
 }
 
-/// A new direct link takes over the calls and the relayed link closes. When the direct link fails, the relayed one returns.
+/// A new direct link takes over the calls and the relayed link closes. When the direct link fails,
+/// the relayed one returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_direct_link_wins() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.datacenter("dc2").start().await;
     let nowhere = |c: &mut causeway_gateway::Config| c.advertise = vec!["127.0.0.1:9".into()];
-    let three = federation.datacenter("dc3").with(nowhere).dials(&[two.addr()]).start().await;
+    let three = federation
+        .datacenter("dc3")
+        .with(nowhere)
+        .dials(&[two.addr()])
+        .start()
+        .await;
     let wan = Wan::to(three.addr()).await;
     wan.blackout(true);
     let one = spoke(&federation, "dc1", &[two.addr(), wan.addr]).await;
@@ -211,15 +307,23 @@ async fn a_direct_link_wins() {
     path(&one, "dc3", "quic").await;
     asks(&one, "dc3").await;
     let relayed = |datacenter: &TestDatacenter, dc: &str| {
-        status(datacenter, dc).candidates.iter().filter(|c| !c.gateway.is_empty() && !c.via.is_empty()).count()
+        status(datacenter, dc)
+            .candidates
+            .iter()
+            .filter(|c| !c.gateway.is_empty() && !c.via.is_empty())
+            .count()
     };
-    until("the relayed link goes", || relayed(&one, "dc3") + relayed(&three, "dc1") == 0).await;
+    until("the relayed link goes", || {
+        relayed(&one, "dc3") + relayed(&three, "dc1") == 0
+    })
+    .await;
     wan.blackout(true);
     path(&one, "dc3", "relay via dc2").await;
     asks(&one, "dc3").await;
 }
 
-/// When both ends dial a relayed link at once, one of the two links remains, and calls continue meanwhile.
+/// When both ends dial a relayed link at once, one of the two links remains, and calls continue
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_spokes_on_one_hub_reach_each_other() {
     let names = ["dc0", "dc1", "dc2", "dc3", "dc4", "dc5"];
@@ -230,16 +334,29 @@ async fn many_spokes_on_one_hub_reach_each_other() {
         spokes.push(spoke(&federation, name, &[hub.addr()]).await);
     }
     for from in &spokes {
-        for to in names.iter().filter(|n| **n != "dc0" && **n != from.plan.config.datacenter) {
+        for to in names
+            .iter()
+            .filter(|n| **n != "dc0" && **n != from.plan.config.datacenter)
+        {
             path(from, to, "relay via dc0").await;
             asks(from, to).await;
         }
     }
     // No dial failed for good, and one link remains for each pair.
-    let links =
-        |s: &TestDatacenter, dc: &str| status(s, dc).candidates.iter().filter(|c| !c.gateway.is_empty()).count();
+    let links = |s: &TestDatacenter, dc: &str| {
+        status(s, dc)
+            .candidates
+            .iter()
+            .filter(|c| !c.gateway.is_empty())
+            .count()
+    };
     until("one link for each pair", || {
-        spokes.iter().all(|s| names[1..].iter().filter(|n| **n != s.plan.config.datacenter).all(|n| links(s, n) == 1))
+        spokes.iter().all(|s| {
+            names[1..]
+                .iter()
+                .filter(|n| **n != s.plan.config.datacenter)
+                .all(|n| links(s, n) == 1)
+        })
     })
     .await;
 }

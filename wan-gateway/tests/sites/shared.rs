@@ -10,42 +10,80 @@ use std::time::{Duration, Instant};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::member::{Member, MemberStatus, tag};
 
-/// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises another one.
+/// Member of the LAN gossip for a gateway that accepts links `at` this address and advertises
+/// another one.
 fn member(name: &str, at: SocketAddr, advertised: SocketAddr) -> Member {
-    let tags = [(tag::GATEWAY, "1".to_owned()), (tag::GATEWAY_LINKS, at.to_string())];
-    let tags = tags.into_iter().chain([(tag::GATEWAY_WAN, advertised.to_string())]);
-    let tags: BTreeMap<String, String> = tags.map(|(name, value)| (name.to_owned(), value)).collect();
-    Member { name: name.to_owned(), addr: at, tags, status: MemberStatus::Alive }
+    let tags = [
+        (tag::GATEWAY, "1".to_owned()),
+        (tag::GATEWAY_LINKS, at.to_string()),
+    ];
+    let tags = tags
+        .into_iter()
+        .chain([(tag::GATEWAY_WAN, advertised.to_string())]);
+    let tags: BTreeMap<String, String> =
+        tags.map(|(name, value)| (name.to_owned(), value)).collect();
+    Member {
+        name: name.to_owned(),
+        addr: at,
+        tags,
+        status: MemberStatus::Alive,
+    }
 }
 
-/// The first gateway receives packets and connections for the second one, and forwards them. The other datacenter only dials out and knows
-/// the old address of the second gateway. It can learn the new one from the first gateway only.
+/// The first gateway receives packets and connections for the second one, and forwards them. The
+/// other datacenter only dials out and knows the old address of the second gateway. It can learn
+/// the new one from the first gateway only.
 async fn one_that_moved_behind_the_address_of_another_is_reached(any: SocketAddr) {
     let federation = Federation::new(&["a", "b"]);
-    let gateway =
-        |name: &str| federation.datacenter("a").with(|c| (c.node_name, c.listen) = (name.to_owned(), Some(any)));
+    let gateway = |name: &str| {
+        federation
+            .datacenter("a")
+            .with(|c| (c.node_name, c.listen) = (name.to_owned(), Some(any)))
+    };
     let first = gateway("g1").start().await;
     let second = gateway("g2").start().await;
     let shared = first.addr();
     let gossip = |second: &TestDatacenter, advertised: SocketAddr| {
-        let all = Arc::new(vec![member("g1", shared, shared), member("g2", second.addr(), advertised)]);
+        let all = Arc::new(vec![
+            member("g1", shared, shared),
+            member("g2", second.addr(), advertised),
+        ]);
         first.members.send_replace(Arc::clone(&all));
         second.members.send_replace(all);
     };
     gossip(&second, second.addr());
-    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation
+        .datacenter("b")
+        .outbound_only()
+        .dials(&[shared])
+        .start()
+        .await;
     let linked = |at: SocketAddr| {
         let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let mut links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
-        links.any(|l| l.gateway == "g2" && l.transport == "quic" && l.state == "up" && l.remote == at.to_string())
+        links.any(|l| {
+            l.gateway == "g2"
+                && l.transport == "quic"
+                && l.state == "up"
+                && l.remote == at.to_string()
+        })
     };
-    until("a link to the second at its own address", || linked(second.addr())).await;
+    until("a link to the second at its own address", || {
+        linked(second.addr())
+    })
+    .await;
 
     let plan = second.kill().await;
-    let second = plan.with(|c| (c.listen, c.advertise) = (Some(any), vec![shared.to_string()])).start().await;
+    let second = plan
+        .with(|c| (c.listen, c.advertise) = (Some(any), vec![shared.to_string()]))
+        .start()
+        .await;
     gossip(&second, shared);
-    until("a link to the second at the address of the first", || linked(shared)).await;
+    until("a link to the second at the address of the first", || {
+        linked(shared)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,40 +99,65 @@ async fn a_gateway_that_moved_behind_a_shared_ipv6_address_is_reached() {
     one_that_moved_behind_the_address_of_another_is_reached(any).await;
 }
 
-/// The load balancer leads to a gateway that was killed, whose host reports the port closed. That says nothing of the other gateway.
+/// The load balancer leads to a gateway that was killed, whose host reports the port closed. That
+/// says nothing of the other gateway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_port_is_not_taken_for_the_death_of_a_neighbour() {
     let end = Instant::now() + TEST_TIMEOUT;
-    // QUIC ends links after six seconds of silence. If this machine stood still for as long, the states tell nothing: look again.
+    // QUIC ends links after six seconds of silence. If this machine stood still for as long, the
+    // states tell nothing: look again.
     loop {
         let (states, silent_for) = states_beside_a_closed_port().await;
         if silent_for < Duration::from_secs(5) {
             return assert!(states == ["suspected"] || states == ["lost"], "{states:?}");
         }
-        assert!(Instant::now() < end, "not once within five seconds: {states:?} after {silent_for:?}");
+        assert!(
+            Instant::now() < end,
+            "not once within five seconds: {states:?} after {silent_for:?}"
+        );
     }
 }
 
-/// States of the QUIC links to a gateway a second after its neighbour at the same address was killed, and the time since then.
+/// States of the QUIC links to a gateway a second after its neighbour at the same address was
+/// killed, and the time since then.
 async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
     let federation = Federation::new(&["a", "b"]);
-    let first = federation.datacenter("a").with(|c| c.node_name = "g1".into()).start().await;
+    let first = federation
+        .datacenter("a")
+        .with(|c| c.node_name = "g1".into())
+        .start()
+        .await;
     let shared = first.addr();
-    let plan =
-        federation.datacenter("a").with(|c| (c.node_name, c.advertise) = ("g2".to_owned(), vec![shared.to_string()]));
+    let plan = federation
+        .datacenter("a")
+        .with(|c| (c.node_name, c.advertise) = ("g2".to_owned(), vec![shared.to_string()]));
     let second = plan.start().await;
-    let members = Arc::new(vec![member("g1", shared, shared), member("g2", second.addr(), shared)]);
+    let members = Arc::new(vec![
+        member("g1", shared, shared),
+        member("g2", second.addr(), shared),
+    ]);
     first.members.send_replace(Arc::clone(&members));
     second.members.send_replace(members);
 
-    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation
+        .datacenter("b")
+        .outbound_only()
+        .dials(&[shared])
+        .start()
+        .await;
     let states = |name: &str| -> Vec<String> {
         let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
         let links = datacenters.iter().flat_map(|datacenter| &datacenter.links);
-        links.filter(|l| l.gateway == name && l.transport == "quic").map(|l| l.state.clone()).collect()
+        links
+            .filter(|l| l.gateway == name && l.transport == "quic")
+            .map(|l| l.state.clone())
+            .collect()
     };
-    until("links to both", || ["g1", "g2"].iter().all(|name| states(name) == ["up"])).await;
+    until("links to both", || {
+        ["g1", "g2"].iter().all(|name| states(name) == ["up"])
+    })
+    .await;
 
     let killed = Instant::now();
     first.kill().await;
@@ -105,7 +168,8 @@ async fn states_beside_a_closed_port() -> (Vec<String>, Duration) {
     (states("g2"), killed.elapsed())
 }
 
-/// Both gateways have one anycast address, and the router leads all packets to the first. What it forwards is answered from that address.
+/// Both gateways have one anycast address, and the router leads all packets to the first. What it
+/// forwards is answered from that address.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateways_are_reached_at_an_anycast_address() {
@@ -116,8 +180,9 @@ async fn gateways_are_reached_at_an_anycast_address() {
         let name = name.to_owned();
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let advertise = vec![shared.to_string()];
-        let plan =
-            federation.datacenter("a").with(|c| (c.node_name, c.listen, c.advertise) = (name, Some(listen), advertise));
+        let plan = federation
+            .datacenter("a")
+            .with(|c| (c.node_name, c.listen, c.advertise) = (name, Some(listen), advertise));
         plan.start().await
     };
     let gateways = [start("g1", shared.port()).await, start("g2", 0).await];
@@ -130,7 +195,12 @@ async fn gateways_are_reached_at_an_anycast_address() {
         datacenter.members.send_replace(Arc::clone(&members));
     }
 
-    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation
+        .datacenter("b")
+        .outbound_only()
+        .dials(&[shared])
+        .start()
+        .await;
     until("links to both by QUIC", || {
         let datacenters = b.gateway().statuses();
         let datacenters = datacenters.borrow();
@@ -143,7 +213,8 @@ async fn gateways_are_reached_at_an_anycast_address() {
     .await;
 }
 
-/// Configuration of this program from docs/load-balancers.md, for these gateways and a port of the loopback interface.
+/// Configuration of this program from docs/load-balancers.md, for these gateways and a port of the
+/// loopback interface.
 fn documented(program: &str, port: u16, gateways: &[SocketAddr]) -> String {
     let page = include_str!("../../../docs/load-balancers.md");
     let section = page.split(&format!("\n## {program}\n")).nth(1).unwrap();
@@ -168,30 +239,50 @@ impl Drop for Balancer {
 }
 
 /// Asserts that each of three gateways gets a link through this program over this transport.
-async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn(&Path, &str) -> Command) {
+async fn each_is_reached_behind(
+    program: &str,
+    transport: &str,
+    command: impl Fn(&Path, &str) -> Command,
+) {
     let federation = Federation::new(&["a", "b"]);
     let shared = SocketAddr::from(([127, 0, 0, 1], free_port(Ipv4Addr::LOCALHOST.into())));
     let mut gateways = Vec::new();
     for name in ["g1", "g2", "g3"] {
         let advertise = vec![shared.to_string()];
         gateways.push(
-            federation.datacenter("a").with(|c| (c.node_name, c.advertise) = (name.into(), advertise)).start().await,
+            federation
+                .datacenter("a")
+                .with(|c| (c.node_name, c.advertise) = (name.into(), advertise))
+                .start()
+                .await,
         );
     }
     let addresses: Vec<SocketAddr> = gateways.iter().map(TestDatacenter::addr).collect();
-    let members =
-        gateways.iter().map(|datacenter| member(&datacenter.plan.config.node_name, datacenter.addr(), shared));
+    let members = gateways
+        .iter()
+        .map(|datacenter| member(&datacenter.plan.config.node_name, datacenter.addr(), shared));
     let members = Arc::new(members.collect::<Vec<_>>());
     for datacenter in &gateways {
         datacenter.members.send_replace(Arc::clone(&members));
     }
-    let mut command = command(&federation.dir.0, &documented(program, shared.port(), &addresses));
+    let mut command = command(
+        &federation.dir.0,
+        &documented(program, shared.port(), &addresses),
+    );
     let log = federation.dir.0.join("balancer.log");
     let out = std::fs::File::create(&log).unwrap();
-    command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
+    command
+        .stdin(Stdio::null())
+        .stdout(out.try_clone().unwrap())
+        .stderr(out);
     let _running = Balancer(command.spawn().unwrap());
 
-    let b = federation.datacenter("b").outbound_only().dials(&[shared]).start().await;
+    let b = federation
+        .datacenter("b")
+        .outbound_only()
+        .dials(&[shared])
+        .start()
+        .await;
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
     until("links to all three", || {
         let datacenters = b.gateway().statuses();
@@ -200,20 +291,33 @@ async fn each_is_reached_behind(program: &str, transport: &str, command: impl Fn
             .iter()
             .flat_map(|datacenter| &datacenter.links)
             .filter(|l| l.transport == transport && l.state == "up");
-        let linked = links.map(|l| l.gateway.as_str()).collect::<std::collections::BTreeSet<_>>();
-        assert!(!text().contains("emerg") && !text().contains("ALERT"), "{}", text());
+        let linked = links
+            .map(|l| l.gateway.as_str())
+            .collect::<std::collections::BTreeSet<_>>();
+        assert!(
+            !text().contains("emerg") && !text().contains("ALERT"),
+            "{}",
+            text()
+        );
         linked.len() == 3
     })
     .await;
-    assert_eq!(send_request(&b.channel(), GET, "a", "x").await.unwrap().0, "a");
+    assert_eq!(
+        send_request(&b.channel(), GET, "a", "x").await.unwrap().0,
+        "a"
+    );
 }
 
 /// Path of a system program. If it is missing, the test fails and says how to install it.
 fn program(name: &str, brings: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let found =
-        std::env::split_paths(&path).chain(["/usr/sbin".into()]).map(|dir| dir.join(name)).find(|f| f.is_file());
-    found.unwrap_or_else(|| panic!("this test needs {name}: apt-get install {brings}, or .ci/clients"))
+    let found = std::env::split_paths(&path)
+        .chain(["/usr/sbin".into()])
+        .map(|dir| dir.join(name))
+        .find(|f| f.is_file());
+    found.unwrap_or_else(|| {
+        panic!("this test needs {name}: apt-get install {brings}, or .ci/clients")
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,9 +326,14 @@ async fn gateways_are_reached_behind_nginx() {
     let nginx = program("nginx", "nginx libnginx-mod-stream");
     each_is_reached_behind("nginx", "quic", |dir, stream| {
         let module = Path::new("/usr/lib/nginx/modules/ngx_stream_module.so");
-        let module = if module.exists() { format!("load_module {};\n", module.display()) } else { String::new() };
+        let module = if module.exists() {
+            format!("load_module {};\n", module.display())
+        } else {
+            String::new()
+        };
         let file = dir.join("nginx.conf");
-        let more = "daemon off;\nmaster_process off;\npid nginx.pid;\nerror_log stderr;\nevents {}\n";
+        let more =
+            "daemon off;\nmaster_process off;\npid nginx.pid;\nerror_log stderr;\nevents {}\n";
         std::fs::write(&file, format!("{module}{more}{stream}")).unwrap();
         let mut command = Command::new(&nginx);
         command.arg("-p").arg(dir).arg("-c").arg(file);

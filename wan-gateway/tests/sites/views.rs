@@ -43,7 +43,10 @@ impl Drop for Open {
 impl Views for Names {
     type SubscribeStream = BoxStream<'static, Result<ViewEvent, Status>>;
 
-    async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
+    async fn subscribe(
+        &self,
+        request: Request<SubscribeRequest>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
         if request.get_ref().key == "forbidden" {
             return Err(Reason::Denied.status("not for you"));
         }
@@ -52,23 +55,39 @@ impl Views for Names {
         let open = Open(Arc::clone(&self.open));
         let count = self.count.subscribe();
         let padding = self.padding;
-        let stream = futures::stream::unfold((None, count, open), move |(received, mut count, open)| async move {
-            let beat = Duration::from_millis(500);
-            let changed = match received {
-                None => true,
-                Some(received) => tokio::time::timeout(beat, count.wait_for(|n| *n > received)).await.is_ok(),
-            };
-            let now = *count.borrow_and_update();
-            let event = |reset, change| ViewEvent { index: now as u64, reset, complete: true, change: Some(change) };
-            let event = if changed {
-                let name = |n| format!("n{n}{}", "-".repeat(padding));
-                let upsert = (received.unwrap_or(0)..now).map(name).collect();
-                event(received.is_none(), Change::Names(NamesChange { upsert, remove: vec![] }))
-            } else {
-                event(false, Change::Heartbeat(Heartbeat::default()))
-            };
-            Some((Ok(event), (Some(now), count, open)))
-        });
+        let stream = futures::stream::unfold(
+            (None, count, open),
+            move |(received, mut count, open)| async move {
+                let beat = Duration::from_millis(500);
+                let changed = match received {
+                    None => true,
+                    Some(received) => tokio::time::timeout(beat, count.wait_for(|n| *n > received))
+                        .await
+                        .is_ok(),
+                };
+                let now = *count.borrow_and_update();
+                let event = |reset, change| ViewEvent {
+                    index: now as u64,
+                    reset,
+                    complete: true,
+                    change: Some(change),
+                };
+                let event = if changed {
+                    let name = |n| format!("n{n}{}", "-".repeat(padding));
+                    let upsert = (received.unwrap_or(0)..now).map(name).collect();
+                    event(
+                        received.is_none(),
+                        Change::Names(NamesChange {
+                            upsert,
+                            remove: vec![],
+                        }),
+                    )
+                } else {
+                    event(false, Change::Heartbeat(Heartbeat::default()))
+                };
+                Some((Ok(event), (Some(now), count, open)))
+            },
+        );
         Ok(Response::new(Box::pin(stream)))
     }
 }
@@ -84,10 +103,21 @@ struct Pair {
 /// dc1 dials dc2 over an emulated network.
 async fn pair(padding: usize) -> Pair {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let names = Names { count: Arc::new(watch::Sender::new(3)), opened: Arc::default(), open: Arc::default(), padding };
+    let names = Names {
+        count: Arc::new(watch::Sender::new(3)),
+        opened: Arc::default(),
+        open: Arc::default(),
+        padding,
+    };
     let start = async |plan: Plan, servers: Channel| {
-        let world = Dependencies { material: plan.material, servers, members: watch::channel(Members::default()).1 };
-        Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
+        let world = Dependencies {
+            material: plan.material,
+            servers,
+            members: watch::channel(Members::default()).1,
+        };
+        Gateway::start(plan.config, world, CancellationToken::new())
+            .await
+            .unwrap()
     };
     let nowhere = vec!["127.0.0.1:1".into()];
     let far = federation.datacenter("dc2").with(|c| c.advertise = nowhere);
@@ -95,9 +125,22 @@ async fn pair(padding: usize) -> Pair {
     let wan = Wan::to(far.local_addr()).await;
     // With a standby link, a silent view would move there and be counted twice.
     wan.block_tcp(true);
-    let plan = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]);
-    let near = start(plan, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
-    let pair = Pair { _federation: federation, near, far: Some(far), names, wan };
+    let plan = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr]);
+    let near = start(
+        plan,
+        Channel::closed(Status::unimplemented("nobody asks dc1")),
+    )
+    .await;
+    let pair = Pair {
+        _federation: federation,
+        near,
+        far: Some(far),
+        names,
+        wan,
+    };
     pair.state(GatewayState::Linked).await;
     pair
 }
@@ -106,19 +149,33 @@ impl Pair {
     async fn state(&self, expected: GatewayState) {
         let mut datacenters = self.near.statuses();
         let of = |datacenters: &Arc<Vec<causeway_proto::federation::v1::GatewayStatus>>| {
-            datacenters
-                .iter()
-                .any(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected)
+            datacenters.iter().any(|s| {
+                s.record.as_ref().is_some_and(|s| s.datacenter == "dc2") && s.state() == expected
+            })
         };
-        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(of)).await.expect("the state of dc2").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, datacenters.wait_for(of))
+            .await
+            .expect("the state of dc2")
+            .unwrap();
     }
 
     async fn subscribe(&self, key: &str, token: Option<&str>) -> Result<View, Status> {
-        let meta = Meta { datacenter: Some("dc2".into()), token: token.map(str::to_owned), ..Meta::default() };
-        let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: key.to_owned() };
+        let meta = Meta {
+            datacenter: Some("dc2".into()),
+            token: token.map(str::to_owned),
+            ..Meta::default()
+        };
+        let ask = SubscribeRequest {
+            kind: TopicKind::ServiceNames.into(),
+            key: key.to_owned(),
+        };
         let mut client = ViewsClient::new(self.near.channel());
         let stream = client.subscribe(meta.request(ask)).await?.into_inner();
-        Ok(View { stream, seen: BTreeSet::new(), resets: 0 })
+        Ok(View {
+            stream,
+            seen: BTreeSet::new(),
+            resets: 0,
+        })
     }
 
     fn grow(&self, by: usize) -> usize {
@@ -135,7 +192,9 @@ struct View {
 
 impl View {
     async fn read(&mut self) -> Result<(), Status> {
-        let event = tokio::time::timeout(TEST_TIMEOUT, self.stream.message()).await.expect("an event or an end")?;
+        let event = tokio::time::timeout(TEST_TIMEOUT, self.stream.message())
+            .await
+            .expect("an event or an end")?;
         let event = event.expect("a view has no end without a status");
         if event.reset {
             self.seen.clear();
@@ -174,17 +233,27 @@ async fn twenty_subscribers_cost_one_stream() {
     // Later subscribers are served from memory.
     let mut late = pair.subscribe("", None).await.unwrap();
     late.until(now).await;
-    assert_eq!(pair.names.opened.load(Ordering::SeqCst), 1, "streams at the far site for 21 subscribers");
+    assert_eq!(
+        pair.names.opened.load(Ordering::SeqCst),
+        1,
+        "streams at the far site for 21 subscribers"
+    );
 
     // Another topic or token needs its own stream.
     let other = pair.subscribe("x", None).await.unwrap();
     let token = pair.subscribe("", Some("t")).await.unwrap();
-    until("three streams", || pair.names.open.load(Ordering::SeqCst) == 3).await;
+    until("three streams", || {
+        pair.names.open.load(Ordering::SeqCst) == 3
+    })
+    .await;
 
     // All subscribers get the refusal in the other datacenter's words, and it is not cached.
     for _ in 0..2 {
         let refused = pair.subscribe("forbidden", None).await.err().unwrap();
-        assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::Denied, "not for you"));
+        assert_eq!(
+            (Reason::from_status(&refused), refused.message()),
+            (Reason::Denied, "not for you")
+        );
     }
     drop((other, token));
     until("one stream", || pair.names.open.load(Ordering::SeqCst) == 1).await;
@@ -193,7 +262,10 @@ async fn twenty_subscribers_cost_one_stream() {
     pair.grow(1);
     views[0].until(now + 1).await;
     drop(views);
-    until("no stream without subscribers", || pair.names.open.load(Ordering::SeqCst) == 0).await;
+    until("no stream without subscribers", || {
+        pair.names.open.load(Ordering::SeqCst) == 0
+    })
+    .await;
     assert_eq!(pair.names.opened.load(Ordering::SeqCst), 3);
 }
 
@@ -219,34 +291,74 @@ async fn a_slow_subscriber_costs_nothing_and_misses_nothing() {
     until("one stream", || pair.names.open.load(Ordering::SeqCst) == 1).await;
 }
 
-/// A gateway announces its shutdown: views move to another gateway of the datacenter without interruption.
+/// A gateway announces its shutdown: views move to another gateway of the datacenter without
+/// interruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_view_moves_before_its_gateway_stops() {
     let federation = Federation::new(&["dc1", "dc2"]);
-    let names =
-        Names { count: Arc::new(watch::Sender::new(3)), opened: Arc::default(), open: Arc::default(), padding: 0 };
+    let names = Names {
+        count: Arc::new(watch::Sender::new(3)),
+        opened: Arc::default(),
+        open: Arc::default(),
+        padding: 0,
+    };
     let start = async |plan: Plan, servers: Channel| {
-        let world = Dependencies { material: plan.material, servers, members: watch::channel(Members::default()).1 };
-        Gateway::start(plan.config, world, CancellationToken::new()).await.unwrap()
+        let world = Dependencies {
+            material: plan.material,
+            servers,
+            members: watch::channel(Members::default()).1,
+        };
+        Gateway::start(plan.config, world, CancellationToken::new())
+            .await
+            .unwrap()
     };
 
-    let far = |name: &'static str| federation.datacenter("dc2").with(move |c| c.node_name = name.to_owned());
+    let far = |name: &'static str| {
+        federation
+            .datacenter("dc2")
+            .with(move |c| c.node_name = name.to_owned())
+    };
     let channel = || Channel::new(ViewsServer::new(names.clone()));
     let one = start(far("one"), channel()).await;
     let near = federation.datacenter("dc1").dials(&[one.local_addr()]);
-    let near = start(near, Channel::closed(Status::unimplemented("nobody asks dc1"))).await;
+    let near = start(
+        near,
+        Channel::closed(Status::unimplemented("nobody asks dc1")),
+    )
+    .await;
     let gateways = || {
         let datacenters = near.statuses().borrow().clone();
-        let dc = datacenters.iter().find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2")).cloned();
-        let up = dc.unwrap_or_default().links.into_iter().filter(|l| l.state == "up");
+        let dc = datacenters
+            .iter()
+            .find(|s| s.record.as_ref().is_some_and(|s| s.datacenter == "dc2"))
+            .cloned();
+        let up = dc
+            .unwrap_or_default()
+            .links
+            .into_iter()
+            .filter(|l| l.state == "up");
         up.map(|l| l.gateway).collect::<BTreeSet<String>>()
     };
     until("a link to one", || gateways().contains("one")).await;
 
-    let meta = Meta { datacenter: Some("dc2".into()), ..Meta::default() };
-    let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let stream = ViewsClient::new(near.channel()).subscribe(meta.request(ask)).await.unwrap().into_inner();
-    let mut view = View { stream, seen: BTreeSet::new(), resets: 0 };
+    let meta = Meta {
+        datacenter: Some("dc2".into()),
+        ..Meta::default()
+    };
+    let ask = SubscribeRequest {
+        kind: TopicKind::ServiceNames.into(),
+        key: String::new(),
+    };
+    let stream = ViewsClient::new(near.channel())
+        .subscribe(meta.request(ask))
+        .await
+        .unwrap()
+        .into_inner();
+    let mut view = View {
+        stream,
+        seen: BTreeSet::new(),
+        resets: 0,
+    };
     view.until(3).await;
     let two = start(far("two").dials(&[near.local_addr()]), channel()).await;
     until("a link to two", || gateways().contains("two")).await;
@@ -261,7 +373,11 @@ async fn a_view_moves_before_its_gateway_stops() {
         // The gateway waits for less than a second, and this machine stalled in that time.
         return;
     }
-    assert_eq!(after, before + 1, "the view is open at the other gateway already");
+    assert_eq!(
+        after,
+        before + 1,
+        "the view is open at the other gateway already"
+    );
 
     names.count.send_modify(|n| *n += 1);
     view.until(4).await;
@@ -271,7 +387,10 @@ async fn a_view_moves_before_its_gateway_stops() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_link_ends_views_and_refuses_new_ones() {
     let mut pair = pair(0).await;
-    let mut views = [pair.subscribe("", None).await.unwrap(), pair.subscribe("", None).await.unwrap()];
+    let mut views = [
+        pair.subscribe("", None).await.unwrap(),
+        pair.subscribe("", None).await.unwrap(),
+    ];
     for view in &mut views {
         view.until(3).await;
     }
@@ -283,26 +402,52 @@ async fn a_dead_link_ends_views_and_refuses_new_ones() {
                 break status;
             }
         };
-        assert!(matches!(Reason::from_status(&ended), Reason::Unreachable | Reason::Draining), "{ended:?}");
+        assert!(
+            matches!(
+                Reason::from_status(&ended),
+                Reason::Unreachable | Reason::Draining
+            ),
+            "{ended:?}"
+        );
     }
     pair.state(GatewayState::Unreachable).await;
 
     let refused = pair.subscribe("", None).await.err().unwrap();
     assert_eq!(Reason::from_status(&refused), Reason::Unreachable);
     let text = refused.message();
-    assert!(text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "), "{text}");
+    assert!(
+        text.starts_with("Remote DC has no server currently reachable: no link to dc2 for "),
+        "{text}"
+    );
 
     // A new agent accepts stale data, and learns how old it is.
-    let ask = SubscribeRequest { kind: TopicKind::ServiceNames.into(), key: String::new() };
-    let meta = Meta { datacenter: Some("dc2".into()), last_known: Some(TEST_TIMEOUT), ..Meta::default() };
-    let answer = ViewsClient::new(pair.near.channel()).subscribe(meta.request(ask)).await.unwrap();
+    let ask = SubscribeRequest {
+        kind: TopicKind::ServiceNames.into(),
+        key: String::new(),
+    };
+    let meta = Meta {
+        datacenter: Some("dc2".into()),
+        last_known: Some(TEST_TIMEOUT),
+        ..Meta::default()
+    };
+    let answer = ViewsClient::new(pair.near.channel())
+        .subscribe(meta.request(ask))
+        .await
+        .unwrap();
     let age = Meta::read(answer.metadata().as_ref()).last_known;
     assert!(age.is_some_and(|age| !age.is_zero()), "{age:?}");
 
-    let mut old = View { stream: answer.into_inner(), seen: BTreeSet::new(), resets: 0 };
+    let mut old = View {
+        stream: answer.into_inner(),
+        seen: BTreeSet::new(),
+        resets: 0,
+    };
     old.until(3).await;
     let ended = old.read().await.unwrap_err();
-    assert_eq!(ended.message().split(" for ").next(), text.split(" for ").next());
+    assert_eq!(
+        ended.message().split(" for ").next(),
+        text.split(" for ").next()
+    );
 }
 
 /// Changes are pushed: one arrives while dc2 receives nothing from dc1.

@@ -1,4 +1,5 @@
-//! Links over a network that fails for a while: no call fails or hangs. `benches/outages` measures latencies.
+//! Links over a network that fails for a while: no call fails or hangs. `benches/outages` measures
+//! latencies.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -32,13 +33,23 @@ async fn bursts_of_loss_disconnect_nobody() {
     pass(ms(1500)).await;
     let links = wan.handshakes();
     wan.burst_loss(100, 20.0);
-    let mut view = two.channel().call(request(SUBSCRIBE, "dc1", "")).await.unwrap().into_body();
+    let mut view = two
+        .channel()
+        .call(request(SUBSCRIBE, "dc1", ""))
+        .await
+        .unwrap()
+        .into_body();
     let load = Load::start(both(&one, &two), ms(20));
     let end = Instant::now() + watch_time(12);
     while Instant::now() < end {
         // Reads the view, as it would stall with full windows.
-        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame()).await.expect("the view hangs");
-        assert!(frame.expect("the view ended").unwrap().is_data(), "the view broke");
+        let frame = tokio::time::timeout(TEST_TIMEOUT, view.frame())
+            .await
+            .expect("the view hangs");
+        assert!(
+            frame.expect("the view ended").unwrap().is_data(),
+            "the view broke"
+        );
     }
     let figures = load.end().await;
     figures.assert_no_failures();
@@ -53,7 +64,12 @@ async fn loss_during_the_handshake_never_wedges() {
     wan.delay(RTT / 2, Duration::ZERO);
     wan.block_tcp(true);
     wan.loss(300);
-    let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[wan.addr])
+        .start()
+        .await;
     one.linked("dc2").await;
     answered(&one, "dc2").await;
     wan.loss(0);
@@ -62,7 +78,8 @@ async fn loss_during_the_handshake_never_wedges() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
-    // UDP passes the first flight only, the whole handshake and a little more, or only packets smaller than QUIC's first ones.
+    // UDP passes the first flight only, the whole handshake and a little more, or only packets
+    // smaller than QUIC's first ones.
     for (passes, mtu) in [(3, 1500), (25, 1500), (1 << 40, 1220)] {
         let federation = Federation::new(&["dc1", "dc2"]);
         let two = federation.hub().await;
@@ -70,7 +87,12 @@ async fn udp_that_is_half_blocked_or_too_narrow_is_left_for_tcp() {
         wan.delay(RTT / 2, Duration::ZERO);
         wan.half_block_udp(passes);
         wan.mtu(mtu);
-        let one = federation.datacenter("dc1").outbound_only().dials(&[wan.addr]).start().await;
+        let one = federation
+            .datacenter("dc1")
+            .outbound_only()
+            .dials(&[wan.addr])
+            .start()
+            .await;
         until("TCP", || one.path("dc2") == "tcp").await;
         answered(&one, "dc2").await;
         answered(&two, "dc1").await;
@@ -83,7 +105,9 @@ async fn a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
     wan.mtu(1280);
     let load = Load::start(both(&one, &two), ms(20));
     let big = vec![7_u8; 300_000];
-    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone()).await.unwrap();
+    let (_, answer) = send_request(&one.channel(), GET, "dc2", big.clone())
+        .await
+        .unwrap();
     assert_eq!(answer.len(), big.len());
     pass(ms(500)).await;
     load.end().await.assert_no_failures();
@@ -92,7 +116,10 @@ async fn a_narrow_path_without_icmp_carries_quic_and_tcp_segments_are_small() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let plan = one.stop().await.dials(&[listener.local_addr().unwrap()]);
     let _one = plan.start().await;
-    let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept()).await.unwrap().unwrap();
+    let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, listener.accept())
+        .await
+        .unwrap()
+        .unwrap();
     let segment = socket2::SockRef::from(&stream).tcp_mss().unwrap();
     assert!(segment <= 1160, "{segment}");
 }
@@ -116,7 +143,10 @@ async fn datacenters_that_dial_each_other_at_once_are_linked_and_stay_so() {
 
     let plan = |dc: &str, listen, out: &Wan, own: &Wan| {
         let advertise = vec![own.addr.to_string()];
-        federation.datacenter(dc).dials(&[out.addr]).with(|c| (c.listen, c.advertise) = (Some(listen), advertise))
+        federation
+            .datacenter(dc)
+            .dials(&[out.addr])
+            .with(|c| (c.listen, c.advertise) = (Some(listen), advertise))
     };
     let one = plan("dc1", here, &to_two, &to_one);
     let two = plan("dc2", there, &to_one, &to_two);
@@ -152,7 +182,13 @@ async fn a_gateway_that_was_killed_is_refused() {
     two.kill().await;
     // The first call is in flight when the gateway notices the failure.
     for _ in 0..20 {
-        assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+        assert_eq!(
+            send_request(&one.channel(), GET, "dc2", "")
+                .await
+                .unwrap_err()
+                .0,
+            Reason::Unreachable
+        );
     }
 }
 
@@ -162,7 +198,13 @@ async fn row21_a_link_heals_after_a_long_outage() {
     wan.blackout(true);
     // QUIC times out after six seconds of silence.
     pass(ms(8300)).await;
-    assert_eq!(send_request(&one.channel(), GET, "dc2", "").await.unwrap_err().0, Reason::Unreachable);
+    assert_eq!(
+        send_request(&one.channel(), GET, "dc2", "")
+            .await
+            .unwrap_err()
+            .0,
+        Reason::Unreachable
+    );
     wan.blackout(false);
     tokio::join!(answered(&one, "dc2"), answered(&two, "dc1"));
 }
@@ -195,10 +237,17 @@ async fn all_are_back_after_the_hub_restarts() {
     let names: Vec<String> = (0..=COUNT).map(|n| format!("dc{n}")).collect();
     let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     let dir = Dir::new();
-    let hub = federation.datacenter("dc0").with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
+    let hub = federation
+        .datacenter("dc0")
+        .with(|c| c.advertise = vec!["127.0.0.1:1".into()]);
     let hub = hub.with(|c| c.data_dir = Some(dir.0.clone())).start().await;
     // All dial it at the same time, as after a power cut.
-    let plans = names[1..].iter().map(|name| federation.datacenter(name).outbound_only().dials(&[hub.addr()]));
+    let plans = names[1..].iter().map(|name| {
+        federation
+            .datacenter(name)
+            .outbound_only()
+            .dials(&[hub.addr()])
+    });
     let plans: Vec<Plan> = plans.collect();
     let datacenters = futures::future::join_all(plans.iter().map(Plan::start)).await;
     all_linked(&hub, COUNT).await;

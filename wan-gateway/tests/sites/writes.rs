@@ -41,10 +41,13 @@ impl Writers {
                 while !stop.is_cancelled() {
                     let word = format!("word {}", next.fetch_add(1, Ordering::Relaxed));
                     let mut request = request(APPLY, "dc2", word.clone());
-                    request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
+                    request
+                        .headers_mut()
+                        .insert(GRPC_TIMEOUT, HeaderValue::from_static("60S"));
                     match read(channel.call(request).await.unwrap()).await {
                         Ok(_) => done.push(word),
-                        // Immediate refusals must not keep the task from being cancelled when the test fails.
+                        // Immediate refusals must not keep the task from being cancelled when the
+                        // test fails.
                         Err(reason) => {
                             failed.push(format!("{word}: {reason:?}"));
                             tokio::task::yield_now().await;
@@ -54,7 +57,11 @@ impl Writers {
                 (done, failed)
             });
         }
-        Self { since: Instant::now(), stop, tasks }
+        Self {
+            since: Instant::now(),
+            stop,
+            tasks,
+        }
     }
 
     /// Asserts that each acknowledged word is stored, none is stored twice, and no write failed.
@@ -80,10 +87,19 @@ impl Writers {
         assert_eq!(once.len(), effects.len(), "a word is there twice");
 
         for word in &done {
-            assert!(once.contains(word), "{word} was acknowledged and is not there");
+            assert!(
+                once.contains(word),
+                "{word} was acknowledged and is not there"
+            );
         }
-        assert!(failed.is_empty() || longest_stall(self.since) > MAX_HARMLESS_STALL, "{failed:#?}");
-        assert!(arrivals > effects.len(), "no write came twice, so that nothing was tried");
+        assert!(
+            failed.is_empty() || longest_stall(self.since) > MAX_HARMLESS_STALL,
+            "{failed:#?}"
+        );
+        assert!(
+            arrivals > effects.len(),
+            "no write came twice, so that nothing was tried"
+        );
     }
 }
 
@@ -116,20 +132,29 @@ async fn links_cut_at_random_moments() {
                 wan.blackout(false);
             }
         }
-        // Outages that follow each other unnoticed would add up to one in which writes are rightly refused.
+        // Outages that follow each other unnoticed would add up to one in which writes are rightly
+        // refused.
         let before = two.toy.arrivals.load(Ordering::SeqCst);
-        until("writes go on", || two.toy.arrivals.load(Ordering::SeqCst) > before + 4 * WRITERS as usize).await;
+        until("writes go on", || {
+            two.toy.arrivals.load(Ordering::SeqCst) > before + 4 * WRITERS as usize
+        })
+        .await;
         standby(&one, &two).await;
     }
     moment(&mut rng, 400).await;
-    writers.judge(&format!("links cut (seed {seed})"), &two.toy).await;
+    writers
+        .judge(&format!("links cut (seed {seed})"), &two.toy)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_gateways_killed() {
     let federation = Federation::new(&["dc1", "dc2"]);
     // Servers behind both gateways.
-    let toy = Arc::new(StubServer { datacenter: "dc2".into(), ..StubServer::default() });
+    let toy = Arc::new(StubServer {
+        datacenter: "dc2".into(),
+        ..StubServer::default()
+    });
 
     // So that many writes are applied but not yet answered when the gateway is killed.
     toy.slow_ms.store(200, Ordering::SeqCst);
@@ -146,7 +171,12 @@ async fn one_of_two_gateways_killed() {
         far.push((dc, wan));
     }
 
-    let one = federation.datacenter("dc1").outbound_only().dials(&[far[0].1.addr, far[1].1.addr]).start().await;
+    let one = federation
+        .datacenter("dc1")
+        .outbound_only()
+        .dials(&[far[0].1.addr, far[1].1.addr])
+        .start()
+        .await;
     one.linked("dc2").await;
     for (dc, _) in &far {
         standby(&one, dc).await;
@@ -158,13 +188,23 @@ async fn one_of_two_gateways_killed() {
         let datacenters = one.gateway().statuses();
         let datacenters = datacenters.borrow();
         let links = datacenters.iter().flat_map(|s| &s.links);
-        links.into_iter().find(|l| l.chosen).map(|l| l.gateway.clone()).unwrap()
+        links
+            .into_iter()
+            .find(|l| l.chosen)
+            .map(|l| l.gateway.clone())
+            .unwrap()
     };
-    let at = far.iter().position(|(dc, _)| dc.plan.config.node_name == chosen).unwrap();
+    let at = far
+        .iter()
+        .position(|(dc, _)| dc.plan.config.node_name == chosen)
+        .unwrap();
     let (dies, _wan) = far.remove(at);
     dies.kill().await;
     let before = toy.arrivals.load(Ordering::SeqCst);
-    until("more writes", || toy.arrivals.load(Ordering::SeqCst) > before + 200).await;
+    until("more writes", || {
+        toy.arrivals.load(Ordering::SeqCst) > before + 200
+    })
+    .await;
     writers.judge("a gateway killed", &toy).await;
 }
 
@@ -172,15 +212,25 @@ async fn one_of_two_gateways_killed() {
 async fn a_write_keeps_the_name_that_it_has_and_ages() {
     let (_federation, _wan, one, two) = pair().await;
     let mut named = request(APPLY, "dc2", "x");
-    named.headers_mut().insert(IDEMPOTENCY_KEY, IdempotencyKey::new(7).aged(Duration::from_secs(3)).header_value());
+    named.headers_mut().insert(
+        IDEMPOTENCY_KEY,
+        IdempotencyKey::new(7)
+            .aged(Duration::from_secs(3))
+            .header_value(),
+    );
     let started = Instant::now();
-    read(one.channel().call(named).await.unwrap()).await.unwrap();
+    read(one.channel().call(named).await.unwrap())
+        .await
+        .unwrap();
     let call = IdempotencyKey::from_headers(&two.toy.last_headers.lock().unwrap()).unwrap();
     let ages = Duration::from_secs(3)..Duration::from_secs(4) + started.elapsed();
     assert!(call.id == 7 && ages.contains(&call.age), "{call:?}");
     // Reads have no idempotency key.
     send_request(&one.channel(), GET, "dc2", "x").await.unwrap();
-    assert_eq!(IdempotencyKey::from_headers(&two.toy.last_headers.lock().unwrap()), None);
+    assert_eq!(
+        IdempotencyKey::from_headers(&two.toy.last_headers.lock().unwrap()),
+        None
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,12 +240,17 @@ async fn a_write_that_may_have_happened_says_so() {
     let channel = one.channel();
     let asked = tokio::spawn(async move {
         let mut request = request(APPLY, "dc2", "x");
-        request.headers_mut().insert(GRPC_TIMEOUT, HeaderValue::from_static("3S"));
+        request
+            .headers_mut()
+            .insert(GRPC_TIMEOUT, HeaderValue::from_static("3S"));
         read(channel.call(request).await.unwrap()).await
     });
     until("it arrives", || two.toy.arrivals.load(Ordering::SeqCst) > 0).await;
     wan.blackout(true);
     let (reason, text) = asked.await.unwrap().unwrap_err();
     assert_eq!(reason, Reason::OutcomeUnknown);
-    assert!(text.ends_with("the write may or may not have happened"), "{text}");
+    assert!(
+        text.ends_with("the write may or may not have happened"),
+        "{text}"
+    );
 }

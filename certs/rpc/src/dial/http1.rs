@@ -19,7 +19,8 @@ pub struct ResponseBody {
     _connection: JoinSet<()>,
 }
 
-/// Sends a request and waits for the response headers. The stream must be connected, with its TLS handshake complete.
+/// Sends a request and waits for the response headers. The stream must be connected, with its TLS
+/// handshake complete.
 ///
 /// # Errors
 ///
@@ -31,22 +32,32 @@ pub async fn request(
     send(Box::new(stream), request).await
 }
 
-async fn send(stream: AnyStream, request: Request<Full<Bytes>>) -> Result<Response<ResponseBody>, hyper::Error> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+async fn send(
+    stream: AnyStream,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<ResponseBody>, hyper::Error> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
         // The request fails with the connection's error.
         let _ = connection.await;
     });
     let response = sender.send_request(request).await?;
-    Ok(response.map(|body| ResponseBody { body, _connection: tasks }))
+    Ok(response.map(|body| ResponseBody {
+        body,
+        _connection: tasks,
+    }))
 }
 
 impl Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 

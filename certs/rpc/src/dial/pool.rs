@@ -1,12 +1,16 @@
 //! Client connections: a pool of HTTP/2 connections for each target.
 //!
-//! A connection carries as many concurrent calls as the peer allows (4,096 here), and further ones queue: blocking queries would starve
-//! all other calls of this process. So each connection gets up to a thousand calls. Those beyond go to a spare connection, which closes
-//! with its last call.
+//! A connection carries as many concurrent calls as the peer allows (4,096 here), and further ones
+//! queue: blocking queries would starve all other calls of this process. So each connection gets up
+//! to a thousand calls. Those beyond go to a spare connection, which closes with its last call.
 //!
-//! Not a tonic `Channel`: that reports a failed connect to one waiting call only, so that a hundred calls to a host that drops packets
-//! would wait for a hundred connect timeouts in sequence; and it adds a queue and a task between caller and connection.
-#![allow(clippy::disallowed_methods, reason = "this is the file that opens sockets and starts tasks for channels")]
+//! Not a tonic `Channel`: that reports a failed connect to one waiting call only, so that a hundred
+//! calls to a host that drops packets would wait for a hundred connect timeouts in sequence; and it
+//! adds a queue and a task between caller and connection.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this is the file that opens sockets and starts tasks for channels"
+)]
 
 use std::net::Shutdown;
 use std::os::fd::AsFd;
@@ -30,20 +34,25 @@ use tonic::body::Body;
 use super::{PING_INTERVAL, Target, handshake_hint};
 use crate::stream::AnyStream;
 
-/// Flow-control windows in bytes, for one response and for a connection: large enough that round trips do not limit a snapshot or the
-/// first content of a view.
+/// Flow-control windows in bytes, for one response and for a connection: large enough that round
+/// trips do not limit a snapshot or the first content of a view.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Maximum calls before the peer's SETTINGS arrive.
 const INITIAL_MAX_STREAMS: usize = 1024;
 
-/// Maximum calls in flight on one connection: below the limit of our servers, which may see a call end a moment later.
+/// Maximum calls in flight on one connection: below the limit of our servers, which may see a call
+/// end a moment later.
 const MAX_CALLS_PER_CONNECTION: usize = 1000;
 /// Maximum connections to one target.
 const MAX_CONNECTIONS: usize = 32;
 
 pub(super) fn channel(target: Target) -> Channel {
-    let scheme = if target.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
+    let scheme = if target.tls.is_some() {
+        Scheme::HTTPS
+    } else {
+        Scheme::HTTP
+    };
     let authority = Authority::try_from(target.addr.to_string()).ok();
     let target = Arc::new(target);
     let entry = |is_spare| {
@@ -54,15 +63,23 @@ pub(super) fn channel(target: Target) -> Channel {
             established: ArcSwapOption::empty(),
             attempt: Mutex::new(None),
         };
-        PoolEntry { connector: Arc::new(connector), calls: AtomicUsize::new(0), is_spare }
+        PoolEntry {
+            connector: Arc::new(connector),
+            calls: AtomicUsize::new(0),
+            is_spare,
+        }
     };
 
     let entries: Arc<[PoolEntry]> = (0..MAX_CONNECTIONS).map(|n| entry(n > 0)).collect();
 
     Channel::from_fn(move |request| {
         let slot = Slot::take(&entries).ok_or_else(|| {
-            let text =
-                format!("{} calls to {} ({})", MAX_CONNECTIONS * MAX_CALLS_PER_CONNECTION, target.addr, target.name);
+            let text = format!(
+                "{} calls to {} ({})",
+                MAX_CONNECTIONS * MAX_CALLS_PER_CONNECTION,
+                target.addr,
+                target.name
+            );
             Reason::Overloaded.status(format!("{text} are in flight; try again later"))
         });
         async move {
@@ -107,7 +124,10 @@ impl Slot {
             }
             has_room
         })?;
-        Some(Self { entries: entries.clone(), index })
+        Some(Self {
+            entries: entries.clone(),
+            index,
+        })
     }
 
     fn entry(&self) -> &PoolEntry {
@@ -128,8 +148,8 @@ impl Drop for Slot {
 /// An established connection.
 struct Connection {
     sender: http2::SendRequest<Body>,
-    /// Whether a response ever arrived on it. Until then a failure may be a rejection, which TLS 1.3 and HTTP/2 report only after the
-    /// client considers itself connected.
+    /// Whether a response ever arrived on it. Until then a failure may be a rejection, which TLS
+    /// 1.3 and HTTP/2 report only after the client considers itself connected.
     has_responded: AtomicBool,
 }
 
@@ -148,11 +168,16 @@ struct Connector {
 impl Connector {
     async fn call(self: Arc<Self>, request: Request) -> Result<Response, TransportError> {
         let timeout = grpc_timeout(request.headers());
-        let Some(timeout) = timeout else { return self.send(request).await };
+        let Some(timeout) = timeout else {
+            return self.send(request).await;
+        };
         match tokio::time::timeout(timeout, self.send(request)).await {
             Ok(response) => response,
             Err(_) => {
-                let text = format!("no answer from {} ({}) within {timeout:?}", self.target.addr, self.target.name);
+                let text = format!(
+                    "no answer from {} ({}) within {timeout:?}",
+                    self.target.addr, self.target.name
+                );
                 Ok(Reason::Deadline.status(text).into_http())
             }
         }
@@ -168,7 +193,11 @@ impl Connector {
 
         let mut may_retry = true;
         loop {
-            let established = match self.established.load_full().filter(|established| !established.sender.is_closed()) {
+            let established = match self
+                .established
+                .load_full()
+                .filter(|established| !established.sender.is_closed())
+            {
                 Some(established) => established,
                 None => self.connected().await?,
             };
@@ -195,7 +224,10 @@ impl Connector {
                     } else {
                         self.target.no_response_hint()
                     };
-                    return Err(TransportError { text: self.target.error_message(operation, e.error(), hint), sent });
+                    return Err(TransportError {
+                        text: self.target.error_message(operation, e.error(), hint),
+                        sent,
+                    });
                 }
             }
         }
@@ -204,22 +236,31 @@ impl Connector {
     /// Removes this connection, unless another has replaced it.
     fn forget(&self, established: &Arc<Connection>) {
         let current = self.established.load();
-        if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, established)) {
+        if current
+            .as_ref()
+            .is_some_and(|current| Arc::ptr_eq(current, established))
+        {
             self.established.compare_and_swap(&current, None);
         }
     }
 
-    /// Waits for the connect attempt in progress, or starts one. It continues when a caller gives up, since others wait for it.
+    /// Waits for the connect attempt in progress, or starts one. It continues when a caller gives
+    /// up, since others wait for it.
     async fn connected(self: &Arc<Self>) -> Outcome {
         let mut outcome = {
             let mut attempt = self.attempt.lock();
-            if let Some(established) =
-                self.established.load_full().filter(|established| !established.sender.is_closed())
+            if let Some(established) = self
+                .established
+                .load_full()
+                .filter(|established| !established.sender.is_closed())
             {
                 return Ok(established);
             }
             // A finished attempt has an outcome; one whose sender is gone has lost its task.
-            match attempt.as_ref().filter(|a| a.borrow().is_none() && a.has_changed().is_ok()) {
+            match attempt
+                .as_ref()
+                .filter(|a| a.borrow().is_none() && a.has_changed().is_ok())
+            {
                 Some(in_progress) => in_progress.clone(),
                 None => {
                     let (sender, outcome) = watch::channel(None);
@@ -243,7 +284,10 @@ impl Connector {
         };
 
         let cancelled = || {
-            TransportError::unsent(format!("connecting to {} ({}) was cancelled", self.target.addr, self.target.name))
+            TransportError::unsent(format!(
+                "connecting to {} ({}) was cancelled",
+                self.target.addr, self.target.name
+            ))
         };
         match outcome.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or_else(|| Err(cancelled())),
@@ -261,7 +305,12 @@ impl Connector {
     }
 
     async fn connect(&self) -> Outcome {
-        if let Some(tls) = self.target.tls.as_ref().filter(|tls| tls.presents_certificate) {
+        if let Some(tls) = self
+            .target
+            .tls
+            .as_ref()
+            .filter(|tls| tls.presents_certificate)
+        {
             let until = tls.material.first_certificate_deadline(Instant::now());
             // On a timeout connect without one: the peer may not require it.
             let _ = tokio::time::timeout_at(until.into(), tls.material.first_certificate()).await;
@@ -271,27 +320,43 @@ impl Connector {
             Ok(result) => result.map(Arc::new),
             Err(e) => {
                 let hint = format!("no answer within {} s", within.as_secs());
-                Err(TransportError::unsent(self.target.error_message("connecting to", &e, &hint)))
+                Err(TransportError::unsent(self.target.error_message(
+                    "connecting to",
+                    &e,
+                    &hint,
+                )))
             }
         }
     }
 
     async fn handshakes(&self) -> Result<Connection, TransportError> {
-        let failed = |e: std::io::Error| TransportError::unsent(self.target.error_message("connecting to", &e, ""));
+        let failed = |e: std::io::Error| {
+            TransportError::unsent(self.target.error_message("connecting to", &e, ""))
+        };
         let tcp = TcpStream::connect(self.target.addr).await.map_err(failed)?;
         tcp.set_nodelay(true).map_err(failed)?;
 
         match &self.target.tls {
             None => self.http2(Box::new(tcp), std::future::pending()).await,
             Some(tls) => {
-                // A second descriptor, to shut the socket down while the TLS stream is owned elsewhere.
-                let socket = tcp.as_fd().try_clone_to_owned().map(std::net::TcpStream::from).map_err(failed)?;
+                // A second descriptor, to shut the socket down while the TLS stream is owned
+                // elsewhere.
+                let socket = tcp
+                    .as_fd()
+                    .try_clone_to_owned()
+                    .map(std::net::TcpStream::from)
+                    .map_err(failed)?;
                 let stream = tls.connector.connect(tls.name.clone(), tcp).await;
                 let stream = stream.map_err(|e| {
-                    TransportError::unsent(self.target.error_message("connecting with TLS to", &e, handshake_hint(&e)))
+                    TransportError::unsent(self.target.error_message(
+                        "connecting with TLS to",
+                        &e,
+                        handshake_hint(&e),
+                    ))
                 })?;
-                let revoked =
-                    tls.material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+                let revoked = tls
+                    .material
+                    .wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
                 let cut = async move {
                     revoked.await;
                     let _ = socket.shutdown(Shutdown::Both);
@@ -315,18 +380,21 @@ impl Connector {
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(self.target.timeouts.ping)
             .keep_alive_while_idle(true)
-            // By default h2 remembers 50 reset streams for a second, and closes the connection after 1,024 responses to forgotten ones.
-            // Clients that time out together are no attack by the server.
+            // By default h2 remembers 50 reset streams for a second, and closes the connection
+            // after 1,024 responses to forgotten ones. Clients that time out together are no attack
+            // by the server.
             .max_concurrent_reset_streams(MAX_CALLS_PER_CONNECTION)
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
             .await;
-        let (sender, connection) =
-            built.map_err(|e| TransportError::unsent(self.target.error_message("connecting to", &e, "")))?;
+        let (sender, connection) = built.map_err(|e| {
+            TransportError::unsent(self.target.error_message("connecting to", &e, ""))
+        })?;
 
         let peer = self.target.addr.to_string();
         let name = self.target.name.to_string();
-        // Ends when the connection fails, or when no channel holds the sender and all responses are complete.
+        // Ends when the connection fails, or when no channel holds the sender and all responses are
+        // complete.
         tokio::spawn(async move {
             tokio::select! {
                 ended = connection => if let Err(error) = ended {
@@ -335,6 +403,9 @@ impl Connector {
                 () = revoked => tracing::warn!(%peer, %name, "closed a connection: the certificate of the peer is revoked"),
             }
         });
-        Ok(Connection { sender, has_responded: AtomicBool::new(false) })
+        Ok(Connection {
+            sender,
+            has_responded: AtomicBool::new(false),
+        })
     }
 }

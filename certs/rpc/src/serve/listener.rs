@@ -1,5 +1,8 @@
 //! Server for gRPC: accepts connections, does the TLS handshake, and passes requests to a channel.
-#![allow(clippy::disallowed_methods, reason = "this is the file that accepts sockets and starts tasks for them")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this is the file that accepts sockets and starts tasks for them"
+)]
 
 pub(super) mod dropped;
 
@@ -36,14 +39,18 @@ use tonic::body::Body;
 
 use self::dropped::{OPEN_FILES, dropped_at_limit};
 use super::prefixed::Prefixed;
-use super::{ConnectionCounts, Limits, LogThrottle, PREFACE, SIGNING_TIMEOUT, Tls, admit, is_tls, protocol_mismatch};
+use super::{
+    ConnectionCounts, Limits, LogThrottle, PREFACE, SIGNING_TIMEOUT, Tls, admit, is_tls,
+    protocol_mismatch,
+};
 use crate::stream::AnyStream;
 
 /// Grace period for calls in flight after `stop`.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of pings to a silent peer, and timeout for their responses.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay after a failed accept (most likely for lack of file descriptors), so that the loop does not spin.
+/// Delay after a failed accept (most likely for lack of file descriptors), so that the loop does
+/// not spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Connections that all listeners accept in a row before they yield.
 const ACCEPTS_PER_YIELD: usize = 4;
@@ -51,26 +58,33 @@ static ACCEPTED: AtomicUsize = AtomicUsize::new(0);
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// Limits for streams that a peer reset before they were processed, and for those reset for its errors: a peer that exceeds them attacks
-/// (rapid reset, CVE-2023-44487), and its connection is closed.
+/// Limits for streams that a peer reset before they were processed, and for those reset for its
+/// errors: a peer that exceeds them attacks (rapid reset, CVE-2023-44487), and its connection is
+/// closed.
 const MAX_PENDING_RESETS: usize = 20;
 const MAX_ERROR_RESETS: usize = 1024;
 
-/// Accepts a connection. Under load it yields every few connections: tokio would accept 128 in a row and delay DNS by milliseconds.
-/// Yielding after each one would be too slow: the kernel's queue overflows, and clients retry after a second.
+/// Accepts a connection. Under load it yields every few connections: tokio would accept 128 in a
+/// row and delay DNS by milliseconds. Yielding after each one would be too slow: the kernel's queue
+/// overflows, and clients retry after a second.
 ///
 /// # Errors
 ///
-/// Errors of the system, most likely for lack of file descriptors; callers must pause before they retry.
+/// Errors of the system, most likely for lack of file descriptors; callers must pause before they
+/// retry.
 pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    if ACCEPTED.fetch_add(1, Ordering::Relaxed).is_multiple_of(ACCEPTS_PER_YIELD) {
+    if ACCEPTED
+        .fetch_add(1, Ordering::Relaxed)
+        .is_multiple_of(ACCEPTS_PER_YIELD)
+    {
         tokio::task::yield_now().await;
     }
     listener.accept().await
 }
 
-/// Accepts connections and passes each request to the channel, with a [`causeway_proto::peer::Peer`] in its extensions, until `stop`
-/// completes. Then it asks peers to leave (GOAWAY), and returns when calls in flight have ended, after 2 s at most.
+/// Accepts connections and passes each request to the channel, with a
+/// [`causeway_proto::peer::Peer`] in its extensions, until `stop` completes. Then it asks peers to
+/// leave (GOAWAY), and returns when calls in flight have ended, after 2 s at most.
 ///
 /// Dropping the future closes all connections at once.
 pub async fn serve(
@@ -84,13 +98,20 @@ pub async fn serve(
     let _ends_all = kill.clone().drop_guard();
     let shared = Arc::new(Shared {
         tls: tls.map(|tls| {
-            let config = tls_config::rpc_server_with(&tls.material, &tls.verify_incoming, tls.signing.is_some());
+            let config = tls_config::rpc_server_with(
+                &tls.material,
+                &tls.verify_incoming,
+                tls.signing.is_some(),
+            );
             (TlsAcceptor::from(config), tls)
         }),
         channel,
         limits,
         log_throttle: Mutex::default(),
-        tasks: Tasks { tracker: TaskTracker::new(), kill: kill.clone() },
+        tasks: Tasks {
+            tracker: TaskTracker::new(),
+            kill: kill.clone(),
+        },
         drain: CancellationToken::new(),
     });
 
@@ -126,15 +147,24 @@ pub async fn serve(
     drop(listener);
     shared.drain.cancel();
     shared.tasks.tracker.close();
-    if timeout(DRAIN_TIMEOUT, shared.tasks.tracker.wait()).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, shared.tasks.tracker.wait())
+        .await
+        .is_err()
+    {
         kill.cancel();
         // Cancelled tasks end at their next poll.
         let _ = timeout(Duration::from_millis(500), shared.tasks.tracker.wait()).await;
     }
 }
 
-/// Spawns a task for a connection. Not async itself, so that its code is compiled once here and not in each program.
-fn spawn_connection(shared: Arc<Shared>, stream: TcpStream, addr: SocketAddr, slot: QuotaGuard<IpAddr>) {
+/// Spawns a task for a connection. Not async itself, so that its code is compiled once here and not
+/// in each program.
+fn spawn_connection(
+    shared: Arc<Shared>,
+    stream: TcpStream,
+    addr: SocketAddr,
+    slot: QuotaGuard<IpAddr>,
+) {
     let tasks = shared.tasks.clone();
     tasks.spawn(async move {
         shared.connection(stream, addr).await;
@@ -151,7 +181,8 @@ struct Tasks {
 
 impl Tasks {
     fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) {
-        self.tracker.spawn(task.with_cancellation_token_owned(self.kill.clone()));
+        self.tracker
+            .spawn(task.with_cancellation_token_owned(self.kill.clone()));
     }
 }
 
@@ -192,19 +223,34 @@ impl Shared {
                 }
             }
             Ok(Ok(Handshake::Signing(stream, peer, channel))) => {
-                // An agent leaves when it has its certificate; others are cut off after the timeout.
-                let _ = timeout(SIGNING_TIMEOUT, Box::pin(self.http2(stream, peer, &channel))).await;
+                // An agent leaves when it has its certificate; others are cut off after the
+                // timeout.
+                let _ = timeout(
+                    SIGNING_TIMEOUT,
+                    Box::pin(self.http2(stream, peer, &channel)),
+                )
+                .await;
             }
             Ok(Ok(Handshake::Closed)) => {}
-            Ok(Err(error)) if self.may_log(addr.ip()) => tracing::warn!(peer = %addr, %error, "refused a connection"),
+            Ok(Err(error)) if self.may_log(addr.ip()) => {
+                tracing::warn!(peer = %addr, %error, "refused a connection")
+            }
             Ok(Err(_)) => {}
             Err(_) => dropped_at_limit("rpc", "limits.rpc_handshake_timeout", Some(addr.ip())),
         }
     }
 
-    async fn handshake(&self, mut stream: TcpStream, addr: SocketAddr) -> Result<Handshake, HandshakeError> {
+    async fn handshake(
+        &self,
+        mut stream: TcpStream,
+        addr: SocketAddr,
+    ) -> Result<Handshake, HandshakeError> {
         stream.set_nodelay(true)?;
-        let mut peer = Peer { addr: Some(addr), identities: Vec::new(), verified: false };
+        let mut peer = Peer {
+            addr: Some(addr),
+            identities: Vec::new(),
+            verified: false,
+        };
         let Some((acceptor, tls)) = &self.tls else {
             return match read_preface(&mut stream, false).await? {
                 true => Ok(Handshake::Plaintext(stream, peer)),
@@ -217,7 +263,9 @@ impl Shared {
         match first.get(..seen) {
             // Closed without data: most likely a health check of the port.
             None | Some([]) => return Ok(Handshake::Closed),
-            Some(first) if !is_tls(first) => return Err(HandshakeError::Protocol(protocol_mismatch(first, true))),
+            Some(first) if !is_tls(first) => {
+                return Err(HandshakeError::Protocol(protocol_mismatch(first, true)));
+            }
             Some(_) => {}
         }
 
@@ -245,7 +293,10 @@ impl Shared {
     /// Completes when the peer's certificate is revoked.
     fn revoked(&self, stream: &TlsStream<TcpStream>) -> impl Future<Output = ()> + Send + use<> {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let revoked = self.tls.as_ref().map(|(_, tls)| tls.material.wait_until_revoked(chain));
+        let revoked = self
+            .tls
+            .as_ref()
+            .map(|(_, tls)| tls.material.wait_until_revoked(chain));
         async move {
             match revoked {
                 Some(revoked) => revoked.await,
@@ -281,7 +332,10 @@ impl Shared {
                 .keep_alive_timeout(PING_INTERVAL)
                 .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
                 .max_local_error_reset_streams(MAX_ERROR_RESETS)
-                .serve_connection(TokioIo::new(Prefixed::new(Bytes::from_static(PREFACE), stream)), service)
+                .serve_connection(
+                    TokioIo::new(Prefixed::new(Bytes::from_static(PREFACE), stream)),
+                    service
+                )
         );
 
         let result = tokio::select! {
@@ -328,9 +382,13 @@ enum Handshake {
     Closed,
 }
 
-/// Reads the HTTP/2 preface within the handshake timeout, so that silent peers cannot hold a connection; `false`: closed without data.
-/// Reports a wrong protocol at the first differing byte, since the peer may be waiting for a response.
-async fn read_preface<S: AsyncRead + Unpin>(stream: &mut S, tls: bool) -> Result<bool, HandshakeError> {
+/// Reads the HTTP/2 preface within the handshake timeout, so that silent peers cannot hold a
+/// connection; `false`: closed without data. Reports a wrong protocol at the first differing byte,
+/// since the peer may be waiting for a response.
+async fn read_preface<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    tls: bool,
+) -> Result<bool, HandshakeError> {
     let mut first = [0; PREFACE.len()];
     let mut filled = 0;
     while let Some(rest) = first.get_mut(filled..).filter(|rest| !rest.is_empty()) {

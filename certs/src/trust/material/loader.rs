@@ -1,5 +1,8 @@
 //! Loads certificate files and watches them for changes.
-#![allow(clippy::disallowed_methods, reason = "this is the file that reads the disk and the clock for material")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this is the file that reads the disk and the clock for material"
+)]
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -27,10 +30,18 @@ const SYSTEM_BUNDLES: &[&str] = &[
     "/usr/local/etc/ssl/cert.pem",
 ];
 
-/// The CA bundle that `SSL_CERT_FILE` names, if it is set, then that of the operating system, if there is one.
+/// The CA bundle that `SSL_CERT_FILE` names, if it is set, then that of the operating system, if
+/// there is one.
 pub fn system_bundles() -> impl Iterator<Item = PathBuf> {
-    let named = std::env::var_os("SSL_CERT_FILE").filter(|name| !name.is_empty()).map(PathBuf::from);
-    named.into_iter().chain(SYSTEM_BUNDLES.iter().map(PathBuf::from).find(|path| path.is_file()))
+    let named = std::env::var_os("SSL_CERT_FILE")
+        .filter(|name| !name.is_empty())
+        .map(PathBuf::from);
+    named.into_iter().chain(
+        SYSTEM_BUNDLES
+            .iter()
+            .map(PathBuf::from)
+            .find(|path| path.is_file()),
+    )
 }
 
 pub(super) fn system_bundle() -> Result<PathBuf, LoadError> {
@@ -39,7 +50,11 @@ pub(super) fn system_bundle() -> Result<PathBuf, LoadError> {
     })
 }
 
-pub(super) fn load(files: &Files, domain: &str, own_is_trusted: bool) -> Result<Current, LoadError> {
+pub(super) fn load(
+    files: &Files,
+    domain: &str,
+    own_is_trusted: bool,
+) -> Result<Current, LoadError> {
     parse::parse(&read(files)?, domain, own_is_trusted, SystemTime::now())
 }
 
@@ -68,15 +83,28 @@ fn read(files: &Files) -> Result<FileContents, LoadError> {
     }
     if ca.is_empty() && !files.ca.is_empty() {
         let named: Vec<_> = files.ca.iter().map(|p| p.display().to_string()).collect();
-        return Err(LoadError(format!("{}: there is no certificate of an authority in it", named.join(", "))));
+        return Err(LoadError(format!(
+            "{}: there is no certificate of an authority in it",
+            named.join(", ")
+        )));
     }
-    let one = |path: &Option<PathBuf>| path.as_ref().map(|p| read_file(p).map(|bytes| (p.clone(), bytes))).transpose();
-    Ok(FileContents { ca, cert: one(&files.cert)?, key: one(&files.key)? })
+    let one = |path: &Option<PathBuf>| {
+        path.as_ref()
+            .map(|p| read_file(p).map(|bytes| (p.clone(), bytes)))
+            .transpose()
+    };
+    Ok(FileContents {
+        ca,
+        cert: one(&files.cert)?,
+        key: one(&files.key)?,
+    })
 }
 
-/// Reads all regular files in a directory, sorted by name. Skips sub-directories and dot files (Kubernetes keeps old versions there).
+/// Reads all regular files in a directory, sorted by name. Skips sub-directories and dot files
+/// (Kubernetes keeps old versions there).
 fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, LoadError> {
-    let unreadable = |e: std::io::Error| LoadError(format!("{}: cannot be listed: {e}", path.display()));
+    let unreadable =
+        |e: std::io::Error| LoadError(format!("{}: cannot be listed: {e}", path.display()));
     let mut names = Vec::new();
     for entry in std::fs::read_dir(path).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
@@ -86,7 +114,10 @@ fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>, LoadError> {
         }
     }
     names.sort();
-    names.into_iter().map(|file| read_file(&file).map(|bytes| (file, bytes))).collect()
+    names
+        .into_iter()
+        .map(|file| read_file(&file).map(|bytes| (file, bytes)))
+        .collect()
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
@@ -101,23 +132,30 @@ fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
     };
     let file = std::fs::File::open(path).map_err(unreadable)?;
     let mut bytes = Vec::new();
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    file.take(MAX_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(unreadable)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(LoadError(format!("{}: longer than {MAX_FILE_BYTES} bytes, so it is no PEM file", path.display())));
+        return Err(LoadError(format!(
+            "{}: longer than {MAX_FILE_BYTES} bytes, so it is no PEM file",
+            path.display()
+        )));
     }
     Ok(bytes)
 }
 
 impl Material {
-    /// Loads and validates the files: the key matches the certificate, which a trusted authority signed and which has not expired.
+    /// Loads and validates the files: the key matches the certificate, which a trusted authority
+    /// signed and which has not expired.
     ///
-    /// Reads the disk. Clocks may be off by an hour ([`crate::verify::CLOCK_SKEW_TOLERANCE`]). Expired authorities are skipped.
+    /// Reads the disk. Clocks may be off by an hour ([`crate::verify::CLOCK_SKEW_TOLERANCE`]).
+    /// Expired authorities are skipped.
     pub fn load(files: Files, domain: &str) -> Result<Arc<Self>, LoadError> {
         Self::new(files, domain, true)
     }
 
-    /// As [`Material::load`], for an agent whose certificate comes from its servers ([`crate::trust::agents`]): only they trust its
-    /// authority.
+    /// As [`Material::load`], for an agent whose certificate comes from its servers
+    /// ([`crate::trust::agents`]): only they trust its authority.
     pub fn for_agent(files: Files, domain: &str) -> Result<Arc<Self>, LoadError> {
         Self::new(files, domain, false)
     }
@@ -139,9 +177,17 @@ impl Material {
         }))
     }
 
-    /// Trusts the operating system's authorities and has no certificate: for commands that connect outside the federation.
+    /// Trusts the operating system's authorities and has no certificate: for commands that connect
+    /// outside the federation.
     pub fn system() -> Result<Arc<Self>, LoadError> {
-        Self::load(Files { ca: vec![system_bundle()?], cert: None, key: None }, "")
+        Self::load(
+            Files {
+                ca: vec![system_bundle()?],
+                cert: None,
+                key: None,
+            },
+            "",
+        )
     }
 
     /// Reloads the files; `Ok(true)`: they changed. On an error the current contents stay in use.
@@ -152,23 +198,32 @@ impl Material {
         Ok(changed.is_some_and(|new| self.replace_current(new)))
     }
 
-    /// Loads and validates other files without using them until [`Material::commit`], so that several materials can change together.
+    /// Loads and validates other files without using them until [`Material::commit`], so that
+    /// several materials can change together.
     pub fn stage(&self, files: Files) -> Result<StagedMaterial, LoadError> {
         let current = load(&files, &self.domain, self.own_is_trusted)?;
-        Ok(StagedMaterial { files, domain: self.domain.clone(), current })
+        Ok(StagedMaterial {
+            files,
+            domain: self.domain.clone(),
+            current,
+        })
     }
 
-    /// Reloads changed files at this interval, until `stop` completes. Errors are logged once, and the current contents stay in use.
-    /// Warns from 60 days before our certificate expires.
+    /// Reloads changed files at this interval, until `stop` completes. Errors are logged once, and
+    /// the current contents stay in use. Warns from 60 days before our certificate expires.
     ///
-    /// Compares contents, not modification times, which may be coarse or wrong; the files are small.
+    /// Compares contents, not modification times, which may be coarse or wrong; the files are
+    /// small.
     pub async fn watch(self: Arc<Self>, interval: Duration, stop: impl Future<Output = ()> + Send) {
         let mut stop = pin!(stop);
         let mut last_error = String::new();
         let mut expiry = ExpiryLog::default();
 
         loop {
-            if let Some(notice) = self.validity().and_then(|validity| expiry.due(validity, SystemTime::now())) {
+            if let Some(notice) = self
+                .validity()
+                .and_then(|validity| expiry.due(validity, SystemTime::now()))
+            {
                 tracing::warn!(material = %self, %notice, "renew a certificate");
             }
             tokio::select! {

@@ -66,7 +66,8 @@ impl Current {
                 algorithms,
             )
         })?;
-        self.revoked.refuse(std::iter::once(leaf).chain(intermediates))
+        self.revoked
+            .refuse(std::iter::once(leaf).chain(intermediates))
     }
 
     /// Verifies the chain of a client.
@@ -79,8 +80,13 @@ impl Current {
         let Some(client_verifier) = &self.client_verifier else {
             return Err(CertificateError::UnknownIssuer.into());
         };
-        verify::with_tolerance(now, |now| client_verifier.verify_client_cert(leaf, intermediates, now).map(drop))?;
-        self.revoked.refuse(std::iter::once(leaf).chain(intermediates))
+        verify::with_tolerance(now, |now| {
+            client_verifier
+                .verify_client_cert(leaf, intermediates, now)
+                .map(drop)
+        })?;
+        self.revoked
+            .refuse(std::iter::once(leaf).chain(intermediates))
     }
 }
 
@@ -93,23 +99,32 @@ pub(super) fn parse(
 ) -> Result<Current, LoadError> {
     let (roots, ca_validity) = authorities(&raw.ca, now)?;
 
-    // Intermediates may issue revocation lists, too; that of our certificate may be only in our chain.
+    // Intermediates may issue revocation lists, too; that of our certificate may be only in our
+    // chain.
     let mut issuers = roots.clone();
     if let Some((path, pem)) = &raw.cert {
-        issuers.add_parsable_certificates(certificates(path, pem).unwrap_or_default().into_iter().skip(1));
+        issuers.add_parsable_certificates(
+            certificates(path, pem)
+                .unwrap_or_default()
+                .into_iter()
+                .skip(1),
+        );
     }
     let mut revoked = RevokedCertificates::default();
     let mut pinned = Pinned::default();
     for (path, pem) in &raw.ca {
         revoked.read(path, pem, &issuers)?;
-        CertificateDer::pem_slice_iter(pem).flatten().for_each(|certificate| pinned.add(&certificate));
+        CertificateDer::pem_slice_iter(pem)
+            .flatten()
+            .for_each(|certificate| pinned.add(&certificate));
     }
 
     let roots = Arc::new(roots);
     let client_verifier = if roots.is_empty() {
         None
     } else {
-        let built = WebPkiClientVerifier::builder_with_provider(roots.clone(), verify::provider()).build();
+        let built =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), verify::provider()).build();
         Some(built.map_err(|e| LoadError(format!("the authorities cannot be used: {e}")))?)
     };
 
@@ -129,12 +144,20 @@ pub(super) fn parse(
     match (&raw.cert, &raw.key) {
         (None, None) => {}
         (Some((path, _)), None) => {
-            return Err(LoadError(format!("{}: no key file is configured for it: set key_file", path.display())));
+            return Err(LoadError(format!(
+                "{}: no key file is configured for it: set key_file",
+                path.display()
+            )));
         }
         (None, Some((path, _))) => {
-            return Err(LoadError(format!("{}: no certificate is configured for it: set cert_file", path.display())));
+            return Err(LoadError(format!(
+                "{}: no certificate is configured for it: set cert_file",
+                path.display()
+            )));
         }
-        (Some(cert), Some(key)) => add_own_certificate(&mut current, raw, cert, key, (domain, own_is_trusted), now)?,
+        (Some(cert), Some(key)) => {
+            add_own_certificate(&mut current, raw, cert, key, (domain, own_is_trusted), now)?
+        }
     }
     Ok(current)
 }
@@ -157,9 +180,15 @@ fn add_own_certificate(
     }
 
     let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|e| {
-        let hint =
-            if contains(key_pem, b"ENCRYPTED") { ": it is encrypted; store it without a passphrase" } else { "" };
-        LoadError(format!("{}: holds no private key in PEM form ({e}){hint}", key_path.display()))
+        let hint = if contains(key_pem, b"ENCRYPTED") {
+            ": it is encrypted; store it without a passphrase"
+        } else {
+            ""
+        };
+        LoadError(format!(
+            "{}: holds no private key in PEM form ({e}){hint}",
+            key_path.display()
+        ))
     })?;
     let certified = CertifiedKey::from_der(chain, key, &verify::provider()).map_err(|e| match e {
         rustls::Error::InconsistentKeys(_) => LoadError(format!(
@@ -174,13 +203,19 @@ fn add_own_certificate(
         )),
     })?;
 
-    let (leaf, intermediates) = certified
-        .cert
-        .split_first()
-        .ok_or_else(|| LoadError(format!("{}: holds no certificate in PEM form", cert_path.display())))?;
+    let (leaf, intermediates) = certified.cert.split_first().ok_or_else(|| {
+        LoadError(format!(
+            "{}: holds no certificate in PEM form",
+            cert_path.display()
+        ))
+    })?;
     current.revoked.refuse(&certified.cert).map_err(|_| {
-        let with = "issue another with `causeway tls cert create`, and see who has the key of this one";
-        LoadError(format!("{}: was revoked by its authority: {with}", cert_path.display()))
+        let with =
+            "issue another with `causeway tls cert create`, and see who has the key of this one";
+        LoadError(format!(
+            "{}: was revoked by its authority: {with}",
+            cert_path.display()
+        ))
     })?;
 
     if own_is_trusted && !current.roots.is_empty() {
@@ -206,16 +241,19 @@ fn add_own_certificate(
     Ok(())
 }
 
-/// Expiry of the authority that issued this chain; `None`: not in these files. Skips unreadable certificates, which are not trusted
-/// anyway.
+/// Expiry of the authority that issued this chain; `None`: not in these files. Skips unreadable
+/// certificates, which are not trusted anyway.
 fn authority_end(files: &[(PathBuf, Vec<u8>)], chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
     let mut end = None;
     for (_, pem) in files {
         for authority in CertificateDer::pem_slice_iter(pem).filter_map(Result::ok) {
-            let Ok((_, parsed)) = X509Certificate::from_der(&authority) else { continue };
+            let Ok((_, parsed)) = X509Certificate::from_der(&authority) else {
+                continue;
+            };
             let issued = |certificate: &CertificateDer<'_>| {
-                X509Certificate::from_der(certificate)
-                    .is_ok_and(|(_, certificate)| certificate.issuer().as_raw() == parsed.subject().as_raw())
+                X509Certificate::from_der(certificate).is_ok_and(|(_, certificate)| {
+                    certificate.issuer().as_raw() == parsed.subject().as_raw()
+                })
             };
             if chain.iter().any(issued) {
                 // An authority may have been renewed with the same name and key.
@@ -226,8 +264,8 @@ fn authority_end(files: &[(PathBuf, Vec<u8>)], chain: &[CertificateDer<'_>]) -> 
     end
 }
 
-/// Collects the valid authorities. Expired ones are skipped, so that a bundle may hold an old one beside its successor; if none is left,
-/// the error gives the reason.
+/// Collects the valid authorities. Expired ones are skipped, so that a bundle may hold an old one
+/// beside its successor; if none is left, the error gives the reason.
 fn authorities(
     files: &[(PathBuf, Vec<u8>)],
     now: SystemTime,
@@ -249,7 +287,10 @@ fn authorities(
                 Ok((from, to)) => match roots.add(der) {
                     Ok(()) => validity = (validity.0.max(from), validity.1.max(to)),
                     Err(e) => {
-                        reason = Some(LoadError(format!("{}: cannot be used as an authority: {e}", path.display())))
+                        reason = Some(LoadError(format!(
+                            "{}: cannot be used as an authority: {e}",
+                            path.display()
+                        )))
                     }
                 },
                 Err(e) => reason = Some(e),
@@ -273,9 +314,17 @@ fn authorities(
 
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, LoadError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.map_err(|e| LoadError(format!("{}: is damaged, or no PEM file: {e}", path.display())))?;
+    let all = all.map_err(|e| {
+        LoadError(format!(
+            "{}: is damaged, or no PEM file: {e}",
+            path.display()
+        ))
+    })?;
     if all.is_empty() {
-        return Err(LoadError(format!("{}: holds no certificate in PEM form", path.display())));
+        return Err(LoadError(format!(
+            "{}: holds no certificate in PEM form",
+            path.display()
+        )));
     }
     Ok(all)
 }
@@ -283,13 +332,22 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>,
 fn x509<'a>(path: &Path, der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, LoadError> {
     match X509Certificate::from_der(der) {
         Ok((_, parsed)) => Ok(parsed),
-        Err(e) => Err(LoadError(format!("{}: holds a certificate that cannot be read: {e}", path.display()))),
+        Err(e) => Err(LoadError(format!(
+            "{}: holds a certificate that cannot be read: {e}",
+            path.display()
+        ))),
     }
 }
 
-fn validity_of(path: &Path, der: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), LoadError> {
+fn validity_of(
+    path: &Path,
+    der: &CertificateDer<'_>,
+) -> Result<(SystemTime, SystemTime), LoadError> {
     let parsed = x509(path, der)?;
-    Ok((system_time(parsed.validity().not_before), system_time(parsed.validity().not_after)))
+    Ok((
+        system_time(parsed.validity().not_before),
+        system_time(parsed.validity().not_after),
+    ))
 }
 
 fn check_time(
@@ -355,7 +413,9 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 fn system_time(t: ASN1Time) -> SystemTime {
     // Dates before 1970 are treated as 1970.
     let seconds = u64::try_from(t.timestamp()).unwrap_or(0);
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or_else(far_future)
+    SystemTime::UNIX_EPOCH
+        .checked_add(Duration::from_secs(seconds))
+        .unwrap_or_else(far_future)
 }
 
 /// End of the year 9999, the last date in certificates.
@@ -377,14 +437,18 @@ mod tests {
     use crate::issue::authority::Authority;
     use crate::issue::certificates::{Kind, Subject};
 
-    /// A bundle may hold the successor of an expiring authority, and unreadable certificates; a certificate may claim to outlive its
-    /// authority.
+    /// A bundle may hold the successor of an expiring authority, and unreadable certificates; a
+    /// certificate may claim to outlive its authority.
     #[test]
     fn the_end_that_counts_is_that_of_our_authority() {
         let now = SystemTime::now();
         let both = [10, 400].map(|days| Authority::create(days, &[], now).unwrap());
         let unreadable = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
-        let bundle: String = both.iter().map(Authority::cert_pem).chain([unreadable]).collect();
+        let bundle: String = both
+            .iter()
+            .map(Authority::cert_pem)
+            .chain([unreadable])
+            .collect();
         let ca = || vec![("ca.pem".into(), bundle.clone().into_bytes())];
         for authority in &both {
             let datacenter = "dc1".to_owned();
@@ -392,34 +456,58 @@ mod tests {
             let node = None;
             let additional_dns = Vec::new();
             let additional_ips = Vec::new();
-            let subject = Subject { kind: Kind::Server, datacenter, domain, node, additional_dns, additional_ips };
+            let subject = Subject {
+                kind: Kind::Server,
+                datacenter,
+                domain,
+                node,
+                additional_dns,
+                additional_ips,
+            };
             let own = authority.issue(&subject, 365, now).unwrap();
             let cert = own.cert_pem.into_bytes();
             let key = own.key_pem.into_bytes();
-            let raw =
-                FileContents { ca: ca(), cert: Some(("cert.pem".into(), cert)), key: Some(("key.pem".into(), key)) };
+            let raw = FileContents {
+                ca: ca(),
+                cert: Some(("cert.pem".into(), cert)),
+                key: Some(("key.pem".into(), key)),
+            };
             let current = parse(&raw, "consul", true, now).unwrap();
             assert_eq!(current.authorities_end, authority.not_after().unwrap());
         }
-        let without = parse(&FileContents { ca: ca(), cert: None, key: None }, "consul", true, now).unwrap();
+        let without = parse(
+            &FileContents {
+                ca: ca(),
+                cert: None,
+                key: None,
+            },
+            "consul",
+            true,
+            now,
+        )
+        .unwrap();
         assert_eq!(
             (without.authorities_end, without.not_after),
             (both[1].not_after().unwrap(), both[1].not_after().unwrap())
         );
     }
 
-    /// The CA file has the root and revocation lists; the issuing intermediate comes with our certificate.
+    /// The CA file has the root and revocation lists; the issuing intermediate comes with our
+    /// certificate.
     #[test]
     fn an_intermediate_authority_revokes_its_certificates() {
         let now = SystemTime::now();
         let root = Authority::create(30, &[], now).unwrap();
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "An intermediate authority");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "An intermediate authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.signed_by(&key, &root.issuer).unwrap().pem();
-        let intermediate = Authority::from_pem(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
+        let intermediate =
+            Authority::from_pem(pem.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
 
         let issue = |kind| {
             let datacenter = "dc1".to_owned();
@@ -427,7 +515,14 @@ mod tests {
             let node = None;
             let additional_dns = Vec::new();
             let additional_ips = Vec::new();
-            let subject = Subject { kind, datacenter, domain, node, additional_dns, additional_ips };
+            let subject = Subject {
+                kind,
+                datacenter,
+                domain,
+                node,
+                additional_dns,
+                additional_ips,
+            };
             intermediate.issue(&subject, 30, now).unwrap()
         };
         let own = issue(Kind::Server);
@@ -436,14 +531,21 @@ mod tests {
         let verify = |authorities: String| {
             let raw = FileContents {
                 ca: vec![("ca.pem".into(), authorities.into_bytes())],
-                cert: Some(("cert.pem".into(), format!("{}{pem}", own.cert_pem).into_bytes())),
+                cert: Some((
+                    "cert.pem".into(),
+                    format!("{}{pem}", own.cert_pem).into_bytes(),
+                )),
                 key: Some(("key.pem".into(), own.key_pem.clone().into_bytes())),
             };
             let chain = certificates(Path::new("ca"), pem.as_bytes()).unwrap();
-            parse(&raw, "consul", true, now).unwrap().verify_client(&client, &chain, unix_time(now))
+            parse(&raw, "consul", true, now)
+                .unwrap()
+                .verify_client(&client, &chain, unix_time(now))
         };
         verify(root.cert_pem().to_owned()).unwrap();
-        let lists = intermediate.revoke(std::slice::from_ref(&client), root.cert_pem(), now).unwrap();
+        let lists = intermediate
+            .revoke(std::slice::from_ref(&client), root.cert_pem(), now)
+            .unwrap();
         assert_eq!(verify(lists), Err(CertificateError::Revoked.into()));
     }
 }

@@ -1,6 +1,8 @@
-//! Accepts a server whose own certificate is among the trusted ones, as Go's and OpenSSL's clients do.
+//! Accepts a server whose own certificate is among the trusted ones, as Go's and OpenSSL's clients
+//! do.
 //!
-//! `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA as the first certificate of a chain.
+//! `openssl req -x509` marks a self-signed certificate as a CA, and webpki refuses a CA as the
+//! first certificate of a chain.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +17,8 @@ pub(crate) struct Pinned(BTreeSet<Vec<u8>>);
 
 impl Pinned {
     pub(crate) fn add(&mut self, certificate: &CertificateDer<'_>) {
-        self.0.insert(digest(&SHA256, certificate).as_ref().to_vec());
+        self.0
+            .insert(digest(&SHA256, certificate).as_ref().to_vec());
     }
 
     pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
@@ -23,9 +26,11 @@ impl Pinned {
     }
 }
 
-/// Verifies the validity period and the purpose of a server's pinned certificate. The caller verifies its name.
+/// Verifies the validity period and the purpose of a server's pinned certificate. The caller
+/// verifies its name.
 pub(crate) fn verify(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
-    let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let (_, parsed) =
+        X509Certificate::from_der(certificate).map_err(|_| CertificateError::BadEncoding)?;
 
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < parsed.validity().not_before.timestamp() {
@@ -35,8 +40,13 @@ pub(crate) fn verify(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<
         return Err(CertificateError::Expired.into());
     }
 
-    match parsed.extended_key_usage().map_err(|_| CertificateError::BadEncoding)? {
-        Some(usage) if !usage.value.server_auth && !usage.value.any => Err(CertificateError::InvalidPurpose.into()),
+    match parsed
+        .extended_key_usage()
+        .map_err(|_| CertificateError::BadEncoding)?
+    {
+        Some(usage) if !usage.value.server_auth && !usage.value.any => {
+            Err(CertificateError::InvalidPurpose.into())
+        }
         _ => Ok(()),
     }
 }

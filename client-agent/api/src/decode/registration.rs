@@ -6,7 +6,9 @@ use causeway_proto::catalog::{self, Node, Service, StringList, Weights};
 use serde_json::Value;
 
 use super::{DecodeError, Fields};
-use crate::definition::{CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition};
+use crate::definition::{
+    CheckDefinition, CheckKind, CheckTls, HttpCheck, ScriptCheck, Secret, ServiceDefinition,
+};
 use crate::{definition, service_ports};
 
 /// Accepted values of a field that Causeway ignores.
@@ -38,7 +40,8 @@ impl AllowedValue {
     }
 }
 
-/// Fields that clients send beyond those that an endpoint reads. All others are refused, as in Consul.
+/// Fields that clients send beyond those that an endpoint reads. All others are refused, as in
+/// Consul.
 pub(super) const IGNORED_FIELDS: &[(&str, AllowedValue)] = &[
     // The service mesh.
     ("Connect", AllowedValue::Anything),
@@ -134,16 +137,21 @@ pub const CHECK_FIELDS: &[&str] = &[
 fn status(fields: &Fields<'_>, refused: &str) -> Result<Option<definition::Status>, DecodeError> {
     match fields.text("Status")?.as_str() {
         "" => Ok(None),
-        text => definition::Status::parse(text).map(Some).ok_or_else(|| DecodeError(refused.to_owned())),
+        text => definition::Status::parse(text)
+            .map(Some)
+            .ok_or_else(|| DecodeError(refused.to_owned())),
     }
 }
 
-/// Text for an invalid status. Callers compare it, since Consul does not report it as a decoding error.
+/// Text for an invalid status. Callers compare it, since Consul does not report it as a decoding
+/// error.
 pub const BAD_CHECK_STATUS: &str = "Bad check status";
-/// Text for a check in a service that sets only a negative time. Compared as [`BAD_CHECK_STATUS`] is.
+/// Text for a check in a service that sets only a negative time. Compared as [`BAD_CHECK_STATUS`]
+/// is.
 pub const BAD_SERVICE_CHECK_TTL: &str = "Invalid check: TTL must be > 0 for TTL checks";
 /// [`BAD_CHECK_STATUS`] for a check in a service.
-pub const BAD_SERVICE_CHECK_STATUS: &str = "Status for checks must 'passing', 'warning', 'critical'";
+pub const BAD_SERVICE_CHECK_STATUS: &str =
+    "Status for checks must 'passing', 'warning', 'critical'";
 
 /// Text for a negative output size. Compared as [`BAD_CHECK_STATUS`] is.
 pub const BAD_OUTPUT_SIZE: &str = "Invalid check: MaxOutputMaxSize must be positive";
@@ -172,10 +180,18 @@ pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, Dec
 
     let tls_skip_verify = f.flag("TLSSkipVerify")?;
     let tls_server_name = f.text("TLSServerName")?;
-    let tls = |on| CheckTls { enabled: on, skip_verify: tls_skip_verify, server_name: tls_server_name.clone() };
+    let tls = |on| CheckTls {
+        enabled: on,
+        skip_verify: tls_skip_verify,
+        server_name: tls_server_name.clone(),
+    };
 
     let kind = if !args.is_empty() && !container.is_empty() {
-        CheckKind::Docker { container, shell: f.text("Shell")?, script: ScriptCheck::Args(args) }
+        CheckKind::Docker {
+            container,
+            shell: f.text("Shell")?,
+            script: ScriptCheck::Args(args),
+        }
     } else if !args.is_empty() {
         CheckKind::Script(ScriptCheck::Args(args))
     } else if !http.is_empty() {
@@ -189,19 +205,31 @@ pub fn check(value: &Value, refused_status: &str) -> Result<CheckDefinition, Dec
             disable_redirects: f.flag("DisableRedirects")?,
         })
     } else if !tcp.is_empty() {
-        CheckKind::Tcp { address: tcp, tls: tls(f.flag("TCPUseTLS")?) }
+        CheckKind::Tcp {
+            address: tcp,
+            tls: tls(f.flag("TCPUseTLS")?),
+        }
     } else if !udp.is_empty() {
         CheckKind::Udp { address: udp }
     } else if !grpc.is_empty() {
-        CheckKind::Grpc { address: grpc, tls: tls(f.flag("GRPCUseTLS")?) }
+        CheckKind::Grpc {
+            address: grpc,
+            tls: tls(f.flag("GRPCUseTLS")?),
+        }
     } else if !h2ping.is_empty() {
         // Unlike other checks, it uses TLS by default.
         let on = f.get("H2PingUseTLS").is_none() || f.flag("H2PingUseTLS")?;
-        CheckKind::H2Ping { address: h2ping, tls: tls(on) }
+        CheckKind::H2Ping {
+            address: h2ping,
+            tls: tls(on),
+        }
     } else if !unit.is_empty() {
         CheckKind::OsService { unit }
     } else if !alias_node.is_empty() || !alias_service.is_empty() {
-        CheckKind::Alias { node: alias_node, service: alias_service }
+        CheckKind::Alias {
+            node: alias_node,
+            service: alias_service,
+        }
     } else {
         CheckKind::Ttl
     };
@@ -233,8 +261,16 @@ fn service_check(value: &Value) -> Result<Option<CheckDefinition>, DecodeError> 
         return Ok(Some(read));
     }
     let f = Fields::of(value, true)?;
-    let times = ["Interval", "Timeout", "TTL", "DeregisterCriticalServiceAfter"];
-    if times.iter().any(|name| f.nanos(name).is_ok_and(|nanos| nanos < 0)) {
+    let times = [
+        "Interval",
+        "Timeout",
+        "TTL",
+        "DeregisterCriticalServiceAfter",
+    ];
+    if times
+        .iter()
+        .any(|name| f.nanos(name).is_ok_and(|nanos| nanos < 0))
+    {
         return Err(DecodeError(BAD_SERVICE_CHECK_TTL.to_owned()));
     }
     Ok(None)
@@ -262,7 +298,9 @@ pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
         ports: f.ports()?,
         tagged_addresses: f.addresses()?,
         meta: f.text_map("Meta")?,
-        weights: f.weights()?.map(|(passing, warning)| definition::Weights { passing, warning }),
+        weights: f
+            .weights()?
+            .map(|(passing, warning)| definition::Weights { passing, warning }),
         enable_tag_override: f.flag("EnableTagOverride")?,
         kind: f.text("Kind")?,
         socket_path: f.text("SocketPath")?,
@@ -272,7 +310,8 @@ pub fn service(value: &Value) -> Result<ServiceDefinition, DecodeError> {
     })
 }
 
-/// A node in the catalog. `meta`: name of the field with its metadata, which differs between registrations and transactions.
+/// A node in the catalog. `meta`: name of the field with its metadata, which differs between
+/// registrations and transactions.
 pub fn catalog_node(f: &Fields<'_>, meta: &str) -> Result<Node, DecodeError> {
     Ok(Node {
         id: f.text("ID")?,
@@ -287,7 +326,8 @@ pub fn catalog_node(f: &Fields<'_>, meta: &str) -> Result<Node, DecodeError> {
     })
 }
 
-/// A service in the catalog. The ID defaults to the name, and weights to 1: Go's client sends 0 if its user set none.
+/// A service in the catalog. The ID defaults to the name, and weights to 1: Go's client sends 0 if
+/// its user set none.
 pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
     f.understood(&[
         "ID",
@@ -307,9 +347,13 @@ pub fn catalog_service(f: &Fields<'_>) -> Result<Service, DecodeError> {
 
     let name = f.text("Service")?;
     let id = f.text("ID")?;
-    let (passing, warning) = f.weights()?.filter(|(passing, _)| *passing != 0).unwrap_or((1, 1));
+    let (passing, warning) = f
+        .weights()?
+        .filter(|(passing, _)| *passing != 0)
+        .unwrap_or((1, 1));
     let ports = f.ports()?;
-    let port = service_ports::default_port(f.int("Port")?, &ports).map_err(|error| DecodeError(error.to_string()))?;
+    let port = service_ports::default_port(f.int("Port")?, &ports)
+        .map_err(|error| DecodeError(error.to_string()))?;
 
     Ok(Service {
         id: if id.is_empty() { name.clone() } else { id },
@@ -335,7 +379,8 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A check in the catalog. The ID defaults to the name. As in Consul, the type follows from the definition.
+/// A check in the catalog. The ID defaults to the name. As in Consul, the type follows from the
+/// definition.
 pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
     f.understood(&[
         "Node",
@@ -361,12 +406,18 @@ pub fn catalog_check(f: &Fields<'_>) -> Result<catalog::Check, DecodeError> {
                 http: d.text("HTTP")?,
                 tcp: d.text("TCP")?,
                 method: d.text("Method")?,
-                header: d.header()?.into_iter().map(|(name, values)| (name, StringList { values })).collect(),
+                header: d
+                    .header()?
+                    .into_iter()
+                    .map(|(name, values)| (name, StringList { values }))
+                    .collect(),
                 body: d.text("Body")?,
                 tls_skip_verify: d.flag("TLSSkipVerify")?,
                 interval_ms: millis(d.duration("Interval")?),
                 timeout_ms: millis(d.duration("Timeout")?),
-                deregister_critical_service_after_ms: millis(d.duration("DeregisterCriticalServiceAfter")?),
+                deregister_critical_service_after_ms: millis(
+                    d.duration("DeregisterCriticalServiceAfter")?,
+                ),
                 udp: d.text("UDP")?,
                 grpc: d.text("GRPC")?,
                 tls_server_name: d.text("TLSServerName")?,

@@ -116,7 +116,10 @@ pub struct Policy {
 impl Policy {
     /// The datacenters in which it is valid; empty means all.
     pub fn datacenters(&self) -> &[String] {
-        self.datacenters.as_ref().and_then(Option::as_deref).unwrap_or_default()
+        self.datacenters
+            .as_ref()
+            .and_then(Option::as_deref)
+            .unwrap_or_default()
     }
 }
 

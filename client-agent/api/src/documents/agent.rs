@@ -80,7 +80,9 @@ impl Member {
     /// The status; `None` for a code without one.
     pub fn status(&self) -> Option<MemberStatus> {
         use MemberStatus::{Alive, Failed, Leaving, Left};
-        [Alive, Leaving, Left, Failed].into_iter().find(|status| status.code() == self.status)
+        [Alive, Leaving, Left, Failed]
+            .into_iter()
+            .find(|status| status.code() == self.status)
     }
 }
 

@@ -311,7 +311,9 @@ fn locality(document: Option<Locality>) -> Option<Box<catalog::Locality>> {
 
 fn addresses(all: BTreeMap<String, ServiceAddress>) -> BTreeMap<String, catalog::ServiceAddress> {
     all.into_iter()
-        .map(|(name, ServiceAddress { address, port })| (name, catalog::ServiceAddress { address, port }))
+        .map(|(name, ServiceAddress { address, port })| {
+            (name, catalog::ServiceAddress { address, port })
+        })
         .collect()
 }
 
@@ -337,8 +339,11 @@ impl From<Node> for catalog::Node {
 
 impl From<Service> for catalog::Service {
     fn from(service: Service) -> Self {
-        let to_message =
-            |port: ServicePort| catalog::ServicePort { name: port.name, port: port.port, default: port.default };
+        let to_message = |port: ServicePort| catalog::ServicePort {
+            name: port.name,
+            port: port.port,
+            default: port.default,
+        };
         let ports: Vec<_> = service.ports.into_iter().map(to_message).collect();
         Self {
             id: service.id,
@@ -423,7 +428,10 @@ impl From<ServiceNode> for catalog::ServiceNode {
             modify_time: entry.modify_time,
         };
 
-        Self { node: Some(node.into()), service: Some(service.into()) }
+        Self {
+            node: Some(node.into()),
+            service: Some(service.into()),
+        }
     }
 }
 
@@ -454,13 +462,38 @@ mod tests {
                 "Output": "Agent alive and reachable", "ServiceID": "", "ServiceName": "", "ServiceTags": [], "Type": "",
                 "Definition": {}, "CreateIndex": 5, "ModifyIndex": 5}]
         }"#;
-        let instance: catalog::ServiceHealth = serde_json::from_str::<ServiceHealth>(text).unwrap().into();
+        let instance: catalog::ServiceHealth =
+            serde_json::from_str::<ServiceHealth>(text).unwrap().into();
         let node = instance.node.unwrap();
         let service = instance.service.unwrap();
-        assert_eq!((node.name.as_str(), node.address.as_str(), node.modify_index), ("n1", "10.0.0.1", 6));
-        assert_eq!((service.name.as_str(), service.port, service.modify_index), ("web", 80, 8));
-        assert_eq!(service.weights, Some(catalog::Weights { passing: 2, warning: 1 }));
-        assert_eq!(service.tagged_addresses["wan"], catalog::ServiceAddress { address: "192.0.2.1".into(), port: 81 });
-        assert_eq!((instance.checks[0].id.as_str(), instance.checks[0].status.as_str()), ("serfHealth", "passing"));
+        assert_eq!(
+            (node.name.as_str(), node.address.as_str(), node.modify_index),
+            ("n1", "10.0.0.1", 6)
+        );
+        assert_eq!(
+            (service.name.as_str(), service.port, service.modify_index),
+            ("web", 80, 8)
+        );
+        assert_eq!(
+            service.weights,
+            Some(catalog::Weights {
+                passing: 2,
+                warning: 1
+            })
+        );
+        assert_eq!(
+            service.tagged_addresses["wan"],
+            catalog::ServiceAddress {
+                address: "192.0.2.1".into(),
+                port: 81
+            }
+        );
+        assert_eq!(
+            (
+                instance.checks[0].id.as_str(),
+                instance.checks[0].status.as_str()
+            ),
+            ("serfHealth", "passing")
+        );
     }
 }

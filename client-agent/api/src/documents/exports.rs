@@ -125,7 +125,18 @@ impl From<&ExportRule> for Export {
         Self {
             to: rule.datacenter.clone(),
             services: rule.services.clone(),
-            kv: rule.kv.iter().map(|prefix| if prefix.is_empty() { "*" } else { prefix.as_str() }.to_owned()).collect(),
+            kv: rule
+                .kv
+                .iter()
+                .map(|prefix| {
+                    if prefix.is_empty() {
+                        "*"
+                    } else {
+                        prefix.as_str()
+                    }
+                    .to_owned()
+                })
+                .collect(),
             sessions: rule.sessions,
             operations: rule.operations.clone(),
             methods: rule.methods.clone(),
@@ -146,7 +157,12 @@ impl From<&Replication> for Replica {
             from: copy.from.clone(),
             prefix: copy.source.clone(),
             to_prefix: copy.target.clone(),
-            state: if copy.state.is_empty() { "unknown" } else { &copy.state }.to_owned(),
+            state: if copy.state.is_empty() {
+                "unknown"
+            } else {
+                &copy.state
+            }
+            .to_owned(),
             lag_ms: (copy.index > 0).then_some(copy.lag_ms),
             index: copy.index,
             keys: copy.keys,

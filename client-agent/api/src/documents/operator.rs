@@ -227,7 +227,10 @@ pub struct Keyring {
     /// The network segment of Consul Enterprise; empty here.
     pub segment: String,
     /// Errors by node name.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "nullable")]
+    #[serde(
+        skip_serializing_if = "BTreeMap::is_empty",
+        deserialize_with = "nullable"
+    )]
     pub messages: BTreeMap<String, String>,
     /// The number of members that have each key.
     #[serde(deserialize_with = "nullable")]

@@ -7,16 +7,25 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{acl, agent, catalog, changes, federation, operator};
-use crate::render::{EntryJson, MemberJson, NodeJson, Rendering, ServiceHealthJson, ServiceNodeJson};
+use crate::render::{
+    EntryJson, MemberJson, NodeJson, Rendering, ServiceHealthJson, ServiceNodeJson,
+};
 
-const DC1: Rendering<'static> = Rendering { datacenter: "dc1", translate: false, virtual_address: None };
+const DC1: Rendering<'static> = Rendering {
+    datacenter: "dc1",
+    translate: false,
+    virtual_address: None,
+};
 
 fn read_back<T: DeserializeOwned>(rendered: &impl Serialize) -> T {
     serde_json::from_slice(&serde_json::to_vec(rendered).unwrap()).unwrap()
 }
 
 fn locality() -> Option<Box<messages::Locality>> {
-    Some(Box::new(messages::Locality { region: "eu".into(), zone: "eu-1".into() }))
+    Some(Box::new(messages::Locality {
+        region: "eu".into(),
+        zone: "eu-1".into(),
+    }))
 }
 
 /// A node in which every field that the conversion keeps is set.
@@ -36,17 +45,27 @@ fn node() -> messages::Node {
 
 /// A service in which every field that the conversion keeps is set.
 fn service() -> messages::Service {
-    let wan = messages::ServiceAddress { address: "192.0.2.2".into(), port: 81 };
+    let wan = messages::ServiceAddress {
+        address: "192.0.2.2".into(),
+        port: 81,
+    };
     messages::Service {
         id: "web-1".into(),
         name: "web".into(),
         tags: vec!["v1".into()],
         address: "10.0.0.2".into(),
         port: 80,
-        ports: vec![messages::ServicePort { name: "http".into(), port: 80, default: true }],
+        ports: vec![messages::ServicePort {
+            name: "http".into(),
+            port: 80,
+            default: true,
+        }],
         tagged_addresses: [("wan".into(), wan)].into(),
         meta: [("owner".into(), "shop".into())].into(),
-        weights: Some(messages::Weights { passing: 3, warning: 2 }),
+        weights: Some(messages::Weights {
+            passing: 3,
+            warning: 2,
+        }),
         enable_tag_override: true,
         kind: "mesh-gateway".into(),
         locality: locality(),
@@ -73,13 +92,23 @@ fn health_entries_are_read_back() {
         modify_index: 6,
         ..messages::Check::default()
     };
-    let full = messages::ServiceHealth { node: Some(node()), service: Some(service()), checks: vec![check] };
+    let full = messages::ServiceHealth {
+        node: Some(node()),
+        service: Some(service()),
+        checks: vec![check],
+    };
 
     // The empty maps of this one are written as `null`.
-    let weights = Some(messages::Weights { passing: 1, warning: 1 });
+    let weights = Some(messages::Weights {
+        passing: 1,
+        warning: 1,
+    });
     let empty = messages::ServiceHealth {
         node: Some(messages::Node::default()),
-        service: Some(messages::Service { weights, ..messages::Service::default() }),
+        service: Some(messages::Service {
+            weights,
+            ..messages::Service::default()
+        }),
         checks: Vec::new(),
     };
 
@@ -95,18 +124,35 @@ fn catalog_entries_are_read_back() {
     assert_eq!(document.datacenter, "dc1");
 
     // The entry has the indexes and the locality of the service only.
-    let flattened = messages::Node { locality: None, create_index: 0, modify_index: 0, ..node() };
-    let expected = messages::ServiceNode { node: Some(flattened), service: Some(service()) };
+    let flattened = messages::Node {
+        locality: None,
+        create_index: 0,
+        modify_index: 0,
+        ..node()
+    };
+    let expected = messages::ServiceNode {
+        node: Some(flattened),
+        service: Some(service()),
+    };
     assert_eq!(messages::ServiceNode::from(document), expected);
 }
 
 #[test]
 fn times_of_changes_are_read_back() {
-    let node = messages::Node { modify_time_ms: 1000, ..node() };
+    let node = messages::Node {
+        modify_time_ms: 1000,
+        ..node()
+    };
     let document: catalog::Node = read_back(&NodeJson(&node, DC1));
-    assert_eq!((document.datacenter.as_str(), document.modify_time.as_str()), ("dc1", "1970-01-01T00:00:01Z"));
+    assert_eq!(
+        (document.datacenter.as_str(), document.modify_time.as_str()),
+        ("dc1", "1970-01-01T00:00:01Z")
+    );
 
-    let service = messages::Service { modify_time_ms: 2000, ..service() };
+    let service = messages::Service {
+        modify_time_ms: 2000,
+        ..service()
+    };
     let document: catalog::ServiceNode = read_back(&ServiceNodeJson(&node, &service, DC1));
     assert_eq!(document.modify_time, "1970-01-01T00:00:02Z");
 }
@@ -131,11 +177,28 @@ fn keys_are_read_back() {
 
 #[test]
 fn members_are_read_back() {
-    for status in [MemberStatus::Alive, MemberStatus::Leaving, MemberStatus::Left, MemberStatus::Failed] {
+    for status in [
+        MemberStatus::Alive,
+        MemberStatus::Leaving,
+        MemberStatus::Left,
+        MemberStatus::Failed,
+    ] {
         let tags = [(tag::ROLE.to_owned(), "consul")].into();
-        let member: agent::Member = read_back(&MemberJson { name: "s1", addr: "::1", port: 8301, tags, status });
-        assert_eq!((member.name.as_str(), member.addr.as_str(), member.port), ("s1", "::1", 8301));
-        assert_eq!((member.tag(tag::ROLE), member.tag(tag::DC), member.status()), ("consul", "", Some(status)));
+        let member: agent::Member = read_back(&MemberJson {
+            name: "s1",
+            addr: "::1",
+            port: 8301,
+            tags,
+            status,
+        });
+        assert_eq!(
+            (member.name.as_str(), member.addr.as_str(), member.port),
+            ("s1", "::1", 8301)
+        );
+        assert_eq!(
+            (member.tag(tag::ROLE), member.tag(tag::DC), member.status()),
+            ("consul", "", Some(status))
+        );
     }
     assert_eq!(agent::Member::default().status(), None);
 }
@@ -143,17 +206,37 @@ fn members_are_read_back() {
 #[test]
 fn null_missing_and_unknown_fields_are_tolerated() {
     let token = json!({"AccessorID": "a", "Policies": null, "Hash": null, "Legacy": true});
-    let expected = acl::Token { accessor_id: "a".into(), ..acl::Token::default() };
+    let expected = acl::Token {
+        accessor_id: "a".into(),
+        ..acl::Token::default()
+    };
     assert_eq!(read_back::<acl::ExpandedToken>(&token).token, expected);
-    assert!(read_back::<acl::Policy>(&json!({"Datacenters": null})).datacenters().is_empty());
-    assert_eq!(read_back::<operator::Keyring>(&json!({"Keys": null, "Messages": null})), operator::Keyring::default());
+    assert!(
+        read_back::<acl::Policy>(&json!({"Datacenters": null}))
+            .datacenters()
+            .is_empty()
+    );
+    assert_eq!(
+        read_back::<operator::Keyring>(&json!({"Keys": null, "Messages": null})),
+        operator::Keyring::default()
+    );
 
     for journal in [json!({}), json!({"Changes": null})] {
-        assert_eq!(read_back::<changes::Journal>(&journal), changes::Journal::default());
+        assert_eq!(
+            read_back::<changes::Journal>(&journal),
+            changes::Journal::default()
+        );
     }
 
     let status = json!({"Sites": [{"Datacenter": "dc2", "Catalogue": null, "Links": [{"ID": 3, "Later": 1}]}]});
     let status: federation::FederationStatus = read_back(&status);
     let dc2 = &status.datacenters[0];
-    assert_eq!((dc2.status.datacenter.as_str(), dc2.links[0].id, dc2.links[0].rtt_us), ("dc2", 3, None));
+    assert_eq!(
+        (
+            dc2.status.datacenter.as_str(),
+            dc2.links[0].id,
+            dc2.links[0].rtt_us
+        ),
+        ("dc2", 3, None)
+    );
 }

@@ -27,7 +27,8 @@ impl Progress {
         self.index.unwrap_or(0)
     }
 
-    /// Processes a response and returns the result for the handler if it changed. The first result always counts as changed.
+    /// Processes a response and returns the result for the handler if it changed. The first result
+    /// always counts as changed.
     pub fn on_response(&mut self, watch: &Watch, index: u64, mut data: Value) -> Option<Value> {
         self.failures = 0;
         if self.index == Some(index) {
@@ -35,13 +36,20 @@ impl Progress {
         }
 
         let first = self.index.is_none();
-        // A lower index means that the state was restored from a snapshot: the next request does not block. Indexes of events have no
-        // order.
-        let back = self.index.is_some_and(|before| index < before) && !matches!(watch.kind, Kind::Event(_));
+        // A lower index means that the state was restored from a snapshot: the next request does
+        // not block. Indexes of events have no order.
+        let back = self.index.is_some_and(|before| index < before)
+            && !matches!(watch.kind, Kind::Event(_));
         self.index = Some(if back { 0 } else { index });
 
         if let (Kind::Event(_), Value::Array(events)) = (&watch.kind, &mut data) {
-            let id = |event: &Value| event.get("ID").and_then(Value::as_str).unwrap_or_default().to_owned();
+            let id = |event: &Value| {
+                event
+                    .get("ID")
+                    .and_then(Value::as_str)
+                    .unwrap_or_default()
+                    .to_owned()
+            };
             if let Some(at) = events.iter().rposition(|event| id(event) == self.event) {
                 events.drain(..=at);
             }
@@ -63,7 +71,9 @@ impl Progress {
     pub fn on_failure(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
         self.index = self.index.map(|_| 0);
-        FIRST_BACKOFF.saturating_mul(self.failures.saturating_mul(self.failures)).min(MAX_BACKOFF)
+        FIRST_BACKOFF
+            .saturating_mul(self.failures.saturating_mul(self.failures))
+            .min(MAX_BACKOFF)
     }
 }
 
@@ -90,11 +100,19 @@ mod tests {
             (9, json!({"Value":"x"}), false),
             (10, Value::Null, true),
         ] {
-            assert_eq!(progress.on_response(&watch, index, data.clone()), new.then_some(data), "{index}");
+            assert_eq!(
+                progress.on_response(&watch, index, data.clone()),
+                new.then_some(data),
+                "{index}"
+            );
             assert_eq!(progress.index(), index);
         }
         assert_eq!(progress.on_response(&watch, 3, json!(1)), Some(json!(1)));
-        assert_eq!(progress.index(), 0, "an index that goes back is asked for in full");
+        assert_eq!(
+            progress.index(),
+            0,
+            "an index that goes back is asked for in full"
+        );
         assert_eq!(progress.on_response(&watch, 3, json!(1)), None);
     }
 
@@ -104,10 +122,19 @@ mod tests {
         let mut progress = Progress::default();
         let list = |ids: &[&str]| Value::Array(ids.iter().map(|id| json!({"ID":id})).collect());
         assert_eq!(progress.on_response(&watch, 1, list(&[])), Some(list(&[])));
-        assert_eq!(progress.on_response(&watch, 90, list(&["a"])), Some(list(&["a"])));
-        assert_eq!(progress.on_response(&watch, 70, list(&["a", "b", "c"])), Some(list(&["b", "c"])));
+        assert_eq!(
+            progress.on_response(&watch, 90, list(&["a"])),
+            Some(list(&["a"]))
+        );
+        assert_eq!(
+            progress.on_response(&watch, 70, list(&["a", "b", "c"])),
+            Some(list(&["b", "c"]))
+        );
         assert_eq!(progress.index(), 70, "an event's index has no order");
-        assert_eq!(progress.on_response(&watch, 70, list(&["a", "b", "c"])), None);
+        assert_eq!(
+            progress.on_response(&watch, 70, list(&["a", "b", "c"])),
+            None
+        );
         assert_eq!(
             progress.on_response(&watch, 80, list(&["x", "y"])),
             Some(list(&["x", "y"])),

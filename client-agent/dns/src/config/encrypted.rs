@@ -21,7 +21,11 @@ impl Encrypted {
     /// Whether a client may send queries.
     pub fn admits(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
-        self.allow_from.is_empty() || self.allow_from.iter().any(|network| network.contains(&client))
+        self.allow_from.is_empty()
+            || self
+                .allow_from
+                .iter()
+                .any(|network| network.contains(&client))
     }
 
     /// Whether no listener is configured.

@@ -43,7 +43,10 @@ impl Recursor {
 
 impl From<SocketAddr> for Recursor {
     fn from(addr: SocketAddr) -> Self {
-        Self { addr, transport: Transport::Clear }
+        Self {
+            addr,
+            transport: Transport::Clear,
+        }
     }
 }
 
@@ -56,7 +59,9 @@ pub enum RecursorError {
     )]
     Address,
     /// A host name instead of an address.
-    #[error("use the IP address of {0}, since no resolver could look it up, and append its name: #{0}")]
+    #[error(
+        "use the IP address of {0}, since no resolver could look it up, and append its name: #{0}"
+    )]
     Host(String),
     /// The name cannot be in a certificate.
     #[error("{0:?} behind # is no name that a certificate may have")]
@@ -66,20 +71,30 @@ pub enum RecursorError {
 impl FromStr for Recursor {
     type Err = RecursorError;
 
-    /// Parses `ADDRESS[:PORT]`, `tls://ADDRESS[:PORT][#NAME]` or `https://ADDRESS[:PORT][/PATH][#NAME]`. Without a name, the certificate
-    /// must contain the address.
+    /// Parses `ADDRESS[:PORT]`, `tls://ADDRESS[:PORT][#NAME]` or
+    /// `https://ADDRESS[:PORT][/PATH][#NAME]`. Without a name, the certificate must contain the
+    /// address.
     fn from_str(text: &str) -> Result<Self, RecursorError> {
         let Some((scheme, rest)) = text.split_once("://") else {
-            return address(text, 53).map(Self::from).ok_or(RecursorError::Address);
+            return address(text, 53)
+                .map(Self::from)
+                .ok_or(RecursorError::Address);
         };
-        let (rest, name) = rest.split_once('#').map_or((rest, None), |(rest, name)| (rest, Some(name)));
+        let (rest, name) = rest
+            .split_once('#')
+            .map_or((rest, None), |(rest, name)| (rest, Some(name)));
         let (authority, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
         let port = match scheme {
             "tls" if path.is_empty() => 853,
             "https" => 443,
             _ => return Err(RecursorError::Address),
         };
-        let host = || authority.rsplit_once(':').map_or(authority, |(host, _)| host).to_owned();
+        let host = || {
+            authority
+                .rsplit_once(':')
+                .map_or(authority, |(host, _)| host)
+                .to_owned()
+        };
         let addr = address(authority, port).ok_or_else(|| match ServerName::try_from(host()) {
             Ok(ServerName::DnsName(_)) => RecursorError::Host(host()),
             _ => RecursorError::Address,
@@ -89,13 +104,22 @@ impl FromStr for Recursor {
             return Err(RecursorError::Name(name));
         }
         let path = if path.is_empty() { "/dns-query" } else { path }.to_owned();
-        let transport = if scheme == "tls" { Transport::Tls { name } } else { Transport::Https { name, path } };
+        let transport = if scheme == "tls" {
+            Transport::Tls { name }
+        } else {
+            Transport::Https { name, path }
+        };
         Ok(Self { addr, transport })
     }
 }
 
 fn address(text: &str, port: u16) -> Option<SocketAddr> {
-    let bare = || text.trim_matches(['[', ']']).parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, port));
+    let bare = || {
+        text.trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .ok()
+            .map(|ip| SocketAddr::new(ip, port))
+    };
     text.parse().ok().or_else(bare)
 }
 
@@ -120,9 +144,18 @@ mod tests {
             ("[2001:db8::53]:5353", "[2001:db8::53]:5353"),
             ("2001:db8::53", "[2001:db8::53]:53"),
             ("tls://192.0.2.53", "tls://192.0.2.53:853#192.0.2.53"),
-            ("tls://[2001:db8::53]#dns.example.com", "tls://[2001:db8::53]:853#dns.example.com"),
-            ("https://192.0.2.53", "https://192.0.2.53:443/dns-query#192.0.2.53"),
-            ("https://192.0.2.53:8443/q#dns.example.com", "https://192.0.2.53:8443/q#dns.example.com"),
+            (
+                "tls://[2001:db8::53]#dns.example.com",
+                "tls://[2001:db8::53]:853#dns.example.com",
+            ),
+            (
+                "https://192.0.2.53",
+                "https://192.0.2.53:443/dns-query#192.0.2.53",
+            ),
+            (
+                "https://192.0.2.53:8443/q#dns.example.com",
+                "https://192.0.2.53:8443/q#dns.example.com",
+            ),
         ] {
             let recursor: Recursor = text.parse().unwrap();
             assert_eq!(recursor.to_string(), shown);
@@ -133,7 +166,10 @@ mod tests {
             ("", RecursorError::Address),
             ("quic://192.0.2.53", RecursorError::Address),
             ("tls://192.0.2.53/dns-query", RecursorError::Address),
-            ("https://dns.example.com/dns-query", RecursorError::Host("dns.example.com".into())),
+            (
+                "https://dns.example.com/dns-query",
+                RecursorError::Host("dns.example.com".into()),
+            ),
             ("tls://192.0.2.53#a b", RecursorError::Name("a b".into())),
         ] {
             assert_eq!(text.parse::<Recursor>(), Err(error), "{text}");

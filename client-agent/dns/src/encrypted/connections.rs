@@ -38,7 +38,10 @@ pub(crate) fn acceptor(material: &Arc<Material>, protocols: &[&[u8]]) -> TlsAcce
 }
 
 /// Performs the handshake of a connection; `None`: it failed or timed out.
-pub(crate) async fn handshake(acceptor: &TlsAcceptor, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
+pub(crate) async fn handshake(
+    acceptor: &TlsAcceptor,
+    stream: TcpStream,
+) -> Option<TlsStream<TcpStream>> {
     match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => Some(stream),
         Ok(Err(error)) => {
@@ -50,7 +53,12 @@ pub(crate) async fn handshake(acceptor: &TlsAcceptor, stream: TcpStream) -> Opti
 }
 
 /// Serves a connection of DNS over TLS.
-pub(crate) async fn serve_tls(stream: TlsStream<TcpStream>, from: SocketAddr, shared: &Shared, slot: &Slot) {
+pub(crate) async fn serve_tls(
+    stream: TlsStream<TcpStream>,
+    from: SocketAddr,
+    shared: &Shared,
+    slot: &Slot,
+) {
     let (reader, mut writer) = tokio::io::split(stream);
     serve_connection(reader, &mut writer, from, shared, slot, Protocol::Tls).await;
     // Tells the client that the data is complete (RFC 8446, section 6.1).
@@ -65,7 +73,10 @@ struct Traffic {
 
 impl Traffic {
     fn new(slot: Slot) -> Arc<Self> {
-        Arc::new(Self { slot, in_flight: watch::Sender::new(0) })
+        Arc::new(Self {
+            slot,
+            in_flight: watch::Sender::new(0),
+        })
     }
 
     /// Counts a query as in flight until the guard is dropped.

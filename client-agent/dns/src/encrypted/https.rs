@@ -37,24 +37,44 @@ pub(super) struct QueryError(pub(super) StatusCode, pub(super) &'static str);
 /// Extracts the query from a request.
 pub(super) fn query(parts: &Parts) -> Result<Query, QueryError> {
     if parts.uri.path() != PATH {
-        return Err(QueryError(StatusCode::NOT_FOUND, "DNS is queried at /dns-query"));
+        return Err(QueryError(
+            StatusCode::NOT_FOUND,
+            "DNS is queried at /dns-query",
+        ));
     }
     if parts.method == Method::POST {
-        let kind = parts.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+        let kind = parts
+            .headers
+            .get(CONTENT_TYPE)
+            .and_then(|kind| kind.to_str().ok())
+            .unwrap_or_default();
         let kind = kind.split(';').next().unwrap_or_default().trim();
         let message = kind.eq_ignore_ascii_case(MEDIA_TYPE);
-        let other = QueryError(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be application/dns-message");
-        return if message { Ok(Query::InBody) } else { Err(other) };
+        let other = QueryError(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "the body must be application/dns-message",
+        );
+        return if message {
+            Ok(Query::InBody)
+        } else {
+            Err(other)
+        };
     }
     if parts.method != Method::GET {
-        return Err(QueryError(StatusCode::METHOD_NOT_ALLOWED, "query by GET or POST"));
+        return Err(QueryError(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "query by GET or POST",
+        ));
     }
     let mut parameters = parts.uri.query().unwrap_or_default().split('&');
     let encoded = parameters.find_map(|parameter| parameter.strip_prefix("dns="));
-    let bytes = encoded.and_then(|encoded| BASE64.decode(encoded).ok()).filter(|bytes| !bytes.is_empty());
-    bytes
-        .map(Query::Whole)
-        .ok_or(QueryError(StatusCode::BAD_REQUEST, "parameter dns must be a DNS message in base64url"))
+    let bytes = encoded
+        .and_then(|encoded| BASE64.decode(encoded).ok())
+        .filter(|bytes| !bytes.is_empty());
+    bytes.map(Query::Whole).ok_or(QueryError(
+        StatusCode::BAD_REQUEST,
+        "parameter dns must be a DNS message in base64url",
+    ))
 }
 
 /// The response with a DNS message. HTTP caches may store it for its TTL (section 5.1).
@@ -72,9 +92,13 @@ pub(super) fn answered(answer: Answer) -> Response<Full<Bytes>> {
 pub(super) fn refused(reason: &QueryError) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from_static(reason.1.as_bytes())));
     *response.status_mut() = reason.0;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     if reason.0 == StatusCode::METHOD_NOT_ALLOWED {
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, POST"));
+        response
+            .headers_mut()
+            .insert(ALLOW, HeaderValue::from_static("GET, POST"));
     }
     response
 }
@@ -84,7 +108,12 @@ mod tests {
     use super::*;
 
     fn of(method: &str, uri: &str, kind: &str) -> Result<Query, StatusCode> {
-        let request = http::Request::builder().method(method).uri(uri).header(CONTENT_TYPE, kind).body(()).unwrap();
+        let request = http::Request::builder()
+            .method(method)
+            .uri(uri)
+            .header(CONTENT_TYPE, kind)
+            .body(())
+            .unwrap();
         query(&request.into_parts().0).map_err(|refused| refused.0)
     }
 
@@ -92,10 +121,20 @@ mod tests {
     fn queries_are_found() {
         // Example of RFC 8484, section 4.1.1.
         let example = "AAABAAABAAAAAAAAA3d3dwdleGFtcGxlA2NvbQAAAQAB";
-        let Ok(Query::Whole(bytes)) = of("GET", &format!("https://h/dns-query?ct&dns={example}"), "") else { panic!() };
+        let Ok(Query::Whole(bytes)) =
+            of("GET", &format!("https://h/dns-query?ct&dns={example}"), "")
+        else {
+            panic!()
+        };
         assert_eq!((bytes.len(), &bytes[13..16]), (33, &b"www"[..]));
-        assert!(matches!(of("GET", "/dns-query?dns=AAA=", ""), Ok(Query::Whole(_))), "with padding");
-        assert_eq!(of("POST", "/dns-query", "application/dns-message"), Ok(Query::InBody));
+        assert!(
+            matches!(of("GET", "/dns-query?dns=AAA=", ""), Ok(Query::Whole(_))),
+            "with padding"
+        );
+        assert_eq!(
+            of("POST", "/dns-query", "application/dns-message"),
+            Ok(Query::InBody)
+        );
         for (method, uri, kind, code) in [
             ("GET", "/", "", 404),
             ("GET", "/dns-query", "", 400),
@@ -104,14 +143,24 @@ mod tests {
             ("POST", "/dns-query", "application/json", 415),
             ("PUT", "/dns-query", "application/dns-message", 405),
         ] {
-            assert_eq!(of(method, uri, kind).map_err(|code| code.as_u16()), Err(code), "{method} {uri}");
+            assert_eq!(
+                of(method, uri, kind).map_err(|code| code.as_u16()),
+                Err(code),
+                "{method} {uri}"
+            );
         }
     }
 
     #[test]
     fn caches_keep_no_answer_for_longer_than_it_holds() {
-        let response = answered(Answer { message: vec![1, 2], ttl: 30 });
+        let response = answered(Answer {
+            message: vec![1, 2],
+            ttl: 30,
+        });
         assert_eq!(response.headers()[CACHE_CONTROL], "max-age=30");
-        assert_eq!(refused(&QueryError(StatusCode::METHOD_NOT_ALLOWED, "")).headers()[ALLOW], "GET, POST");
+        assert_eq!(
+            refused(&QueryError(StatusCode::METHOD_NOT_ALLOWED, "")).headers()[ALLOW],
+            "GET, POST"
+        );
     }
 }

@@ -9,12 +9,25 @@ use tokio::net::TcpListener;
 use super::StartError;
 use crate::server::udp::AnswerSocket;
 
-pub(super) fn failed(addr: SocketAddr, transport: &'static str, key: &'static str) -> impl Fn(io::Error) -> StartError {
-    move |source| StartError::Listen { addr, transport, key, source }
+pub(super) fn failed(
+    addr: SocketAddr,
+    transport: &'static str,
+    key: &'static str,
+) -> impl Fn(io::Error) -> StartError {
+    move |source| StartError::Listen {
+        addr,
+        transport,
+        key,
+        source,
+    }
 }
 
-/// Binds TCP and UDP to the same port. For UDP, each worker has a socket if the system can share a port, else there is one.
-pub(super) fn both(addr: SocketAddr, workers: usize) -> Result<(TcpListener, Vec<AnswerSocket>), StartError> {
+/// Binds TCP and UDP to the same port. For UDP, each worker has a socket if the system can share a
+/// port, else there is one.
+pub(super) fn both(
+    addr: SocketAddr,
+    workers: usize,
+) -> Result<(TcpListener, Vec<AnswerSocket>), StartError> {
     let failed = |transport| failed(addr, transport, "ports.dns");
     // A port that is free for TCP may be in use for UDP. With port 0, another one is tried.
     let mut tries = if addr.port() == 0 { 16 } else { 1 };
@@ -31,10 +44,15 @@ pub(super) fn both(addr: SocketAddr, workers: usize) -> Result<(TcpListener, Vec
     }
 }
 
-/// `first` and further sockets on its port. It stays bound meanwhile, so that nobody else can take the port.
+/// `first` and further sockets on its port. It stays bound meanwhile, so that nobody else can take
+/// the port.
 fn shared(first: std::net::UdpSocket, workers: usize) -> io::Result<Vec<AnswerSocket>> {
     let at = first.local_addr()?;
-    let further = if cfg!(target_os = "linux") { workers.saturating_sub(1) } else { 0 };
+    let further = if cfg!(target_os = "linux") {
+        workers.saturating_sub(1)
+    } else {
+        0
+    };
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(&first).set_reuse_port(further > 0)?;
     let all = std::iter::once(Ok(first)).chain((0..further).map(|_| udp(at, true)));
@@ -71,5 +89,9 @@ pub(super) fn udp(addr: SocketAddr, share: bool) -> io::Result<std::net::UdpSock
 
 /// Makes `::` include IPv4, regardless of the system's default.
 fn all_families(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
-    if addr.is_ipv6() { socket.set_only_v6(false) } else { Ok(()) }
+    if addr.is_ipv6() {
+        socket.set_only_v6(false)
+    } else {
+        Ok(())
+    }
 }

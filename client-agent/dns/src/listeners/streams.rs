@@ -55,7 +55,8 @@ pub(super) async fn accept(
                     let own = tasks.clone();
                     tasks.spawn(async move {
                         let end = slot.end();
-                        end.run_until_cancelled(serve(stream, transport, from, shared, slot, own)).await;
+                        end.run_until_cancelled(serve(stream, transport, from, shared, slot, own))
+                            .await;
                     });
                 }
             }

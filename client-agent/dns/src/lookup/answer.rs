@@ -87,7 +87,9 @@ impl Setup {
 
     /// Start of the zone that contains this name.
     fn apex(&self, name: &Name) -> Name {
-        self.domains.apex(name).unwrap_or_else(|| self.domain.clone())
+        self.domains
+            .apex(name)
+            .unwrap_or_else(|| self.domain.clone())
     }
 
     fn soa(&self, context: &QueryContext) -> Record {
@@ -106,9 +108,19 @@ impl Setup {
         Record::from_rdata(self.apex(&context.owner), soa.min_ttl, RData::SOA(data))
     }
 
-    /// Virtual address of a service or node of another datacenter, if there is one. Only for clients on this machine.
-    fn virtual_address(&self, context: &QueryContext, dc: &str, kind: Kind, name: &str) -> Option<Ipv4Addr> {
-        let tunnel = self.tunnel.as_ref().filter(|_| context.local && dc != self.config.datacenter)?;
+    /// Virtual address of a service or node of another datacenter, if there is one. Only for
+    /// clients on this machine.
+    fn virtual_address(
+        &self,
+        context: &QueryContext,
+        dc: &str,
+        kind: Kind,
+        name: &str,
+    ) -> Option<Ipv4Addr> {
+        let tunnel = self
+            .tunnel
+            .as_ref()
+            .filter(|_| context.local && dc != self.config.datacenter)?;
         match tunnel.cached_addressing(dc, kind, name)? {
             Addressing::Virtual(address) => Some(address),
             Addressing::Direct => None,
@@ -121,11 +133,18 @@ impl Setup {
     }
 
     fn below(&self, prefix: &str) -> Option<Name> {
-        Name::from_ascii(prefix).ok()?.append_domain(&self.domain).ok()
+        Name::from_ascii(prefix)
+            .ok()?
+            .append_domain(&self.domain)
+            .ok()
     }
 
     fn node_name(&self, node: &str, dc: &str) -> Option<Name> {
-        if is_dns(node) { self.below(&format!("{node}.node.{dc}")) } else { None }
+        if is_dns(node) {
+            self.below(&format!("{node}.node.{dc}"))
+        } else {
+            None
+        }
     }
 
     fn addr_name(&self, ip: IpAddr, dc: &str) -> Option<Name> {
@@ -184,41 +203,80 @@ pub fn no_data(setup: &Setup, context: &QueryContext) -> Reply {
 pub fn failed(setup: &Setup, context: &QueryContext, error: &ViewError) -> Reply {
     match error {
         ViewError::NoPath(_) => missing(setup, context),
-        ViewError::Denied => Reply { ede: Some(ede::PROHIBITED), ..missing(setup, context) },
-        ViewError::TooOld { .. } => {
-            Reply { ede: Some(ede::NETWORK_ERROR), ede_text: error.to_string(), ..Reply::empty(ResponseCode::ServFail) }
-        }
-        ViewError::Unreachable(_) | ViewError::Deadline | ViewError::Stopped | ViewError::Other { .. } => {
-            Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) }
-        }
+        ViewError::Denied => Reply {
+            ede: Some(ede::PROHIBITED),
+            ..missing(setup, context)
+        },
+        ViewError::TooOld { .. } => Reply {
+            ede: Some(ede::NETWORK_ERROR),
+            ede_text: error.to_string(),
+            ..Reply::empty(ResponseCode::ServFail)
+        },
+        ViewError::Unreachable(_)
+        | ViewError::Deadline
+        | ViewError::Stopped
+        | ViewError::Other { .. } => Reply {
+            ede: Some(ede::NO_REACHABLE_AUTHORITY),
+            ..Reply::empty(ResponseCode::ServFail)
+        },
     }
 }
 
 /// The name belongs to another zone, and there are no upstream resolvers.
 pub fn refused() -> Reply {
-    Reply { authoritative: false, ..Reply::empty(ResponseCode::Refused) }
+    Reply {
+        authoritative: false,
+        ..Reply::empty(ResponseCode::Refused)
+    }
 }
 
 /// The address in an `.addr.` name. As in Consul 1.8, the record is returned for any type.
 pub fn addr(setup: &Setup, context: &QueryContext, ip: Option<IpAddr>) -> Reply {
     let mut reply = Reply::empty(ResponseCode::NoError);
-    reply
-        .answers
-        .extend(ip.map(|ip| Record::from_rdata(context.owner.clone(), setup.config.node_ttl(), address_rdata(ip))));
+    reply.answers.extend(ip.map(|ip| {
+        Record::from_rdata(
+            context.owner.clone(),
+            setup.config.node_ttl(),
+            address_rdata(ip),
+        )
+    }));
     reply
 }
 
 /// Names with an address; NXDOMAIN if there are none.
-pub fn ptr(setup: &Setup, context: &QueryContext, nodes: &[(String, String)], services: &[(String, String)]) -> Reply {
-    let names = nodes.iter().filter_map(|(node, dc)| setup.node_name(node, dc));
-    let names = names.chain(services.iter().filter_map(|(s, dc)| setup.below(&format!("{s}.service.{dc}"))));
+pub fn ptr(
+    setup: &Setup,
+    context: &QueryContext,
+    nodes: &[(String, String)],
+    services: &[(String, String)],
+) -> Reply {
+    let names = nodes
+        .iter()
+        .filter_map(|(node, dc)| setup.node_name(node, dc));
+    let names = names.chain(
+        services
+            .iter()
+            .filter_map(|(s, dc)| setup.below(&format!("{s}.service.{dc}"))),
+    );
     let mut reply = Reply::empty(ResponseCode::NoError);
-    reply.answers = names.map(|n| Record::from_rdata(context.owner.clone(), 0, RData::PTR(PTR(n)))).collect();
-    if reply.answers.is_empty() { missing(setup, context) } else { reply }
+    reply.answers = names
+        .map(|n| Record::from_rdata(context.owner.clone(), 0, RData::PTR(PTR(n))))
+        .collect();
+    if reply.answers.is_empty() {
+        missing(setup, context)
+    } else {
+        reply
+    }
 }
 
 /// The zone's SOA record, with its name servers in the authority section.
-pub fn soa(setup: &Setup, context: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+pub fn soa(
+    setup: &Setup,
+    context: &QueryContext,
+    servers: &ServiceView,
+    dc: &str,
+    rng: &mut impl RngExt,
+) -> Reply {
     let mut reply = ns(setup, context, servers, dc, rng);
     reply.authorities = std::mem::replace(&mut reply.answers, vec![setup.soa(context)]);
     for (of, _) in &mut reply.glue {
@@ -228,28 +286,52 @@ pub fn soa(setup: &Setup, context: &QueryContext, servers: &ServiceView, dc: &st
 }
 
 /// The zone's name servers: up to three servers of the datacenter.
-pub fn ns(setup: &Setup, context: &QueryContext, servers: &ServiceView, dc: &str, rng: &mut impl RngExt) -> Reply {
+pub fn ns(
+    setup: &Setup,
+    context: &QueryContext,
+    servers: &ServiceView,
+    dc: &str,
+    rng: &mut impl RngExt,
+) -> Reply {
     let ttl = setup.config.node_ttl();
-    let domain = setup.domains.domain(&context.owner).unwrap_or_else(|| setup.domain.clone());
-    let mut up: Vec<_> = servers.instances.iter().filter(|i| status(i) != Status::Critical).collect();
+    let domain = setup
+        .domains
+        .domain(&context.owner)
+        .unwrap_or_else(|| setup.domain.clone());
+    let mut up: Vec<_> = servers
+        .instances
+        .iter()
+        .filter(|i| status(i) != Status::Critical)
+        .collect();
     up.shuffle(rng);
     let mut reply = Reply::empty(ResponseCode::NoError);
     for node in up.iter().filter_map(|i| i.node.as_ref()) {
-        let Some(target) = setup.node_name(&node.name.to_lowercase(), dc) else { continue };
+        let Some(target) = setup.node_name(&node.name.to_lowercase(), dc) else {
+            continue;
+        };
         if reply.answers.len() == 3 {
             break;
         }
         if let Addr::Ip(ip) = parse_address(node_address(node, setup.translates(dc))) {
-            reply.glue.push((reply.answers.len(), Record::from_rdata(target.clone(), ttl, address_rdata(ip))));
+            reply.glue.push((
+                reply.answers.len(),
+                Record::from_rdata(target.clone(), ttl, address_rdata(ip)),
+            ));
         }
-        reply.answers.push(Record::from_rdata(domain.clone(), ttl, RData::NS(NS(target))));
+        reply.answers.push(Record::from_rdata(
+            domain.clone(),
+            ttl,
+            RData::NS(NS(target)),
+        ));
     }
     reply
 }
 
 /// Records of a node.
 pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) -> Reply {
-    let Some(node) = &view.node else { return missing(setup, context) };
+    let Some(node) = &view.node else {
+        return missing(setup, context);
+    };
     let ttl = setup.config.node_ttl();
     let mut reply = Reply::empty(ResponseCode::NoError);
     if context.qtype == RecordType::SRV {
@@ -263,10 +345,22 @@ pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) ->
     };
     match found {
         Addr::Ip(ip) if is_requested(kind(ip)) => {
-            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, address_rdata(ip)));
+            reply.answers.push(Record::from_rdata(
+                context.owner.clone(),
+                ttl,
+                address_rdata(ip),
+            ));
         }
-        Addr::Host(host) if [RecordType::A, RecordType::AAAA, RecordType::CNAME].into_iter().any(is_requested) => {
-            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+        Addr::Host(host)
+            if [RecordType::A, RecordType::AAAA, RecordType::CNAME]
+                .into_iter()
+                .any(is_requested) =>
+        {
+            reply.answers.push(Record::from_rdata(
+                context.owner.clone(),
+                ttl,
+                RData::CNAME(CNAME(host.clone())),
+            ));
             reply.follow = (context.qtype != RecordType::CNAME).then_some(host);
         }
         Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
@@ -325,14 +419,24 @@ pub fn service(
         .map(|(n, (i, s))| (n, i, s))
         .collect();
     if instances.is_empty() {
-        return if is_above_others(of, view) { no_data(setup, context) } else { missing(setup, context) };
+        return if is_above_others(of, view) {
+            no_data(setup, context)
+        } else {
+            missing(setup, context)
+        };
     }
 
     if of.reports_datacenter && context.qtype == RecordType::TXT {
         let mut reply = Reply::empty(ResponseCode::NoError);
         // Fails for texts over 255 bytes. Names of datacenters are shorter.
         let text = TXT::try_from(format!("datacenter={}", of.dc)).ok();
-        let record = |text| Record::from_rdata(context.owner.clone(), config.ttl_of(of.name), RData::TXT(text));
+        let record = |text| {
+            Record::from_rdata(
+                context.owner.clone(),
+                config.ttl_of(of.name),
+                RData::TXT(text),
+            )
+        };
         reply.answers.extend(text.map(record));
         return reply;
     }
@@ -366,24 +470,34 @@ fn at_address(
     let record = RData::A(A(address));
     match context.qtype {
         RecordType::A | RecordType::ANY => {
-            reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, record));
+            reply
+                .answers
+                .push(Record::from_rdata(context.owner.clone(), ttl, record));
         }
         RecordType::SRV => {
-            let Some(target) = setup.addr_name(address.into(), of.dc) else { return no_data(setup, context) };
-            let ports = instances.iter().filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
+            let Some(target) = setup.addr_name(address.into(), of.dc) else {
+                return no_data(setup, context);
+            };
+            let ports = instances
+                .iter()
+                .filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
             for port in ports.filter(|port| *port > 0).collect::<BTreeSet<u16>>() {
                 let data = RData::SRV(SRV::new(1, 1, port, target.clone()));
-                reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, data));
+                reply
+                    .answers
+                    .push(Record::from_rdata(context.owner.clone(), ttl, data));
             }
-            reply.glue.push((0, Record::from_rdata(target, ttl, record)));
+            reply
+                .glue
+                .push((0, Record::from_rdata(target, ttl, record)));
         }
         _ => return no_data(setup, context),
     }
     reply
 }
 
-/// Records of a `.virtual.` name. `None`: the service cannot be connected to. If the datacenter does not tell, the response is SERVFAIL,
-/// since clients would cache NXDOMAIN.
+/// Records of a `.virtual.` name. `None`: the service cannot be connected to. If the datacenter
+/// does not tell, the response is SERVFAIL, since clients would cache NXDOMAIN.
 pub fn at_virtual_name(
     setup: &Setup,
     context: &QueryContext,
@@ -394,37 +508,71 @@ pub fn at_virtual_name(
         Ok(Some(address)) => address,
         Ok(None) => return missing(setup, context),
         Err(UnknownTarget) => {
-            return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
+            return Reply {
+                ede: Some(ede::NO_REACHABLE_AUTHORITY),
+                ..Reply::empty(ResponseCode::ServFail)
+            };
         }
     };
     if !matches!(context.qtype, RecordType::A | RecordType::ANY) {
         return no_data(setup, context);
     }
-    let record = Record::from_rdata(context.owner.clone(), setup.config.ttl_of(service), RData::A(A(address)));
-    Reply { answers: vec![record], ..Reply::empty(ResponseCode::NoError) }
+    let record = Record::from_rdata(
+        context.owner.clone(),
+        setup.config.ttl_of(service),
+        RData::A(A(address)),
+    );
+    Reply {
+        answers: vec![record],
+        ..Reply::empty(ResponseCode::NoError)
+    }
 }
 
-/// Whether other names exist below this one although the service or tag does not: `_tcp.service` is above the names of RFC 2782, and
-/// `ary.web.service` above those of the tag `prim.ary`.
+/// Whether other names exist below this one although the service or tag does not: `_tcp.service` is
+/// above the names of RFC 2782, and `ary.web.service` above those of the tag `prim.ary`.
 fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
-    let Some(tag) = of.tag else { return of.name.starts_with('_') };
-    let has_suffix = |full: &String| full.to_lowercase().strip_suffix(tag).is_some_and(|rest| rest.ends_with('.'));
-    view.instances.iter().filter_map(|i| i.service.as_ref()).any(|service| service.tags.iter().any(has_suffix))
+    let Some(tag) = of.tag else {
+        return of.name.starts_with('_');
+    };
+    let has_suffix = |full: &String| {
+        full.to_lowercase()
+            .strip_suffix(tag)
+            .is_some_and(|rest| rest.ends_with('.'))
+    };
+    view.instances
+        .iter()
+        .filter_map(|i| i.service.as_ref())
+        .any(|service| service.tags.iter().any(has_suffix))
 }
 
-/// Result of a prepared query: all instances in its order, with its TTL. If it is empty because a datacenter was unreachable, that does not
-/// prove that the name does not exist.
+/// Result of a prepared query: all instances in its order, with its TTL. If it is empty because a
+/// datacenter was unreachable, that does not prove that the name does not exist.
 pub fn prepared(setup: &Setup, context: &QueryContext, found: &ExecuteReply) -> Reply {
     if found.instances.is_empty() {
         if found.unreachable {
-            return Reply { ede: Some(ede::NO_REACHABLE_AUTHORITY), ..Reply::empty(ResponseCode::ServFail) };
+            return Reply {
+                ede: Some(ede::NO_REACHABLE_AUTHORITY),
+                ..Reply::empty(ResponseCode::ServFail)
+            };
         }
         return missing(setup, context);
     }
-    let instances: Vec<_> = found.instances.iter().enumerate().map(|(n, i)| (n, i, status(i))).collect();
+    let instances: Vec<_> = found
+        .instances
+        .iter()
+        .enumerate()
+        .map(|(n, i)| (n, i, status(i)))
+        .collect();
     let name = found.service.to_lowercase();
-    let of = ServiceLookup { name: &name, tag: None, dc: &found.datacenter, reports_datacenter: false };
-    let ttl = duration::parse(&found.dns_ttl).ok().map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
+    let of = ServiceLookup {
+        name: &name,
+        tag: None,
+        dc: &found.datacenter,
+        reports_datacenter: false,
+    };
+    let ttl = duration::parse(&found.dns_ttl)
+        .ok()
+        .map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
     let ttl = ttl.filter(|_| !found.dns_ttl.is_empty());
     if context.qtype == RecordType::SRV {
         srv(setup, context, of, &instances, ttl)
@@ -455,30 +603,53 @@ fn addresses(
     let mut seen = HashSet::new();
     let mut host = None;
     for (_, instance, _) in instances {
-        let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
+        let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
+            continue;
+        };
         let (own, _) = service_address(service, translate);
-        match parse_address(if own.is_empty() { node_address(node, translate) } else { own }) {
+        match parse_address(if own.is_empty() {
+            node_address(node, translate)
+        } else {
+            own
+        }) {
             Addr::Ip(ip) if (any || kind(ip) == context.qtype) && seen.insert(ip) => {
                 if reply.answers.len() == limit {
                     reply.truncated = !limited;
                     break;
                 }
-                reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, address_rdata(ip)));
+                reply.answers.push(Record::from_rdata(
+                    context.owner.clone(),
+                    ttl,
+                    address_rdata(ip),
+                ));
             }
             Addr::Host(name) if host.is_none() => host = Some(name),
             Addr::Ip(_) | Addr::Host(_) | Addr::Nowhere => {}
         }
     }
 
-    let addresses = [RecordType::A, RecordType::AAAA, RecordType::ANY, RecordType::CNAME];
+    let addresses = [
+        RecordType::A,
+        RecordType::AAAA,
+        RecordType::ANY,
+        RecordType::CNAME,
+    ];
     if reply.answers.is_empty()
         && addresses.contains(&context.qtype)
         && let Some(host) = host
     {
-        reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::CNAME(CNAME(host.clone()))));
+        reply.answers.push(Record::from_rdata(
+            context.owner.clone(),
+            ttl,
+            RData::CNAME(CNAME(host.clone())),
+        ));
         reply.follow = (context.qtype != RecordType::CNAME).then_some(host);
     }
-    if reply.answers.is_empty() { no_data(setup, context) } else { reply }
+    if reply.answers.is_empty() {
+        no_data(setup, context)
+    } else {
+        reply
+    }
 }
 
 fn srv(
@@ -489,7 +660,10 @@ fn srv(
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
-    let (ttl, node_ttl) = ttl.map_or_else(|| (config.ttl_of(of.name), config.node_ttl()), |ttl| (ttl, ttl));
+    let (ttl, node_ttl) = ttl.map_or_else(
+        || (config.ttl_of(of.name), config.node_ttl()),
+        |ttl| (ttl, ttl),
+    );
     let limit = context.max_answers(config, MAX_SRV_RECORDS);
     let mut reply = Reply::empty(ResponseCode::NoError);
     let translate = setup.translates(of.dc);
@@ -497,7 +671,9 @@ fn srv(
     let mut glued = HashSet::new();
 
     for (_, instance, status) in instances {
-        let (Some(service), Some(node)) = (&instance.service, &instance.node) else { continue };
+        let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
+            continue;
+        };
         if !seen.insert((&node.name, &service.address, of.port(service))) {
             continue;
         }
@@ -507,7 +683,12 @@ fn srv(
         let (target, glue) = if own.is_empty() {
             match parse_address(node_address(node, translate)) {
                 // A node whose name is not a DNS name has a name made from its address.
-                Addr::Ip(ip) => (setup.node_name(&node.name, of.dc).or_else(|| setup.addr_name(ip, of.dc)), Some(ip)),
+                Addr::Ip(ip) => (
+                    setup
+                        .node_name(&node.name, of.dc)
+                        .or_else(|| setup.addr_name(ip, of.dc)),
+                    Some(ip),
+                ),
                 Addr::Host(host) => (Some(host), None),
                 Addr::Nowhere => (None, None),
             }
@@ -526,24 +707,46 @@ fn srv(
 
         let at = reply.answers.len();
         let port = u16::try_from(port).unwrap_or(0);
-        let data = SRV::new(1, weight(service.weights.as_ref(), *status), port, target.clone());
-        reply.answers.push(Record::from_rdata(context.owner.clone(), ttl, RData::SRV(data)));
+        let data = SRV::new(
+            1,
+            weight(service.weights.as_ref(), *status),
+            port,
+            target.clone(),
+        );
+        reply.answers.push(Record::from_rdata(
+            context.owner.clone(),
+            ttl,
+            RData::SRV(data),
+        ));
 
         if let Some(ip) = glue
             && glued.insert(target.clone())
         {
-            reply.glue.push((at, Record::from_rdata(target, node_ttl, address_rdata(ip))));
+            reply
+                .glue
+                .push((at, Record::from_rdata(target, node_ttl, address_rdata(ip))));
         }
         if config.enable_additional_node_meta_txt
             && !node.meta.is_empty()
             && let Some(name) = setup.node_name(&node.name, of.dc)
-            && glued.insert(Name::from_ascii("txt").ok().and_then(|t| t.append_domain(&name).ok()).unwrap_or_default())
+            && glued.insert(
+                Name::from_ascii("txt")
+                    .ok()
+                    .and_then(|t| t.append_domain(&name).ok())
+                    .unwrap_or_default(),
+            )
         {
-            reply.glue.extend(metadata_records(node, &name, node_ttl).map(|t| (at, t)));
+            reply
+                .glue
+                .extend(metadata_records(node, &name, node_ttl).map(|t| (at, t)));
         }
     }
 
-    if reply.answers.is_empty() { no_data(setup, context) } else { reply }
+    if reply.answers.is_empty() {
+        no_data(setup, context)
+    } else {
+        reply
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -563,7 +766,10 @@ fn status(instance: &ServiceHealth) -> Status {
 }
 
 fn has_tag(instance: &ServiceHealth, tag: &str) -> bool {
-    instance.service.as_ref().is_some_and(|service| service_ports::matches_tag(service, tag))
+    instance
+        .service
+        .as_ref()
+        .is_some_and(|service| service_ports::matches_tag(service, tag))
 }
 
 fn weight(weights: Option<&causeway_proto::catalog::Weights>, status: Status) -> u16 {
@@ -599,7 +805,11 @@ fn parse_address(address: &str) -> Addr {
 }
 
 fn kind(ip: IpAddr) -> RecordType {
-    if ip.is_ipv4() { RecordType::A } else { RecordType::AAAA }
+    if ip.is_ipv4() {
+        RecordType::A
+    } else {
+        RecordType::AAAA
+    }
 }
 
 fn address_rdata(ip: IpAddr) -> RData {
@@ -609,15 +819,31 @@ fn address_rdata(ip: IpAddr) -> RData {
     }
 }
 
-/// A node's metadata as TXT records. The version is left out: it takes space in every response and helps no client.
-fn metadata_records<'a>(node: &'a Node, owner: &'a Name, ttl: u32) -> impl Iterator<Item = Record> + 'a {
-    node.meta.iter().filter(|(key, _)| *key != VERSION_META).filter_map(move |(key, value)| {
-        let text = if key.starts_with("rfc1035-") { value.clone() } else { rfc1464(key, value) };
-        // Maximum length of a string in a TXT record.
-        let parts: Vec<&[u8]> = if text.is_empty() { vec![b""] } else { text.as_bytes().chunks(255).collect() };
-        let text = TXT::try_new(parts.into_iter()).ok()?;
-        Some(Record::from_rdata(owner.clone(), ttl, RData::TXT(text)))
-    })
+/// A node's metadata as TXT records. The version is left out: it takes space in every response and
+/// helps no client.
+fn metadata_records<'a>(
+    node: &'a Node,
+    owner: &'a Name,
+    ttl: u32,
+) -> impl Iterator<Item = Record> + 'a {
+    node.meta
+        .iter()
+        .filter(|(key, _)| *key != VERSION_META)
+        .filter_map(move |(key, value)| {
+            let text = if key.starts_with("rfc1035-") {
+                value.clone()
+            } else {
+                rfc1464(key, value)
+            };
+            // Maximum length of a string in a TXT record.
+            let parts: Vec<&[u8]> = if text.is_empty() {
+                vec![b""]
+            } else {
+                text.as_bytes().chunks(255).collect()
+            };
+            let text = TXT::try_new(parts.into_iter()).ok()?;
+            Some(Record::from_rdata(owner.clone(), ttl, RData::TXT(text)))
+        })
 }
 
 /// `key=value`, with backquotes before special characters (RFC 1464).

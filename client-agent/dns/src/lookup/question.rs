@@ -41,14 +41,15 @@ pub enum Question {
     Addr(Option<IpAddr>),
     /// Names with this address.
     Ptr(IpAddr),
-    /// A reverse name above those of addresses, such as `0.0.10.in-addr.arpa`. It has no records of its own.
+    /// A reverse name above those of addresses, such as `0.0.10.in-addr.arpa`. It has no records of
+    /// its own.
     AboveAddresses,
     /// SOA record of the zone, for any name in it.
     Soa,
     /// Name servers of the zone.
     Ns,
-    /// An empty non-terminal: a name without records above others with some. It must exist (RFC 8020), since resolvers that query one label
-    /// at a time stop at a name that does not.
+    /// An empty non-terminal: a name without records above others with some. It must exist (RFC
+    /// 8020), since resolvers that query one label at a time stop at a name that does not.
     Empty {
         /// Datacenter, which must exist; `None`: the name always exists.
         dc: Option<String>,
@@ -77,10 +78,20 @@ const fn form(
     types: &'static [RecordType],
     description: &'static str,
 ) -> Form {
-    Form { form, example, types, description }
+    Form {
+        form,
+        example,
+        types,
+        description,
+    }
 }
 
-const ADDRESSES: &[RecordType] = &[RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::CNAME];
+const ADDRESSES: &[RecordType] = &[
+    RecordType::A,
+    RecordType::AAAA,
+    RecordType::SRV,
+    RecordType::CNAME,
+];
 
 /// All forms that [`parse`] knows, for the reference page. A test queries each example.
 pub const FORMS: &[Form] = &[
@@ -105,7 +116,12 @@ pub const FORMS: &[Form] = &[
     form(
         "<node>.node[.<datacenter>[.dc]].<domain>",
         "web-1.node.consul.",
-        &[RecordType::A, RecordType::AAAA, RecordType::CNAME, RecordType::TXT],
+        &[
+            RecordType::A,
+            RecordType::AAAA,
+            RecordType::CNAME,
+            RecordType::TXT,
+        ],
         "A node's address, and its metadata as TXT (`key=value`; `rfc1035-` keys as the value alone).",
     ),
     form(
@@ -172,24 +188,35 @@ pub struct Domains(Vec<Vec<String>>);
 const KINDS: [&str; 4] = ["service", "node", "query", "addr"];
 
 impl Domains {
-    /// Creates the list from `domain` and `alt_domain`. Trailing dots are ignored, and empty domains left out.
+    /// Creates the list from `domain` and `alt_domain`. Trailing dots are ignored, and empty
+    /// domains left out.
     pub fn new(domains: &[&str]) -> Self {
         Self(
             domains
                 .iter()
-                .map(|d| d.to_lowercase().split('.').filter(|l| !l.is_empty()).map(str::to_owned).collect::<Vec<_>>())
+                .map(|d| {
+                    d.to_lowercase()
+                        .split('.')
+                        .filter(|l| !l.is_empty())
+                        .map(str::to_owned)
+                        .collect::<Vec<_>>()
+                })
                 .filter(|z| !z.is_empty())
                 .collect(),
         )
     }
 
-    /// Start of the zone that contains a name, for its SOA record. Resolvers refuse the SOA record of a zone above the one that they
-    /// delegate or forward to this agent, so the lowest possible zone is used. `None`: the name is in no zone.
+    /// Start of the zone that contains a name, for its SOA record. Resolvers refuse the SOA record
+    /// of a zone above the one that they delegate or forward to this agent, so the lowest possible
+    /// zone is used. `None`: the name is in no zone.
     pub fn apex(&self, name: &Name) -> Option<Name> {
         let lower = lower(name);
         let labels: Vec<&str> = lower.iter().map(String::as_str).collect();
         let below = match self.strip(&labels) {
-            Some(head) => head.iter().rposition(|label| KINDS.contains(label)).unwrap_or(head.len()),
+            Some(head) => head
+                .iter()
+                .rposition(|label| KINDS.contains(label))
+                .unwrap_or(head.len()),
             None if is_above_addresses(&labels) => 0,
             None => {
                 reverse(&labels)?;
@@ -203,7 +230,8 @@ impl Domains {
     pub fn domain(&self, name: &Name) -> Option<Name> {
         let lower = lower(name);
         let labels: Vec<&str> = lower.iter().map(String::as_str).collect();
-        self.strip(&labels).map(|below| name.trim_to(labels.len() - below.len()))
+        self.strip(&labels)
+            .map(|below| name.trim_to(labels.len() - below.len()))
     }
 
     /// Labels before the zone; `None`: the name is in no zone.
@@ -217,7 +245,9 @@ impl Domains {
 }
 
 fn lower(name: &Name) -> Vec<String> {
-    name.iter().map(|l| String::from_utf8(l.to_ascii_lowercase()).unwrap_or_else(|_| ".".into())).collect()
+    name.iter()
+        .map(|l| String::from_utf8(l.to_ascii_lowercase()).unwrap_or_else(|_| ".".into()))
+        .collect()
 }
 
 /// Parses a question.
@@ -238,17 +268,25 @@ pub fn parse(name: &Name, qtype: RecordType, domains: &Domains) -> Question {
         _ => {}
     }
     // Such a label would later be taken for two.
-    if labels.iter().any(|l| l.contains(['.', '/']) || l.contains(char::is_control)) {
+    if labels
+        .iter()
+        .any(|l| l.contains(['.', '/']) || l.contains(char::is_control))
+    {
         return Question::Missing;
     }
     in_zone(labels, qtype)
 }
 
 fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
-    let kind = labels
-        .iter()
-        .rposition(|l| matches!(*l, "service" | "connect" | "virtual" | "ingress" | "node" | "query" | "addr"));
-    let Some(at) = kind else { return without_kind(labels, qtype) };
+    let kind = labels.iter().rposition(|l| {
+        matches!(
+            *l,
+            "service" | "connect" | "virtual" | "ingress" | "node" | "query" | "addr"
+        )
+    });
+    let Some(at) = kind else {
+        return without_kind(labels, qtype);
+    };
     let (before, rest) = labels.split_at(at);
     let dc = match rest {
         [_] => None,
@@ -257,7 +295,10 @@ fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
     };
 
     let Some((last, tags)) = before.split_last() else {
-        return if rest.first().is_some_and(|kind| KINDS.contains(kind) || *kind == "virtual" && dc.is_some()) {
+        return if rest
+            .first()
+            .is_some_and(|kind| KINDS.contains(kind) || *kind == "virtual" && dc.is_some())
+        {
             Question::Empty { dc }
         } else {
             Question::Missing
@@ -272,17 +313,33 @@ fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
                 return question;
             }
             let tag = (!tags.is_empty()).then(|| tags.join("."));
-            Question::Service { name: (*last).to_owned(), tag, dc }
+            Question::Service {
+                name: (*last).to_owned(),
+                tag,
+                dc,
+            }
         }
-        Some("node") => Question::Node { name: before.join("."), dc },
+        Some("node") => Question::Node {
+            name: before.join("."),
+            dc,
+        },
         Some("virtual") if tags.is_empty() => match dc {
-            Some(dc) => Question::Virtual { name: (*last).to_owned(), dc },
+            Some(dc) => Question::Virtual {
+                name: (*last).to_owned(),
+                dc,
+            },
             None => Question::Missing,
         },
         Some("query") => match before {
             // As in RFC 2782. The first underscore is optional.
-            [name, "_tcp"] => Question::Query { name: name.strip_prefix('_').unwrap_or(name).to_owned(), dc },
-            _ => Question::Query { name: before.join("."), dc },
+            [name, "_tcp"] => Question::Query {
+                name: name.strip_prefix('_').unwrap_or(name).to_owned(),
+                dc,
+            },
+            _ => Question::Query {
+                name: before.join("."),
+                dc,
+            },
         },
         // Invalid digits with the length of an address cannot be a name.
         Some("addr") if tags.is_empty() => match address(last) {
@@ -293,7 +350,8 @@ fn in_zone(labels: &[&str], qtype: RecordType) -> Question {
     }
 }
 
-/// Names without a label such as `service` or `node`: the zone, datacenters, and those of RFC 2782 without `.service`.
+/// Names without a label such as `service` or `node`: the zone, datacenters, and those of RFC 2782
+/// without `.service`.
 fn without_kind(labels: &[&str], qtype: RecordType) -> Question {
     let (before, dc) = match labels {
         [] | ["dc" | "peer"] => return Question::Empty { dc: None },
@@ -314,9 +372,16 @@ fn without_kind(labels: &[&str], qtype: RecordType) -> Question {
 }
 
 fn rfc2782(service: &str, tag: &str, dc: Option<String>) -> Option<Question> {
-    let name = service.strip_prefix('_').filter(|n| !n.is_empty())?.to_owned();
+    let name = service
+        .strip_prefix('_')
+        .filter(|n| !n.is_empty())?
+        .to_owned();
     let tag = tag.strip_prefix('_')?;
-    Some(Question::Service { name, tag: (tag != "tcp").then(|| tag.to_owned()), dc })
+    Some(Question::Service {
+        name,
+        tag: (tag != "tcp").then(|| tag.to_owned()),
+        dc,
+    })
 }
 
 fn address(hex: &str) -> Option<IpAddr> {
@@ -324,8 +389,12 @@ fn address(hex: &str) -> Option<IpAddr> {
         return None;
     }
     match hex.len() {
-        8 => u32::from_str_radix(hex, 16).ok().map(|n| Ipv4Addr::from(n).into()),
-        32 => u128::from_str_radix(hex, 16).ok().map(|n| Ipv6Addr::from(n).into()),
+        8 => u32::from_str_radix(hex, 16)
+            .ok()
+            .map(|n| Ipv4Addr::from(n).into()),
+        32 => u128::from_str_radix(hex, 16)
+            .ok()
+            .map(|n| Ipv6Addr::from(n).into()),
         _ => None,
     }
 }
@@ -339,15 +408,21 @@ pub fn address_label(ip: IpAddr) -> String {
 }
 
 fn octet(label: &str) -> Option<u8> {
-    label.parse().ok().filter(|_| label.len() <= 3 && !label.starts_with('+'))
+    label
+        .parse()
+        .ok()
+        .filter(|_| label.len() <= 3 && !label.starts_with('+'))
 }
 
 /// Whether the name is a part of a reverse name, so that names of addresses may exist below it.
 fn is_above_addresses(labels: &[&str]) -> bool {
     match labels {
-        [octets @ .., "in-addr", "arpa"] => (1..4).contains(&octets.len()) && octets.iter().all(|l| octet(l).is_some()),
+        [octets @ .., "in-addr", "arpa"] => {
+            (1..4).contains(&octets.len()) && octets.iter().all(|l| octet(l).is_some())
+        }
         [nibbles @ .., "ip6", "arpa"] => {
-            let is_nibble = |label: &&str| label.len() == 1 && label.bytes().all(|b| b.is_ascii_hexdigit());
+            let is_nibble =
+                |label: &&str| label.len() == 1 && label.bytes().all(|b| b.is_ascii_hexdigit());
             (1..32).contains(&nibbles.len()) && nibbles.iter().all(is_nibble)
         }
         _ => false,
@@ -356,11 +431,15 @@ fn is_above_addresses(labels: &[&str]) -> bool {
 
 fn reverse(labels: &[&str]) -> Option<IpAddr> {
     match labels {
-        [d, c, b, a, "in-addr", "arpa"] => Some(Ipv4Addr::new(octet(a)?, octet(b)?, octet(c)?, octet(d)?).into()),
+        [d, c, b, a, "in-addr", "arpa"] => {
+            Some(Ipv4Addr::new(octet(a)?, octet(b)?, octet(c)?, octet(d)?).into())
+        }
         [nibbles @ .., "ip6", "arpa"] if nibbles.len() == 32 => {
             let mut bits = 0_u128;
             for nibble in nibbles.iter().rev() {
-                let digit = u128::from_str_radix(nibble, 16).ok().filter(|_| nibble.len() == 1)?;
+                let digit = u128::from_str_radix(nibble, 16)
+                    .ok()
+                    .filter(|_| nibble.len() == 1)?;
                 bits = bits << 4 | digit;
             }
             Some(Ipv6Addr::from(bits).into())
@@ -378,13 +457,22 @@ mod tests {
         parse(&Name::from_ascii(name).unwrap(), qtype, &domains)
     }
     fn service(name: &str, tag: Option<&str>, dc: Option<&str>) -> Question {
-        Question::Service { name: name.into(), tag: tag.map(Into::into), dc: dc.map(Into::into) }
+        Question::Service {
+            name: name.into(),
+            tag: tag.map(Into::into),
+            dc: dc.map(Into::into),
+        }
     }
     fn empty(dc: Option<&str>) -> Question {
-        Question::Empty { dc: dc.map(Into::into) }
+        Question::Empty {
+            dc: dc.map(Into::into),
+        }
     }
     fn node(name: &str, dc: Option<&str>) -> Question {
-        Question::Node { name: name.into(), dc: dc.map(Into::into) }
+        Question::Node {
+            name: name.into(),
+            dc: dc.map(Into::into),
+        }
     }
 
     #[test]
@@ -392,11 +480,18 @@ mod tests {
         for form in FORMS {
             if form.types.is_empty() {
                 let question = parse_name(form.example, RecordType::A);
-                assert!(matches!(question, Question::Empty { .. } | Question::AboveAddresses), "{}", form.example);
+                assert!(
+                    matches!(question, Question::Empty { .. } | Question::AboveAddresses),
+                    "{}",
+                    form.example
+                );
             }
             for qtype in form.types {
                 let question = parse_name(form.example, *qtype);
-                let known = !matches!(question, Question::Missing | Question::Outside | Question::Addr(None));
+                let known = !matches!(
+                    question,
+                    Question::Missing | Question::Outside | Question::Addr(None)
+                );
                 assert!(known, "{} {qtype}: {question:?}", form.example);
             }
         }
@@ -409,20 +504,56 @@ mod tests {
             ("web.service.consul.", A, service("web", None, None)),
             ("WEB.Service.ConSul.", A, service("web", None, None)),
             ("web.service.alt.example.", A, service("web", None, None)),
-            ("web.service.dc2.consul.", A, service("web", None, Some("dc2"))),
-            ("web.service.dc2.dc.consul.", A, service("web", None, Some("dc2"))),
-            ("web.service.dc2.peer.consul.", A, service("web", None, Some("dc2"))),
+            (
+                "web.service.dc2.consul.",
+                A,
+                service("web", None, Some("dc2")),
+            ),
+            (
+                "web.service.dc2.dc.consul.",
+                A,
+                service("web", None, Some("dc2")),
+            ),
+            (
+                "web.service.dc2.peer.consul.",
+                A,
+                service("web", None, Some("dc2")),
+            ),
             ("n1.node.dc2.peer.consul.", A, node("n1", Some("dc2"))),
             ("dc2.peer.consul.", A, empty(Some("dc2"))),
-            ("v1.web.service.consul.", A, service("web", Some("v1"), None)),
-            ("Prim.ary.web.service.dc1.consul.", A, service("web", Some("prim.ary"), Some("dc1"))),
-            ("web.node.service.consul.", A, service("node", Some("web"), None)),
+            (
+                "v1.web.service.consul.",
+                A,
+                service("web", Some("v1"), None),
+            ),
+            (
+                "Prim.ary.web.service.dc1.consul.",
+                A,
+                service("web", Some("prim.ary"), Some("dc1")),
+            ),
+            (
+                "web.node.service.consul.",
+                A,
+                service("node", Some("web"), None),
+            ),
             ("_web._tcp.service.consul.", SRV, service("web", None, None)),
-            ("_web._tcp.service.dc2.consul.", A, service("web", None, Some("dc2"))),
-            ("_web._udp.service.consul.", SRV, service("web", Some("udp"), None)),
+            (
+                "_web._tcp.service.dc2.consul.",
+                A,
+                service("web", None, Some("dc2")),
+            ),
+            (
+                "_web._udp.service.consul.",
+                SRV,
+                service("web", Some("udp"), None),
+            ),
             ("_web._v1.consul.", SRV, service("web", Some("v1"), None)),
             ("_web._tcp.consul.", SRV, service("web", None, None)),
-            ("_web._tcp.dc2.consul.", SRV, service("web", None, Some("dc2"))),
+            (
+                "_web._tcp.dc2.consul.",
+                SRV,
+                service("web", None, Some("dc2")),
+            ),
             ("_web._tcp.consul.", A, empty(None)),
             ("_web._tcp.dc2.dc.consul.", A, empty(Some("dc2"))),
             ("_tcp.consul.", SRV, empty(None)),
@@ -441,17 +572,53 @@ mod tests {
             ("connect.consul.", A, Question::Missing),
             ("n1.node.consul.", A, node("n1", None)),
             ("dot.ted.node.dc1.consul.", A, node("dot.ted", Some("dc1"))),
-            ("a.b.query.consul.", A, Question::Query { name: "a.b".into(), dc: None }),
-            ("_a._tcp.query.consul.", SRV, Question::Query { name: "a".into(), dc: None }),
-            ("a._tcp.query.dc2.consul.", SRV, Question::Query { name: "a".into(), dc: Some("dc2".into()) }),
-            ("0a000001.addr.consul.", A, Question::Addr(Some([10, 0, 0, 1].into()))),
-            ("0a000001.addr.dc9.consul.", A, Question::Addr(Some([10, 0, 0, 1].into()))),
+            (
+                "a.b.query.consul.",
+                A,
+                Question::Query {
+                    name: "a.b".into(),
+                    dc: None,
+                },
+            ),
+            (
+                "_a._tcp.query.consul.",
+                SRV,
+                Question::Query {
+                    name: "a".into(),
+                    dc: None,
+                },
+            ),
+            (
+                "a._tcp.query.dc2.consul.",
+                SRV,
+                Question::Query {
+                    name: "a".into(),
+                    dc: Some("dc2".into()),
+                },
+            ),
+            (
+                "0a000001.addr.consul.",
+                A,
+                Question::Addr(Some([10, 0, 0, 1].into())),
+            ),
+            (
+                "0a000001.addr.dc9.consul.",
+                A,
+                Question::Addr(Some([10, 0, 0, 1].into())),
+            ),
             ("zz.addr.consul.", A, Question::Addr(None)),
             ("zz000001.addr.consul.", A, Question::Missing),
             ("x.0a000001.addr.consul.", A, Question::Missing),
             ("x.connect.consul.", A, Question::Missing),
             ("x.virtual.consul.", A, Question::Missing),
-            ("x.virtual.dc2.consul.", A, Question::Virtual { name: "x".into(), dc: "dc2".into() }),
+            (
+                "x.virtual.dc2.consul.",
+                A,
+                Question::Virtual {
+                    name: "x".into(),
+                    dc: "dc2".into(),
+                },
+            ),
             ("virtual.dc2.consul.", A, empty(Some("dc2"))),
             ("x.ingress.consul.", A, Question::Missing),
             ("consul.", A, empty(None)),
@@ -464,9 +631,21 @@ mod tests {
             ("www.example.com.", SOA, Question::Outside),
             ("notconsul.", A, Question::Outside),
             (".", A, Question::Outside),
-            ("1.0.0.10.in-addr.arpa.", RecordType::PTR, Question::Ptr([10, 0, 0, 1].into())),
-            ("256.0.0.10.in-addr.arpa.", RecordType::PTR, Question::Outside),
-            ("0.0.10.in-addr.arpa.", RecordType::PTR, Question::AboveAddresses),
+            (
+                "1.0.0.10.in-addr.arpa.",
+                RecordType::PTR,
+                Question::Ptr([10, 0, 0, 1].into()),
+            ),
+            (
+                "256.0.0.10.in-addr.arpa.",
+                RecordType::PTR,
+                Question::Outside,
+            ),
+            (
+                "0.0.10.in-addr.arpa.",
+                RecordType::PTR,
+                Question::AboveAddresses,
+            ),
             ("10.in-addr.arpa.", A, Question::AboveAddresses),
             ("0.0.d.f.ip6.arpa.", A, Question::AboveAddresses),
             ("in-addr.arpa.", A, Question::Outside),
@@ -486,7 +665,10 @@ mod tests {
         for (name, want) in [
             ("web.service.consul.", Some("service.consul.")),
             ("v1.Web.SERVICE.dc2.Consul.", Some("SERVICE.dc2.Consul.")),
-            ("web.service.dc2.dc.alt.example.", Some("service.dc2.dc.alt.example.")),
+            (
+                "web.service.dc2.dc.alt.example.",
+                Some("service.dc2.dc.alt.example."),
+            ),
             ("service.consul.", Some("service.consul.")),
             ("a.service.node.consul.", Some("node.consul.")),
             ("x.connect.consul.", Some("consul.")),
@@ -496,7 +678,9 @@ mod tests {
             ("0.10.in-addr.arpa.", Some("0.10.in-addr.arpa.")),
             ("www.example.com.", None),
         ] {
-            let apex = domains.apex(&Name::from_ascii(name).unwrap()).map(|name| name.to_ascii());
+            let apex = domains
+                .apex(&Name::from_ascii(name).unwrap())
+                .map(|name| name.to_ascii());
             assert_eq!(apex.as_deref(), want, "{name}");
         }
     }
@@ -505,9 +689,15 @@ mod tests {
     fn ipv6_addresses_are_parsed() {
         let ip: Ipv6Addr = "fd00::1".parse().unwrap();
         let name = format!("{}.addr.consul.", address_label(ip.into()));
-        assert_eq!(parse_name(&name, RecordType::AAAA), Question::Addr(Some(ip.into())));
+        assert_eq!(
+            parse_name(&name, RecordType::AAAA),
+            Question::Addr(Some(ip.into()))
+        );
         let reverse = format!("1.{}0.0.d.f.ip6.arpa.", "0.".repeat(27));
-        assert_eq!(parse_name(&reverse, RecordType::PTR), Question::Ptr(ip.into()));
+        assert_eq!(
+            parse_name(&reverse, RecordType::PTR),
+            Question::Ptr(ip.into())
+        );
         assert_eq!(address_label([10, 0, 0, 1].into()), "0a000001");
     }
 
@@ -516,7 +706,11 @@ mod tests {
         let domains = Domains::new(&["consul"]);
         for bad in [&b"we.b"[..], b"\xff\xfe", b"a/b", b"a\0b"] {
             let name = Name::from_labels([bad, b"service", b"consul"]).unwrap();
-            assert_eq!(parse(&name, RecordType::A, &domains), Question::Missing, "{bad:?}");
+            assert_eq!(
+                parse(&name, RecordType::A, &domains),
+                Question::Missing,
+                "{bad:?}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::config::{Config, Recursor, RecursorStrategy};
 /// Maximum number of records that a recursor's response adds to a chain (as in Consul).
 pub const MAX_CHAIN_RECORDS: usize = 5;
 
-/// DNSSEC flags of a query (RFC 3225; RFC 4035, section 3.2; RFC 6840, section 5.7). They are forwarded unchanged: the agent's own zone is
-/// not signed.
+/// DNSSEC flags of a query (RFC 3225; RFC 4035, section 3.2; RFC 6840, section 5.7). They are
+/// forwarded unchanged: the agent's own zone is not signed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Dnssec {
     /// DNSSEC OK (DO): the client requests signatures.
@@ -63,8 +63,12 @@ pub enum RecursorReply {
 
 /// Classifies a message from the recursor's address.
 pub fn classify(bytes: &[u8], request: &Message, tcp: bool) -> RecursorReply {
-    let Ok(message) = Message::from_vec(bytes) else { return RecursorReply::Ignore };
-    if message.metadata.id != request.metadata.id || message.metadata.message_type != MessageType::Response {
+    let Ok(message) = Message::from_vec(bytes) else {
+        return RecursorReply::Ignore;
+    };
+    if message.metadata.id != request.metadata.id
+        || message.metadata.message_type != MessageType::Response
+    {
         return RecursorReply::Ignore;
     }
     // Error responses may lack the question.
@@ -99,12 +103,36 @@ mod tests {
             change(&mut m);
             m
         };
-        assert_eq!(verdict(&with(&|m| m.metadata.truncation = true), false), RecursorReply::Tcp);
-        assert!(matches!(verdict(&with(&|m| m.metadata.truncation = true), true), RecursorReply::Take(_)));
-        assert_eq!(verdict(&with(&|m| m.metadata.response_code = ResponseCode::ServFail), false), RecursorReply::Next);
-        assert_eq!(verdict(&with(&|m| m.metadata.response_code = ResponseCode::Refused), false), RecursorReply::Next);
-        assert_eq!(verdict(&with(&|m| m.metadata.id = 8), false), RecursorReply::Ignore);
-        assert_eq!(verdict(&with(&|m| m.queries.clear()), false), RecursorReply::Ignore);
+        assert_eq!(
+            verdict(&with(&|m| m.metadata.truncation = true), false),
+            RecursorReply::Tcp
+        );
+        assert!(matches!(
+            verdict(&with(&|m| m.metadata.truncation = true), true),
+            RecursorReply::Take(_)
+        ));
+        assert_eq!(
+            verdict(
+                &with(&|m| m.metadata.response_code = ResponseCode::ServFail),
+                false
+            ),
+            RecursorReply::Next
+        );
+        assert_eq!(
+            verdict(
+                &with(&|m| m.metadata.response_code = ResponseCode::Refused),
+                false
+            ),
+            RecursorReply::Next
+        );
+        assert_eq!(
+            verdict(&with(&|m| m.metadata.id = 8), false),
+            RecursorReply::Ignore
+        );
+        assert_eq!(
+            verdict(&with(&|m| m.queries.clear()), false),
+            RecursorReply::Ignore
+        );
         assert_eq!(verdict(&request.clone(), false), RecursorReply::Ignore);
         assert_eq!(classify(b"junk", &request, false), RecursorReply::Ignore);
     }

@@ -1,4 +1,5 @@
-//! Locates the question and the OPT record in an encoded message, to truncate it or to add a cookie.
+//! Locates the question and the OPT record in an encoded message, to truncate it or to add a
+//! cookie.
 
 use std::ops::Range;
 
@@ -31,7 +32,9 @@ pub struct Opt {
 }
 
 fn number(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(bytes.get(at..at.checked_add(2)?)?.try_into().ok()?))
+    Some(u16::from_be_bytes(
+        bytes.get(at..at.checked_add(2)?)?.try_into().ok()?,
+    ))
 }
 
 /// End of the name at `at`.
@@ -59,7 +62,10 @@ pub fn read(bytes: &[u8]) -> Option<Layout> {
         return None;
     }
 
-    let records = [6, 8, 10].into_iter().map(|at| number(bytes, at).map(usize::from)).sum::<Option<usize>>()?;
+    let records = [6, 8, 10]
+        .into_iter()
+        .map(|at| number(bytes, at).map(usize::from))
+        .sum::<Option<usize>>()?;
     let mut at = question_end;
     let mut opt = None;
     for _ in 0..records.min(MAX_RECORDS) {
@@ -70,15 +76,23 @@ pub fn read(bytes: &[u8]) -> Option<Layout> {
             return None;
         }
         if number(bytes, name)? == OPT && opt.is_none() {
-            opt = Some(Opt { start: at, size: number(bytes, name + 2)?, options: data..end });
+            opt = Some(Opt {
+                start: at,
+                size: number(bytes, name + 2)?,
+                options: data..end,
+            });
         }
         at = end;
     }
-    Some(Layout { qtype, question_end, opt })
+    Some(Layout {
+        qtype,
+        question_end,
+        opt,
+    })
 }
 
-/// Writes the truncated (TC) response to a query: the question without records, and thus no longer than the query. `size`: UDP payload size
-/// of this agent.
+/// Writes the truncated (TC) response to a query: the question without records, and thus no longer
+/// than the query. `size`: UDP payload size of this agent.
 pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(question.get(..layout.question_end).unwrap_or_default());
@@ -95,12 +109,17 @@ pub fn truncated(question: &[u8], layout: &Layout, size: u16, out: &mut Vec<u8>)
     }
 }
 
-/// Truncates a response of this agent to `max_bytes` bytes by removing records from the end. Sets TC, and returns `true`, unless only
-/// TXT records outside the answer section were removed. `None`: not even one answer fits, and nothing changed.
+/// Truncates a response of this agent to `max_bytes` bytes by removing records from the end. Sets
+/// TC, and returns `true`, unless only TXT records outside the answer section were removed. `None`:
+/// not even one answer fits, and nothing changed.
 pub fn truncate(answer: &mut Vec<u8>, max_bytes: usize) -> Option<bool> {
     let layout = read(answer)?;
-    let opt = layout.opt.map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
-    let room = max_bytes.checked_sub(opt.len()).filter(|_| opt.end == answer.len())?;
+    let opt = layout
+        .opt
+        .map_or(answer.len()..answer.len(), |opt| opt.start..opt.options.end);
+    let room = max_bytes
+        .checked_sub(opt.len())
+        .filter(|_| opt.end == answer.len())?;
 
     let mut retained = [0_u16; 3];
     let mut end = layout.question_end;
@@ -146,12 +165,18 @@ pub fn has_option(mut options: &[u8], code: u16) -> bool {
     false
 }
 
-/// Adds an option to a response whose last record is OPT, as in all responses of this agent. `false`: there is no OPT record.
+/// Adds an option to a response whose last record is OPT, as in all responses of this agent.
+/// `false`: there is no OPT record.
 pub fn add_option(answer: &mut Vec<u8>, option: &[u8]) -> bool {
-    let Some(opt) = read(answer).and_then(|layout| layout.opt).filter(|opt| opt.options.end == answer.len()) else {
+    let Some(opt) = read(answer)
+        .and_then(|layout| layout.opt)
+        .filter(|opt| opt.options.end == answer.len())
+    else {
         return false;
     };
-    let Ok(length) = u16::try_from(opt.options.len() + option.len()) else { return false };
+    let Ok(length) = u16::try_from(opt.options.len() + option.len()) else {
+        return false;
+    };
     if let Some(slot) = answer.get_mut(opt.options.start - 2..opt.options.start) {
         slot.copy_from_slice(&length.to_be_bytes());
     }
@@ -170,10 +195,15 @@ mod tests {
     fn question(edns: bool) -> Vec<u8> {
         let mut message = Message::new(7, MessageType::Query, OpCode::Query);
         message.metadata.recursion_desired = true;
-        message.add_query(Query::query(Name::from_ascii("web.service.consul.").unwrap(), RecordType::ANY));
+        message.add_query(Query::query(
+            Name::from_ascii("web.service.consul.").unwrap(),
+            RecordType::ANY,
+        ));
         if edns {
             let mut edns = Edns::new();
-            edns.set_max_payload(4096).options_mut().insert(EdnsOption::Unknown(10, vec![1; 8]));
+            edns.set_max_payload(4096)
+                .options_mut()
+                .insert(EdnsOption::Unknown(10, vec![1; 8]));
             message.set_edns(edns);
         }
         message.to_vec().unwrap()
@@ -190,13 +220,25 @@ mod tests {
             assert!(answer.len() <= request.len());
             let message = Message::from_vec(&answer).unwrap();
             assert!(message.metadata.truncation && message.metadata.recursion_desired);
-            assert_eq!((message.metadata.id, message.metadata.message_type), (7, MessageType::Response));
-            assert_eq!(message.queries, Message::from_vec(&request).unwrap().queries);
-            assert_eq!(message.edns.as_ref().map(Edns::max_payload), edns.then_some(1232));
+            assert_eq!(
+                (message.metadata.id, message.metadata.message_type),
+                (7, MessageType::Response)
+            );
+            assert_eq!(
+                message.queries,
+                Message::from_vec(&request).unwrap().queries
+            );
+            assert_eq!(
+                message.edns.as_ref().map(Edns::max_payload),
+                edns.then_some(1232)
+            );
             assert_eq!(add_option(&mut answer, &[0, 10, 0, 2, 5, 6]), edns);
             if edns {
                 let edns = Message::from_vec(&answer).unwrap().edns.unwrap();
-                assert_eq!(edns.option(EdnsCode::Cookie), Some(&EdnsOption::Unknown(10, vec![5, 6])));
+                assert_eq!(
+                    edns.option(EdnsCode::Cookie),
+                    Some(&EdnsOption::Unknown(10, vec![5, 6]))
+                );
             }
         }
     }

@@ -36,12 +36,16 @@ const OPT: u16 = 41;
 const SUBNET_OPTION: u16 = 8;
 
 fn number(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(bytes.get(at..at.checked_add(2)?)?.try_into().ok()?))
+    Some(u16::from_be_bytes(
+        bytes.get(at..at.checked_add(2)?)?.try_into().ok()?,
+    ))
 }
 
 /// Classifies a packet.
 pub fn read(bytes: &[u8]) -> Packet<'_> {
-    let Some((header, rest)) = bytes.split_first_chunk::<12>() else { return Packet::Ignore };
+    let Some((header, rest)) = bytes.split_first_chunk::<12>() else {
+        return Packet::Ignore;
+    };
     if header[2] & 0x80 != 0 {
         return Packet::Ignore;
     }
@@ -50,7 +54,11 @@ pub fn read(bytes: &[u8]) -> Packet<'_> {
 
 fn parse_fast<'a>(rest: &'a [u8], header: &[u8; 12]) -> Option<FastQuery<'a>> {
     // Opcode QUERY, not truncated; one question, no answers, at most one additional record.
-    if header[2] & 0x7a != 0 || header[4..10] != [0, 1, 0, 0, 0, 0] || header[10] != 0 || header[11] > 1 {
+    if header[2] & 0x7a != 0
+        || header[4..10] != [0, 1, 0, 0, 0, 0]
+        || header[10] != 0
+        || header[11] > 1
+    {
         return None;
     }
 
@@ -91,7 +99,8 @@ fn parse_fast<'a>(rest: &'a [u8], header: &[u8; 12]) -> Option<FastQuery<'a>> {
     })
 }
 
-/// Parses an OPT record of version 0 at the end of the packet, with no options that change the response.
+/// Parses an OPT record of version 0 at the end of the packet, with no options that change the
+/// response.
 fn opt(bytes: &[u8]) -> Option<(u16, bool)> {
     if *bytes.first()? != 0 || number(bytes, 1)? != OPT {
         return None;
@@ -126,7 +135,10 @@ pub fn key(of: &FastQuery<'_>, into: &mut [u8; MAX_KEY_BYTES]) -> usize {
     };
     let ([a, b], [c, d]) = (of.qtype.to_be_bytes(), size.to_be_bytes());
     let tail = [a, b, c, d, flags];
-    for (slot, byte) in into.iter_mut().zip(of.name.iter().map(u8::to_ascii_lowercase).chain(tail)) {
+    for (slot, byte) in into
+        .iter_mut()
+        .zip(of.name.iter().map(u8::to_ascii_lowercase).chain(tail))
+    {
         *slot = byte;
         len += 1;
     }
@@ -182,12 +194,16 @@ mod tests {
     #[test]
     fn plain_questions() {
         let bytes = packet("Web.service.consul", &[], 0);
-        let Packet::FastQuery(plain) = read(&bytes) else { panic!() };
+        let Packet::FastQuery(plain) = read(&bytes) else {
+            panic!()
+        };
         assert_eq!((plain.id, plain.qtype, plain.edns), (0x1234, 1, None));
         assert!(plain.recursion_desired && plain.checking_disabled && !is_lower(plain.name));
         let opt = [0, 0, 41, 4, 208, 0, 0, 0x80, 0, 0, 6, 0, 10, 0, 2, 7, 7];
         let bytes = packet("web.service.consul", &opt, 1);
-        let Packet::FastQuery(plain) = read(&bytes) else { panic!() };
+        let Packet::FastQuery(plain) = read(&bytes) else {
+            panic!()
+        };
         assert_eq!(plain.edns, Some((1232, true)));
     }
 
@@ -202,7 +218,13 @@ mod tests {
         };
         assert_eq!(read(&with(2, 0x81)), Packet::Ignore);
         // NOTIFY, no question, an answer, a compression pointer, a label of a reserved type.
-        for bytes in [with(2, 0x21), with(5, 0), with(7, 1), with(12, 0xc0), with(12, 0x40)] {
+        for bytes in [
+            with(2, 0x21),
+            with(5, 0),
+            with(7, 1),
+            with(12, 0xc0),
+            with(12, 0x40),
+        ] {
             assert_eq!(read(&bytes), Packet::Other);
         }
         let mut long = good.clone();
@@ -219,19 +241,30 @@ mod tests {
         let a = packet("Web.service.consul", &[], 0);
         let b = packet("web.SERVICE.consul", &[], 0);
         let keyed = |bytes: &[u8]| {
-            let Packet::FastQuery(plain) = read(bytes) else { panic!() };
+            let Packet::FastQuery(plain) = read(bytes) else {
+                panic!()
+            };
             let mut buffer = [0; MAX_KEY_BYTES];
             let len = key(&plain, &mut buffer);
             buffer[..len].to_vec()
         };
         assert_eq!(keyed(&a), keyed(&b));
-        assert_ne!(keyed(&a), keyed(&packet("web.service.consul", &[0, 0, 41, 2, 0, 0, 0, 0, 0, 0, 0], 1)));
+        assert_ne!(
+            keyed(&a),
+            keyed(&packet(
+                "web.service.consul",
+                &[0, 0, 41, 2, 0, 0, 0, 0, 0, 0, 0],
+                1
+            ))
+        );
     }
 
     #[test]
     fn cached_responses_are_rewritten_for_the_query() {
         let question = packet("WEB", &[], 0);
-        let Packet::FastQuery(plain) = read(&question) else { panic!() };
+        let Packet::FastQuery(plain) = read(&question) else {
+            panic!()
+        };
         let mut answer = packet("web", &[], 0);
         answer[..4].copy_from_slice(&[0, 0, 0x84, 0]);
         rewrite_for(&mut answer, &plain);

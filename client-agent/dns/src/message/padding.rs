@@ -16,8 +16,13 @@ pub(crate) fn is_padded(query: &[u8]) -> bool {
 /// Pads a response.
 pub(crate) fn pad(answer: &mut Vec<u8>) {
     let bare = answer.len() + 4;
-    let padding = bare.next_multiple_of(BLOCK_BYTES).min(usize::from(u16::MAX)).saturating_sub(bare);
-    let Ok(length) = u16::try_from(padding) else { return };
+    let padding = bare
+        .next_multiple_of(BLOCK_BYTES)
+        .min(usize::from(u16::MAX))
+        .saturating_sub(bare);
+    let Ok(length) = u16::try_from(padding) else {
+        return;
+    };
     if bare <= usize::from(u16::MAX) {
         let head = [PADDING_OPTION.to_be_bytes(), length.to_be_bytes()].concat();
         layout::add_option(answer, &[head, vec![0; padding]].concat());
@@ -34,13 +39,18 @@ mod tests {
 
     #[test]
     fn answers_to_padded_queries_are_padded() {
-        for (name, padded) in
-            [("web.service.consul.", true), ("a-longer-name.service.dc2.consul.", true), ("web.", false)]
-        {
+        for (name, padded) in [
+            ("web.service.consul.", true),
+            ("a-longer-name.service.dc2.consul.", true),
+            ("web.", false),
+        ] {
             let mut query = Message::new(0, MessageType::Query, OpCode::Query);
             query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
             let mut edns = Edns::new();
-            edns.options_mut().insert(EdnsOption::Unknown(if padded { PADDING_OPTION } else { 10 }, vec![0; 20]));
+            edns.options_mut().insert(EdnsOption::Unknown(
+                if padded { PADDING_OPTION } else { 10 },
+                vec![0; 20],
+            ));
             query.set_edns(edns);
             let query = query.to_vec().unwrap();
             let mut answer = Message::from_vec(&query).unwrap().into_response();
@@ -50,7 +60,11 @@ mod tests {
             if is_padded(&query) {
                 pad(&mut answer);
             }
-            assert_eq!(answer.len(), if padded { BLOCK_BYTES } else { bare }, "{name}");
+            assert_eq!(
+                answer.len(),
+                if padded { BLOCK_BYTES } else { bare },
+                "{name}"
+            );
             assert!(Message::from_vec(&answer).is_ok());
         }
     }
@@ -60,7 +74,8 @@ mod tests {
         let mut query = Message::new(0, MessageType::Query, OpCode::Query);
         query.add_query(Query::query(Name::from_ascii("a.").unwrap(), RecordType::A));
         let mut edns = Edns::new();
-        edns.options_mut().insert(EdnsOption::Unknown(PADDING_OPTION, Vec::new()));
+        edns.options_mut()
+            .insert(EdnsOption::Unknown(PADDING_OPTION, Vec::new()));
         query.set_edns(edns);
         let query = query.to_vec().unwrap();
         for len in [65_000, 65_530, 65_531, 65_532, 65_535] {
@@ -70,7 +85,11 @@ mod tests {
             let mut answer = answer.to_vec().unwrap();
             let at = answer.len() - 11;
             let more = len - answer.len();
-            let head = [&[0, 0, 16, 0, 1, 0, 0, 0, 0][..], &u16::try_from(more - 11).unwrap().to_be_bytes()].concat();
+            let head = [
+                &[0, 0, 16, 0, 1, 0, 0, 0, 0][..],
+                &u16::try_from(more - 11).unwrap().to_be_bytes(),
+            ]
+            .concat();
             answer.splice(at..at, [head, vec![0; more - 11]].concat());
             answer[7] = 1;
             assert_eq!(answer.len(), len);

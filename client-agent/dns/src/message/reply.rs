@@ -28,7 +28,12 @@ pub mod ede {
             "NOERROR",
             "The datacenter's servers cannot be reached: this is what was known last, and the text says how old it is.",
         ),
-        (PROHIBITED, "Prohibited", "NXDOMAIN", "There may be such a name; the token does not allow to know."),
+        (
+            PROHIBITED,
+            "Prohibited",
+            "NXDOMAIN",
+            "There may be such a name; the token does not allow to know.",
+        ),
         (
             NO_REACHABLE_AUTHORITY,
             "No Reachable Authority",
@@ -83,7 +88,9 @@ impl RequestHeader {
 
     /// Maximum size of a response over UDP.
     pub fn max_udp_bytes(&self) -> usize {
-        self.edns.as_ref().map_or(512, |e| usize::from(e.payload.clamp(512, MAX_UDP)))
+        self.edns
+            .as_ref()
+            .map_or(512, |e| usize::from(e.payload.clamp(512, MAX_UDP)))
     }
 }
 
@@ -146,19 +153,28 @@ impl Reply {
         }
     }
 
-    /// Time to live in seconds. For negative responses, the SOA record determines it (RFC 2308, section 5).
+    /// Time to live in seconds. For negative responses, the SOA record determines it (RFC 2308,
+    /// section 5).
     pub fn ttl(&self) -> u32 {
-        let records = if self.answers.is_empty() { &self.authorities } else { &self.answers };
+        let records = if self.answers.is_empty() {
+            &self.authorities
+        } else {
+            &self.answers
+        };
         let ttl = |record: &Record| match &record.data {
             RData::SOA(soa) => soa.minimum.min(record.ttl),
             _ => record.ttl,
         };
         // A chain of CNAMEs may end in a negative response.
-        let soa = self.authorities.iter().filter(|record| record.record_type() == RecordType::SOA);
+        let soa = self
+            .authorities
+            .iter()
+            .filter(|record| record.record_type() == RecordType::SOA);
         records.iter().chain(soa).map(ttl).min().unwrap_or(0)
     }
 
-    /// Whether the client needs all answers: those of static zones and recursors. Of a service's instances, a part is enough.
+    /// Whether the client needs all answers: those of static zones and recursors. Of a service's
+    /// instances, a part is enough.
     pub fn is_indivisible(&self) -> bool {
         self.indivisible || !self.authoritative
     }
@@ -168,7 +184,8 @@ impl Reply {
         let mut metadata = Metadata::new(header.id, MessageType::Response, header.op_code);
         metadata.authoritative = self.authoritative;
         metadata.authentic_data = self.authentic;
-        // Clients need complete record sets of other zones. For service instances, `enable_truncate` decides.
+        // Clients need complete record sets of other zones. For service instances,
+        // `enable_truncate` decides.
         metadata.truncation = truncated && (style.truncate || self.is_indivisible());
         metadata.recursion_desired = header.recursion_desired;
         metadata.recursion_available = style.recursion_available;
@@ -181,9 +198,14 @@ impl Reply {
     pub fn edns(&self, header: &RequestHeader) -> Option<Edns> {
         let client = header.edns.as_ref()?;
         let mut edns = Edns::new();
-        edns.set_max_payload(client.payload).set_dnssec_ok(client.dnssec_ok);
+        edns.set_max_payload(client.payload)
+            .set_dnssec_ok(client.dnssec_ok);
         if let Some(subnet) = client.subnet {
-            let scope = if self.by_client { subnet.source_prefix() } else { 0 };
+            let scope = if self.by_client {
+                subnet.source_prefix()
+            } else {
+                0
+            };
             let echo = ClientSubnet::new(subnet.addr(), subnet.source_prefix(), scope);
             edns.options_mut().insert(EdnsOption::Subnet(echo));
         }
@@ -194,8 +216,8 @@ impl Reply {
         Some(edns)
     }
 
-    /// Encodes the response in at most `max_bytes` bytes. Leaves out nodes' metadata first, then answers from the end with their glue. Fails
-    /// only if the question alone does not fit.
+    /// Encodes the response in at most `max_bytes` bytes. Leaves out nodes' metadata first, then
+    /// answers from the end with their glue. Fails only if the question alone does not fit.
     pub fn encode(
         &self,
         header: &RequestHeader,
@@ -204,13 +226,27 @@ impl Reply {
         max_bytes: usize,
     ) -> Result<Vec<u8>, ProtoError> {
         let write = |answers, text, truncated| {
-            self.write(header, query, style, max_bytes, Sections { answers, text, truncated })
+            self.write(
+                header,
+                query,
+                style,
+                max_bytes,
+                Sections {
+                    answers,
+                    text,
+                    truncated,
+                },
+            )
         };
         let mut written = match write(self.answers.len(), true, self.truncated)? {
             Ok(whole) => return Ok(whole),
             Err(written) => written,
         };
-        if self.glue.iter().any(|(_, record)| record.record_type() == RecordType::TXT) {
+        if self
+            .glue
+            .iter()
+            .any(|(_, record)| record.record_type() == RecordType::TXT)
+        {
             written = match write(self.answers.len(), false, self.truncated)? {
                 Ok(bare) => return Ok(bare),
                 Err(written) => written,
@@ -221,10 +257,31 @@ impl Reply {
             Ok(none) => none,
             Err(_) => {
                 // Authority records and the extended error can be too long as well.
-                let Self { authoritative, authentic, indivisible, by_client, .. } = *self;
-                let bare = Self { authoritative, authentic, indivisible, by_client, ..Self::empty(self.code) };
-                let written =
-                    bare.write(header, query, style, max_bytes, Sections { answers: 0, text: false, truncated: true })?;
+                let Self {
+                    authoritative,
+                    authentic,
+                    indivisible,
+                    by_client,
+                    ..
+                } = *self;
+                let bare = Self {
+                    authoritative,
+                    authentic,
+                    indivisible,
+                    by_client,
+                    ..Self::empty(self.code)
+                };
+                let written = bare.write(
+                    header,
+                    query,
+                    style,
+                    max_bytes,
+                    Sections {
+                        answers: 0,
+                        text: false,
+                        truncated: true,
+                    },
+                )?;
                 written.map_err(|_| ProtoError::Message("the question alone does not fit"))?
             }
         };
@@ -261,7 +318,11 @@ impl Reply {
             edns.set_rcode_high(self.code.high());
             edns
         });
-        let names = if style.compress { 2 + part.answers + self.glue.len() } else { 0 };
+        let names = if style.compress {
+            2 + part.answers + self.glue.len()
+        } else {
+            0
+        };
         let mut writer = Writer::new(max_bytes, names, edns.as_ref())?;
         if let Some(query) = query {
             writer.question(query);
@@ -274,10 +335,16 @@ impl Reply {
         }
 
         let glue = self.glue.iter().filter(|(of, record)| {
-            (*of < part.answers || self.answers.is_empty()) && (part.text || record.record_type() != RecordType::TXT)
+            (*of < part.answers || self.answers.is_empty())
+                && (part.text || record.record_type() != RecordType::TXT)
         });
-        let authorities = self.authorities.iter().map(|record| (Section::Authority, record));
-        for (section, record) in authorities.chain(glue.map(|(_, record)| (Section::Additional, record))) {
+        let authorities = self
+            .authorities
+            .iter()
+            .map(|record| (Section::Authority, record));
+        for (section, record) in
+            authorities.chain(glue.map(|(_, record)| (Section::Additional, record)))
+        {
             if !writer.record(section, record)? {
                 return Ok(Err(part.answers));
             }
@@ -286,7 +353,9 @@ impl Reply {
         if !writer.fits() {
             return Ok(Err(part.answers));
         }
-        writer.finish(self.metadata(header, style, part.truncated)).map(Ok)
+        writer
+            .finish(self.metadata(header, style, part.truncated))
+            .map(Ok)
     }
 }
 

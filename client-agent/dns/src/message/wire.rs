@@ -1,7 +1,8 @@
 //! Writes a message (RFC 1035, section 4) up to a size limit.
 //!
-//! `hickory-proto` also encodes messages, but compresses only the first names of each, since it compares a name with all earlier ones. A
-//! response with thousands of records then takes twice the space and time.
+//! `hickory-proto` also encodes messages, but compresses only the first names of each, since it
+//! compares a name with all earlier ones. A response with thousands of records then takes twice the
+//! space and time.
 
 use hickory_proto::ProtoError;
 use hickory_proto::op::{Edns, Header, HeaderCounts, Metadata, Query};
@@ -23,7 +24,8 @@ pub struct Writer {
     /// The OPT record. It comes last, and its space is reserved.
     opt: Vec<u8>,
     max_bytes: usize,
-    /// Offsets of names, in slots by their hash (open addressing); 0: a free slot. Empty: names are not compressed.
+    /// Offsets of names, in slots by their hash (open addressing); 0: a free slot. Empty: names are
+    /// not compressed.
     offsets: Vec<u16>,
     /// Buffer for the current name, without the root label.
     name: Vec<u8>,
@@ -42,15 +44,31 @@ pub enum Section {
 }
 
 impl Writer {
-    /// Begins a message of at most `max_bytes` bytes. `names`: approximate number of names; 0 disables compression.
+    /// Begins a message of at most `max_bytes` bytes. `names`: approximate number of names; 0
+    /// disables compression.
     pub fn new(max_bytes: usize, names: usize, edns: Option<&Edns>) -> Result<Self, ProtoError> {
-        let opt = edns.map(BinEncodable::to_bytes).transpose()?.unwrap_or_default();
+        let opt = edns
+            .map(BinEncodable::to_bytes)
+            .transpose()?
+            .unwrap_or_default();
         // Three new labels for each name, and free slots between them.
-        let offsets =
-            if names == 0 { 0 } else { (names * 4).next_power_of_two().clamp(32, usize::from(MAX_POINTER_OFFSET) + 1) };
+        let offsets = if names == 0 {
+            0
+        } else {
+            (names * 4)
+                .next_power_of_two()
+                .clamp(32, usize::from(MAX_POINTER_OFFSET) + 1)
+        };
         let bytes = Vec::with_capacity(max_bytes.min(512));
         let counts = HeaderCounts::default();
-        let mut new = Self { bytes, opt, max_bytes, offsets: vec![0; offsets], name: Vec::new(), counts };
+        let mut new = Self {
+            bytes,
+            opt,
+            max_bytes,
+            offsets: vec![0; offsets],
+            name: Vec::new(),
+            counts,
+        };
         new.bytes.resize(HEADER_BYTES, 0);
         Ok(new)
     }
@@ -68,7 +86,8 @@ impl Writer {
         self.counts.queries += 1;
     }
 
-    /// Adds a record, in the order of sections. Returns whether it fits. Fails if the record cannot be encoded.
+    /// Adds a record, in the order of sections. Returns whether it fits. Fails if the record cannot
+    /// be encoded.
     pub fn record(&mut self, section: Section, record: &Record) -> Result<bool, ProtoError> {
         self.name(&record.name, true);
         self.number(record.record_type().into());
@@ -96,7 +115,11 @@ impl Writer {
     pub fn finish(mut self, metadata: Metadata) -> Result<Vec<u8>, ProtoError> {
         self.counts.additionals += u16::from(!self.opt.is_empty());
         self.bytes.extend_from_slice(&self.opt);
-        let header = Header { metadata, counts: self.counts }.to_bytes()?;
+        let header = Header {
+            metadata,
+            counts: self.counts,
+        }
+        .to_bytes()?;
         if let Some(offset) = self.bytes.get_mut(..HEADER_BYTES) {
             offset.copy_from_slice(&header);
         }
@@ -122,8 +145,15 @@ impl Writer {
             RData::SOA(soa) => {
                 self.name(&soa.mname, true);
                 self.name(&soa.rname, true);
-                let numbers = [soa.serial, soa.refresh.cast_unsigned(), soa.retry.cast_unsigned()];
-                for number in numbers.into_iter().chain([soa.expire.cast_unsigned(), soa.minimum]) {
+                let numbers = [
+                    soa.serial,
+                    soa.refresh.cast_unsigned(),
+                    soa.retry.cast_unsigned(),
+                ];
+                for number in numbers
+                    .into_iter()
+                    .chain([soa.expire.cast_unsigned(), soa.minimum])
+                {
                     self.bytes.extend_from_slice(&number.to_be_bytes());
                 }
             }
@@ -160,10 +190,16 @@ impl Writer {
     /// Writes labels until the rest of the name is already in the message.
     fn labels(&mut self, mut rest: &[u8], compress: bool) {
         while let Some(length) = rest.first() {
-            let (label, after) = rest.split_at_checked(usize::from(*length) + 1).unwrap_or((rest, &[]));
-            let here = u16::try_from(self.bytes.len()).ok().filter(|here| *here <= MAX_POINTER_OFFSET);
+            let (label, after) = rest
+                .split_at_checked(usize::from(*length) + 1)
+                .unwrap_or((rest, &[]));
+            let here = u16::try_from(self.bytes.len())
+                .ok()
+                .filter(|here| *here <= MAX_POINTER_OFFSET);
             match self.offset(label, rest) {
-                Some(Offset::Taken(offset)) if compress => return self.number(POINTER_MARK | offset),
+                Some(Offset::Taken(offset)) if compress => {
+                    return self.number(POINTER_MARK | offset);
+                }
                 Some(Offset::Free(slot)) => {
                     if let (Some(free), Some(here)) = (self.offsets.get_mut(slot), here) {
                         *free = here;
@@ -177,19 +213,23 @@ impl Writer {
         self.bytes.push(0);
     }
 
-    /// Offset of a name in the message, or a free slot for it. `None`: its slots are taken, so it will be written in full again.
+    /// Offset of a name in the message, or a free slot for it. `None`: its slots are taken, so it
+    /// will be written in full again.
     fn offset(&self, label: &[u8], name: &[u8]) -> Option<Offset> {
         let last = self.offsets.len().checked_sub(1)?;
         // FNV-1a of the first label and the length of the name. Few names collide.
         let mix = |hash: usize, byte: &u8| (hash ^ usize::from(*byte)).wrapping_mul(0x0100_0193);
         let hash = label.iter().fold(0x811c_9dc5 ^ name.len(), mix);
-        (0..MAX_PROBES).map(|step| (hash ^ hash >> 15).wrapping_add(step) & last).find_map(|slot| {
-            let offset = *self.offsets.get(slot)?;
-            match offset {
-                0 => Some(Offset::Free(slot)),
-                _ => is_at(&self.bytes, usize::from(offset), name).then_some(Offset::Taken(offset)),
-            }
-        })
+        (0..MAX_PROBES)
+            .map(|step| (hash ^ hash >> 15).wrapping_add(step) & last)
+            .find_map(|slot| {
+                let offset = *self.offsets.get(slot)?;
+                match offset {
+                    0 => Some(Offset::Free(slot)),
+                    _ => is_at(&self.bytes, usize::from(offset), name)
+                        .then_some(Offset::Taken(offset)),
+                }
+            })
     }
 }
 
@@ -203,15 +243,24 @@ enum Offset {
 /// Whether this name, without the root label, is at this offset of the message.
 fn is_at(message: &[u8], mut offset: usize, mut name: &[u8]) -> bool {
     loop {
-        let Some((length, after)) = message.get(offset..).and_then(<[u8]>::split_first) else { return false };
+        let Some((length, after)) = message.get(offset..).and_then(<[u8]>::split_first) else {
+            return false;
+        };
         match (*length, after.first()) {
             (0, _) => return name.is_empty(),
             // Pointers lead back, so the loop ends.
-            (high @ 0xc0.., Some(low)) => offset = usize::from(u16::from_be_bytes([high, *low]) & MAX_POINTER_OFFSET),
+            (high @ 0xc0.., Some(low)) => {
+                offset = usize::from(u16::from_be_bytes([high, *low]) & MAX_POINTER_OFFSET)
+            }
             _ => {
                 let end = usize::from(*length) + 1;
-                match (message.get(offset..offset + end), name.split_at_checked(end)) {
-                    (Some(there), Some((label, rest))) if there == label => (offset, name) = (offset + end, rest),
+                match (
+                    message.get(offset..offset + end),
+                    name.split_at_checked(end),
+                ) {
+                    (Some(there), Some((label, rest))) if there == label => {
+                        (offset, name) = (offset + end, rest)
+                    }
                     _ => return false,
                 }
             }
@@ -230,7 +279,16 @@ mod tests {
     use super::*;
 
     fn some_name(rng: &mut SmallRng) -> Name {
-        let labels = ["a", "A", "web", "node", "service", "dc1", "consul", "a-long-label-that-fills-the-message-soon"];
+        let labels = [
+            "a",
+            "A",
+            "web",
+            "node",
+            "service",
+            "dc1",
+            "consul",
+            "a-long-label-that-fills-the-message-soon",
+        ];
         let some = (0..rng.random_range(0..6)).map(|_| labels[rng.random_range(0..labels.len())]);
         Name::from_labels(some).unwrap()
     }
@@ -243,13 +301,22 @@ mod tests {
             3 => RData::NS(NS(some_name(rng))),
             4 => RData::PTR(PTR(some_name(rng))),
             5 => RData::MX(MX::new(rng.random(), some_name(rng))),
-            6 => RData::SOA(SOA::new(some_name(rng), some_name(rng), rng.random(), rng.random(), -1, 7, rng.random())),
+            6 => RData::SOA(SOA::new(
+                some_name(rng),
+                some_name(rng),
+                rng.random(),
+                rng.random(),
+                -1,
+                7,
+                rng.random(),
+            )),
             7 => RData::SRV(SRV::new(rng.random(), 2, 3, some_name(rng))),
             _ => RData::TXT(TXT::try_new([&b"a=b"[..], b""].into_iter()).unwrap()),
         }
     }
 
-    /// An independent parser reads every message as it was written. No message is longer than hickory's.
+    /// An independent parser reads every message as it was written. No message is longer than
+    /// hickory's.
     #[test]
     fn what_is_written_can_be_read() {
         let mut whole = 0;
@@ -260,7 +327,8 @@ mod tests {
             edns.set_max_payload(4096);
             let edns = rng.random_bool(0.5).then_some(edns);
             let mut message = Message::new(7, MessageType::Response, OpCode::Query);
-            let mut writer = Writer::new(65535, if compress { 60 } else { 0 }, edns.as_ref()).unwrap();
+            let mut writer =
+                Writer::new(65535, if compress { 60 } else { 0 }, edns.as_ref()).unwrap();
             let query = Query::query(some_name(&mut rng), RecordType::ANY);
             writer.question(&query);
             message.add_query(query);
@@ -268,7 +336,8 @@ mod tests {
             let max_bytes = if seed % 10 == 0 { 900 } else { 30 };
             for section in [Section::Answer, Section::Authority, Section::Additional] {
                 for _ in 0..rng.random_range(0..max_bytes) {
-                    let record = Record::from_rdata(some_name(&mut rng), rng.random(), some_data(&mut rng));
+                    let record =
+                        Record::from_rdata(some_name(&mut rng), rng.random(), some_data(&mut rng));
                     if !writer.record(section, &record).unwrap() {
                         continue 'messages;
                     }
@@ -285,7 +354,10 @@ mod tests {
             // `Name` compares without case; its text does not.
             assert_eq!(format!("{read:?}"), format!("{message:?}"), "seed {seed}");
             if compress {
-                assert!(bytes.len() <= message.to_vec().unwrap().len(), "seed {seed}");
+                assert!(
+                    bytes.len() <= message.to_vec().unwrap().len(),
+                    "seed {seed}"
+                );
             }
             whole += 1;
         }

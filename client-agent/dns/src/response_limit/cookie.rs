@@ -33,7 +33,8 @@ pub enum CookieStatus {
     Proven([u8; OPTION_BYTES]),
 }
 
-/// Makes and verifies cookies. The key is random at each start, so older cookies are invalid and are replaced in the next response.
+/// Makes and verifies cookies. The key is random at each start, so older cookies are invalid and
+/// are replaced in the next response.
 pub struct CookieSigner {
     key: (u64, u64),
 }
@@ -51,9 +52,12 @@ impl CookieSigner {
         Self { key }
     }
 
-    /// Verifies the cookie in a query's options. `now`: Unix time in seconds, which may wrap (RFC 1982).
+    /// Verifies the cookie in a query's options. `now`: Unix time in seconds, which may wrap (RFC
+    /// 1982).
     pub fn verify(&self, options: &[u8], from: IpAddr, now: u32) -> CookieStatus {
-        let Some(cookie) = find(options) else { return CookieStatus::Absent };
+        let Some(cookie) = find(options) else {
+            return CookieStatus::Absent;
+        };
         if !matches!(cookie.len(), 8 | 16..=40) {
             return CookieStatus::Malformed;
         }
@@ -62,10 +66,13 @@ impl CookieSigner {
         };
         let made = |time| option(client, &self.sign(client, time, from));
         if let Ok(server) = <&[u8; SERVER_COOKIE_BYTES]>::try_from(server) {
-            let [1, 0, 0, 0, a, b, c, d, ..] = *server else { return CookieStatus::Unproven(made(now)) };
+            let [1, 0, 0, 0, a, b, c, d, ..] = *server else {
+                return CookieStatus::Unproven(made(now));
+            };
             let time = u32::from_be_bytes([a, b, c, d]);
             let age = now.wrapping_sub(time);
-            // Not compared in constant time: timing reveals too little of the 64-bit hash within its validity of an hour.
+            // Not compared in constant time: timing reveals too little of the 64-bit hash within
+            // its validity of an hour.
             let ours = *server == self.sign(client, time, from);
             if ours && (age <= LIFETIME_SECS || age.wrapping_neg() <= MAX_CLOCK_SKEW_SECS) {
                 let young = age <= RENEWAL_AGE_SECS || age.wrapping_neg() <= MAX_CLOCK_SKEW_SECS;
@@ -75,7 +82,12 @@ impl CookieSigner {
         CookieStatus::Unproven(made(now))
     }
 
-    fn sign(&self, client: &[u8; CLIENT_COOKIE_BYTES], time: u32, from: IpAddr) -> [u8; SERVER_COOKIE_BYTES] {
+    fn sign(
+        &self,
+        client: &[u8; CLIENT_COOKIE_BYTES],
+        time: u32,
+        from: IpAddr,
+    ) -> [u8; SERVER_COOKIE_BYTES] {
         let mut cookie = [0; SERVER_COOKIE_BYTES];
         cookie[0] = 1;
         cookie[4..8].copy_from_slice(&time.to_be_bytes());
@@ -91,7 +103,10 @@ impl CookieSigner {
     }
 }
 
-fn option(client: &[u8; CLIENT_COOKIE_BYTES], server: &[u8; SERVER_COOKIE_BYTES]) -> [u8; OPTION_BYTES] {
+fn option(
+    client: &[u8; CLIENT_COOKIE_BYTES],
+    server: &[u8; SERVER_COOKIE_BYTES],
+) -> [u8; OPTION_BYTES] {
     let mut option = [0; OPTION_BYTES];
     option[..2].copy_from_slice(&OPTION.to_be_bytes());
     option[3] = (CLIENT_COOKIE_BYTES + SERVER_COOKIE_BYTES) as u8;
@@ -117,7 +132,10 @@ mod tests {
     use super::*;
 
     fn hex(text: &str) -> Vec<u8> {
-        (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
+        (0..text.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+            .collect()
     }
 
     fn signer(secret: &str) -> CookieSigner {
@@ -128,7 +146,11 @@ mod tests {
 
     fn cookie_option(cookie: &str) -> Vec<u8> {
         let cookie = hex(cookie);
-        [&[0, 3, 0, 1, 7, 0, 10, 0, u8::try_from(cookie.len()).unwrap()][..], &cookie].concat()
+        [
+            &[0, 3, 0, 1, 7, 0, 10, 0, u8::try_from(cookie.len()).unwrap()][..],
+            &cookie,
+        ]
+        .concat()
     }
 
     const SECRET: &str = "e5e973e5a6b2a43f48e7dc849e37bfcf";
@@ -144,11 +166,16 @@ mod tests {
             CookieStatus::Unproven(made.try_into().unwrap())
         );
         let options = cookie_option("2464c4abcf10c957010000005cf79f111f8130c3eee29480");
-        let CookieStatus::Proven(renewed) = signer.verify(&options, from, 0x5cf7_9f11 + 1801) else {
+        let CookieStatus::Proven(renewed) = signer.verify(&options, from, 0x5cf7_9f11 + 1801)
+        else {
             panic!("not known again")
         };
         assert_eq!(renewed[4..12], hex("2464c4abcf10c957"));
-        assert_eq!(renewed[16..20], (0x5cf7_9f11_u32 + 1801).to_be_bytes(), "renewed after half an hour");
+        assert_eq!(
+            renewed[16..20],
+            (0x5cf7_9f11_u32 + 1801).to_be_bytes(),
+            "renewed after half an hour"
+        );
     }
 
     #[test]
@@ -156,14 +183,22 @@ mod tests {
         let signer = signer(SECRET);
         let now = 1_000_000;
         let from = "192.0.2.1".parse().unwrap();
-        let CookieStatus::Unproven(made) = signer.verify(&cookie_option("0102030405060708"), from, now) else {
+        let CookieStatus::Unproven(made) =
+            signer.verify(&cookie_option("0102030405060708"), from, now)
+        else {
             panic!()
         };
         let proven = |options: &[u8], from: &str, now: u32| {
-            matches!(signer.verify(options, from.parse().unwrap(), now), CookieStatus::Proven(_))
+            matches!(
+                signer.verify(options, from.parse().unwrap(), now),
+                CookieStatus::Proven(_)
+            )
         };
         assert!(proven(&made, "192.0.2.1", now) && proven(&made, "::ffff:192.0.2.1", now + 3600));
-        assert!(proven(&made, "192.0.2.1", now - 300), "a clock that was set back a little");
+        assert!(
+            proven(&made, "192.0.2.1", now - 300),
+            "a clock that was set back a little"
+        );
         assert!(!proven(&made, "192.0.2.2", now), "of another");
         assert!(!proven(&made, "192.0.2.1", now + 3601) && !proven(&made, "192.0.2.1", now - 301));
         for at in 4..OPTION_BYTES {
@@ -172,7 +207,10 @@ mod tests {
             assert!(!proven(&other, "192.0.2.1", now), "byte {at}");
         }
         let other = CookieSigner::new((1, 2));
-        assert!(matches!(other.verify(&made, from, now), CookieStatus::Unproven(_)), "of before a restart");
+        assert!(
+            matches!(other.verify(&made, from, now), CookieStatus::Unproven(_)),
+            "of before a restart"
+        );
     }
 
     #[test]
@@ -180,10 +218,20 @@ mod tests {
         let signer = signer(SECRET);
         let look = |options: &[u8]| signer.verify(options, [192, 0, 2, 1].into(), 1);
         for bad in [0, 7, 9, 15, 41] {
-            assert_eq!(look(&cookie_option(&"00".repeat(bad))), CookieStatus::Malformed, "{bad}");
+            assert_eq!(
+                look(&cookie_option(&"00".repeat(bad))),
+                CookieStatus::Malformed,
+                "{bad}"
+            );
         }
         for strange in [16, 24, 40] {
-            assert!(matches!(look(&cookie_option(&"00".repeat(strange))), CookieStatus::Unproven(_)), "{strange}");
+            assert!(
+                matches!(
+                    look(&cookie_option(&"00".repeat(strange))),
+                    CookieStatus::Unproven(_)
+                ),
+                "{strange}"
+            );
         }
         for none in [&[][..], &[0, 10], &[0, 10, 0, 9, 1], &[0, 3, 0, 0]] {
             assert_eq!(look(none), CookieStatus::Absent, "{none:?}");

@@ -1,9 +1,10 @@
 //! Rate limit for each client network, in one lock-free table of fixed size for all workers.
 //!
-//! Each slot holds the time until which its allowance is used up: the "theoretical arrival time" of the generic cell rate algorithm (ITU-T
-//! I.371), updated by compare-and-swap. Each network has two slots, selected by a keyed hash, and exceeds its rate only if both are used
-//! up. Networks that share both slots share an allowance. A network at its limit retries over TCP, so an unlucky one loses a round trip and
-//! no response.
+//! Each slot holds the time until which its allowance is used up: the "theoretical arrival time" of
+//! the generic cell rate algorithm (ITU-T I.371), updated by compare-and-swap. Each network has two
+//! slots, selected by a keyed hash, and exceeds its rate only if both are used up. Networks that
+//! share both slots share an allowance. A network at its limit retries over TCP, so an unlucky one
+//! loses a round trip and no response.
 
 use std::hash::Hasher;
 use std::net::IpAddr;
@@ -30,23 +31,35 @@ impl std::fmt::Debug for Rates {
 }
 
 impl Rates {
-    /// Creates an empty table. `key`: random, so that attackers cannot target another network's slots.
+    /// Creates an empty table. `key`: random, so that attackers cannot target another network's
+    /// slots.
     pub fn new(key: (u64, u64)) -> Self {
-        let row = || std::iter::repeat_with(AtomicU64::default).take(SLOTS_PER_ROW).collect();
-        Self { rows: [row(), row()], key }
+        let row = || {
+            std::iter::repeat_with(AtomicU64::default)
+                .take(SLOTS_PER_ROW)
+                .collect()
+        };
+        Self {
+            rows: [row(), row()],
+            key,
+        }
     }
 
-    /// Uses one response of a network's allowance; `false`: it is used up. `now`: time since any fixed origin; `rate`: responses per
-    /// second, 0 for unlimited.
+    /// Uses one response of a network's allowance; `false`: it is used up. `now`: time since any
+    /// fixed origin; `rate`: responses per second, 0 for unlimited.
     pub fn take(&self, of: IpAddr, now: Duration, rate: u32) -> bool {
-        let Some(step) = 1_000_000_000_u64.checked_div(u64::from(rate)) else { return true };
+        let Some(step) = 1_000_000_000_u64.checked_div(u64::from(rate)) else {
+            return true;
+        };
         let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
         hasher.write_u64(network(of));
         let hash = hasher.finish();
         let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
         let mut left = false;
         for (row, hash) in self.rows.iter().zip([hash, hash >> 32]) {
-            let slot = usize::try_from(hash % SLOTS_PER_ROW as u64).ok().and_then(|at| row.get(at));
+            let slot = usize::try_from(hash % SLOTS_PER_ROW as u64)
+                .ok()
+                .and_then(|at| row.get(at));
             // Both are updated, since either may be shared.
             left |= slot.is_some_and(|slot| spend(slot, now, step.max(1)));
         }
@@ -57,12 +70,15 @@ impl Rates {
 /// Updates one slot; `false`: its allowance is used up.
 fn spend(slot: &AtomicU64, now: u64, step: u64) -> bool {
     let burst_end = now.saturating_add(u64::try_from(BURST_WINDOW.as_nanos()).unwrap_or(u64::MAX));
-    let next = |until: u64| Some(until.max(now).saturating_add(step)).filter(|next| *next <= burst_end);
+    let next =
+        |until: u64| Some(until.max(now).saturating_add(step)).filter(|next| *next <= burst_end);
     // No other memory depends on it.
-    slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+        .is_ok()
 }
 
-/// The network of an address: its /24, or /56 for IPv6. A client that controls one address there may control all.
+/// The network of an address: its /24, or /56 for IPv6. A client that controls one address there
+/// may control all.
 fn network(ip: IpAddr) -> u64 {
     match ip.to_canonical() {
         IpAddr::V4(v4) => 1 << 56 | u64::from(u32::from(v4) >> 8),
@@ -83,14 +99,28 @@ mod tests {
         let rates = Rates::new((1, 2));
         let at = Duration::from_millis;
         // All addresses of a network share its rate.
-        let passed = |now: Duration| (0..=255).filter(|n| rates.take(IpAddr::from([192, 0, 2, *n]), now, 100)).count();
+        let passed = |now: Duration| {
+            (0..=255)
+                .filter(|n| rates.take(IpAddr::from([192, 0, 2, *n]), now, 100))
+                .count()
+        };
         assert_eq!(passed(at(0)), 100);
         assert_eq!(passed(at(0)), 0);
         assert_eq!(passed(at(500)), 50);
-        assert_eq!(passed(at(100_000)), 100, "no more than that, however long the rest was");
+        assert_eq!(
+            passed(at(100_000)),
+            100,
+            "no more than that, however long the rest was"
+        );
         assert!(rates.take(ip("192.0.3.1"), at(0), 100), "its neighbour");
-        assert!((0..10_000).all(|_| rates.take(ip("192.0.2.1"), at(100_000), 0)), "no bound");
-        assert!(rates.take(ip("198.51.100.1"), at(0), u32::MAX), "more than one a nanosecond");
+        assert!(
+            (0..10_000).all(|_| rates.take(ip("192.0.2.1"), at(100_000), 0)),
+            "no bound"
+        );
+        assert!(
+            rates.take(ip("198.51.100.1"), at(0), u32::MAX),
+            "more than one a nanosecond"
+        );
     }
 
     #[test]

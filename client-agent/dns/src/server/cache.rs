@@ -1,6 +1,8 @@
-//! Caches encoded DNS responses. Each worker has its own cache, so that workers share no data that they write to.
+//! Caches encoded DNS responses. Each worker has its own cache, so that workers share no data that
+//! they write to.
 //!
-//! An entry is valid until the view that it was made from changes. It has the response in several random orders, which are served in turn.
+//! An entry is valid until the view that it was made from changes. It has the response in several
+//! random orders, which are served in turn.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -46,7 +48,9 @@ impl Entry {
 
     /// Writes the next order into `answer`; `false`: there is none.
     fn serve(&mut self, query: &FastQuery<'_>, answer: &mut Vec<u8>) -> bool {
-        let Some(ready) = self.orders.get(self.next % self.orders.len().max(1)) else { return false };
+        let Some(ready) = self.orders.get(self.next % self.orders.len().max(1)) else {
+            return false;
+        };
         answer.clear();
         answer.extend_from_slice(ready);
         packet::rewrite_for(answer, query);
@@ -76,14 +80,17 @@ impl AnswerCache {
         now: Instant,
         answer: &mut Vec<u8>,
     ) -> Result<(), usize> {
-        let Some(entry) = self.entries.get_mut(key) else { return Err(0) };
+        let Some(entry) = self.entries.get_mut(key) else {
+            return Err(0);
+        };
         if !entry.source.is_current() || entry.source.is_silent(now) {
             if let Some(old) = self.entries.remove(key) {
                 self.bytes = self.bytes.saturating_sub(key.len() + old.bytes());
             }
             return Err(0);
         }
-        let complete = entry.orders.len() >= entry.target_orders && (entry.any_case || packet::is_lower(query.name));
+        let complete = entry.orders.len() >= entry.target_orders
+            && (entry.any_case || packet::is_lower(query.name));
         if complete && entry.is_used_up() {
             self.bytes = self.bytes.saturating_sub(entry.bytes());
             entry.used = 0;
@@ -106,8 +113,12 @@ impl AnswerCache {
         compressed: bool,
     ) {
         let addresses = [RecordType::A, RecordType::AAAA];
-        let any_case =
-            compressed && reply.glue.is_empty() && reply.answers.iter().all(|r| addresses.contains(&r.record_type()));
+        let any_case = compressed
+            && reply.glue.is_empty()
+            && reply
+                .answers
+                .iter()
+                .all(|r| addresses.contains(&r.record_type()));
         if !(any_case || packet::is_lower(query.name)) || message.len() > MAX_ENTRY_BYTES {
             return;
         }
@@ -115,7 +126,10 @@ impl AnswerCache {
         if self.bytes + message.len() > MAX_BYTES || self.entries.len() >= MAX_ENTRIES {
             self.clear();
         }
-        let target_orders = source.orders.min(MAX_ENTRY_BYTES / message.len().max(1)).clamp(1, MAX_ORDERS);
+        let target_orders = source
+            .orders
+            .min(MAX_ENTRY_BYTES / message.len().max(1))
+            .clamp(1, MAX_ORDERS);
         match self.entries.get_mut(key) {
             Some(entry) => {
                 if entry.orders.len() < entry.target_orders
@@ -129,7 +143,17 @@ impl AnswerCache {
             None => {
                 self.bytes += key.len() + message.len();
                 let orders = vec![message.into()];
-                self.entries.insert(key.into(), Entry { source, any_case, orders, target_orders, next: 0, used: 0 });
+                self.entries.insert(
+                    key.into(),
+                    Entry {
+                        source,
+                        any_case,
+                        orders,
+                        target_orders,
+                        next: 0,
+                        used: 0,
+                    },
+                );
             }
         }
     }
@@ -170,10 +194,26 @@ mod tests {
         view_version.record_event(now);
         let mut cache = AnswerCache::default();
         let mut answer = Vec::new();
-        let source = Source { view_version, version: 0, orders: 1, guard: None, addressing: None };
-        cache.insert(key, &QUERY, &Reply::empty(ResponseCode::NoError), source, vec![0; 100], true);
+        let source = Source {
+            view_version,
+            version: 0,
+            orders: 1,
+            guard: None,
+            addressing: None,
+        };
+        cache.insert(
+            key,
+            &QUERY,
+            &Reply::empty(ResponseCode::NoError),
+            source,
+            vec![0; 100],
+            true,
+        );
         assert_eq!(cache.serve(key, &QUERY, now, &mut answer), Ok(()));
-        assert_eq!(cache.serve(key, &QUERY, now + Duration::from_secs(60), &mut answer), Err(0));
+        assert_eq!(
+            cache.serve(key, &QUERY, now + Duration::from_secs(60), &mut answer),
+            Err(0)
+        );
     }
 
     #[test]
@@ -186,9 +226,21 @@ mod tests {
         let mut drawn = 0;
         for _ in 0..20 * USES_PER_ORDER {
             if cache.serve(key, &QUERY, now, &mut answer).is_err() {
-                let source =
-                    Source { view_version: view_version.clone(), version: 0, orders: 3, guard: None, addressing: None };
-                cache.insert(key, &QUERY, &Reply::empty(ResponseCode::NoError), source, vec![0; 100], true);
+                let source = Source {
+                    view_version: view_version.clone(),
+                    version: 0,
+                    orders: 3,
+                    guard: None,
+                    addressing: None,
+                };
+                cache.insert(
+                    key,
+                    &QUERY,
+                    &Reply::empty(ResponseCode::NoError),
+                    source,
+                    vec![0; 100],
+                    true,
+                );
                 drawn += 1;
             }
         }

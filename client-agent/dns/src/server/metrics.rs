@@ -1,7 +1,7 @@
 //! Metrics of DNS: responses by code, and latency.
 //!
-//! A worker counts a batch of packets on its stack and then updates the shared metrics, whose handles are cached. So each response costs
-//! one addition.
+//! A worker counts a batch of packets on its stack and then updates the shared metrics, whose
+//! handles are cached. So each response costs one addition.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::response_limit::LimitReason;
 
 /// Labels by response code. Extended codes, which need EDNS, count as the last one.
 const CODES: [&str; 12] = [
-    "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "YXDOMAIN", "YXRRSET", "NXRRSET", "NOTAUTH",
-    "NOTZONE", "OTHER",
+    "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "YXDOMAIN", "YXRRSET",
+    "NXRRSET", "NOTAUTH", "NOTZONE", "OTHER",
 ];
 
 /// Responses of a batch, by response code.
@@ -54,7 +54,8 @@ impl Default for DnsMetrics {
             codes: CODES.map(|code| counter!("consul_dns_queries", "rcode" => code)),
             memory: histogram!("consul_dns_query_seconds", "from" => "memory"),
             waited: histogram!("consul_dns_query_seconds", "from" => "waited"),
-            limited: LimitReason::ALL.map(|(_, reason)| counter!("causeway_dns_udp_limited_total", "why" => reason)),
+            limited: LimitReason::ALL
+                .map(|(_, reason)| counter!("causeway_dns_udp_limited_total", "why" => reason)),
         }
     }
 }
@@ -69,11 +70,16 @@ impl DnsMetrics {
         }
     }
 
-    /// Records a batch of responses from memory. Its latency is recorded once, as that of its first query, which waited the longest. Under
-    /// low load, a batch is a single query.
+    /// Records a batch of responses from memory. Its latency is recorded once, as that of its first
+    /// query, which waited the longest. Under low load, a batch is a single query.
     pub fn batch(&self, codes: &Tally, took: Duration) {
         let mut any = false;
-        for (counter, count) in self.codes.iter().zip(codes.0).filter(|(_, count)| *count > 0) {
+        for (counter, count) in self
+            .codes
+            .iter()
+            .zip(codes.0)
+            .filter(|(_, count)| *count > 0)
+        {
             counter.increment(u64::from(count));
             any = true;
         }
@@ -103,7 +109,13 @@ mod tests {
     #[test]
     fn responses_are_counted_by_code() {
         let mut tally = Tally::default();
-        for message in [&[0, 1, 0x84, 0x83][..], &[0, 1, 0x84, 0x80], &[0, 1, 0x84, 0x00], &[0, 1, 0, 0x0f], &[]] {
+        for message in [
+            &[0, 1, 0x84, 0x83][..],
+            &[0, 1, 0x84, 0x80],
+            &[0, 1, 0x84, 0x00],
+            &[0, 1, 0, 0x0f],
+            &[],
+        ] {
             tally.add(message);
         }
         assert_eq!(tally.0, [2, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]);

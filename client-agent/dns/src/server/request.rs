@@ -1,7 +1,8 @@
 //! Handles every query that the cache of encoded responses misses, on all five transports.
 //!
-//! A listener makes a hickory-server [`Request`] of a message with [`parse`], and passes it to [`Handler::handle`]. The request's source
-//! and protocol decide all that differs between clients and transports. The listener encodes the reply and applies its own limits.
+//! A listener makes a hickory-server [`Request`] of a message with [`parse`], and passes it to
+//! [`Handler::handle`]. The request's source and protocol decide all that differs between clients
+//! and transports. The listener encodes the reply and applies its own limits.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -38,7 +39,9 @@ impl ParsedQuery {
     /// Encodes the response within the size limit of the query's transport.
     pub fn encode(&self, setup: &Setup, reply: &Reply) -> Option<Vec<u8>> {
         let max_bytes = self.context.udp.unwrap_or(usize::from(u16::MAX));
-        let mut message = reply.encode(&self.header, Some(&self.query), setup.style(), max_bytes).ok()?;
+        let mut message = reply
+            .encode(&self.header, Some(&self.query), setup.style(), max_bytes)
+            .ok()?;
         if self.padded {
             pad(&mut message);
         }
@@ -61,7 +64,8 @@ pub(crate) struct Handler<'a> {
 }
 
 impl Handler<'_> {
-    /// Answers a request from memory. If there is no reply, the query must wait for a view or a recursor.
+    /// Answers a request from memory. If there is no reply, the query must wait for a view or a
+    /// recursor.
     ///
     /// # Errors
     /// The request has not exactly one question. Its response is a header with this code.
@@ -70,9 +74,17 @@ impl Handler<'_> {
         request: &Request,
         rng: &mut SmallRng,
     ) -> Result<(ParsedQuery, Option<ImmediateReply>), ResponseCode> {
-        let parsed = self.read_query(request).ok_or_else(|| parse_error(request.as_slice()))?;
+        let parsed = self
+            .read_query(request)
+            .ok_or_else(|| parse_error(request.as_slice()))?;
         let reply = match early_error(self.setup, &parsed) {
-            Some(code) => Some(Reply { authoritative: false, ..Reply::empty(code) }.into()),
+            Some(code) => Some(
+                Reply {
+                    authoritative: false,
+                    ..Reply::empty(code)
+                }
+                .into(),
+            ),
             None => resolve::cached(
                 self.setup,
                 self.views,
@@ -99,7 +111,10 @@ impl Handler<'_> {
             op_code: metadata.op_code,
             recursion_desired: metadata.recursion_desired,
             checking_disabled: metadata.checking_disabled,
-            edns: request.edns.as_ref().map(|edns| client_edns(edns, max_payload)),
+            edns: request
+                .edns
+                .as_ref()
+                .map(|edns| client_edns(edns, max_payload)),
         };
         let context = QueryContext {
             owner: query.name().clone(),
@@ -128,11 +143,16 @@ impl Handler<'_> {
 ///
 /// # Errors
 /// The message is malformed. Its response is a header with this code.
-pub(crate) fn parse(bytes: &[u8], client: SocketAddr, protocol: Protocol) -> Result<Request, ResponseCode> {
+pub(crate) fn parse(
+    bytes: &[u8],
+    client: SocketAddr,
+    protocol: Protocol,
+) -> Result<Request, ResponseCode> {
     Request::from_bytes(bytes.to_vec(), client, protocol).map_err(|_| parse_error(bytes))
 }
 
-/// Whether a client gets virtual addresses for other datacenters: the tunnel is on, and the client runs on this machine.
+/// Whether a client gets virtual addresses for other datacenters: the tunnel is on, and the client
+/// runs on this machine.
 pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool {
     setup.tunnel.is_some() && client.ip().to_canonical().is_loopback()
 }
@@ -140,13 +160,20 @@ pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool 
 /// The error for a query that is refused before any lookup.
 pub(crate) fn early_error(setup: &Setup, parsed: &ParsedQuery) -> Option<ResponseCode> {
     let is_transfer = matches!(parsed.context.qtype, RecordType::AXFR | RecordType::IXFR);
-    if (is_transfer || parsed.header.op_code == OpCode::Update) && setup.config.zones.contains(&parsed.context.owner) {
+    if (is_transfer || parsed.header.op_code == OpCode::Update)
+        && setup.config.zones.contains(&parsed.context.owner)
+    {
         return Some(ResponseCode::Refused);
     }
     if parsed.header.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
     }
-    if parsed.header.edns.as_ref().is_some_and(|edns| edns.version != 0) {
+    if parsed
+        .header
+        .edns
+        .as_ref()
+        .is_some_and(|edns| edns.version != 0)
+    {
         return Some(ResponseCode::BADVERS);
     }
     if !matches!(parsed.query.query_class(), DNSClass::IN | DNSClass::ANY) {
@@ -157,7 +184,11 @@ pub(crate) fn early_error(setup: &Setup, parsed: &ParsedQuery) -> Option<Respons
 
 /// The error for a message that is not a well-formed query. Other opcodes have their own formats.
 fn parse_error(bytes: &[u8]) -> ResponseCode {
-    if bytes.get(2).is_some_and(|flags| flags & 0x78 != 0) { ResponseCode::NotImp } else { ResponseCode::FormErr }
+    if bytes.get(2).is_some_and(|flags| flags & 0x78 != 0) {
+        ResponseCode::NotImp
+    } else {
+        ResponseCode::FormErr
+    }
 }
 
 /// The client's EDNS options, with a payload size of at most `max_payload`.
@@ -167,5 +198,10 @@ fn client_edns(edns: &Edns, max_payload: u16) -> ClientEdns {
         _ => None,
     };
     let payload = edns.max_payload().min(max_payload);
-    ClientEdns { payload, version: edns.version(), dnssec_ok: edns.flags().dnssec_ok, subnet }
+    ClientEdns {
+        payload,
+        version: edns.version(),
+        dnssec_ok: edns.flags().dnssec_ok,
+        subnet,
+    }
 }

@@ -38,7 +38,9 @@ pub struct Clock {
 impl Clock {
     /// Seconds since 1970.
     pub fn seconds(&self) -> u64 {
-        (self.unix)().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
+        (self.unix)()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |d| d.as_secs())
     }
 }
 
@@ -95,17 +97,30 @@ impl Shared {
     pub async fn resolve(&self, setup: &Setup, context: &QueryContext, deadline: Instant) -> Reply {
         let random = self.clock.random;
         let began = (self.clock.now)();
-        let trace = Trace::new((u128::from(random()) << 64) | u128::from(random()), random());
+        let trace = Trace::new(
+            (u128::from(random()) << 64) | u128::from(random()),
+            random(),
+        );
         let id = trace.id();
         let own = trace.span();
         let span = tracing::debug_span!("dns", trace = %id, span = %own, name = %context.owner, kind = %context.qtype);
 
         let views = self.views.with_trace(trace);
         let tcp = context.udp.is_none();
-        let work = resolve::resolve(setup, &views, self.failover.as_ref(), context, tcp, deadline, self.clock.now)
-            .instrument(span.clone());
+        let work = resolve::resolve(
+            setup,
+            &views,
+            self.failover.as_ref(),
+            context,
+            tcp,
+            deadline,
+            self.clock.now,
+        )
+        .instrument(span.clone());
         let late = || Reply::empty(ResponseCode::ServFail);
-        let reply = tokio::time::timeout_at(deadline.into(), work).await.unwrap_or_else(|_| late());
+        let reply = tokio::time::timeout_at(deadline.into(), work)
+            .await
+            .unwrap_or_else(|_| late());
 
         let elapsed = (self.clock.now)().saturating_duration_since(began);
         self.metrics.waited(elapsed);
@@ -114,15 +129,23 @@ impl Shared {
         reply
     }
 
-    /// Timeout of a query: the configured one, or the sum of the recursors' timeouts if that is longer, up to 10 s.
+    /// Timeout of a query: the configured one, or the sum of the recursors' timeouts if that is
+    /// longer, up to 10 s.
     pub fn query_timeout(&self, setup: &Setup) -> Duration {
         let recursors = u32::try_from(setup.config.recursors.len()).unwrap_or(u32::MAX);
         let recursion = setup.config.recursor_timeout.saturating_mul(recursors);
-        recursion.min(Duration::from_secs(10)).max(setup.config.query_timeout)
+        recursion
+            .min(Duration::from_secs(10))
+            .max(setup.config.query_timeout)
     }
 
     /// Answers a message over a stream; `None`: it gets no response.
-    pub async fn over_stream(&self, bytes: &[u8], client: SocketAddr, protocol: Protocol) -> Option<Answer> {
+    pub async fn over_stream(
+        &self,
+        bytes: &[u8],
+        client: SocketAddr,
+        protocol: Protocol,
+    ) -> Option<Answer> {
         match self.begin(bytes, client, protocol) {
             StreamOutcome::Ignored => None,
             StreamOutcome::Answered(answer) => Some(answer),
@@ -150,11 +173,18 @@ impl Shared {
         let request = request::parse(bytes, client, protocol);
 
         let answer = match request.and_then(|request| handler.handle(&request, &mut rng)) {
-            Ok((parsed, None)) => return StreamOutcome::Waits(Box::new(StreamQuery { parsed, setup })),
-            Ok((parsed, Some(ready))) => self.answered(&StreamQuery { parsed, setup }, &ready.reply),
+            Ok((parsed, None)) => {
+                return StreamOutcome::Waits(Box::new(StreamQuery { parsed, setup }));
+            }
+            Ok((parsed, Some(ready))) => {
+                self.answered(&StreamQuery { parsed, setup }, &ready.reply)
+            }
             Err(code) => {
                 self.metrics.answered(&[(code.low(), 1)]);
-                packet::bare(bytes, code.low()).map(|header| Answer { message: header.to_vec(), ttl: 0 })
+                packet::bare(bytes, code.low()).map(|header| Answer {
+                    message: header.to_vec(),
+                    ttl: 0,
+                })
             }
         };
         answer.map_or(StreamOutcome::Ignored, StreamOutcome::Answered)
@@ -166,7 +196,8 @@ impl Shared {
             Err(_) => Reply::empty(ResponseCode::ServFail),
             Ok(_permit) => {
                 let deadline = (self.clock.now)() + self.query_timeout(&query.setup);
-                self.resolve(&query.setup, &query.parsed.context, deadline).await
+                self.resolve(&query.setup, &query.parsed.context, deadline)
+                    .await
             }
         };
         self.answered(&query, &reply)
@@ -175,6 +206,9 @@ impl Shared {
     fn answered(&self, query: &StreamQuery, reply: &Reply) -> Option<Answer> {
         self.metrics.answered(&[(reply.code.low(), 1)]);
         let message = query.parsed.encode(&query.setup, reply)?;
-        Some(Answer { message, ttl: reply.ttl() })
+        Some(Answer {
+            message,
+            ttl: reply.ttl(),
+        })
     }
 }

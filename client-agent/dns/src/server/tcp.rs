@@ -1,8 +1,9 @@
 //! Limits connections over TCP, TLS, HTTPS and QUIC.
 //!
-//! A connection costs memory and a file descriptor even if its client sends nothing. So their number is limited, in total and for each
-//! client address. At a limit, the connection that has been idle for the longest time is closed. A new connection is refused only if all
-//! others have queries in flight. UDP is not affected.
+//! A connection costs memory and a file descriptor even if its client sends nothing. So their
+//! number is limited, in total and for each client address. At a limit, the connection that has
+//! been idle for the longest time is closed. A new connection is refused only if all others have
+//! queries in flight. UDP is not affected.
 
 pub(crate) mod connections;
 
@@ -43,7 +44,12 @@ pub(crate) struct ConnectionTable<T> {
 
 impl<T> Default for ConnectionTable<T> {
     fn default() -> Self {
-        Self { next: 0, taken: BTreeMap::new(), by_client: HashMap::new(), idle: BTreeSet::new() }
+        Self {
+            next: 0,
+            taken: BTreeMap::new(),
+            by_client: HashMap::new(),
+            idle: BTreeSet::new(),
+        }
     }
 }
 
@@ -67,13 +73,24 @@ impl<T> ConnectionTable<T> {
         (self.taken.len() >= limits.connections.max(1)).then_some("dns_config.tcp_max_connections")
     }
 
-    /// Adds a connection. Returns its ID and the handles of connections that must be closed for it. `None`: no idle one could be closed.
-    pub(crate) fn admit(&mut self, now: Instant, ip: IpAddr, limits: &TcpLimits, handle: T) -> Option<(u64, Vec<T>)> {
+    /// Adds a connection. Returns its ID and the handles of connections that must be closed for it.
+    /// `None`: no idle one could be closed.
+    pub(crate) fn admit(
+        &mut self,
+        now: Instant,
+        ip: IpAddr,
+        limits: &TcpLimits,
+        handle: T,
+    ) -> Option<(u64, Vec<T>)> {
         let client = client(ip);
         let mut evicted = Vec::new();
         // After a reload lowered the limit, several must be closed.
         while self.by_client.get(&client).map_or(0, BTreeSet::len) >= limits.per_client.max(1) {
-            let of_this = self.by_client.get(&client)?.iter().filter_map(|id| Some((self.taken.get(id)?.idle?, *id)));
+            let of_this = self
+                .by_client
+                .get(&client)?
+                .iter()
+                .filter_map(|id| Some((self.taken.get(id)?.idle?, *id)));
             let (_, oldest) = of_this.min()?;
             evicted.extend(self.remove(oldest));
         }
@@ -83,7 +100,14 @@ impl<T> ConnectionTable<T> {
         }
         let id = self.next;
         self.next += 1;
-        self.taken.insert(id, Connection { client, idle: Some(now), handle });
+        self.taken.insert(
+            id,
+            Connection {
+                client,
+                idle: Some(now),
+                handle,
+            },
+        );
         self.by_client.entry(client).or_default().insert(id);
         self.idle.insert((now, id));
         Some((id, evicted))
@@ -91,7 +115,9 @@ impl<T> ConnectionTable<T> {
 
     /// Sets whether the connection has queries in flight.
     pub(crate) fn set_busy(&mut self, now: Instant, id: u64, busy: bool) {
-        let Some(connection) = self.taken.get_mut(&id) else { return };
+        let Some(connection) = self.taken.get_mut(&id) else {
+            return;
+        };
         match (connection.idle, busy) {
             (Some(since), true) => {
                 self.idle.remove(&(since, id));
@@ -128,7 +154,9 @@ impl<T> ConnectionTable<T> {
 
 /// The next complete query in the buffer, and the bytes that it takes with its length.
 fn next_query(read_buf: &[u8]) -> Result<Option<(&[u8], usize)>, MessageTooLong> {
-    let Some((length, rest)) = read_buf.split_first_chunk::<2>() else { return Ok(None) };
+    let Some((length, rest)) = read_buf.split_first_chunk::<2>() else {
+        return Ok(None);
+    };
     let length = usize::from(u16::from_be_bytes(*length));
     if length > MAX_QUERY_BYTES {
         return Err(MessageTooLong);
@@ -154,7 +182,11 @@ mod tests {
     fn the_longest_idle_connection_is_evicted() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let limits = TcpLimits { connections: 3, per_client: 2, ..TcpLimits::default() };
+        let limits = TcpLimits {
+            connections: 3,
+            per_client: 2,
+            ..TcpLimits::default()
+        };
         let mut table = ConnectionTable::default();
         let (a, _) = table.admit(at(0), ip(1), &limits, "a").unwrap();
         let (b, _) = table.admit(at(1), ip(1), &limits, "b").unwrap();
@@ -176,32 +208,62 @@ mod tests {
     #[test]
     fn busy_connections_are_not_evicted() {
         let now = Instant::now();
-        let limits = TcpLimits { connections: 2, per_client: 1, ..TcpLimits::default() };
+        let limits = TcpLimits {
+            connections: 2,
+            per_client: 1,
+            ..TcpLimits::default()
+        };
         let mut table = ConnectionTable::default();
         let (a, _) = table.admit(now, ip(1), &limits, 1).unwrap();
         table.set_busy(now, a, true);
-        assert!(table.admit(now, ip(1), &limits, 2).is_none(), "its address has its share");
-        assert!(table.admit(now, "::ffff:10.0.0.1".parse().unwrap(), &limits, 2).is_none(), "in other words");
+        assert!(
+            table.admit(now, ip(1), &limits, 2).is_none(),
+            "its address has its share"
+        );
+        assert!(
+            table
+                .admit(now, "::ffff:10.0.0.1".parse().unwrap(), &limits, 2)
+                .is_none(),
+            "in other words"
+        );
         let (b, _) = table.admit(now, ip(2), &limits, 3).unwrap();
         table.set_busy(now, b, true);
-        assert!(table.admit(now, ip(3), &limits, 4).is_none(), "all slots are in use");
+        assert!(
+            table.admit(now, ip(3), &limits, 4).is_none(),
+            "all slots are in use"
+        );
         assert_eq!(table.remove(a), Some(1));
         assert!(table.admit(now, ip(3), &limits, 5).is_some());
         for id in [b, b + 1] {
             table.remove(id);
         }
-        assert!(table.taken.is_empty() && table.by_client.is_empty() && table.idle.is_empty(), "{table:?}");
+        assert!(
+            table.taken.is_empty() && table.by_client.is_empty() && table.idle.is_empty(),
+            "{table:?}"
+        );
     }
 
     #[test]
     fn a_network_of_ipv6_is_one_client() {
         let now = Instant::now();
-        let limits = TcpLimits { per_client: 1, ..TcpLimits::default() };
+        let limits = TcpLimits {
+            per_client: 1,
+            ..TcpLimits::default()
+        };
         let mut table = ConnectionTable::default();
         let v6 = |text: &str| text.parse::<IpAddr>().unwrap();
         table.admit(now, v6("2001:db8::1"), &limits, 1).unwrap();
-        assert_eq!(table.admit(now, v6("2001:db8::2"), &limits, 2).unwrap().1, [1]);
-        assert!(table.admit(now, v6("2001:db8:0:1::2"), &limits, 3).unwrap().1.is_empty());
+        assert_eq!(
+            table.admit(now, v6("2001:db8::2"), &limits, 2).unwrap().1,
+            [1]
+        );
+        assert!(
+            table
+                .admit(now, v6("2001:db8:0:1::2"), &limits, 3)
+                .unwrap()
+                .1
+                .is_empty()
+        );
     }
 
     /// A limit that a reload lowered applies from the next connection on.
@@ -212,7 +274,17 @@ mod tests {
         for n in 0..10 {
             table.admit(now, ip(n), &TcpLimits::default(), n).unwrap();
         }
-        let (_, evicted) = table.admit(now, ip(99), &TcpLimits { connections: 4, ..TcpLimits::default() }, 99).unwrap();
+        let (_, evicted) = table
+            .admit(
+                now,
+                ip(99),
+                &TcpLimits {
+                    connections: 4,
+                    ..TcpLimits::default()
+                },
+                99,
+            )
+            .unwrap();
         assert_eq!((evicted.len(), table.len()), (7, 4));
     }
 
@@ -220,7 +292,12 @@ mod tests {
     fn partial_queries_wait_for_more_bytes() {
         let read_buf = [0, 3, 1, 2, 3, 0, 1];
         assert_eq!(next_query(&read_buf), Ok(Some((&[1_u8, 2, 3][..], 5))));
-        for short in [&read_buf[..0], &read_buf[..1], &read_buf[..4], &read_buf[5..]] {
+        for short in [
+            &read_buf[..0],
+            &read_buf[..1],
+            &read_buf[..4],
+            &read_buf[5..],
+        ] {
             assert_eq!(next_query(short), Ok(None));
         }
         assert_eq!(next_query(&[0x10, 0x01]), Err(MessageTooLong));

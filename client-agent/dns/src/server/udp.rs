@@ -1,5 +1,8 @@
 //! Answers packets from UDP sockets.
-#![allow(clippy::disallowed_methods, reason = "reads clocks, draws seeds and starts tasks for queries that wait")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads clocks, draws seeds and starts tasks for queries that wait"
+)]
 
 mod socket;
 
@@ -24,9 +27,19 @@ use crate::response_limit::ClientLimit;
 const PACKETS_PER_YIELD: usize = 64;
 
 /// Runs a worker. It reads packets in batches, and answers most of them immediately.
-pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: Tasks, stop: CancellationToken) {
+pub(crate) async fn work(
+    socket: Arc<AnswerSocket>,
+    shared: Arc<Shared>,
+    tasks: Tasks,
+    stop: CancellationToken,
+) {
     let rng = SmallRng::seed_from_u64(rand::random());
-    let mut worker = Worker::failing_over(shared.views.clone(), shared.failover.clone(), shared.setup.load_full(), rng);
+    let mut worker = Worker::failing_over(
+        shared.views.clone(),
+        shared.failover.clone(),
+        shared.setup.load_full(),
+        rng,
+    );
     let mut queries = Batch::default();
     let mut responses = Batch::default();
     let mut since_yield = 0;
@@ -57,8 +70,12 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                 (worker.take(packet, from, now, unix), None)
             } else {
                 let since = now.saturating_duration_since(shared.began);
-                let (entry, client_limit) = shared.limiter.admit(packet, from.ip(), since, unix, limits);
-                (worker.admit(entry, &client_limit, packet, from, now, unix), Some(client_limit))
+                let (entry, client_limit) =
+                    shared.limiter.admit(packet, from.ip(), since, unix, limits);
+                (
+                    worker.admit(entry, &client_limit, packet, from, now, unix),
+                    Some(client_limit),
+                )
             };
             if let Outcome::Limited(reason) = outcome {
                 shared.metrics.limited(reason);
@@ -72,7 +89,8 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                         let socket = socket.clone();
                         let shared = shared.clone();
                         let stop = stop.clone();
-                        let client_limit = client_limit.map(|client_limit| (client_limit, packet.to_vec()));
+                        let client_limit =
+                            client_limit.map(|client_limit| (client_limit, packet.to_vec()));
                         tasks.spawn(async move {
                             wait(&socket, &shared, addresses, &waiting, client_limit, &stop).await;
                             drop(permit);
@@ -85,7 +103,9 @@ pub(crate) async fn work(socket: Arc<AnswerSocket>, shared: Arc<Shared>, tasks: 
                 },
             }
 
-            if let Some(reason) = client_limit.and_then(|client_limit| worker.limit(&client_limit, packet)) {
+            if let Some(reason) =
+                client_limit.and_then(|client_limit| worker.limit(&client_limit, packet))
+            {
                 shared.metrics.limited(reason);
             }
             responses.push(worker.answer(), addresses);
@@ -120,7 +140,8 @@ async fn wait(
     };
     shared.metrics.answered(&[(reply.code.low(), 1)]);
     if let Some(mut message) = waiting.encode(&setup, &reply) {
-        if let Some(reason) = client_limit.and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message))
+        if let Some(reason) = client_limit
+            .and_then(|(client_limit, packet)| client_limit.apply(&packet, &mut message))
         {
             shared.metrics.limited(reason);
         }

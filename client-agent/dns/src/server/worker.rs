@@ -61,8 +61,21 @@ impl Worker {
     }
 
     /// Creates a worker that also answers from other datacenters, as failover decides.
-    pub fn failing_over(views: Views, failover: Option<Failover>, setup: Arc<Setup>, rng: SmallRng) -> Self {
-        Self { views, failover, setup, cache: AnswerCache::default(), rng, answer: Vec::with_capacity(4096), hits: 0 }
+    pub fn failing_over(
+        views: Views,
+        failover: Option<Failover>,
+        setup: Arc<Setup>,
+        rng: SmallRng,
+    ) -> Self {
+        Self {
+            views,
+            failover,
+            setup,
+            cache: AnswerCache::default(),
+            rng,
+            answer: Vec::with_capacity(4096),
+            hits: 0,
+        }
     }
 
     /// The response to the last packet.
@@ -109,20 +122,36 @@ impl Worker {
         self.handle_within(bytes, client, now, unix, MAX_UDP)
     }
 
-    /// Handles a packet with a response of at most `max_bytes` bytes (at least 512), regardless of the client's limit.
-    fn handle_within(&mut self, bytes: &[u8], client: SocketAddr, now: Instant, unix: u64, max_bytes: u16) -> Outcome {
+    /// Handles a packet with a response of at most `max_bytes` bytes (at least 512), regardless of
+    /// the client's limit.
+    fn handle_within(
+        &mut self,
+        bytes: &[u8],
+        client: SocketAddr,
+        now: Instant,
+        unix: u64,
+        max_bytes: u16,
+    ) -> Outcome {
         let mut fast = match packet::read(bytes) {
             Packet::Ignore => return Outcome::Ignored,
-            Packet::Other => return self.handle_uncached(bytes, client, now, unix, max_bytes, None),
+            Packet::Other => {
+                return self.handle_uncached(bytes, client, now, unix, max_bytes, None);
+            }
             Packet::FastQuery(fast) => fast,
         };
 
-        // The size is limited before the key is built, so that queries with the same limit share an entry.
-        fast.edns = fast.edns.map(|(size, dnssec_ok)| (size.min(max_bytes), dnssec_ok));
+        // The size is limited before the key is built, so that queries with the same limit share an
+        // entry.
+        fast.edns = fast
+            .edns
+            .map(|(size, dnssec_ok)| (size.min(max_bytes), dnssec_ok));
         let mut key = [0; MAX_KEY_BYTES];
         let len = packet::key(&fast, &mut key);
         let key = &mut key[..len];
-        if let Some(flags) = key.last_mut().filter(|_| request::uses_virtual_addresses(&self.setup, client)) {
+        if let Some(flags) = key
+            .last_mut()
+            .filter(|_| request::uses_virtual_addresses(&self.setup, client))
+        {
             *flags |= LOCAL_CLIENT_FLAG;
         }
 
@@ -132,13 +161,18 @@ impl Worker {
                 Outcome::Answered
             }
             Err(cached_orders) => {
-                let miss = CacheMiss { key, query: &fast, cached_orders };
+                let miss = CacheMiss {
+                    key,
+                    query: &fast,
+                    cached_orders,
+                };
                 self.handle_uncached(bytes, client, now, unix, max_bytes, Some(miss))
             }
         }
     }
 
-    /// Handles a packet that the cache cannot answer. `miss` is `None` if its response is never cached.
+    /// Handles a packet that the cache cannot answer. `miss` is `None` if its response is never
+    /// cached.
     fn handle_uncached(
         &mut self,
         bytes: &[u8],
@@ -158,11 +192,12 @@ impl Worker {
             first_instance: miss.as_ref().map(|miss| miss.cached_orders),
         };
         let request = request::parse(bytes, client, Protocol::Udp);
-        let (parsed, ready) = match request.and_then(|request| handler.handle(&request, &mut self.rng)) {
-            Ok((parsed, Some(ready))) => (parsed, ready),
-            Ok((parsed, None)) => return Outcome::Wait(Box::new(parsed)),
-            Err(code) => return self.bare(bytes, code),
-        };
+        let (parsed, ready) =
+            match request.and_then(|request| handler.handle(&request, &mut self.rng)) {
+                Ok((parsed, Some(ready))) => (parsed, ready),
+                Ok((parsed, None)) => return Outcome::Wait(Box::new(parsed)),
+                Err(code) => return self.bare(bytes, code),
+            };
 
         let Some(message) = parsed.encode(&self.setup, &ready.reply) else {
             return self.bare(bytes, ResponseCode::ServFail);
@@ -171,7 +206,14 @@ impl Worker {
         self.answer.extend_from_slice(&message);
 
         if let (Some(miss), Some(source)) = (miss, ready.source) {
-            self.cache.insert(miss.key, miss.query, &ready.reply, source, message, self.setup.style().compress);
+            self.cache.insert(
+                miss.key,
+                miss.query,
+                &ready.reply,
+                source,
+                message,
+                self.setup.style().compress,
+            );
         }
         Outcome::Answered
     }
@@ -188,7 +230,9 @@ impl Worker {
     }
 
     fn bare(&mut self, bytes: &[u8], code: ResponseCode) -> Outcome {
-        let Some(answer) = packet::bare(bytes, code.low()) else { return Outcome::Ignored };
+        let Some(answer) = packet::bare(bytes, code.low()) else {
+            return Outcome::Ignored;
+        };
         self.answer.clear();
         self.answer.extend_from_slice(&answer);
         Outcome::Answered

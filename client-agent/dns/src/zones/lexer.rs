@@ -1,6 +1,8 @@
-//! Splits a zone file into entries and tokens (RFC 1035, section 5.1), and defines the errors of its lines.
+//! Splits a zone file into entries and tokens (RFC 1035, section 5.1), and defines the errors of
+//! its lines.
 //!
-//! The lexer works on bytes, so comments and quoted strings may have any encoding that extends ASCII.
+//! The lexer works on bytes, so comments and quoted strings may have any encoding that extends
+//! ASCII.
 
 /// An error in a zone file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +56,10 @@ pub enum Problem {
 
 impl Problem {
     pub(super) fn at(self, line: usize) -> LineError {
-        LineError { line, problem: self }
+        LineError {
+            line,
+            problem: self,
+        }
     }
 }
 
@@ -73,7 +78,11 @@ impl Token<'_> {
 
     /// The error that this token is not what was expected.
     pub(super) fn invalid(self, expected: &'static str) -> LineError {
-        Problem::InvalidField { text: self.to_text(), expected }.at(self.line)
+        Problem::InvalidField {
+            text: self.to_text(),
+            expected,
+        }
+        .at(self.line)
     }
 }
 
@@ -96,10 +105,18 @@ pub(super) struct Lexer<'a> {
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a [u8]) -> Result<Self, LineError> {
-        if matches!(text, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]) {
-            return Err(Problem::Syntax("the file is UTF-16 or binary: save it as UTF-8 text").at(1));
+        if matches!(
+            text,
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]
+        ) {
+            return Err(
+                Problem::Syntax("the file is UTF-16 or binary: save it as UTF-8 text").at(1),
+            );
         }
-        Ok(Self { rest: text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text), line: 1 })
+        Ok(Self {
+            rest: text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text),
+            line: 1,
+        })
     }
 
     /// Reads the next entry; `None`: the file has ended.
@@ -109,7 +126,11 @@ impl<'a> Lexer<'a> {
             let indented = matches!(first, b' ' | b'\t');
             let tokens = self.logical_line()?;
             if !tokens.is_empty() {
-                return Ok(Some(Entry { line, indented, tokens }));
+                return Ok(Some(Entry {
+                    line,
+                    indented,
+                    tokens,
+                }));
             }
         }
         Ok(None)
@@ -124,7 +145,12 @@ impl<'a> Lexer<'a> {
         while let Some(&byte) = self.rest.first() {
             match byte {
                 b' ' | b'\t' => self.skip(1),
-                b';' => self.skip(self.rest.iter().take_while(|byte| !is_line_end(**byte)).count()),
+                b';' => self.skip(
+                    self.rest
+                        .iter()
+                        .take_while(|byte| !is_line_end(**byte))
+                        .count(),
+                ),
                 b'\r' | b'\n' => {
                     self.skip(if self.rest.starts_with(b"\r\n") { 2 } else { 1 });
                     self.line += 1;
@@ -138,17 +164,25 @@ impl<'a> Lexer<'a> {
                     self.skip(1);
                 }
                 b')' => {
-                    opened_at.take().ok_or_else(|| self.error("this ) closes no ("))?;
+                    opened_at
+                        .take()
+                        .ok_or_else(|| self.error("this ) closes no ("))?;
                     self.skip(1);
                 }
                 b'"' => {
                     let end = self.closing_quote(0)?;
-                    tokens.push(Token { text: &self.rest[1..end], line: self.line });
+                    tokens.push(Token {
+                        text: &self.rest[1..end],
+                        line: self.line,
+                    });
                     self.skip(end + 1);
                 }
                 _ => {
                     let end = self.word_end()?;
-                    tokens.push(Token { text: &self.rest[..end], line: self.line });
+                    tokens.push(Token {
+                        text: &self.rest[..end],
+                        line: self.line,
+                    });
                     self.skip(end);
                 }
             }
@@ -168,7 +202,9 @@ impl<'a> Lexer<'a> {
                 // A parameter such as `alpn="h2,h3"` is one word.
                 [b'=', b'"', ..] => end = self.closing_quote(end + 1)? + 1,
                 [b'\\', b' '..=b'~', ..] => end += 2,
-                [] | [b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')' | b'"', ..] => return Ok(end),
+                [] | [b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')' | b'"', ..] => {
+                    return Ok(end);
+                }
                 [b'!'..=b'~', ..] => end += 1,
                 _ => {
                     return Err(self.error(

@@ -22,7 +22,9 @@ pub enum ZoneError {
     #[error("the zone {0:?} is defined twice")]
     Duplicate(String),
     /// The zone lies in a domain of the agent, or contains it.
-    #[error("the zone {zone:?} overlaps {domain:?}, which the agent serves as its domain or alt_domain")]
+    #[error(
+        "the zone {zone:?} overlaps {domain:?}, which the agent serves as its domain or alt_domain"
+    )]
     Overlap {
         /// Name of the zone.
         zone: String,
@@ -50,10 +52,14 @@ pub enum ZoneError {
     },
 }
 
-/// Parses the name of a zone, with or without a trailing dot. Slashes occur in classless reverse zones (RFC 2317).
+/// Parses the name of a zone, with or without a trailing dot. Slashes occur in classless reverse
+/// zones (RFC 2317).
 pub(super) fn parse_origin(name: &str) -> Option<Name> {
     let name = name.strip_suffix('.').unwrap_or(name);
-    if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_/".contains(&byte)) {
+    if !name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b".-_/".contains(&byte))
+    {
         return None;
     }
     Name::from_labels(name.split('.').map(str::as_bytes)).ok()
@@ -61,15 +67,19 @@ pub(super) fn parse_origin(name: &str) -> Option<Name> {
 
 /// Reads a regular file of at most [`MAX_FILE_BYTES`].
 pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, ZoneError> {
-    let unreadable =
-        |source| ZoneError::Read { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), source };
+    let unreadable = |source| ZoneError::Read {
+        path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+        source,
+    };
     // Opening a named pipe would block.
     if !path.metadata().map_err(unreadable)?.is_file() {
         return Err(unreadable(io::Error::other("it is not a regular file")));
     }
 
     let mut text = Vec::new();
-    File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)).map_err(unreadable)?;
+    File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text))
+        .map_err(unreadable)?;
     if text.len() as u64 > MAX_FILE_BYTES {
         return Err(ZoneError::TooLarge(path.to_owned()));
     }

@@ -1,4 +1,5 @@
-//! Parses the fields of an entry in a zone file: names, numbers, strings, and the data of each record type.
+//! Parses the fields of an entry in a zone file: names, numbers, strings, and the data of each
+//! record type.
 
 use std::str::FromStr;
 
@@ -25,7 +26,11 @@ pub(super) struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     pub(super) fn new(tokens: &'a [Token<'a>], origin: &'a Name, line: usize) -> Self {
-        Self { tokens, origin, line }
+        Self {
+            tokens,
+            origin,
+            line,
+        }
     }
 
     pub(super) fn peek(&self) -> Option<Token<'a>> {
@@ -34,7 +39,10 @@ impl<'a> Fields<'a> {
 
     /// Reads a field. `expected` describes it in the error.
     pub(super) fn token(&mut self, expected: &'static str) -> Result<Token<'a>, LineError> {
-        let (token, rest) = self.tokens.split_first().ok_or(Problem::MissingField(expected).at(self.line))?;
+        let (token, rest) = self
+            .tokens
+            .split_first()
+            .ok_or(Problem::MissingField(expected).at(self.line))?;
         self.tokens = rest;
         self.line = token.line;
         Ok(*token)
@@ -42,7 +50,9 @@ impl<'a> Fields<'a> {
 
     /// Checks that all fields have been read.
     pub(super) fn finish(self) -> Result<(), LineError> {
-        self.peek().map_or(Ok(()), |token| Err(Problem::SurplusField(token.to_text()).at(token.line)))
+        self.peek().map_or(Ok(()), |token| {
+            Err(Problem::SurplusField(token.to_text()).at(token.line))
+        })
     }
 
     /// Reads a domain name, which is relative to the origin unless it ends with a dot.
@@ -52,11 +62,14 @@ impl<'a> Fields<'a> {
         parse_name(token.text, self.origin).ok_or_else(|| token.invalid(expected))
     }
 
-    /// Reads a time in seconds, which may have BIND's units. It is less than 2^31 (RFC 2181, section 8).
+    /// Reads a time in seconds, which may have BIND's units. It is less than 2^31 (RFC 2181,
+    /// section 8).
     pub(super) fn seconds(&mut self) -> Result<u32, LineError> {
         let expected = "a time such as 300, 5m or 1d";
         let token = self.token(expected)?;
-        let seconds = parse_ttl(&token.to_text()).ok().filter(|seconds| i32::try_from(*seconds).is_ok());
+        let seconds = parse_ttl(&token.to_text())
+            .ok()
+            .filter(|seconds| i32::try_from(*seconds).is_ok());
         seconds.ok_or_else(|| token.invalid(expected))
     }
 
@@ -70,18 +83,31 @@ impl<'a> Fields<'a> {
             Ok(RecordType::NS) => RData::NS(NS(self.name()?)),
             Ok(RecordType::PTR) => RData::PTR(PTR(self.name()?)),
             Ok(RecordType::MX) => RData::MX(MX::new(self.number()?, self.name()?)),
-            Ok(RecordType::SRV) => RData::SRV(SRV::new(self.number()?, self.number()?, self.number()?, self.name()?)),
-            Ok(RecordType::HINFO) => RData::HINFO(HINFO::from_bytes(self.string()?, self.string()?)),
+            Ok(RecordType::SRV) => RData::SRV(SRV::new(
+                self.number()?,
+                self.number()?,
+                self.number()?,
+                self.name()?,
+            )),
+            Ok(RecordType::HINFO) => {
+                RData::HINFO(HINFO::from_bytes(self.string()?, self.string()?))
+            }
             Ok(RecordType::SOA) => self.soa()?,
             Ok(RecordType::TXT) => self.txt()?,
             Ok(RecordType::NAPTR) => self.naptr()?,
             Ok(RecordType::CAA) => self.caa()?,
             Ok(RecordType::SSHFP) => self.digest(RecordType::SSHFP, 2)?,
             Ok(RecordType::TLSA) => self.digest(RecordType::TLSA, 3)?,
-            Ok(record_type @ (RecordType::SVCB | RecordType::HTTPS)) => self.service_binding(record_type)?,
+            Ok(record_type @ (RecordType::SVCB | RecordType::HTTPS)) => {
+                self.service_binding(record_type)?
+            }
             _ => {
                 let name = format!("the record type {type_name}");
-                return Err(Problem::Unsupported { name, hint: SUPPORTED_TYPES }.at(self.line));
+                return Err(Problem::Unsupported {
+                    name,
+                    hint: SUPPORTED_TYPES,
+                }
+                .at(self.line));
             }
         })
     }
@@ -102,7 +128,8 @@ impl<'a> Fields<'a> {
     /// Reads a character string.
     fn string(&mut self) -> Result<Box<[u8]>, LineError> {
         let token = self.token("a string")?;
-        let bytes = unescape(token.text).ok_or_else(|| token.invalid("a string with valid escapes (\\X or \\DDD)"))?;
+        let bytes = unescape(token.text)
+            .ok_or_else(|| token.invalid("a string with valid escapes (\\X or \\DDD)"))?;
         if bytes.len() > MAX_STRING_BYTES {
             let text = "a string is longer than 255 bytes: split it into several quoted strings";
             return Err(Problem::Syntax(text).at(token.line));
@@ -117,7 +144,15 @@ impl<'a> Fields<'a> {
         let refresh = self.seconds()?.cast_signed();
         let retry = self.seconds()?.cast_signed();
         let expire = self.seconds()?.cast_signed();
-        Ok(RData::SOA(SOA::new(primary, mailbox, serial, refresh, retry, expire, self.seconds()?)))
+        Ok(RData::SOA(SOA::new(
+            primary,
+            mailbox,
+            serial,
+            refresh,
+            retry,
+            expire,
+            self.seconds()?,
+        )))
     }
 
     fn txt(&mut self) -> Result<RData, LineError> {
@@ -125,7 +160,9 @@ impl<'a> Fields<'a> {
         while self.peek().is_some() {
             strings.push(self.string()?);
         }
-        TXT::try_new(strings.into_iter()).map(RData::TXT).map_err(|error| self.invalid_data(error))
+        TXT::try_new(strings.into_iter())
+            .map(RData::TXT)
+            .map_err(|error| self.invalid_data(error))
     }
 
     fn naptr(&mut self) -> Result<RData, LineError> {
@@ -135,7 +172,14 @@ impl<'a> Fields<'a> {
         if !flags.iter().all(u8::is_ascii_alphanumeric) {
             return Err(self.invalid_data("the flags of NAPTR must be letters or digits"));
         }
-        Ok(RData::NAPTR(NAPTR::new(order, preference, flags, self.string()?, self.string()?, self.name()?)))
+        Ok(RData::NAPTR(NAPTR::new(
+            order,
+            preference,
+            flags,
+            self.string()?,
+            self.string()?,
+            self.name()?,
+        )))
     }
 
     fn caa(&mut self) -> Result<RData, LineError> {
@@ -146,7 +190,8 @@ impl<'a> Fields<'a> {
         }
 
         let value = self.string()?;
-        let mut data = self.by_hickory(RecordType::CAA, &format!("{flags} {} value", tag.to_text()))?;
+        let mut data =
+            self.by_hickory(RecordType::CAA, &format!("{flags} {} value", tag.to_text()))?;
         if let RData::CAA(caa) = &mut data {
             caa.value = value.into_vec();
         }
@@ -178,7 +223,8 @@ impl<'a> Fields<'a> {
         while self.peek().is_some() {
             let parameter = self.token("a parameter")?;
             if parameter.text.iter().any(|byte| b" \t;()\\".contains(byte)) {
-                return Err(parameter.invalid("a parameter without blanks, semicolons, parentheses and escapes"));
+                return Err(parameter
+                    .invalid("a parameter without blanks, semicolons, parentheses and escapes"));
             }
             text.push(' ');
             text.push_str(&parameter.to_text());
@@ -215,8 +261,15 @@ fn parse_name(text: &[u8], origin: &Name) -> Option<Name> {
     let bytes = unescape(text)?;
     let absolute = bytes.strip_suffix(&[dot]);
     let labels = absolute.unwrap_or(&bytes).split(|byte| *byte == dot);
-    let name = Name::from_labels(labels.map(|label| label.iter().map(|(byte, _)| *byte).collect::<Vec<u8>>())).ok()?;
-    if absolute.is_some() { Some(name) } else { name.append_domain(origin).ok() }
+    let name = Name::from_labels(
+        labels.map(|label| label.iter().map(|(byte, _)| *byte).collect::<Vec<u8>>()),
+    )
+    .ok()?;
+    if absolute.is_some() {
+        Some(name)
+    } else {
+        name.append_domain(origin).ok()
+    }
 }
 
 /// Resolves `\X` and the decimal `\DDD`. Returns each byte, and whether it was escaped.

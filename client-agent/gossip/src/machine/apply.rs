@@ -9,9 +9,16 @@ use crate::table::{Entry, UpdateOutcome};
 use crate::wire::{Id, Item, Record, State, Update};
 
 impl Machine {
-    /// Applies an update about a member. Returns whether that generation is now considered alive. `age`: how long it has been
-    /// down, if it is. `forward`: whether to forward the update if it is new.
-    pub(super) fn apply(&mut self, now: Duration, update: &Update, age: Duration, forward: bool) -> bool {
+    /// Applies an update about a member. Returns whether that generation is now considered alive.
+    /// `age`: how long it has been down, if it is. `forward`: whether to forward the update if it
+    /// is new.
+    pub(super) fn apply(
+        &mut self,
+        now: Duration,
+        update: &Update,
+        age: Duration,
+        forward: bool,
+    ) -> bool {
         self.apply_with(now, update, None, age, forward)
     }
 
@@ -34,9 +41,13 @@ impl Machine {
         }
 
         let before = self.table.active_count();
-        let place = match self.table.learn(update, || record.cloned().or_else(|| self.intents.take_record(name))) {
+        let place = match self.table.learn(update, || {
+            record.cloned().or_else(|| self.intents.take_record(name))
+        }) {
             UpdateOutcome::Changed(place) => place,
-            UpdateOutcome::Known(place) => return self.table.at(place).is_some_and(Entry::is_active),
+            UpdateOutcome::Known(place) => {
+                return self.table.at(place).is_some_and(Entry::is_active);
+            }
             UpdateOutcome::Ignored => return false,
         };
 
@@ -67,8 +78,8 @@ impl Machine {
         update.state != State::Down
     }
 
-    /// No other member is left. Drops the queued updates: they say that all are down, and would do harm at the first member that
-    /// returns.
+    /// No other member is left. Drops the queued updates: they say that all are down, and would do
+    /// harm at the first member that returns.
     fn become_alone(&mut self) {
         self.probe_at = Duration::MAX;
         self.gossip_at = Duration::MAX;
@@ -81,7 +92,8 @@ impl Machine {
 
     fn apply_to_self(&mut self, now: Duration, update: &Update) {
         if update.id != self.id {
-            // An earlier generation of ours does not matter. A later one means that another node has our name; see `tick`.
+            // An earlier generation of ours does not matter. A later one means that another node
+            // has our name; see `tick`.
             self.rival = self.rival.max(Some(update.id.generation));
             return;
         }
@@ -102,14 +114,20 @@ impl Machine {
 
     /// A generation that is down stays down. We continue with the next one.
     pub(super) fn refute_death(&mut self, now: Duration) {
-        tracing::warn!(generation = self.id.generation, "refuting a false report that this node failed");
+        tracing::warn!(
+            generation = self.id.generation,
+            "refuting a false report that this node failed"
+        );
         self.renew_above(now, self.id.generation);
     }
 
     /// Takes a generation above this one and above our current one.
     pub(super) fn renew_above(&mut self, now: Duration, generation: u64) {
         let generation = generation.max(self.id.generation).saturating_add(1);
-        self.id = Arc::new(Id { generation, ..self.id().clone() });
+        self.id = Arc::new(Id {
+            generation,
+            ..self.id().clone()
+        });
         self.incarnation = 0;
         // While other members had us as dead, they did not answer, which proves nothing about them.
         self.probe = None;
@@ -131,17 +149,26 @@ impl Machine {
         record.version = record.version.saturating_add(1);
         change(record);
         self.announce_self();
-        self.effects.push_back(Effect::Changed(Arc::clone(&self.id.name)));
+        self.effects
+            .push_back(Effect::Changed(Arc::clone(&self.id.name)));
     }
 
     /// Our own state as an update.
     pub(super) fn alive_update(&self) -> Update {
-        Update { id: Arc::clone(&self.id), incarnation: self.incarnation, state: State::Alive, left: false }
+        Update {
+            id: Arc::clone(&self.id),
+            incarnation: self.incarnation,
+            state: State::Alive,
+            left: false,
+        }
     }
 
     pub(super) fn announce_self(&mut self) {
         self.broadcast_update(&self.alive_update());
-        self.broadcast_item(Subject::Record(Arc::clone(&self.id.name)), &Item::Record(Arc::clone(&self.record)));
+        self.broadcast_item(
+            Subject::Record(Arc::clone(&self.id.name)),
+            &Item::Record(Arc::clone(&self.record)),
+        );
     }
 
     /// Queues an update about a member.
@@ -151,22 +178,43 @@ impl Machine {
         let left = update.state == State::Down
             && (update.left
                 || self.intents.forced(name, generation).is_some()
-                || self.table.get(name).is_some_and(|entry| entry.id == update.id && entry.leaving()));
-        let bytes = Update { left, ..update.clone() }.encode();
-        self.liveness_updates.add(Subject::Liveness(Arc::clone(name)), bytes, self.transmissions());
+                || self
+                    .table
+                    .get(name)
+                    .is_some_and(|entry| entry.id == update.id && entry.leaving()));
+        let bytes = Update {
+            left,
+            ..update.clone()
+        }
+        .encode();
+        self.liveness_updates.add(
+            Subject::Liveness(Arc::clone(name)),
+            bytes,
+            self.transmissions(),
+        );
     }
 
     fn broadcast_item(&mut self, about: Subject, item: &Item) {
         let item = item.encode();
-        let Ok(len) = u16::try_from(item.len()) else { return };
-        self.items.add(about, [&len.to_be_bytes()[..], &item].concat(), self.transmissions());
+        let Ok(len) = u16::try_from(item.len()) else {
+            return;
+        };
+        self.items.add(
+            about,
+            [&len.to_be_bytes()[..], &item].concat(),
+            self.transmissions(),
+        );
     }
 
     /// Applies any other item and forwards it if it is new.
     pub(super) fn apply_item(&mut self, now: Duration, item: Item) {
         match &item {
             Item::Record(record) => self.apply_record(now, record, true),
-            Item::Forced { name, generation, prune } => {
+            Item::Forced {
+                name,
+                generation,
+                prune,
+            } => {
                 if *name != self.id.name && self.intents.force(name, *generation, *prune) {
                     self.broadcast_item(Subject::Forced(Arc::clone(name)), &item);
                     if let Some(place) = self.table.find(name) {
@@ -187,7 +235,8 @@ impl Machine {
             Item::Event(event) => {
                 if self.event_history.record(event.clone()) {
                     self.broadcast_item(Subject::Event(self.event_history.slot()), &item);
-                    self.effects.extend(self.event_history.take().into_iter().map(Effect::Event));
+                    self.effects
+                        .extend(self.event_history.take().into_iter().map(Effect::Event));
                 }
             }
             // Concerns only the sender and the recipient.
@@ -198,8 +247,8 @@ impl Machine {
     /// Applies a member's record.
     pub(super) fn apply_record(&mut self, now: Duration, record: &Arc<Record>, forward: bool) {
         if record.name == self.id.name {
-            // Only we publish our record. This one is from an earlier generation or from another node with our name, so ours
-            // takes a higher version.
+            // Only we publish our record. This one is from an earlier generation or from another
+            // node with our name, so ours takes a higher version.
             if *record != self.record && record.version >= self.record.version {
                 let version = record.version;
                 self.change_record(|ours| ours.version = version.saturating_add(1));
@@ -209,7 +258,9 @@ impl Machine {
 
         match self.table.find(&record.name) {
             Some(place) => {
-                let Some(entry) = self.table.at_mut(place) else { return };
+                let Some(entry) = self.table.at_mut(place) else {
+                    return;
+                };
                 let known = entry.record.as_ref();
                 if known.is_some_and(|known| !record.beats(known)) {
                     return;
@@ -223,7 +274,10 @@ impl Machine {
         }
 
         if forward {
-            self.broadcast_item(Subject::Record(Arc::clone(&record.name)), &Item::Record(Arc::clone(record)));
+            self.broadcast_item(
+                Subject::Record(Arc::clone(&record.name)),
+                &Item::Record(Arc::clone(record)),
+            );
         }
     }
 }

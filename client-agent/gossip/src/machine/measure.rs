@@ -25,9 +25,12 @@ impl Machine {
         self.vivaldi.as_ref().map_or(0, Vivaldi::resets)
     }
 
-    /// Updates our coordinate with the round trip time of a probe and the other member's coordinate.
+    /// Updates our coordinate with the round trip time of a probe and the other member's
+    /// coordinate.
     pub(super) fn update_coordinate(&mut self, from: &Id, place: &Coordinate, rtt: Duration) {
-        let Some(vivaldi) = &mut self.vivaldi else { return };
+        let Some(vivaldi) = &mut self.vivaldi else {
+            return;
+        };
         match vivaldi.update(&from.name, place, rtt, || self.rng.random()) {
             Ok(()) => self.moved = true,
             Err(error) => tracing::debug!(member = %from.name, %error, "round trip"),

@@ -39,7 +39,9 @@ pub(super) fn parse(text: &str) -> SavedPeers {
         match line.split_once(' ') {
             Some(("generation", n)) => known.generation = n.parse().unwrap_or(0),
             Some(("peer", peer)) => {
-                let peer = peer.split_once(' ').and_then(|(addr, name)| Some((addr.parse().ok()?, name.to_owned())));
+                let peer = peer
+                    .split_once(' ')
+                    .and_then(|(addr, name)| Some((addr.parse().ok()?, name.to_owned())));
                 known.peers.extend(peer);
             }
             _ => {}
@@ -73,14 +75,27 @@ mod tests {
     fn there_and_back() {
         let known = SavedPeers {
             generation: 5,
-            peers: vec![("1.2.3.4:5".parse().unwrap(), "a".to_owned()), ("[::1]:6".parse().unwrap(), "b".to_owned())],
+            peers: vec![
+                ("1.2.3.4:5".parse().unwrap(), "a".to_owned()),
+                ("[::1]:6".parse().unwrap(), "b".to_owned()),
+            ],
         };
         assert_eq!(parse(&render(&known)), known);
     }
 
     #[test]
     fn damage_is_passed_over() {
-        assert_eq!(parse("something else\npeer 1.2.3.4:5"), SavedPeers::default());
-        assert_eq!(parse(&format!("{FILE_HEADER}\npeer x\n\u{0}\npeer 1.2.3.4:5\npeer 1.2.3.4:5 a\n")).peers.len(), 1);
+        assert_eq!(
+            parse("something else\npeer 1.2.3.4:5"),
+            SavedPeers::default()
+        );
+        assert_eq!(
+            parse(&format!(
+                "{FILE_HEADER}\npeer x\n\u{0}\npeer 1.2.3.4:5\npeer 1.2.3.4:5 a\n"
+            ))
+            .peers
+            .len(),
+            1
+        );
     }
 }

@@ -1,5 +1,8 @@
 //! Joins other nodes: resolves addresses, retries.
-#![allow(clippy::disallowed_methods, reason = "resolves names, reads the clock and draws jitter")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "resolves names, reads the clock and draws jitter"
+)]
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -45,7 +48,10 @@ enum ResolveError {
     #[error("lookup {0}: i/o timeout")]
     Timeout(String),
     #[error("lookup {host}: no such host ({source})")]
-    Lookup { host: String, source: std::io::Error },
+    Lookup {
+        host: String,
+        source: std::io::Error,
+    },
     #[error("lookup {0}: no such host")]
     NoAddress(String),
 }
@@ -77,14 +83,25 @@ async fn resolve(addr: &str, default_port: u16) -> Result<Vec<SocketAddr>, Resol
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
-    let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
+    let found = timeout(
+        RESOLVE_TIMEOUT,
+        tokio::net::lookup_host((host.as_str(), port)),
+    )
+    .await;
     let found = found
         .map_err(|_| ResolveError::Timeout(host.clone()))?
-        .map_err(|source| ResolveError::Lookup { host: host.clone(), source })?;
+        .map_err(|source| ResolveError::Lookup {
+            host: host.clone(),
+            source,
+        })?;
     let mut addrs: Vec<SocketAddr> = found.take(MAX_ADDRS).collect();
     addrs.sort_unstable();
     addrs.dedup();
-    if addrs.is_empty() { Err(ResolveError::NoAddress(host.clone())) } else { Ok(addrs) }
+    if addrs.is_empty() {
+        Err(ResolveError::NoAddress(host.clone()))
+    } else {
+        Ok(addrs)
+    }
 }
 
 /// Tries all addresses, and for a name all that it resolves to, until the deadline.
@@ -99,47 +116,63 @@ pub(super) async fn join(link: &Link, addrs: &[String], deadline: Duration) -> J
                 return joined;
             }
             Err(_) => {
-                joined.failures.push((addr, "the time for joining was over".to_owned()));
+                joined
+                    .failures
+                    .push((addr, "the time for joining was over".to_owned()));
                 return joined;
             }
         };
         for to in targets {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                joined.failures.push((to.ip().to_string(), format!("dial tcp {to}: i/o timeout")));
+                joined
+                    .failures
+                    .push((to.ip().to_string(), format!("dial tcp {to}: i/o timeout")));
                 continue;
             }
             match timeout(left, tcp::exchange(link, to, left)).await {
                 Ok(Ok(node)) => {
-                    let count = if node.is_own { &mut joined.ourselves } else { &mut joined.others };
+                    let count = if node.is_own {
+                        &mut joined.ourselves
+                    } else {
+                        &mut joined.others
+                    };
                     *count += 1;
                     joined.answers.push((to, node.addr));
                 }
-                Ok(Err(error)) => joined.failures.push((to.ip().to_string(), error.to_string())),
-                Err(_) => joined.failures.push((to.ip().to_string(), format!("dial tcp {to}: i/o timeout"))),
+                Ok(Err(error)) => joined
+                    .failures
+                    .push((to.ip().to_string(), error.to_string())),
+                Err(_) => joined
+                    .failures
+                    .push((to.ip().to_string(), format!("dial tcp {to}: i/o timeout"))),
             }
         }
         joined
     });
 
     let all: Vec<JoinOutcome> = rounds.buffered(MAX_CONCURRENT).collect().await;
-    all.into_iter().fold(JoinOutcome::default(), |mut sum, one| {
-        sum.others += one.others;
-        sum.ourselves += one.ourselves;
-        sum.answers.extend(one.answers);
-        sum.failures.extend(one.failures);
-        sum
-    })
+    all.into_iter()
+        .fold(JoinOutcome::default(), |mut sum, one| {
+            sum.others += one.others;
+            sum.ourselves += one.ourselves;
+            sum.answers.extend(one.answers);
+            sum.failures.extend(one.failures);
+            sum
+        })
 }
 
-/// After a restart, contacts the saved members until one has answered. Each must still have its name and address.
+/// After a restart, contacts the saved members until one has answered. Each must still have its
+/// name and address.
 pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
     let search = async {
         for failures in 1..=20 {
             let answered = futures::stream::iter(peers.clone())
                 .map(|(addr, name)| async move {
                     tcp::who_is(link, &name, addr).await.is_some()
-                        && tcp::exchange(link, addr, tcp::CONNECTION_TIMEOUT).await.is_ok()
+                        && tcp::exchange(link, addr, tcp::CONNECTION_TIMEOUT)
+                            .await
+                            .is_ok()
                 })
                 .buffer_unordered(MAX_CONCURRENT)
                 .filter(|ok| std::future::ready(*ok))
@@ -150,7 +183,13 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
                 tracing::info!("rejoined the saved members");
                 return;
             }
-            tokio::time::sleep(backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+            tokio::time::sleep(backoff::delay(
+                MIN_RETRY_DELAY,
+                MAX_RETRY_DELAY,
+                failures,
+                rand::random(),
+            ))
+            .await;
         }
         tracing::warn!("cannot rejoin: no saved member answered");
     };
@@ -162,7 +201,8 @@ pub(super) async fn rejoin(link: &Link, peers: Vec<(SocketAddr, String)>) {
 pub struct RetryJoin {
     /// Addresses as for [`Gossip::join`].
     pub addrs: Vec<String>,
-    /// Longest delay between attempts until the first join (default 30 s). The first delays are shorter: 250 ms, 500 ms, 1 s and so on.
+    /// Longest delay between attempts until the first join (default 30 s). The first delays are
+    /// shorter: 250 ms, 500 ms, 1 s and so on.
     pub interval: Duration,
     /// Maximum number of attempts until the first join; 0: unlimited.
     pub max: u32,
@@ -179,32 +219,51 @@ pub struct RetryJoinError {
 }
 
 impl RetryJoin {
-    /// Runs until another node has answered, `stop` is cancelled, or the attempts are used up. Addresses of this node itself do
-    /// not count, unless there are no others. Once it has joined, a task of gossip goes on with the addresses of no live member.
-    pub async fn run(self, gossip: &Gossip, stop: &CancellationToken) -> Result<(), RetryJoinError> {
+    /// Runs until another node has answered, `stop` is cancelled, or the attempts are used up.
+    /// Addresses of this node itself do not count, unless there are no others. Once it has joined,
+    /// a task of gossip goes on with the addresses of no live member.
+    pub async fn run(
+        self,
+        gossip: &Gossip,
+        stop: &CancellationToken,
+    ) -> Result<(), RetryJoinError> {
         let link = &gossip.0.link;
         let mut schedule = JoinSchedule::new(self.interval, self.max);
         loop {
-            let Some(joined) = stop.run_until_cancelled(join(link, &self.addrs, JOIN_ATTEMPT_TIMEOUT)).await else {
+            let Some(joined) = stop
+                .run_until_cancelled(join(link, &self.addrs, JOIN_ATTEMPT_TIMEOUT))
+                .await
+            else {
                 return Ok(());
             };
             let has_joined = joined.others > 0 || joined.failures.is_empty();
             let delay = joined.next_delay(&mut schedule, has_joined, link);
-            let last = JoinError { failures: joined.failures };
+            let last = JoinError {
+                failures: joined.failures,
+            };
             let Some(delay) = delay else {
-                return Err(RetryJoinError { attempts: self.max, last });
+                return Err(RetryJoinError {
+                    attempts: self.max,
+                    last,
+                });
             };
             if has_joined {
                 tracing::info!(answered = joined.others, "joined");
                 let link = Arc::clone(link);
                 gossip.0.tracker.spawn(async move {
-                    link.stop.run_until_cancelled(join_the_rest(&link, &self.addrs, schedule, delay)).await;
+                    link.stop
+                        .run_until_cancelled(join_the_rest(&link, &self.addrs, schedule, delay))
+                        .await;
                 });
                 return Ok(());
             }
 
             tracing::warn!(error = %last.to_string().trim_end(), retry_in_ms = delay.as_millis() as u64, "join failed");
-            if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+            if stop
+                .run_until_cancelled(tokio::time::sleep(delay))
+                .await
+                .is_none()
+            {
                 return Ok(());
             }
         }
@@ -213,7 +272,12 @@ impl RetryJoin {
 
 impl JoinOutcome {
     /// Records this attempt, and returns the delay before the next one; `None`: give up.
-    fn next_delay(&self, schedule: &mut JoinSchedule, has_joined: bool, link: &Link) -> Option<Duration> {
+    fn next_delay(
+        &self,
+        schedule: &mut JoinSchedule,
+        has_joined: bool,
+        link: &Link,
+    ) -> Option<Duration> {
         for (addr, advertised) in &self.answers {
             schedule.answered(*addr, *advertised);
         }
@@ -221,13 +285,20 @@ impl JoinOutcome {
     }
 }
 
-/// After the first join, contacts the addresses that belong to no live member, until this node leaves gossip.
-pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: JoinSchedule, mut delay: Duration) {
+/// After the first join, contacts the addresses that belong to no live member, until this node
+/// leaves gossip.
+pub(super) async fn join_the_rest(
+    link: &Link,
+    addrs: &[String],
+    mut schedule: JoinSchedule,
+    mut delay: Duration,
+) {
     loop {
         tokio::time::sleep(delay).await;
         let (tx, rx) = oneshot::channel();
         link.send(Command::Claim(tx)).await;
-        // Only a node that takes part in gossip replies. Others would list this one again if it offered its state after leaving.
+        // Only a node that takes part in gossip replies. Others would list this one again if it
+        // offered its state after leaving.
         if rx.await.is_err() {
             return;
         }
@@ -236,7 +307,9 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
         for addr in addrs {
             match resolve(addr, link.port).await {
                 Ok(found) => all.extend(found),
-                Err(reason) => tracing::debug!(%addr, why = %reason, "cannot resolve an address of retry_join"),
+                Err(reason) => {
+                    tracing::debug!(%addr, why = %reason, "cannot resolve an address of retry_join")
+                }
             }
         }
 
@@ -249,7 +322,9 @@ pub(super) async fn join_the_rest(link: &Link, addrs: &[String], mut schedule: J
         if joined.others > 0 {
             tracing::info!(answered = joined.others, "joined further nodes");
         }
-        let Some(next) = joined.next_delay(&mut schedule, true, link) else { return };
+        let Some(next) = joined.next_delay(&mut schedule, true, link) else {
+            return;
+        };
         delay = next;
     }
 }

@@ -1,5 +1,9 @@
-//! Keyring operations: changes gossip keys on all members, over encrypted TCP, and keeps the keyring file.
-#![allow(clippy::disallowed_methods, reason = "touches the disk and reads the clock")]
+//! Keyring operations: changes gossip keys on all members, over encrypted TCP, and keeps the
+//! keyring file.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "touches the disk and reads the clock"
+)]
 
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
@@ -40,14 +44,21 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 
 /// Loads the keyring from the file, or creates the file from the configured keys.
 pub(super) async fn open(file: Option<&Path>, configured: Vec<Key>) -> Result<Ring, StartError> {
-    let Some(path) = file.map(Path::to_owned) else { return Ok(Ring::new(configured)) };
+    let Some(path) = file.map(Path::to_owned) else {
+        return Ok(Ring::new(configured));
+    };
     let shown = path.display().to_string();
-    let wrong = |reason: String| StartError::Keyring { path: shown.clone(), reason };
+    let wrong = |reason: String| StartError::Keyring {
+        path: shown.clone(),
+        reason,
+    };
     let opened = tokio::task::spawn_blocking(move || {
         let text = match std::fs::File::open(&path) {
             Ok(file) => {
                 let mut text = String::new();
-                file.take(MAX_FILE_BYTES).read_to_string(&mut text).map_err(|e| e.to_string())?;
+                file.take(MAX_FILE_BYTES)
+                    .read_to_string(&mut text)
+                    .map_err(|e| e.to_string())?;
                 text
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -79,15 +90,32 @@ fn store(path: &Path, ring: &Ring) -> io::Result<()> {
 }
 
 /// Executes an operation on this node: first on disk, then in memory.
-pub(super) async fn execute(link: &Link, operation: &KeyringOperation) -> Result<Ring, KeyringError> {
+pub(super) async fn execute(
+    link: &Link,
+    operation: &KeyringOperation,
+) -> Result<Ring, KeyringError> {
     if let KeyringOperation::Authority(change) = operation {
         let settings = link.settings.get().ok_or(KeyringError::Settings)?;
-        return settings.change_authority(Arc::clone(change)).await.map(|()| Ring::default());
+        return settings
+            .change_authority(Arc::clone(change))
+            .await
+            .map(|()| Ring::default());
     }
     if let KeyringOperation::Ending(marks) = operation {
-        let known = link.settings.get().ok_or(KeyringError::Settings)?.secrets().await;
-        let used = known.iter().any(|secret| marks.contains(&fingerprint(secret)));
-        return if used { Err(KeyringError::Shared) } else { Ok(Ring::default()) };
+        let known = link
+            .settings
+            .get()
+            .ok_or(KeyringError::Settings)?
+            .secrets()
+            .await;
+        let used = known
+            .iter()
+            .any(|secret| marks.contains(&fingerprint(secret)));
+        return if used {
+            Err(KeyringError::Shared)
+        } else {
+            Ok(Ring::default())
+        };
     }
 
     // One at a time, so that concurrent changes are not lost.
@@ -117,10 +145,18 @@ pub(super) async fn execute(link: &Link, operation: &KeyringOperation) -> Result
 }
 
 /// Replaces a retired key by the current one in the settings.
-async fn replace_retired_key(link: &Link, operation: &KeyringOperation, ring: &Ring) -> Result<(), KeyringError> {
-    let (KeyringOperation::Retire(old), Some(new)) = (operation, ring.keys().first()) else { return Ok(()) };
+async fn replace_retired_key(
+    link: &Link,
+    operation: &KeyringOperation,
+    ring: &Ring,
+) -> Result<(), KeyringError> {
+    let (KeyringOperation::Retire(old), Some(new)) = (operation, ring.keys().first()) else {
+        return Ok(());
+    };
     let settings = link.settings.get().ok_or(KeyringError::Settings)?;
-    let replaced = settings.replace_gossip_key(Secret(old.base64()), Secret(new.base64())).await;
+    let replaced = settings
+        .replace_gossip_key(Secret(old.base64()), Secret(new.base64()))
+        .await;
     replaced.map_err(|error| {
         tracing::error!(%error, "cannot remove the old gossip key from a settings file");
         KeyringError::Settings
@@ -129,9 +165,13 @@ async fn replace_retired_key(link: &Link, operation: &KeyringOperation, ring: &R
 
 /// Handles a member's request. `sealed`: it was encrypted, which proves that the member has a key.
 pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
-    // These need no key: the change of a CA is signed, and fingerprints are useless without the tokens.
+    // These need no key: the change of a CA is signed, and fingerprints are useless without the
+    // tokens.
     let open = |operation: &KeyringOperation| {
-        matches!(operation, KeyringOperation::Authority(_) | KeyringOperation::Ending(_))
+        matches!(
+            operation,
+            KeyringOperation::Authority(_) | KeyringOperation::Ending(_)
+        )
     };
     let open = matches!(&frame, Frame::Keyring(operation) | Frame::ForwardKeyring(operation, ..) if open(operation))
         && link.envelope.ring().keys().is_empty();
@@ -140,9 +180,8 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
         let none = link.envelope.ring().keys().is_empty();
         return Frame::KeyringRefusal(match frame {
             _ if !none => KeyringError::InClear,
-            Frame::Keyring(KeyringOperation::List) | Frame::ForwardKeyring(KeyringOperation::List, ..) => {
-                KeyringError::Empty
-            }
+            Frame::Keyring(KeyringOperation::List)
+            | Frame::ForwardKeyring(KeyringOperation::List, ..) => KeyringError::Empty,
             _ => KeyringError::NoRing,
         });
     }
@@ -150,11 +189,20 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
     let done = match frame {
         Frame::Keyring(operation) => execute(link, &operation).await,
         Frame::ForwardKeyring(operation, name, addr) => {
-            let known = link.members.borrow().iter().any(|m| m.name == *name && m.addr == addr && m.is_alive());
+            let known = link
+                .members
+                .borrow()
+                .iter()
+                .any(|m| m.name == *name && m.addr == addr && m.is_alive());
             if !known {
                 return Frame::KeyringRefusal(KeyringError::Stranger);
             }
-            match timeout(MEMBER_TIMEOUT, tcp::operation(link, addr, &Frame::Keyring(operation))).await {
+            match timeout(
+                MEMBER_TIMEOUT,
+                tcp::operation(link, addr, &Frame::Keyring(operation)),
+            )
+            .await
+            {
                 Ok(Ok(reply)) => reply,
                 Ok(Err(_)) | Err(_) => Err(KeyringError::Silent),
             }
@@ -168,7 +216,12 @@ pub(super) async fn serve(link: &Link, frame: Frame, sealed: bool) -> Frame {
     }
 }
 
-async fn request_from(link: &Link, addr: SocketAddr, frame: &Frame, within: Duration) -> MemberReply {
+async fn request_from(
+    link: &Link,
+    addr: SocketAddr,
+    frame: &Frame,
+    within: Duration,
+) -> MemberReply {
     match timeout(within, tcp::operation(link, addr, frame)).await {
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(error)) => Err(error.to_string()),
@@ -184,17 +237,30 @@ async fn request_with_relays(
     operation: &KeyringOperation,
     others: &[SocketAddr],
 ) -> MemberReply {
-    let reply = request_from(link, addr, &Frame::Keyring(operation.clone()), MEMBER_TIMEOUT).await;
+    let reply = request_from(
+        link,
+        addr,
+        &Frame::Keyring(operation.clone()),
+        MEMBER_TIMEOUT,
+    )
+    .await;
     if reply.is_ok() || others.is_empty() {
         return reply;
     }
 
     let frame = Frame::ForwardKeyring(operation.clone(), name.into(), addr);
-    let handed = others.iter().map(|other| Box::pin(request_from(link, *other, &frame, MEMBER_TIMEOUT * 2)));
+    let handed = others
+        .iter()
+        .map(|other| Box::pin(request_from(link, *other, &frame, MEMBER_TIMEOUT * 2)));
     let mut handed: futures::stream::FuturesUnordered<_> = handed.collect();
     while let Some(answer) = handed.next().await {
         // A relay that cannot reach the member either does not count as an answer.
-        if answer.is_ok() && !matches!(answer, Ok(Err(KeyringError::Stranger | KeyringError::Silent))) {
+        if answer.is_ok()
+            && !matches!(
+                answer,
+                Ok(Err(KeyringError::Stranger | KeyringError::Silent))
+            )
+        {
             return answer;
         }
     }
@@ -222,8 +288,8 @@ impl Gossip {
         Channel::new(KeyringsServer::new(self.clone()))
     }
 
-    /// Executes an operation on this node and on every other live member. Members that do not answer are asked through up to
-    /// `relays` others.
+    /// Executes an operation on this node and on every other live member. Members that do not
+    /// answer are asked through up to `relays` others.
     pub async fn keyring(&self, operation: KeyringOperation, relays: u32) -> Report {
         let link = self.link();
         let own = self.0.name.clone();
@@ -236,24 +302,45 @@ impl Gossip {
         replies.push((own.clone(), Ok(execute(link, &operation).await)));
         let members = link.members.borrow().clone();
         let others = members.iter().filter(|m| m.name != own && m.is_alive());
-        let (earlier, others): (Vec<_>, Vec<_>) = others.partition(|m| m.is_first_release() && !operation.is_old());
-        replies.extend(earlier.into_iter().map(|m| (m.name.clone(), Ok(Err(KeyringError::Earlier)))));
-        let others: Vec<_> = others.into_iter().map(|m| (m.name.clone(), m.addr)).collect();
+        let (earlier, others): (Vec<_>, Vec<_>) =
+            others.partition(|m| m.is_first_release() && !operation.is_old());
+        replies.extend(
+            earlier
+                .into_iter()
+                .map(|m| (m.name.clone(), Ok(Err(KeyringError::Earlier)))),
+        );
+        let others: Vec<_> = others
+            .into_iter()
+            .map(|m| (m.name.clone(), m.addr))
+            .collect();
         let relays = usize::try_from(relays.min(MAX_RELAYS)).unwrap_or_default();
         let mut requests = Vec::new();
 
         for (at, (name, addr)) in others.iter().cloned().enumerate() {
             // The next ones in the list, which spreads the relaying evenly.
-            let helpers = others.iter().cycle().skip(at + 1).take(relays.min(others.len() - 1));
+            let helpers = others
+                .iter()
+                .cycle()
+                .skip(at + 1)
+                .take(relays.min(others.len() - 1));
             let helpers: Vec<_> = helpers.map(|(_, addr)| *addr).collect();
             let operation = &operation;
             requests.push(async move {
-                let reply = timeout_at(until, request_with_relays(link, &name, addr, operation, &helpers)).await;
+                let reply = timeout_at(
+                    until,
+                    request_with_relays(link, &name, addr, operation, &helpers),
+                )
+                .await;
                 let late = || Err("the time for asking all members was over".to_owned());
                 (name, reply.unwrap_or_else(|_| late()))
             });
         }
-        replies.extend(futures::stream::iter(requests).buffer_unordered(MAX_CONCURRENT).collect::<Vec<_>>().await);
+        replies.extend(
+            futures::stream::iter(requests)
+                .buffer_unordered(MAX_CONCURRENT)
+                .collect::<Vec<_>>()
+                .await,
+        );
         Report::of(&operation, replies)
     }
 
@@ -272,24 +359,41 @@ impl Gossip {
 
     /// Names of the members that are down or have left, and are not forgotten yet.
     fn away(&self) -> Vec<String> {
-        self.link().members.borrow().iter().filter(|m| !m.is_alive()).map(|m| m.name.clone()).collect()
+        self.link()
+            .members
+            .borrow()
+            .iter()
+            .filter(|m| !m.is_alive())
+            .map(|m| m.name.clone())
+            .collect()
     }
 
     /// Names of the live members, including this node.
     pub(super) fn alive(&self) -> Vec<String> {
-        self.link().members.borrow().iter().filter(|m| m.is_alive()).map(|m| m.name.clone()).collect()
+        self.link()
+            .members
+            .borrow()
+            .iter()
+            .filter(|m| m.is_alive())
+            .map(|m| m.name.clone())
+            .collect()
     }
 }
 
 /// Offset of the first error that Go's decoder finds in invalid base64.
 fn invalid_offset(text: &str) -> usize {
     let is = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'/' | b'=');
-    text.bytes().position(|b| !is(b)).unwrap_or(text.len() / 4 * 4)
+    text.bytes()
+        .position(|b| !is(b))
+        .unwrap_or(text.len() / 4 * 4)
 }
 
 #[tonic::async_trait]
 impl Keyrings for Gossip {
-    async fn operate(&self, request: Request<OperateRequest>) -> Result<Response<OperateReply>, Status> {
+    async fn operate(
+        &self,
+        request: Request<OperateRequest>,
+    ) -> Result<Response<OperateReply>, Status> {
         let request = request.into_inner();
         let key = match request.verb() {
             Verb::Unspecified => return Err(Reason::Invalid.status("Invalid keyring operation")),
@@ -299,39 +403,81 @@ impl Keyrings for Gossip {
         };
         let report = match (request.verb(), key) {
             (_, Some(Err(KeyError::Base64))) => {
-                let error = Some(format!("illegal base64 data at input byte {}", invalid_offset(&request.key)));
-                Report { error, ..Report::default() }
+                let error = Some(format!(
+                    "illegal base64 data at input byte {}",
+                    invalid_offset(&request.key)
+                ));
+                Report {
+                    error,
+                    ..Report::default()
+                }
             }
-            (_, Some(Err(KeyError::Length(_)))) => Report::refused(self.alive(), "key size must be 16, 24 or 32 bytes"),
-            (_, Some(Err(reason @ KeyError::Aes192))) => Report::refused(self.alive(), &reason.to_string()),
-            (Verb::Install, Some(Ok(key))) => self.keyring(KeyringOperation::Install(key), request.relay_factor).await,
-            (Verb::Use, Some(Ok(key))) => self.keyring(KeyringOperation::Use(key), request.relay_factor).await,
-            (Verb::Remove, Some(Ok(key))) => self.keyring(KeyringOperation::Remove(key), request.relay_factor).await,
+            (_, Some(Err(KeyError::Length(_)))) => {
+                Report::refused(self.alive(), "key size must be 16, 24 or 32 bytes")
+            }
+            (_, Some(Err(reason @ KeyError::Aes192))) => {
+                Report::refused(self.alive(), &reason.to_string())
+            }
+            (Verb::Install, Some(Ok(key))) => {
+                self.keyring(KeyringOperation::Install(key), request.relay_factor)
+                    .await
+            }
+            (Verb::Use, Some(Ok(key))) => {
+                self.keyring(KeyringOperation::Use(key), request.relay_factor)
+                    .await
+            }
+            (Verb::Remove, Some(Ok(key))) => {
+                self.keyring(KeyringOperation::Remove(key), request.relay_factor)
+                    .await
+            }
             (Verb::Authority, _) => match (request.authority, self.check_all_alive(|_| true)) {
                 (Some(change), _) if change.old.len() + change.new.len() > MAX_CA_BYTES => {
-                    return Err(Reason::Invalid.status("the certificates of the authorities are too long"));
+                    return Err(
+                        Reason::Invalid.status("the certificates of the authorities are too long")
+                    );
                 }
                 (Some(change), Ok(())) => {
-                    self.keyring(KeyringOperation::Authority(Arc::new(change)), request.relay_factor).await
+                    self.keyring(
+                        KeyringOperation::Authority(Arc::new(change)),
+                        request.relay_factor,
+                    )
+                    .await
                 }
                 (Some(_), Err(report)) => report,
-                (None, _) => return Err(Reason::Invalid.status("no change of the authority is given")),
+                (None, _) => {
+                    return Err(Reason::Invalid.status("no change of the authority is given"));
+                }
             },
             _ => {
-                let listed = self.keyring(KeyringOperation::List, request.relay_factor).await;
-                return Ok(Response::new(OperateReply { away: self.away(), ..self.reply(listed) }));
+                let listed = self
+                    .keyring(KeyringOperation::List, request.relay_factor)
+                    .await;
+                return Ok(Response::new(OperateReply {
+                    away: self.away(),
+                    ..self.reply(listed)
+                }));
             }
         };
         Ok(Response::new(self.reply(report)))
     }
 
-    async fn replace(&self, request: Request<ReplaceRequest>) -> Result<Response<OperateReply>, Status> {
-        Ok(Response::new(self.reply(self.replace_secrets(request).await?)))
+    async fn replace(
+        &self,
+        request: Request<ReplaceRequest>,
+    ) -> Result<Response<OperateReply>, Status> {
+        Ok(Response::new(
+            self.reply(self.replace_secrets(request).await?),
+        ))
     }
 
-    async fn rotate(&self, request: Request<RotateRequest>) -> Result<Response<OperateReply>, Status> {
+    async fn rotate(
+        &self,
+        request: Request<RotateRequest>,
+    ) -> Result<Response<OperateReply>, Status> {
         let (metadata, _, request) = request.into_parts();
-        let call = Meta::read(&metadata.into_headers()).idempotency_key.map(|call| call.id);
+        let call = Meta::read(&metadata.into_headers())
+            .idempotency_key
+            .map(|call| call.id);
         // One at a time. A retried call gets the result of the first one.
         let mut last = self.link().rotated.lock().await;
         if let Some((id, report)) = &*last
@@ -339,9 +485,14 @@ impl Keyrings for Gossip {
         {
             return Ok(Response::new(self.reply(report.clone())));
         }
-        let report = timeout(TOTAL_TIMEOUT, self.rotate_keys(request.relay_factor)).await.unwrap_or_else(|_| {
-            Report::refused(self.alive(), "the time was over before all members had the new key only")
-        });
+        let report = timeout(TOTAL_TIMEOUT, self.rotate_keys(request.relay_factor))
+            .await
+            .unwrap_or_else(|_| {
+                Report::refused(
+                    self.alive(),
+                    "the time was over before all members had the new key only",
+                )
+            });
         *last = call.map(|id| (id, report.clone()));
         Ok(Response::new(self.reply(report)))
     }
@@ -366,13 +517,26 @@ mod tests {
         let key = |byte| Key::new(&[byte; 32]).unwrap();
         let first = open(Some(&path), vec![key(1)]).await.unwrap();
         assert_eq!(first, Ring::new(vec![key(1)]));
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(open(Some(&path), vec![key(2)]).await.unwrap(), first, "the file counts");
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            open(Some(&path), vec![key(2)]).await.unwrap(),
+            first,
+            "the file counts"
+        );
         assert_eq!(open(Some(&path), vec![]).await.unwrap(), first);
-        assert_eq!(open(None, vec![key(2)]).await.unwrap(), Ring::new(vec![key(2)]));
+        assert_eq!(
+            open(None, vec![key(2)]).await.unwrap(),
+            Ring::new(vec![key(2)])
+        );
         std::fs::write(&path, "nonsense").unwrap();
         let error = open(Some(&path), vec![]).await.unwrap_err().to_string();
-        assert!(error.contains("local.keyring") && error.contains("not a JSON list"), "{error}");
+        assert!(
+            error.contains("local.keyring") && error.contains("not a JSON list"),
+            "{error}"
+        );
         std::fs::remove_file(&path).unwrap();
         assert_eq!(open(Some(&path), vec![]).await.unwrap(), Ring::default());
         assert!(!path.exists(), "without keys there is no file");

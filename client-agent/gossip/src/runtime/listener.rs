@@ -1,5 +1,8 @@
 //! Answers requests over TCP.
-#![allow(clippy::disallowed_methods, reason = "owns sockets and reads the clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "owns sockets and reads the clock"
+)]
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -20,7 +23,11 @@ async fn answer_state(link: &Link, theirs: Snapshot) -> Option<Frame> {
             OfferReply::State(ours) => return Some(Frame::State(ours)),
             OfferReply::Taken(claim) => return Some(Frame::Taken(claim)),
             OfferReply::Foreign(reason) => return Some(Frame::Refused(reason)),
-            OfferReply::Gone => return Some(Frame::Refused("the node has left and is about to stop".to_owned())),
+            OfferReply::Gone => {
+                return Some(Frame::Refused(
+                    "the node has left and is about to stop".to_owned(),
+                ));
+            }
             OfferReply::Ask(holder) => match who_is(link, &holder.name, holder.addr).await {
                 Some(claim) => {
                     tracing::warn!(name = %holder.name, held_by = %holder.addr, refused = %theirs.from.addr,

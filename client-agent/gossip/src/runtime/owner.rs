@@ -1,5 +1,8 @@
 //! The task that owns the machine: passes it packets, commands and time, and executes its effects.
-#![allow(clippy::disallowed_methods, reason = "owns sockets and tasks, and reads the clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "owns sockets and tasks, and reads the clock"
+)]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -102,11 +105,14 @@ impl Owner {
 
     fn receive(&mut self, buf: &mut [u8]) {
         for _ in 0..64 {
-            let Ok((len, from)) = self.udp.try_recv_from(buf) else { return };
+            let Ok((len, from)) = self.udp.try_recv_from(buf) else {
+                return;
+            };
             let counters = &self.link.counters;
             counters.packets_in.fetch_add(1, Relaxed);
-            let Some(datagram) =
-                buf.get(..len).filter(|_| len <= MAX_RECEIVED_PACKET_BYTES && self.link.admits(from.ip()))
+            let Some(datagram) = buf
+                .get(..len)
+                .filter(|_| len <= MAX_RECEIVED_PACKET_BYTES && self.link.admits(from.ip()))
             else {
                 counters.malformed.fetch_add(1, Relaxed);
                 continue;
@@ -205,7 +211,9 @@ impl Owner {
                 }
             }
             Command::Fire(event, reply) => drop(reply.send(machine.fire(now, event))),
-            Command::ForceLeave(name, prune, reply) => drop(reply.send(machine.force_leave(now, &name, prune))),
+            Command::ForceLeave(name, prune, reply) => {
+                drop(reply.send(machine.force_leave(now, &name, prune)))
+            }
             Command::Leave(step, reply) => {
                 match step {
                     LeaveStep::Begin => machine.begin_leave(),
@@ -223,7 +231,10 @@ impl Owner {
         while let Some(effect) = self.machine.poll_effect() {
             match effect {
                 Effect::Send { to, packet } => {
-                    let sent = self.link.seal(&packet).map(|sealed| self.udp.try_send_to(&sealed, to));
+                    let sent = self
+                        .link
+                        .seal(&packet)
+                        .map(|sealed| self.udp.try_send_to(&sealed, to));
                     let counter = match sent {
                         Some(Ok(_)) => &self.link.counters.packets_out,
                         // A full buffer loses the packet, which gossip tolerates.
@@ -254,11 +265,21 @@ impl Owner {
             self.show(&changed);
         }
         if self.machine.take_coordinate_change() {
-            self.coordinate.send_replace(self.machine.coordinate().cloned());
-            self.link.counters.coordinate_resets.store(self.machine.coordinate_resets(), Relaxed);
+            self.coordinate
+                .send_replace(self.machine.coordinate().cloned());
+            self.link
+                .counters
+                .coordinate_resets
+                .store(self.machine.coordinate_resets(), Relaxed);
         }
-        self.link.counters.health.store(self.machine.health().into(), Relaxed);
-        self.link.counters.backlog.store(self.machine.backlog() as u64, Relaxed);
+        self.link
+            .counters
+            .health
+            .store(self.machine.health().into(), Relaxed);
+        self.link
+            .counters
+            .backlog
+            .store(self.machine.backlog() as u64, Relaxed);
     }
 
     /// Publishes the list of members with these changes.
@@ -270,7 +291,10 @@ impl Owner {
             }
             let all = Arc::make_mut(members);
             for name in changed {
-                match (all.binary_search_by(|m| (*m.name).cmp(name)), self.machine.member(name)) {
+                match (
+                    all.binary_search_by(|m| (*m.name).cmp(name)),
+                    self.machine.member(name),
+                ) {
                     (Ok(at), Some(member)) => all[at] = member,
                     (Ok(at), None) => drop(all.remove(at)),
                     (Err(at), Some(member)) => all.insert(at, member),
@@ -281,7 +305,9 @@ impl Owner {
     }
 
     fn dial<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Arc<Link>) -> F) {
-        let Ok(permit) = Arc::clone(&self.dial).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.dial).try_acquire_owned() else {
+            return;
+        };
         let task = task(Arc::clone(&self.link));
         let stop = self.link.stop.clone();
         self.tracker.spawn(async move {
@@ -297,12 +323,16 @@ impl Owner {
         }
     }
 
-    /// Writes the file of members if it changed, and again after a failure, on a separate thread, since a slow disk must not delay probes.
-    /// `last`: at shutdown.
+    /// Writes the file of members if it changed, and again after a failure, on a separate thread,
+    /// since a slow disk must not delay probes. `last`: at shutdown.
     fn store(&mut self, last: bool) {
-        let Some(path) = self.file.clone() else { return };
+        let Some(path) = self.file.clone() else {
+            return;
+        };
         if let Some(writing) = &mut self.writing {
-            let Some(written) = writing.now_or_never() else { return };
+            let Some(written) = writing.now_or_never() else {
+                return;
+            };
             self.writing = None;
             self.stored(written);
         }
@@ -311,10 +341,17 @@ impl Owner {
             // A node that left does not rejoin by itself, unless it is configured to.
             Vec::new()
         } else {
-            self.machine.peers().map(|(name, addr)| (addr, name.to_owned())).collect()
+            self.machine
+                .peers()
+                .map(|(name, addr)| (addr, name.to_owned()))
+                .collect()
         };
-        let text = file::render(&file::SavedPeers { generation: self.machine.id().generation, peers });
-        let is_due = self.saved.is_due(Instant::now().into_std(), &text) || last && self.saved.is_outdated(&text);
+        let text = file::render(&file::SavedPeers {
+            generation: self.machine.id().generation,
+            peers,
+        });
+        let is_due = self.saved.is_due(Instant::now().into_std(), &text)
+            || last && self.saved.is_outdated(&text);
         if !is_due {
             return;
         }

@@ -1,4 +1,5 @@
-//! Rotates shared secrets: makes a new gossip key, and replaces tokens and private keys in the settings of servers and gateways.
+//! Rotates shared secrets: makes a new gossip key, and replaces tokens and private keys in the
+//! settings of servers and gateways.
 #![allow(clippy::disallowed_methods, reason = "draws random numbers")]
 
 use std::collections::BTreeMap;
@@ -39,55 +40,82 @@ fn is_secret((old, new): &(Secret, Secret)) -> bool {
     both(uuid::is_valid) || both(is_private_key)
 }
 
-/// Whether the text is one whole key in PEM form that can sign. A part of one, such as its first line, would match every key file.
+/// Whether the text is one whole key in PEM form that can sign. A part of one, such as its first
+/// line, would match every key file.
 fn is_private_key(text: &str) -> bool {
     let is_one_key = text.starts_with("-----BEGIN ")
         && text.trim_end().ends_with(" PRIVATE KEY-----")
         && text.matches("PRIVATE KEY-----").count() == 2;
     let can_sign = |key: PrivateKeyDer<'_>| any_supported_type(&key).is_ok();
-    is_one_key && text.len() < 16 << 10 && PrivateKeyDer::from_pem_slice(text.as_bytes()).is_ok_and(can_sign)
+    is_one_key
+        && text.len() < 16 << 10
+        && PrivateKeyDer::from_pem_slice(text.as_bytes()).is_ok_and(can_sign)
 }
 
 impl Gossip {
-    /// Refuses a change while members are away, since they could not return after it. Gossip cannot reliably distinguish members
-    /// that were forced out from those that left and are about to return, so both count while they are listed.
-    pub(super) fn check_all_alive(&self, concerned: impl Fn(&Member) -> bool) -> Result<(), Report> {
+    /// Refuses a change while members are away, since they could not return after it. Gossip cannot
+    /// reliably distinguish members that were forced out from those that left and are about to
+    /// return, so both count while they are listed.
+    pub(super) fn check_all_alive(
+        &self,
+        concerned: impl Fn(&Member) -> bool,
+    ) -> Result<(), Report> {
         let members = self.link().members.borrow().clone();
         let members: Vec<_> = members.iter().filter(|m| concerned(m)).collect();
         let reason = |away: &Member| {
-            let is = if away.status == MemberStatus::Failed { "is down" } else { "has left" };
+            let is = if away.status == MemberStatus::Failed {
+                "is down"
+            } else {
+                "has left"
+            };
             let name = &away.name;
             format!(
                 "it {is} and could not come back after the change: start it or, if it is gone for good, run `causeway force-leave -prune {name}` in its datacenter"
             )
         };
-        let away: BTreeMap<_, _> =
-            members.iter().filter(|m| !m.is_alive()).map(|m| (m.name.clone(), reason(m))).collect();
+        let away: BTreeMap<_, _> = members
+            .iter()
+            .filter(|m| !m.is_alive())
+            .map(|m| (m.name.clone(), reason(m)))
+            .collect();
         if away.is_empty() {
             return Ok(());
         }
 
         Err(Report {
             nodes: u32::try_from(members.len()).unwrap_or(u32::MAX),
-            error: Some(format!("{} of {} members are down or have left", away.len(), members.len())),
+            error: Some(format!(
+                "{} of {} members are down or have left",
+                away.len(),
+                members.len()
+            )),
             messages: away,
             ..Report::default()
         })
     }
 
-    /// Creates a new key, switches all members to it, and removes the others, from settings files as well. An interrupted
-    /// rotation leaves no state: the next one removes its key, too.
+    /// Creates a new key, switches all members to it, and removes the others, from settings files
+    /// as well. An interrupted rotation leaves no state: the next one removes its key, too.
     pub(super) async fn rotate_keys(&self, relays: u32) -> Report {
         if let Err(report) = self.check_all_alive(|_| true) {
             return report;
         }
         let listed = self.keyring(KeyringOperation::List, relays).await;
         if listed.error.is_some() {
-            return Report { keys: Default::default(), primary: Default::default(), ..listed };
+            return Report {
+                keys: Default::default(),
+                primary: Default::default(),
+                ..listed
+            };
         }
 
         let mut bytes = [0; 32];
-        let drawn = self.link().random.fill(&mut bytes).ok().and_then(|()| Key::new(&bytes).ok());
+        let drawn = self
+            .link()
+            .random
+            .fill(&mut bytes)
+            .ok()
+            .and_then(|()| Key::new(&bytes).ok());
         let Some(new) = drawn else {
             return Report::refused(self.alive(), "the system gave no random numbers");
         };
@@ -102,11 +130,17 @@ impl Gossip {
             _ => Vec::new(),
         };
 
-        operations.extend([KeyringOperation::Install(new.clone()), KeyringOperation::Use(new)]);
+        operations.extend([
+            KeyringOperation::Install(new.clone()),
+            KeyringOperation::Use(new),
+        ]);
         operations.extend(old.map(KeyringOperation::Retire));
         for operation in operations {
-            let ready =
-                if matches!(operation, KeyringOperation::Retire(_)) { self.check_all_alive(|_| true) } else { Ok(()) };
+            let ready = if matches!(operation, KeyringOperation::Retire(_)) {
+                self.check_all_alive(|_| true)
+            } else {
+                Ok(())
+            };
             let report = match ready {
                 Ok(()) => self.keyring(operation, relays).await,
                 Err(report) => report,
@@ -115,11 +149,14 @@ impl Gossip {
                 return report;
             }
         }
-        Report { nodes: listed.nodes, ..Report::default() }
+        Report {
+            nodes: listed.nodes,
+            ..Report::default()
+        }
     }
 
-    /// Seals secrets for a gateway, which can read a new one only if it has the old one. `None`: the operating system returned no
-    /// random numbers.
+    /// Seals secrets for a gateway, which can read a new one only if it has the old one. `None`:
+    /// the operating system returned no random numbers.
     fn seal_for_gateways(&self, secrets: &[Replacement]) -> Option<Vec<Replacement>> {
         let seal = |pair: &Replacement| {
             if !pair.sealed.is_empty() {
@@ -129,29 +166,40 @@ impl Gossip {
             let new = Secret(pair.new.clone());
             let mut nonce = [0; 12];
             self.link().random.fill(&mut nonce).ok()?;
-            Some(Replacement { sealed: successor::seal(&old, &new, nonce)?, ..Replacement::default() })
+            Some(Replacement {
+                sealed: successor::seal(&old, &new, nonce)?,
+                ..Replacement::default()
+            })
         };
         secrets.iter().map(seal).collect()
     }
 
-    /// Replaces secrets in the settings of this node and, unless `here` is set, of all servers and gateways. Fails if another
-    /// member uses one of the old tokens, since it would lose its rights.
-    pub(super) async fn replace_secrets(&self, request: Request<ReplaceRequest>) -> Result<Report, Status> {
+    /// Replaces secrets in the settings of this node and, unless `here` is set, of all servers and
+    /// gateways. Fails if another member uses one of the old tokens, since it would lose its
+    /// rights.
+    pub(super) async fn replace_secrets(
+        &self,
+        request: Request<ReplaceRequest>,
+    ) -> Result<Report, Status> {
         let (metadata, _, message) = request.into_parts();
         let Some(settings) = self.link().settings.get() else {
             return Err(Reason::Unreachable.status("this node is still starting"));
         };
         if message.secrets.len() > MAX_SECRETS {
-            return Err(Reason::Invalid.status(format!("more than {MAX_SECRETS} secrets are replaced at once")));
+            return Err(Reason::Invalid.status(format!(
+                "more than {MAX_SECRETS} secrets are replaced at once"
+            )));
         }
 
         let plain = message.secrets;
         let secrets = readable(&plain, settings.as_ref()).await;
         if !secrets.iter().all(is_secret) {
-            return Err(Reason::Invalid.status("only UUIDs and private keys are replaced, by one of the same kind"));
+            return Err(Reason::Invalid
+                .status("only UUIDs and private keys are replaced, by one of the same kind"));
         }
         if !message.here
-            && let Err(report) = self.check_all_alive(|member| member.is_server() || member.gateway_addr().is_some())
+            && let Err(report) =
+                self.check_all_alive(|member| member.is_server() || member.gateway_addr().is_some())
         {
             return Ok(report);
         }
@@ -162,36 +210,66 @@ impl Gossip {
                 return Err(Reason::Internal.status("the system gave no random numbers"));
             };
             // The caller's token is only for servers.
-            let servers = settings.servers().into_iter().map(|node| (node, metadata.clone(), &plain));
-            let gateways = settings.gateways().into_iter().map(|node| (node, MetadataMap::new(), &sealed));
-            let all = servers.chain(gateways).map(|((name, channel), metadata, secrets)| {
-                let call = replace_there(channel, metadata, secrets.clone());
-                async move { (name, call.await.map_err(|error| error.to_string())) }
-            });
+            let servers = settings
+                .servers()
+                .into_iter()
+                .map(|node| (node, metadata.clone(), &plain));
+            let gateways = settings
+                .gateways()
+                .into_iter()
+                .map(|node| (node, MetadataMap::new(), &sealed));
+            let all = servers
+                .chain(gateways)
+                .map(|((name, channel), metadata, secrets)| {
+                    let call = replace_there(channel, metadata, secrets.clone());
+                    async move { (name, call.await.map_err(|error| error.to_string())) }
+                });
             done.extend(join_all(all).await);
         }
 
         let nodes = u32::try_from(done.len()).unwrap_or(u32::MAX);
-        let messages: BTreeMap<_, _> =
-            done.into_iter().filter_map(|(name, outcome)| Some((name, outcome.err()?))).collect();
-        let error = (!messages.is_empty()).then(|| format!("{}/{nodes} nodes reported failure", messages.len()));
-        let tokens: Vec<_> =
-            secrets.iter().filter(|(old, _)| uuid::is_valid(&old.0)).map(|(old, _)| fingerprint(old)).collect();
+        let messages: BTreeMap<_, _> = done
+            .into_iter()
+            .filter_map(|(name, outcome)| Some((name, outcome.err()?)))
+            .collect();
+        let error = (!messages.is_empty())
+            .then(|| format!("{}/{nodes} nodes reported failure", messages.len()));
+        let tokens: Vec<_> = secrets
+            .iter()
+            .filter(|(old, _)| uuid::is_valid(&old.0))
+            .map(|(old, _)| fingerprint(old))
+            .collect();
         if !message.here && error.is_none() && !tokens.is_empty() {
-            let left = self.keyring(KeyringOperation::Ending(tokens.into()), RELAY_COUNT).await;
+            let left = self
+                .keyring(KeyringOperation::Ending(tokens.into()), RELAY_COUNT)
+                .await;
             return Ok(Report { nodes, ..left });
         }
 
         let members = self.link().members.borrow().clone();
-        let is_earlier = |name: &String| members.iter().any(|m| m.name == *name && m.is_first_release());
+        let is_earlier = |name: &String| {
+            members
+                .iter()
+                .any(|m| m.name == *name && m.is_first_release())
+        };
         let by_hand = error.is_some() && messages.keys().all(is_earlier);
-        Ok(Report { nodes, messages, error, by_hand, ..Report::default() })
+        Ok(Report {
+            nodes,
+            messages,
+            error,
+            by_hand,
+            ..Report::default()
+        })
     }
 }
 
 /// The secrets to replace. Sealed ones that are not for this node are left out.
 async fn readable(all: &[Replacement], settings: &dyn SettingsBackend) -> Vec<(Secret, Secret)> {
-    let known = if all.iter().any(|pair| !pair.sealed.is_empty()) { settings.secrets().await } else { Vec::new() };
+    let known = if all.iter().any(|pair| !pair.sealed.is_empty()) {
+        settings.secrets().await
+    } else {
+        Vec::new()
+    };
     let pairs = all.iter().filter_map(|pair| match pair.sealed.as_slice() {
         [] => Some((Secret(pair.old.clone()), Secret(pair.new.clone()))),
         sealed => successor::open(sealed, &known),
@@ -214,12 +292,25 @@ enum ReplaceError {
 }
 
 /// Asks another node to replace secrets in its settings.
-async fn replace_there(channel: Channel, metadata: MetadataMap, secrets: Vec<Replacement>) -> Result<(), ReplaceError> {
-    let request = Request::from_parts(metadata, Default::default(), ReplaceRequest { here: true, secrets });
+async fn replace_there(
+    channel: Channel,
+    metadata: MetadataMap,
+    secrets: Vec<Replacement>,
+) -> Result<(), ReplaceError> {
+    let request = Request::from_parts(
+        metadata,
+        Default::default(),
+        ReplaceRequest {
+            here: true,
+            secrets,
+        },
+    );
     match timeout(NODE_TIMEOUT, KeyringsClient::new(channel).replace(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             reply if reply.error.is_empty() => Ok(()),
-            reply => Err(ReplaceError::Reported(reply.messages.into_values().next().unwrap_or(reply.error))),
+            reply => Err(ReplaceError::Reported(
+                reply.messages.into_values().next().unwrap_or(reply.error),
+            )),
         },
         Ok(Err(status)) if status.code() == Code::Unimplemented => Err(ReplaceError::Unsupported),
         Ok(Err(status)) => Err(ReplaceError::Call(status)),

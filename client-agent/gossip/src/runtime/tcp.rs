@@ -1,5 +1,8 @@
 //! Client side of TCP: state exchanges, probes that failed over UDP, and keyring operations.
-#![allow(clippy::disallowed_methods, reason = "owns sockets and reads the clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "owns sockets and reads the clock"
+)]
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,8 +22,8 @@ use crate::wire::{Claim, Frame, MAX_FRAME_BYTES};
 pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the holder of a name to prove that it is alive.
 const NAME_HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
-/// First byte of a refusal in place of an envelope; an error code follows. It is not authenticated and only serves as an
-/// explanation.
+/// First byte of a refusal in place of an envelope; an error code follows. It is not authenticated
+/// and only serves as an explanation.
 pub(super) const REFUSED: u8 = 0xC2;
 
 /// Reason of a failed exchange. Users see the texts.
@@ -58,15 +61,25 @@ pub(super) struct Responder {
 fn explain(to: SocketAddr, error: &io::Error) -> ExchangeError {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => ExchangeError::NobodyListens(to),
-        io::ErrorKind::NetworkUnreachable => ExchangeError::Connect(to, "network is unreachable".to_owned()),
+        io::ErrorKind::NetworkUnreachable => {
+            ExchangeError::Connect(to, "network is unreachable".to_owned())
+        }
         io::ErrorKind::HostUnreachable => ExchangeError::Connect(to, "no route to host".to_owned()),
         _ => ExchangeError::Connect(to, error.to_string()),
     }
 }
 
-pub(super) async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), link: &Link, frame: &Frame) -> io::Result<()> {
-    let body = link.seal(&frame.encode()).ok_or_else(|| io::Error::other("no random numbers"))?;
-    let len = u32::try_from(body.len()).ok().filter(|n| *n as usize <= MAX_FRAME_BYTES + OVERHEAD);
+pub(super) async fn write_frame(
+    stream: &mut (impl AsyncWrite + Unpin),
+    link: &Link,
+    frame: &Frame,
+) -> io::Result<()> {
+    let body = link
+        .seal(&frame.encode())
+        .ok_or_else(|| io::Error::other("no random numbers"))?;
+    let len = u32::try_from(body.len())
+        .ok()
+        .filter(|n| *n as usize <= MAX_FRAME_BYTES + OVERHEAD);
     let len = len.ok_or_else(|| io::Error::other("the state is too large for one message"))?;
     stream.write_all(&len.to_be_bytes()).await?;
     stream.write_all(&body).await?;
@@ -79,7 +92,10 @@ pub(super) async fn read_envelope(stream: &mut (impl AsyncRead + Unpin)) -> io::
     stream.read_exact(&mut len).await?;
     let len = u32::from_be_bytes(len) as usize;
     if len == 0 || len > MAX_FRAME_BYTES + OVERHEAD {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message of {len} bytes")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("a message of {len} bytes"),
+        ));
     }
     let mut body = Vec::with_capacity(len.min(16 << 10));
     stream.take(len as u64).read_to_end(&mut body).await?;
@@ -89,10 +105,18 @@ pub(super) async fn read_envelope(stream: &mut (impl AsyncRead + Unpin)) -> io::
     Ok(body)
 }
 
-async fn read_answer(stream: &mut TcpStream, link: &Link, peer: SocketAddr) -> Result<Frame, ExchangeError> {
-    let body = read_envelope(stream).await.map_err(|e| ExchangeError::Io(peer, e))?;
+async fn read_answer(
+    stream: &mut TcpStream,
+    link: &Link,
+    peer: SocketAddr,
+) -> Result<Frame, ExchangeError> {
+    let body = read_envelope(stream)
+        .await
+        .map_err(|e| ExchangeError::Io(peer, e))?;
     if let [REFUSED, code] = body[..] {
-        return Err(OpenError::from_code(code).unwrap_or(OpenError::Malformed).into());
+        return Err(OpenError::from_code(code)
+            .unwrap_or(OpenError::Malformed)
+            .into());
     }
     let plain = link.envelope.open(&body)?;
     Frame::decode(&plain).map_err(|e| ExchangeError::Foreign(peer, e.to_string()))
@@ -108,27 +132,58 @@ async fn connect(to: SocketAddr) -> Result<TcpStream, ExchangeError> {
     Ok(stream)
 }
 
-async fn round_trip(mut stream: TcpStream, link: &Link, to: SocketAddr, frame: &Frame) -> Result<Frame, ExchangeError> {
-    write_frame(&mut stream, link, frame).await.map_err(|e| ExchangeError::Io(to, e))?;
+async fn round_trip(
+    mut stream: TcpStream,
+    link: &Link,
+    to: SocketAddr,
+    frame: &Frame,
+) -> Result<Frame, ExchangeError> {
+    write_frame(&mut stream, link, frame)
+        .await
+        .map_err(|e| ExchangeError::Io(to, e))?;
     read_answer(&mut stream, link, to).await
 }
 
 /// One request with a timeout.
-async fn call_within(link: &Link, to: SocketAddr, frame: &Frame, deadline: Duration) -> Result<Frame, ExchangeError> {
-    timeout(deadline, call(link, to, frame)).await.unwrap_or(Err(ExchangeError::Timeout(to)))
+async fn call_within(
+    link: &Link,
+    to: SocketAddr,
+    frame: &Frame,
+    deadline: Duration,
+) -> Result<Frame, ExchangeError> {
+    timeout(deadline, call(link, to, frame))
+        .await
+        .unwrap_or(Err(ExchangeError::Timeout(to)))
 }
 
 /// Exchanges the whole state with a node until both have the other's current identity.
-pub(super) async fn exchange(link: &Link, to: SocketAddr, deadline: Duration) -> Result<Responder, ExchangeError> {
+pub(super) async fn exchange(
+    link: &Link,
+    to: SocketAddr,
+    deadline: Duration,
+) -> Result<Responder, ExchangeError> {
     let mut addr = to;
-    // Another round is needed only if the other side had this node as failed, or knew a later generation of it.
+    // Another round is needed only if the other side had this node as failed, or knew a later
+    // generation of it.
     for _ in 0..3 {
         let (tx, rx) = oneshot::channel();
         link.send(Command::State(tx)).await;
         let state = rx.await.map_err(|_| ExchangeError::Stopped)?;
         let sent = state.from.clone();
-        match call_within(link, to, &Frame::State(state), deadline.min(CONNECTION_TIMEOUT)).await? {
-            Frame::State(theirs) if theirs.from == sent => return Ok(Responder { addr: sent.addr, is_own: true }),
+        match call_within(
+            link,
+            to,
+            &Frame::State(state),
+            deadline.min(CONNECTION_TIMEOUT),
+        )
+        .await?
+        {
+            Frame::State(theirs) if theirs.from == sent => {
+                return Ok(Responder {
+                    addr: sent.addr,
+                    is_own: true,
+                });
+            }
             Frame::State(theirs) => {
                 addr = theirs.from.addr;
                 let (tx, rx) = oneshot::channel();
@@ -144,10 +199,18 @@ pub(super) async fn exchange(link: &Link, to: SocketAddr, deadline: Duration) ->
                 return Err(ExchangeError::Taken(name, addr));
             }
             Frame::Refused(reason) => return Err(ExchangeError::Refused(reason)),
-            _ => return Err(ExchangeError::Foreign(to, "an answer to another question".to_owned())),
+            _ => {
+                return Err(ExchangeError::Foreign(
+                    to,
+                    "an answer to another question".to_owned(),
+                ));
+            }
         }
     }
-    Ok(Responder { addr, is_own: false })
+    Ok(Responder {
+        addr,
+        is_own: false,
+    })
 }
 
 /// Sends a keyring operation to one member.
@@ -160,7 +223,10 @@ pub(super) async fn operation(
         Frame::Keys(ring) => Ok(Ok(ring)),
         Frame::KeyringRefusal(reason) => Ok(Err(reason)),
         Frame::Refused(reason) => Err(ExchangeError::Refused(reason)),
-        _ => Err(ExchangeError::Foreign(to, "an answer to another question".to_owned())),
+        _ => Err(ExchangeError::Foreign(
+            to,
+            "an answer to another question".to_owned(),
+        )),
     }
 }
 
@@ -171,7 +237,10 @@ pub(super) async fn packet(link: &Link, to: SocketAddr, packet: Vec<u8>) {
         link.send(Command::Listening(to)).await;
         round_trip(stream, link, to, &Frame::Packets(vec![packet])).await
     };
-    match timeout(CONNECTION_TIMEOUT, request).await.unwrap_or(Err(ExchangeError::Timeout(to))) {
+    match timeout(CONNECTION_TIMEOUT, request)
+        .await
+        .unwrap_or(Err(ExchangeError::Timeout(to)))
+    {
         Ok(Frame::Packets(answers)) => link.send(Command::Packets(answers, None)).await,
         Ok(_) => {}
         Err(ExchangeError::NobodyListens(_)) => link.send(Command::Refused(to)).await,

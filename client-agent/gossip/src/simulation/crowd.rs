@@ -1,5 +1,6 @@
-//! Large simulation in virtual time: how soon the first and the last member detect a death, and how often live members are
-//! declared dead; with packet loss, pauses, partitions and restarts, with and without Lifeguard.
+//! Large simulation in virtual time: how soon the first and the last member detect a death, and how
+//! often live members are declared dead; with packet loss, pauses, partitions and restarts, with
+//! and without Lifeguard.
 //!
 //! Runs the machines of real agents, with encoded messages. A failure prints its seed.
 //!
@@ -10,9 +11,12 @@
 //! NODES=1000 SECONDS=120 cargo test --release -p causeway-gossip --lib crowd -- --nocapture
 //! ```
 //!
-//! A single queue holds all events, and each machine is woken only when it needs to be, so idle machines cost nothing. The cost
-//! for n members is n tables of n entries.
-#![allow(clippy::disallowed_methods, reason = "how large a crowd is wanted is told by the environment")]
+//! A single queue holds all events, and each machine is woken only when it needs to be, so idle
+//! machines cost nothing. The cost for n members is n tables of n entries.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "how large a crowd is wanted is told by the environment"
+)]
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -30,7 +34,8 @@ const fn s(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// Datagrams that a kernel buffers for a process that does not read: 208 KiB with the overhead of each.
+/// Datagrams that a kernel buffers for a process that does not read: 208 KiB with the overhead of
+/// each.
 const SOCKET_BUFFER: usize = 160;
 /// Interval at which the pausing members pause.
 const PAUSE_INTERVAL: Duration = s(10);
@@ -113,8 +118,8 @@ struct Metrics {
     last: Vec<Duration>,
     /// Deaths that some members did not know at the end.
     unknown: usize,
-    /// Members listed as failed although they were alive, running and reachable: by all observers, and by those that ran all the
-    /// time.
+    /// Members listed as failed although they were alive, running and reachable: by all observers,
+    /// and by those that ran all the time.
     wrong: u64,
     wrong_by_healthy: u64,
     /// As `wrong`, for members that pause periodically.
@@ -134,7 +139,8 @@ struct Crowd {
     loss: f64,
     /// Whether hosts refuse connections to dead processes.
     hosts_live: bool,
-    /// Whether to count wrong failures. During a partition, each side is right from its point of view.
+    /// Whether to count wrong failures. During a partition, each side is right from its point of
+    /// view.
     judging: bool,
     lifeguard: bool,
     deaths: BTreeMap<u32, Death>,
@@ -188,10 +194,17 @@ impl Crowd {
             });
         }
 
-        let each = crowd.nodes.iter().filter_map(|node| Some(node.machine.as_ref()?.snapshot(Duration::ZERO)));
+        let each = crowd
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.machine.as_ref()?.snapshot(Duration::ZERO)));
         let members: Vec<MemberSnapshot> = each.flat_map(|snapshot| snapshot.members).collect();
         let mut all = Snapshot {
-            from: Id { name: "all".into(), generation: 1, addr: addr(1 << 20) },
+            from: Id {
+                name: "all".into(),
+                generation: 1,
+                addr: addr(1 << 20),
+            },
             members,
             clock: 0,
             events: Vec::new(),
@@ -204,7 +217,8 @@ impl Crowd {
                 machine.merge(at, &all);
                 while machine.poll_effect().is_some() {}
                 if n == 0 {
-                    // In a member's own order, so that the others insert them without moving entries.
+                    // In a member's own order, so that the others insert them without moving
+                    // entries.
                     all.members = machine.snapshot(at).members;
                 }
             }
@@ -217,24 +231,41 @@ impl Crowd {
     }
 
     fn machine(&mut self, n: u32, generation: u64) -> Machine {
-        let id = Id { name: format!("n{n}").into(), generation, addr: addr(n) };
-        let timing = Timing { coordinates: false, lifeguard: self.lifeguard, ..Timing::default() };
+        let id = Id {
+            name: format!("n{n}").into(),
+            generation,
+            addr: addr(n),
+        };
+        let timing = Timing {
+            coordinates: false,
+            lifeguard: self.lifeguard,
+            ..Timing::default()
+        };
         Machine::new(id, BTreeMap::new(), timing, self.rng.random(), self.now)
     }
 
     fn push(&mut self, after: Duration, node: u32, what: SimEventKind) {
         self.order += 1;
-        self.queue.push(Reverse(SimEvent { at: self.now + after, order: self.order, node, what }));
+        self.queue.push(Reverse(SimEvent {
+            at: self.now + after,
+            order: self.order,
+            node,
+            what,
+        }));
     }
 
     fn runs(&self, n: u32) -> bool {
-        self.nodes.get(n as usize).is_some_and(|node| node.machine.is_some() && !node.paused)
+        self.nodes
+            .get(n as usize)
+            .is_some_and(|node| node.machine.is_some() && !node.paused)
     }
 
-    /// Whether it has been running for a while. A member that restarted just now was rightly listed as failed.
+    /// Whether it has been running for a while. A member that restarted just now was rightly listed
+    /// as failed.
     fn runs_long(&self, n: u32) -> bool {
         let node = &self.nodes[n as usize];
-        node.machine.is_some() && (node.began.is_zero() || self.now - node.began >= RESTART_PROPAGATION_TIME)
+        node.machine.is_some()
+            && (node.began.is_zero() || self.now - node.began >= RESTART_PROPAGATION_TIME)
     }
 
     fn near(&self, a: u32, b: u32) -> bool {
@@ -258,18 +289,29 @@ impl Crowd {
         let now = self.now;
         let result = work(self.nodes[n as usize].machine.as_mut()?, now);
         let mut changed = Vec::new();
-        while let Some(effect) = self.nodes[n as usize].machine.as_mut().and_then(Machine::poll_effect) {
+        while let Some(effect) = self.nodes[n as usize]
+            .machine
+            .as_mut()
+            .and_then(Machine::poll_effect)
+        {
             let delay = Duration::from_micros(self.rng.random_range(100..2000));
             match effect {
                 Effect::Send { to, packet } => {
                     let to = number(to);
-                    let there = self.nodes.get(to as usize).is_some_and(|node| node.machine.is_some());
+                    let there = self
+                        .nodes
+                        .get(to as usize)
+                        .is_some_and(|node| node.machine.is_some());
                     if there && self.near(n, to) && !self.rng.random_bool(self.loss) {
                         self.push(delay, to, SimEventKind::Packet(packet));
                     }
                 }
-                Effect::ByTcp { to, packet } => self.push(3 * delay, number(to), SimEventKind::ByTcp(n, packet)),
-                Effect::Exchange { with, expect } => self.push(3 * delay, n, SimEventKind::Exchange(with, expect)),
+                Effect::ByTcp { to, packet } => {
+                    self.push(3 * delay, number(to), SimEventKind::ByTcp(n, packet))
+                }
+                Effect::Exchange { with, expect } => {
+                    self.push(3 * delay, n, SimEventKind::Exchange(with, expect))
+                }
                 Effect::Event(_) => {}
                 Effect::Changed(name) => changed.push(name),
             }
@@ -284,7 +326,13 @@ impl Crowd {
     fn observe(&mut self, n: u32, name: &str) {
         let about = name.trim_start_matches('n').parse::<u32>().unwrap();
         let observer = &mut self.nodes[n as usize];
-        let Some(status) = observer.machine.as_ref().and_then(|machine| machine.listed(name)) else { return };
+        let Some(status) = observer
+            .machine
+            .as_ref()
+            .and_then(|machine| machine.listed(name))
+        else {
+            return;
+        };
         let was = std::mem::replace(&mut observer.lists[about as usize], status);
         if status != MemberStatus::Failed || was == MemberStatus::Failed {
             return;
@@ -312,8 +360,12 @@ impl Crowd {
         while let Some(Reverse(next)) = self.queue.peek()
             && next.at <= end
         {
-            let Some(Reverse(next)) = self.queue.pop() else { break };
-            if self.nodes.len() >= LARGE_SIMULATION_MEMBERS && next.at.as_secs() > self.now.as_secs() {
+            let Some(Reverse(next)) = self.queue.pop() else {
+                break;
+            };
+            if self.nodes.len() >= LARGE_SIMULATION_MEMBERS
+                && next.at.as_secs() > self.now.as_secs()
+            {
                 eprintln!("{} s of virtual time", next.at.as_secs());
             }
             self.now = self.now.max(next.at);
@@ -327,7 +379,8 @@ impl Crowd {
         let node = &mut self.nodes[n as usize];
         match what {
             SimEventKind::Wake => {
-                // An earlier wake-up was scheduled in between, or the machine is paused and wakes at the end of the pause.
+                // An earlier wake-up was scheduled in between, or the machine is paused and wakes
+                // at the end of the pause.
                 if node.wake != at || node.paused {
                     return;
                 }
@@ -348,7 +401,8 @@ impl Crowd {
             SimEventKind::ByTcp(from, packet) => {
                 if !self.runs(from) || !self.near(from, n) {
                 } else if self.runs(n) {
-                    let answers = self.act(n, |machine, now| machine.handle_packet_by_tcp(now, &packet));
+                    let answers =
+                        self.act(n, |machine, now| machine.handle_packet_by_tcp(now, &packet));
                     for answer in answers.and_then(Result::ok).unwrap_or_default() {
                         self.act(from, |machine, now| {
                             let _ = machine.handle_packet(now, &answer);
@@ -417,7 +471,9 @@ impl Crowd {
         if !self.runs(from) || !self.runs(to) || !self.near(from, to) {
             return;
         }
-        let Some(sent) = self.act(from, |machine, now| machine.snapshot(now)) else { return };
+        let Some(sent) = self.act(from, |machine, now| machine.snapshot(now)) else {
+            return;
+        };
         let welcome = self.act(to, |machine, now| {
             if let StateOffer::Ask(holder) = machine.judge(&sent) {
                 machine.release_name(now, &holder);
@@ -436,7 +492,12 @@ impl Crowd {
     fn kill(&mut self, n: u32) {
         self.nodes[n as usize].machine = None;
         self.nodes[n as usize].inbox.clear();
-        let death = Death { at: self.now, first: Duration::MAX, last: Duration::MAX, known_by: 0 };
+        let death = Death {
+            at: self.now,
+            first: Duration::MAX,
+            last: Duration::MAX,
+            known_by: 0,
+        };
         self.deaths.insert(n, death);
     }
 
@@ -451,7 +512,11 @@ impl Crowd {
             self.kill(victim);
         }
         self.run(s(15));
-        let living = self.nodes.iter().filter(|node| node.machine.is_some()).count();
+        let living = self
+            .nodes
+            .iter()
+            .filter(|node| node.machine.is_some())
+            .count();
         for death in self.deaths.values() {
             // Members that died later need not know of it.
             if death.known_by < living {
@@ -466,24 +531,35 @@ impl Crowd {
     fn pauses(&mut self, time: Duration) {
         for n in 0..self.nodes.len() as u32 / 4 {
             self.nodes[n as usize].pauses = true;
-            let begin =
-                Duration::from_micros(self.rng.random_range(0..u64::try_from(PAUSE_INTERVAL.as_micros()).unwrap()));
+            let begin = Duration::from_micros(
+                self.rng
+                    .random_range(0..u64::try_from(PAUSE_INTERVAL.as_micros()).unwrap()),
+            );
             self.push(begin, n, SimEventKind::Pause);
         }
         self.run(time);
     }
 
-    /// Cuts off a part of the members and reconnects it: a third, or one in a thousand of a large simulation, where the updates
-    /// would not fit into memory.
+    /// Cuts off a part of the members and reconnects it: a third, or one in a thousand of a large
+    /// simulation, where the updates would not fit into memory.
     fn partition(&mut self, time: Duration) {
         self.judging = false;
-        let part = self.nodes.len() / if self.nodes.len() < LARGE_SIMULATION_MEMBERS { 3 } else { 1000 };
+        let part = self.nodes.len()
+            / if self.nodes.len() < LARGE_SIMULATION_MEMBERS {
+                3
+            } else {
+                1000
+            };
         self.nodes[..part].iter_mut().for_each(|node| node.side = 1);
         self.run(time);
         self.nodes[..part].iter_mut().for_each(|node| node.side = 0);
         let healed = self.now;
         while !self.whole() {
-            assert!(self.now - healed < s(600), "seed {}: the sides did not find each other", self.seed);
+            assert!(
+                self.now - healed < s(600),
+                "seed {}: the sides did not find each other",
+                self.seed
+            );
             self.run(Duration::from_millis(500));
         }
         self.metrics.healed = Some(self.now - healed);
@@ -492,7 +568,11 @@ impl Crowd {
     }
 
     fn whole(&self) -> bool {
-        let all = |node: &Node| node.lists.iter().all(|status| *status == MemberStatus::Alive);
+        let all = |node: &Node| {
+            node.lists
+                .iter()
+                .all(|status| *status == MemberStatus::Alive)
+        };
         self.nodes.iter().all(all)
     }
 
@@ -524,7 +604,14 @@ struct Row {
 }
 
 const ROWS: &[Row] = &[
-    Row { key: "kill", what: "killed, 1 % loss", loss: 0.01, hosts_live: true, lifeguard: true, act: Crowd::deaths },
+    Row {
+        key: "kill",
+        what: "killed, 1 % loss",
+        loss: 0.01,
+        hosts_live: true,
+        lifeguard: true,
+        act: Crowd::deaths,
+    },
     Row {
         key: "gone",
         what: "host gone, 1 % loss",
@@ -549,8 +636,22 @@ const ROWS: &[Row] = &[
         lifeguard: true,
         act: Crowd::partition,
     },
-    Row { key: "churn", what: "restarts", loss: 0.01, hosts_live: true, lifeguard: true, act: Crowd::churn },
-    Row { key: "pauses", what: "a quarter pauses", loss: 0.01, hosts_live: true, lifeguard: true, act: Crowd::pauses },
+    Row {
+        key: "churn",
+        what: "restarts",
+        loss: 0.01,
+        hosts_live: true,
+        lifeguard: true,
+        act: Crowd::churn,
+    },
+    Row {
+        key: "pauses",
+        what: "a quarter pauses",
+        loss: 0.01,
+        hosts_live: true,
+        lifeguard: true,
+        act: Crowd::pauses,
+    },
     Row {
         key: "pauses",
         what: "the same, no Lifeguard",
@@ -562,14 +663,19 @@ const ROWS: &[Row] = &[
 ];
 
 fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 fn range(times: &[Duration]) -> String {
     let mut times = times.to_vec();
     times.sort_unstable();
     match (times.get(times.len() / 2), times.last()) {
-        (Some(median), Some(longest)) => format!("{:.2} {:.2}", median.as_secs_f64(), longest.as_secs_f64()),
+        (Some(median), Some(longest)) => {
+            format!("{:.2} {:.2}", median.as_secs_f64(), longest.as_secs_f64())
+        }
         _ => "-".to_owned(),
     }
 }
@@ -580,14 +686,19 @@ fn a_crowd_holds() {
     let seconds = setting("SECONDS", 30);
     let seed = setting("SEED", 1);
     let selected: String = setting("ROWS", String::new());
-    println!("{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures per node-hour");
+    println!(
+        "{nodes} nodes, {seconds} s each, SEED={seed}; times in s: median longest; false failures per node-hour"
+    );
     println!(
         "{:24} {:>12} {:>12} {:>8} {:>12} {:>12} {:>12} {:>8}",
         "", "first knows", "last knows", "healed", "of healthy", "by healthy", "of paused", "took"
     );
 
     let mut wrong = Vec::new();
-    for row in ROWS.iter().filter(|row| selected.is_empty() || selected.split(',').any(|key| key == row.key)) {
+    for row in ROWS
+        .iter()
+        .filter(|row| selected.is_empty() || selected.split(',').any(|key| key == row.key))
+    {
         let began = Instant::now();
         let mut crowd = Crowd::new(seed, nodes, row.loss, row.lifeguard);
         crowd.hosts_live = row.hosts_live;
@@ -600,22 +711,40 @@ fn a_crowd_holds() {
             row.what,
             range(&metrics.first),
             range(&metrics.last),
-            metrics.healed.map_or("-".to_owned(), |t| format!("{:.1}", t.as_secs_f64())),
+            metrics
+                .healed
+                .map_or("-".to_owned(), |t| format!("{:.1}", t.as_secs_f64())),
             rate(metrics.wrong),
             rate(metrics.wrong_by_healthy),
             rate(metrics.paused),
             began.elapsed().as_secs_f64(),
         );
-        assert_eq!(metrics.unknown, 0, "seed {seed}, {}: deaths that not all heard of", row.what);
+        assert_eq!(
+            metrics.unknown, 0,
+            "seed {seed}, {}: deaths that not all heard of",
+            row.what
+        );
         wrong.push((row, metrics.wrong + metrics.paused));
     }
 
     for (row, wrong) in wrong.iter().filter(|(row, _)| row.key != "pauses") {
-        assert_eq!(*wrong, 0, "seed {seed}, {}: who lived and ran was taken for dead", row.what);
+        assert_eq!(
+            *wrong, 0,
+            "seed {seed}, {}: who lived and ran was taken for dead",
+            row.what
+        );
     }
-    let of = |lifeguard| wrong.iter().find(|(row, _)| row.key == "pauses" && row.lifeguard == lifeguard).map(|w| w.1);
+    let of = |lifeguard| {
+        wrong
+            .iter()
+            .find(|(row, _)| row.key == "pauses" && row.lifeguard == lifeguard)
+            .map(|w| w.1)
+    };
     if let (Some(with), Some(without)) = (of(true), of(false)) {
         println!("false failures with Lifeguard {with}, without {without}");
-        assert!(without >= 20 * with.max(1), "seed {seed}: {with} false failures with Lifeguard, {without} without");
+        assert!(
+            without >= 20 * with.max(1),
+            "seed {seed}: {with} false failures with Lifeguard, {without} without"
+        );
     }
 }

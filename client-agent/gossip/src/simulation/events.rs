@@ -4,7 +4,13 @@ use super::*;
 
 impl World {
     pub(super) fn fire(&mut self, at: SocketAddr, id: u128, name: &str) {
-        let event = crate::Event { id, name: name.into(), payload: vec![7; 300], version: 1, ..Default::default() };
+        let event = crate::Event {
+            id,
+            name: name.into(),
+            payload: vec![7; 300],
+            version: 1,
+            ..Default::default()
+        };
         let now = self.now;
         self.nodes.get_mut(&at).unwrap().fire(now, event).unwrap();
         self.effects(at);
@@ -38,7 +44,8 @@ fn every_live_member_receives_an_event_once() {
             world.assert_received(n, &all);
         }
 
-        // A member that joins later does not get the event, and does not fire with an outdated Lamport time.
+        // A member that joins later does not get the event, and does not fire with an outdated
+        // Lamport time.
         world.start_at("late", addr(40), 9000);
         assert_eq!(world.exchange(addr(40), addr(5)), Ok(()));
         world.run(s(5));
@@ -70,7 +77,13 @@ fn a_flood_of_events_is_bounded_and_nobody_fails_by_it() {
     world.fire(addr(2), u128::MAX, "after");
     world.run(s(5));
     for n in 0..5 {
-        assert_eq!(world.received[&addr(n)].iter().filter(|name| *name == "after").count(), 1);
+        assert_eq!(
+            world.received[&addr(n)]
+                .iter()
+                .filter(|name| *name == "after")
+                .count(),
+            1
+        );
     }
 }
 

@@ -42,14 +42,23 @@ fn detection(hosts_live: bool) -> (Duration, Duration) {
 #[test]
 fn a_killed_process_is_failed_everywhere_within_5_seconds() {
     let (median, longest) = detection(true);
-    assert!(median < Duration::from_millis(3500) && longest < s(5), "{median:?} {longest:?}");
+    assert!(
+        median < Duration::from_millis(3500) && longest < s(5),
+        "{median:?} {longest:?}"
+    );
 }
 
 #[test]
 fn a_host_that_is_gone_is_failed_everywhere_in_about_5_seconds() {
     let (median, longest) = detection(false);
-    assert!(median < Duration::from_millis(5000) && longest < s(7), "{median:?} {longest:?}");
-    assert!(median > Duration::from_millis(2500), "a suspect must have time to speak up: {median:?}");
+    assert!(
+        median < Duration::from_millis(5000) && longest < s(7),
+        "{median:?} {longest:?}"
+    );
+    assert!(
+        median > Duration::from_millis(2500),
+        "a suspect must have time to speak up: {median:?}"
+    );
 }
 
 #[test]
@@ -57,12 +66,17 @@ fn loss_makes_no_false_failure() {
     for seed in 0..6 {
         let mut world = World::cluster(seed, 0.2, 12);
         world.run(s(120));
-        assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
         world.assert_all_alive();
     }
 }
 
-/// An update may miss a member. If that probes the old generation of a restarted one, it must get an answer.
+/// An update may miss a member. If that probes the old generation of a restarted one, it must get
+/// an answer.
 #[test]
 fn a_member_that_missed_a_new_generation_learns_it_by_probing_the_old_one() {
     let mut world = World::cluster(1, 0.0, 40);
@@ -70,9 +84,27 @@ fn a_member_that_missed_a_new_generation_learns_it_by_probing_the_old_one() {
     let old = id(&world, 1);
     let by = id(&world, 0);
     let misses = id(&world, 2);
-    let header = |message, from| Header { message, from, incarnation: 0, to: old.clone() }.encode();
-    let renew = Item::Renew { name: Arc::clone(&old.name), generation: old.generation }.encode();
-    let renew = [header(Message::Gossip, by), vec![0, 0], (renew.len() as u16).to_be_bytes().to_vec(), renew].concat();
+    let header = |message, from| {
+        Header {
+            message,
+            from,
+            incarnation: 0,
+            to: old.clone(),
+        }
+        .encode()
+    };
+    let renew = Item::Renew {
+        name: Arc::clone(&old.name),
+        generation: old.generation,
+    }
+    .encode();
+    let renew = [
+        header(Message::Gossip, by),
+        vec![0, 0],
+        (renew.len() as u16).to_be_bytes().to_vec(),
+        renew,
+    ]
+    .concat();
     world.sides.insert(addr(2), 1);
     world.push(Duration::ZERO, Event::Packet(addr(1), renew));
     world.run(s(2));
@@ -81,29 +113,45 @@ fn a_member_that_missed_a_new_generation_learns_it_by_probing_the_old_one() {
     let new = id(&world, 1);
     let known = |world: &World| {
         let members = world.nodes[&addr(2)].snapshot(world.now).members;
-        members.iter().find(|known| known.id.name == old.name).map(|known| (*known.id).clone())
+        members
+            .iter()
+            .find(|known| known.id.name == old.name)
+            .map(|known| (*known.id).clone())
     };
     assert!(new.generation > old.generation);
     assert_eq!(known(&world), Some(old.clone()), "it missed the news");
-    world.push(Duration::ZERO, Event::Packet(addr(1), header(Message::Ping(0), misses)));
+    world.push(
+        Duration::ZERO,
+        Event::Packet(addr(1), header(Message::Ping(0), misses)),
+    );
     world.run(Duration::from_millis(20));
     assert_eq!(known(&world), Some(new));
 
-    // A sender that is not a member gets no answer: it may belong to another cluster that used this address.
-    let stranger = Id { name: "stranger".into(), generation: 1, addr: addr(99) };
+    // A sender that is not a member gets no answer: it may belong to another cluster that used this
+    // address.
+    let stranger = Id {
+        name: "stranger".into(),
+        generation: 1,
+        addr: addr(99),
+    };
     let node = world.nodes.get_mut(&addr(1)).unwrap();
-    node.handle_packet(world.now, &header(Message::Ping(0), stranger)).unwrap();
+    node.handle_packet(world.now, &header(Message::Ping(0), stranger))
+        .unwrap();
     assert_eq!(node.poll_effect(), None);
 }
 
-/// A rack returns after a partition: its few members list many as failed that all others know to be alive.
+/// A rack returns after a partition: its few members list many as failed that all others know to be
+/// alive.
 #[test]
 fn few_that_were_cut_off_soon_list_all_again() {
     for seed in 0..2 {
         let mut world = World::cluster(seed, 0.01, 60);
         world.sides.extend([(addr(0), 1), (addr(1), 1)]);
         world.run(s(20));
-        assert!(world.failures.iter().any(|(_, by, _)| *by == addr(0)), "seed {seed}");
+        assert!(
+            world.failures.iter().any(|(_, by, _)| *by == addr(0)),
+            "seed {seed}"
+        );
         world.sides.clear();
         world.run(s(15));
         world.assert_all_alive();
@@ -116,7 +164,11 @@ fn a_member_that_only_tcp_reaches_does_not_fail() {
         let mut world = World::cluster(seed, 0.0, 6);
         world.udp_blocked.insert(addr(2));
         world.run(s(120));
-        assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
         world.assert_all_alive();
     }
 }
@@ -131,7 +183,11 @@ fn two_segments_that_only_tcp_links_hold_together() {
         }
         world.tcp_between_halls = true;
         world.run(s(120));
-        assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
         world.assert_all_alive();
         // Slower, but deaths, new tags and new members become known on the other side.
         world.nodes.remove(&addr(3));
@@ -140,7 +196,11 @@ fn two_segments_that_only_tcp_links_hold_together() {
         world.halls.insert(addr(3), 1);
         world.exchange(addr(3), addr(0)).unwrap();
         world.until("n3", Some(Alive), s(60));
-        assert!(world.failures.iter().all(|f| f.2 == "n3"), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.iter().all(|f| f.2 == "n3"),
+            "seed {seed}: {:?}",
+            world.failures
+        );
     }
 }
 
@@ -153,7 +213,11 @@ fn short_pauses_make_no_false_failure_and_the_paused_accuses_nobody() {
             world.paused.insert(addr(round % 7), world.now + pause);
             world.run(s(4));
         }
-        assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
         world.assert_all_alive();
     }
 }
@@ -181,7 +245,11 @@ fn halves_of_a_partition_find_each_other_and_nobody_flaps() {
             world.sides.insert(addr(i), 1);
         }
         world.run(s(60));
-        assert_eq!(world.status(addr(0), &format!("n{}", n - 1)), Some(Failed), "seed {seed}");
+        assert_eq!(
+            world.status(addr(0), &format!("n{}", n - 1)),
+            Some(Failed),
+            "seed {seed}"
+        );
         assert_eq!(world.status(addr(n - 1), "n0"), Some(Failed), "seed {seed}");
         world.sides.clear();
         world.failures.clear();
@@ -189,12 +257,17 @@ fn halves_of_a_partition_find_each_other_and_nobody_flaps() {
             world.until(&format!("n{i}"), Some(Alive), s(120));
         }
         world.run(s(30));
-        assert!(world.failures.is_empty(), "seed {seed}: {:?}", world.failures);
+        assert!(
+            world.failures.is_empty(),
+            "seed {seed}: {:?}",
+            world.failures
+        );
         world.assert_all_alive();
     }
 }
 
-/// Two halls of nodes with a round trip of 40 ms between them and 2 ms inside. The coordinates distinguish near from far.
+/// Two halls of nodes with a round trip of 40 ms between them and 2 ms inside. The coordinates
+/// distinguish near from far.
 #[test]
 fn round_trips_become_coordinates() {
     for (seed, loss) in [(1, 0.0), (2, 0.1), (3, 0.2)] {
@@ -218,16 +291,26 @@ fn round_trips_become_coordinates() {
             for b in 0..a {
                 let rtt = vivaldi::distance(&place(a), &place(b)).unwrap();
                 let truth = if a % 2 == b % 2 { 0.002 } else { 0.042 };
-                assert_eq!(rtt > 0.02, truth > 0.02, "seed {seed}: n{a} and n{b} are {rtt} s apart, not {truth}");
+                assert_eq!(
+                    rtt > 0.02,
+                    truth > 0.02,
+                    "seed {seed}: n{a} and n{b} are {rtt} s apart, not {truth}"
+                );
                 wrong.push((rtt - truth).abs());
             }
         }
 
         wrong.sort_by(f64::total_cmp);
         let median = wrong[wrong.len() / 2];
-        println!("seed {seed}, loss {loss}: median error {:.2} ms", median * 1000.0);
+        println!(
+            "seed {seed}, loss {loss}: median error {:.2} ms",
+            median * 1000.0
+        );
         assert!(median < 0.004, "seed {seed}: median error {median} s");
-        assert!(world.nodes.values().all(|n| n.coordinate_resets() == 0), "seed {seed}");
+        assert!(
+            world.nodes.values().all(|n| n.coordinate_resets() == 0),
+            "seed {seed}"
+        );
     }
 }
 
@@ -238,7 +321,11 @@ fn a_hundred_nodes_converge() {
     world.assert_all_alive();
     world.nodes.remove(&addr(50));
     world.until("n50", Some(Failed), s(10));
-    assert!(world.failures.iter().all(|f| f.2 == "n50"), "{:?}", world.failures);
+    assert!(
+        world.failures.iter().all(|f| f.2 == "n50"),
+        "{:?}",
+        world.failures
+    );
 }
 
 #[test]
@@ -276,8 +363,8 @@ fn a_million_packets_of_garbage_change_nothing() {
     }
 }
 
-/// A machine that knows one other member, which never answers. Returns when that was declared failed, the effects until then, and
-/// the health score.
+/// A machine that knows one other member, which never answers. Returns when that was declared
+/// failed, the effects until then, and the health score.
 fn alone_with_a_mute(jump_at: Duration, jump: Duration) -> (Duration, Vec<Effect>, u32) {
     let mut world = World::cluster(8, 0.0, 2);
     let start = world.now;
@@ -307,7 +394,8 @@ fn a_probe_without_answer_is_tried_by_tcp() {
         Effect::ByTcp { to, packet } if *to == addr(1) => Some(packet),
         _ => None,
     });
-    // An ordinary probe without updates. The challenge of a suspect contains an update, and follows later.
+    // An ordinary probe without updates. The challenge of a suspect contains an update, and follows
+    // later.
     let first = first.unwrap();
     let packet = Packet::decode(first).unwrap();
     assert!(matches!(packet.header.message, Message::Ping(_)));
@@ -332,20 +420,30 @@ fn a_suspect_is_notified() {
         let packet = Packet::decode(packet).unwrap();
         let first = packet.updates.first();
         first.is_some_and(|update| {
-            update.state == State::Suspect && update.id.addr == addr(1) && *update.id == packet.header.to
+            update.state == State::Suspect
+                && update.id.addr == addr(1)
+                && *update.id == packet.header.to
         })
     };
-    let udp = effects.iter().any(|e| matches!(e, Effect::Send { packet, .. } if tells(packet)));
-    let tcp = effects.iter().any(|e| matches!(e, Effect::ByTcp { packet, .. } if tells(packet)));
+    let udp = effects
+        .iter()
+        .any(|e| matches!(e, Effect::Send { packet, .. } if tells(packet)));
+    let tcp = effects
+        .iter()
+        .any(|e| matches!(e, Effect::ByTcp { packet, .. } if tells(packet)));
     assert!(udp && tcp);
 }
 
-/// One machine knows a hundred others, none of which answers. Returns the time from the first probe until its target is declared
-/// failed. `accused`: others suspect them as well.
+/// One machine knows a hundred others, none of which answers. Returns the time from the first probe
+/// until its target is declared failed. `accused`: others suspect them as well.
 fn respite(accused: bool) -> Duration {
     let mut now = s(1);
     let machine = |n: u16| {
-        let id = Id { name: format!("n{n}").into(), generation: 7, addr: addr(n) };
+        let id = Id {
+            name: format!("n{n}").into(),
+            generation: 7,
+            addr: addr(n),
+        };
         Machine::new(id, BTreeMap::new(), timing(), u64::from(n), s(1))
     };
     let mut one = machine(0);
@@ -354,12 +452,24 @@ fn respite(accused: bool) -> Duration {
     }
 
     if accused {
-        let header =
-            Header { message: Message::Gossip, from: machine(1).id().clone(), incarnation: 0, to: one.id().clone() };
+        let header = Header {
+            message: Message::Gossip,
+            from: machine(1).id().clone(),
+            incarnation: 0,
+            to: one.id().clone(),
+        };
         let mut packet = [header.encode(), 99_u16.to_be_bytes().to_vec()].concat();
         for n in 2..=100 {
             let id = Arc::new(machine(n).id().clone());
-            packet.extend(Update { id, incarnation: 0, state: State::Suspect, left: false }.encode());
+            packet.extend(
+                Update {
+                    id,
+                    incarnation: 0,
+                    state: State::Suspect,
+                    left: false,
+                }
+                .encode(),
+            );
         }
         one.handle_packet(now, &packet).unwrap();
     }
@@ -371,12 +481,18 @@ fn respite(accused: bool) -> Duration {
         while let Some(effect) = one.poll_effect() {
             match effect {
                 Effect::Send { to, packet } if to != addr(1) => {
-                    if matches!(Packet::decode(&packet).unwrap().header.message, Message::Ping(1..)) {
+                    if matches!(
+                        Packet::decode(&packet).unwrap().header.message,
+                        Message::Ping(1..)
+                    ) {
                         probed.entry(to).or_insert(now);
                     }
                 }
                 Effect::Changed(name) if one.listed(&name) == Some(Failed) => {
-                    if let Some(at) = one.member(&name).and_then(|member| probed.get(&member.addr)) {
+                    if let Some(at) = one
+                        .member(&name)
+                        .and_then(|member| probed.get(&member.addr))
+                    {
                         return now - *at;
                     }
                 }
@@ -389,9 +505,13 @@ fn respite(accused: bool) -> Duration {
 
 #[test]
 fn suspicion_shrinks_where_others_confirm_it() {
-    // One second until the next probe, then more than the shortest time for many members, or just the shortest.
+    // One second until the next probe, then more than the shortest time for many members, or just
+    // the shortest.
     let alone = respite(false);
     let confirmed = respite(true);
     assert!(alone > Duration::from_millis(3900), "{alone:?}");
-    assert!(confirmed > Duration::from_millis(2900) && confirmed < Duration::from_millis(3100), "{confirmed:?}");
+    assert!(
+        confirmed > Duration::from_millis(2900) && confirmed < Duration::from_millis(3100),
+        "{confirmed:?}"
+    );
 }

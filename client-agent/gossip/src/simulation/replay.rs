@@ -21,7 +21,8 @@ fn replayed_packets_change_nothing() {
     for seed in 0..4 {
         let mut world = World::cluster(seed, 0.0, 5);
         let mut tape = Vec::new();
-        // The recording includes events, a member that dies and one that leaves, and both returning at another address.
+        // The recording includes events, a member that dies and one that leaves, and both returning
+        // at another address.
         world.fire(addr(1), 1, "once");
         tapped(&mut world, s(1), &mut tape);
         world.nodes.remove(&addr(4));
@@ -40,7 +41,8 @@ fn replayed_packets_change_nothing() {
         tape.dedup();
         assert!(tape.len() > 200, "seed {seed}: {} packets", tape.len());
 
-        // Replays everything to every member, its own packets included, in random order over half a minute.
+        // Replays everything to every member, its own packets included, in random order over half a
+        // minute.
         tape.shuffle(&mut world.rng);
         for part in tape.chunks(tape.len().div_ceil(30)) {
             for packet in part {
@@ -49,15 +51,30 @@ fn replayed_packets_change_nothing() {
                 }
             }
             world.run(s(1));
-            assert_eq!(world.failures.len(), failures, "seed {seed}: {:?}", world.failures.last());
+            assert_eq!(
+                world.failures.len(),
+                failures,
+                "seed {seed}: {:?}",
+                world.failures.last()
+            );
             world.assert_all_alive();
         }
         world.run(s(30));
         world.assert_all_alive();
-        assert_eq!(world.failures.len(), failures, "seed {seed}: {:?}", world.failures.last());
-        assert_eq!(world.received, received, "seed {seed}: an event was heard again");
+        assert_eq!(
+            world.failures.len(),
+            failures,
+            "seed {seed}: {:?}",
+            world.failures.last()
+        );
+        assert_eq!(
+            world.received, received,
+            "seed {seed}: an event was heard again"
+        );
         let names = |all: &[causeway_proto::member::Member]| {
-            all.iter().map(|m| (m.name.clone(), m.addr, m.status)).collect::<BTreeSet<_>>()
+            all.iter()
+                .map(|m| (m.name.clone(), m.addr, m.status))
+                .collect::<BTreeSet<_>>()
         };
         assert_eq!(names(&tags(&world)).len(), names(&before).len());
     }

@@ -8,8 +8,8 @@ use causeway_proto::keyring::AuthorityChange;
 use prost::Message;
 
 use super::{
-    Id, MAX_MEMBERS, Reader, Record, State, WireError, put_addr, put_event, put_id, put_name, put_record, state_code,
-    state_of,
+    Id, MAX_MEMBERS, Reader, Record, State, WireError, put_addr, put_event, put_id, put_name,
+    put_record, state_code, state_of,
 };
 use crate::event::Event;
 use crate::key::Key;
@@ -54,7 +54,8 @@ pub struct Snapshot {
 pub struct Claim {
     /// The node.
     pub id: Id,
-    /// Its generation at its start. Of two nodes with one name, the one that started first keeps it.
+    /// Its generation at its start. Of two nodes with one name, the one that started first keeps
+    /// it.
     pub started: u64,
 }
 
@@ -93,7 +94,8 @@ impl Reader<'_> {
             4 => KeyringOperation::Retire(self.key()?),
             5 => {
                 let len = usize::from(self.u16()?);
-                let change = AuthorityChange::decode(self.take(len)?).map_err(|_| WireError::Bad("authority"))?;
+                let change = AuthorityChange::decode(self.take(len)?)
+                    .map_err(|_| WireError::Bad("authority"))?;
                 KeyringOperation::Authority(Arc::new(change))
             }
             6 => {
@@ -101,7 +103,9 @@ impl Reader<'_> {
                 if count > MAX_SECRETS {
                     return Err(WireError::Bad("number of tokens"));
                 }
-                KeyringOperation::Ending((0..count).map(|_| self.array()).collect::<Result<_, _>>()?)
+                KeyringOperation::Ending(
+                    (0..count).map(|_| self.array()).collect::<Result<_, _>>()?,
+                )
             }
             _ => return Err(WireError::Bad("errand")),
         })
@@ -248,15 +252,31 @@ impl Frame {
                     let state = state_of(r.u8()?)?;
                     let forced = r.flag()?;
                     let age = r.u32()?;
-                    let record = if r.flag()? { Some(Arc::new(r.record()?)) } else { None };
-                    members.push(MemberSnapshot { id, incarnation, state, forced, age, record });
+                    let record = if r.flag()? {
+                        Some(Arc::new(r.record()?))
+                    } else {
+                        None
+                    };
+                    members.push(MemberSnapshot {
+                        id,
+                        incarnation,
+                        state,
+                        forced,
+                        age,
+                        record,
+                    });
                 }
                 let clock = r.u64()?;
                 let mut events = Vec::new();
                 for _ in 0..r.u16()? {
                     events.push(Arc::new(r.event()?));
                 }
-                Self::State(Snapshot { from, members, clock, events })
+                Self::State(Snapshot {
+                    from,
+                    members,
+                    clock,
+                    events,
+                })
             }
             2 => {
                 let mut packets = Vec::new();
@@ -267,7 +287,10 @@ impl Frame {
                 Self::Packets(packets)
             }
             3 => Self::WhoIs,
-            4 => Self::IAm(Claim { id: r.id()?, started: r.u64()? }),
+            4 => Self::IAm(Claim {
+                id: r.id()?,
+                started: r.u64()?,
+            }),
             5 => {
                 let len = r.0.len();
                 if len > 1024 {
@@ -275,7 +298,10 @@ impl Frame {
                 }
                 Self::Refused(r.text(len)?.to_owned())
             }
-            6 => Self::Taken(Claim { id: r.id()?, started: r.u64()? }),
+            6 => Self::Taken(Claim {
+                id: r.id()?,
+                started: r.u64()?,
+            }),
             7 => Self::Keyring(r.operation()?),
             8 => Self::ForwardKeyring(r.operation()?, r.name()?, r.addr()?),
             9 => {
@@ -283,7 +309,9 @@ impl Frame {
                 if count > MAX_KEYS {
                     return Err(WireError::Bad("number of keys"));
                 }
-                Self::Keys(Ring::new((0..count).map(|_| r.key()).collect::<Result<_, _>>()?))
+                Self::Keys(Ring::new(
+                    (0..count).map(|_| r.key()).collect::<Result<_, _>>()?,
+                ))
             }
             10 => Self::KeyringRefusal(match r.u8()? {
                 BY_HAND => KeyringError::ByHand(String::from_utf8_lossy(r.block()?).into()),

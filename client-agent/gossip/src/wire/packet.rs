@@ -93,7 +93,11 @@ impl Header {
         let message = match kind {
             1 | 2 => {
                 let number = r.u8()?;
-                if kind == 1 { Message::Ping(number) } else { Message::Ack(number) }
+                if kind == 1 {
+                    Message::Ping(number)
+                } else {
+                    Message::Ack(number)
+                }
             }
             3..=6 => {
                 let number = r.u8()?;
@@ -109,7 +113,12 @@ impl Header {
             11 => Message::Dead,
             _ => return Err(WireError::Bad("kind of packet")),
         };
-        Ok(Self { message, from, incarnation, to })
+        Ok(Self {
+            message,
+            from,
+            incarnation,
+            to,
+        })
     }
 }
 
@@ -131,7 +140,11 @@ impl Packet {
                 item => items.push(item?),
             }
         }
-        Ok(Self { header, updates, items })
+        Ok(Self {
+            header,
+            updates,
+            items,
+        })
     }
 }
 
@@ -146,14 +159,23 @@ mod tests {
     use super::*;
 
     fn id(name: &str, addr: &str) -> Id {
-        Id { name: name.into(), generation: 7, addr: addr.parse().unwrap() }
+        Id {
+            name: name.into(),
+            generation: 7,
+            addr: addr.parse().unwrap(),
+        }
     }
 
     fn packets() -> Vec<(Packet, Vec<u8>)> {
         let a = id("a", "1.2.3.4:5");
         let b = id("b", "[::1]:6");
         let c = id("c", "1.2.3.4:7");
-        let update_in = |state, left| Update { id: Arc::new(c.clone()), incarnation: 3, state, left };
+        let update_in = |state, left| Update {
+            id: Arc::new(c.clone()),
+            incarnation: 3,
+            state,
+            left,
+        };
         let updates = vec![
             update_in(State::Alive, false),
             update_in(State::Suspect, false),
@@ -161,8 +183,16 @@ mod tests {
             update_in(State::Down, true),
         ];
 
-        let items =
-            vec![Item::Renew { name: "d".into(), generation: 8 }, Item::Renew { name: "e".into(), generation: 9 }];
+        let items = vec![
+            Item::Renew {
+                name: "d".into(),
+                generation: 8,
+            },
+            Item::Renew {
+                name: "e".into(),
+                generation: 9,
+            },
+        ];
         [
             Message::Ping(1),
             Message::Ack(2),
@@ -175,15 +205,29 @@ mod tests {
         ]
         .into_iter()
         .map(|message| {
-            let header = Header { message, from: a.clone(), incarnation: 9, to: b.clone() };
+            let header = Header {
+                message,
+                from: a.clone(),
+                incarnation: 9,
+                to: b.clone(),
+            };
             let mut bytes = header.encode();
             bytes.put_u16(updates.len() as u16);
-            updates.iter().for_each(|update| bytes.extend(update.encode()));
+            updates
+                .iter()
+                .for_each(|update| bytes.extend(update.encode()));
             for item in items.iter().map(Item::encode) {
                 bytes.put_u16(item.len() as u16);
                 bytes.extend(item);
             }
-            (Packet { header, updates: updates.clone(), items: items.clone() }, bytes)
+            (
+                Packet {
+                    header,
+                    updates: updates.clone(),
+                    items: items.clone(),
+                },
+                bytes,
+            )
         })
         .collect()
     }
@@ -194,7 +238,14 @@ mod tests {
             assert_eq!(sender(&bytes), Some(id("a", "1.2.3.4:5")));
             assert_eq!(Packet::decode(&bytes).as_ref(), Ok(&packet));
             let bare = packet.header.encode();
-            assert_eq!(Packet::decode(&bare), Ok(Packet { updates: vec![], items: vec![], ..packet }));
+            assert_eq!(
+                Packet::decode(&bare),
+                Ok(Packet {
+                    updates: vec![],
+                    items: vec![],
+                    ..packet
+                })
+            );
         }
     }
 

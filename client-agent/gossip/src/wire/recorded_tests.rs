@@ -4,7 +4,9 @@ use super::*;
 
 fn recorded(kind: &str) -> Vec<Vec<u8>> {
     let all = include_str!("../../../../tests/upgrade/0.1.0.messages");
-    let of_kind = all.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let of_kind = all
+        .lines()
+        .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()
@@ -27,8 +29,14 @@ fn packets_of_the_first_release_are_read() {
         let mut again = packet.header.encode();
         if again.len() < bytes.len() {
             again.put_u16(packet.updates.len() as u16);
-            packet.updates.iter().for_each(|update| again.extend(update.encode()));
-            packet.items.iter().for_each(|item| put_item(&mut again, &item.encode()));
+            packet
+                .updates
+                .iter()
+                .for_each(|update| again.extend(update.encode()));
+            packet
+                .items
+                .iter()
+                .for_each(|item| put_item(&mut again, &item.encode()));
         }
         assert_eq!(&again, bytes, "{packet:?}");
         items += packet.items.len();
@@ -42,15 +50,30 @@ fn what_a_later_release_adds_is_passed_over() {
     let packet = Packet::decode(&longest).unwrap();
     let mut later = longest;
     put_item(&mut later, &[200, 1, 2, 3]);
-    let mut renewal = Item::Renew { name: "a".into(), generation: 1 }.encode();
+    let mut renewal = Item::Renew {
+        name: "a".into(),
+        generation: 1,
+    }
+    .encode();
     renewal.extend(*b"a new field");
     put_item(&mut later, &renewal);
     let read = Packet::decode(&later).unwrap();
     assert_eq!(read.items[..packet.items.len()], packet.items);
-    assert_eq!(read.items[packet.items.len()..], [Item::Renew { name: "a".into(), generation: 1 }]);
+    assert_eq!(
+        read.items[packet.items.len()..],
+        [Item::Renew {
+            name: "a".into(),
+            generation: 1
+        }]
+    );
 
-    let [state] = &recorded("state")[..] else { panic!("one state was recorded") };
+    let [state] = &recorded("state")[..] else {
+        panic!("one state was recorded")
+    };
     let frame = Frame::decode(state).unwrap();
     assert_eq!(&frame.encode(), state);
-    assert_eq!(Frame::decode(&[state.as_slice(), b"a new field"].concat()), Ok(frame));
+    assert_eq!(
+        Frame::decode(&[state.as_slice(), b"a new field"].concat()),
+        Ok(frame)
+    );
 }

@@ -1,6 +1,10 @@
-#![allow(clippy::disallowed_methods, reason = "the clock, chance and tasks of answers that are renewed")]
-//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does: a blocking read waits for the
-//! next change. While it fails, the cached response is still served, with its age.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock, chance and tasks of answers that are renewed"
+)]
+//! Refreshes cached responses in the background while clients ask for them, as Consul's cache does:
+//! a blocking read waits for the next change. While it fails, the cached response is still served,
+//! with its age.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +27,8 @@ const MAX_RESPONSES: usize = 64;
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
 
 /// Reads the response: at once if the index is 0, else as soon as the data has a newer index.
-pub(crate) type Fetch<T> = Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, ResponseMeta), Failure>> + Send + Sync>;
+pub(crate) type Fetch<T> =
+    Arc<dyn Fn(u64) -> BoxFuture<'static, Result<(T, ResponseMeta), Failure>> + Send + Sync>;
 
 struct CachedResponse<T> {
     value: Arc<(T, ResponseMeta)>,
@@ -41,18 +46,28 @@ impl<T> Entries<T> {
         self.0.lock()
     }
 
-    /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it is too old.
-    fn get(&self, key: &str, now: Instant, max_age: Option<Duration>) -> Option<(Arc<(T, ResponseMeta)>, Duration)> {
+    /// The cached response and how long refreshing it has failed; `None`: nothing is cached, or it
+    /// is too old.
+    fn get(
+        &self,
+        key: &str,
+        now: Instant,
+        max_age: Option<Duration>,
+    ) -> Option<(Arc<(T, ResponseMeta)>, Duration)> {
         let mut entries = self.lock();
         let entry = entries.get_mut(key)?;
         entry.last_requested = now;
-        let age =
-            entry.failing_since.map_or(Duration::ZERO, |failing_since| now.saturating_duration_since(failing_since));
+        let age = entry.failing_since.map_or(Duration::ZERO, |failing_since| {
+            now.saturating_duration_since(failing_since)
+        });
         // `max-age=0` bypasses the cache.
-        max_age.is_none_or(|max_age| age < max_age).then(|| (Arc::clone(&entry.value), age))
+        max_age
+            .is_none_or(|max_age| age < max_age)
+            .then(|| (Arc::clone(&entry.value), age))
     }
 
-    /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and it is dropped.
+    /// The index to wait on; `None`: no client has requested the response for [`IDLE_TIMEOUT`], and
+    /// it is dropped.
     fn index_to_await(&self, key: &str, now: Instant) -> Option<u64> {
         let mut entries = self.lock();
         let entry = entries.get(key)?;
@@ -65,7 +80,9 @@ impl<T> Entries<T> {
 
     fn renewed(&self, key: &str, answer: Result<Arc<(T, ResponseMeta)>, Instant>) {
         let mut entries = self.lock();
-        let Some(entry) = entries.get_mut(key) else { return };
+        let Some(entry) = entries.get_mut(key) else {
+            return;
+        };
         match answer {
             Ok(value) => (entry.value, entry.failing_since) = (value, None),
             Err(now) => entry.failing_since = entry.failing_since.or(Some(now)),
@@ -82,13 +99,16 @@ pub(crate) struct Refreshed<T> {
 
 impl<T> Default for Refreshed<T> {
     fn default() -> Self {
-        Self { entries: Arc::new(Entries(Mutex::default())), tasks: Mutex::default() }
+        Self {
+            entries: Arc::new(Entries(Mutex::default())),
+            tasks: Mutex::default(),
+        }
     }
 }
 
 impl<T: Send + Sync + 'static> Refreshed<T> {
-    /// The cached response if it is not older than `max_age`, with its age; otherwise a response from `fetch`, which is cached and refreshed
-    /// from then on.
+    /// The cached response if it is not older than `max_age`, with its age; otherwise a response
+    /// from `fetch`, which is cached and refreshed from then on.
     pub(crate) async fn get(
         &self,
         key: String,
@@ -112,8 +132,10 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
             return;
         }
         if entries.len() >= MAX_RESPONSES
-            && let Some(oldest) =
-                entries.iter().min_by_key(|(_, entry)| entry.last_requested).map(|(key, _)| key.clone())
+            && let Some(oldest) = entries
+                .iter()
+                .min_by_key(|(_, entry)| entry.last_requested)
+                .map(|(key, _)| key.clone())
             && let Some(task) = entries.remove(&oldest).and_then(|entry| entry.task)
         {
             task.abort();
@@ -121,7 +143,15 @@ impl<T: Send + Sync + 'static> Refreshed<T> {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         let task = tasks.spawn(renew(Arc::clone(&self.entries), key.clone(), fetch));
-        entries.insert(key, CachedResponse { value, failing_since: None, last_requested: now, task: Some(task) });
+        entries.insert(
+            key,
+            CachedResponse {
+                value,
+                failing_since: None,
+                last_requested: now,
+                task: Some(task),
+            },
+        );
     }
 }
 
@@ -152,7 +182,14 @@ mod tests {
     use super::*;
 
     fn answer(index: u64) -> (u64, ResponseMeta) {
-        (index, ResponseMeta { index, known_leader: true, ..ResponseMeta::default() })
+        (
+            index,
+            ResponseMeta {
+                index,
+                known_leader: true,
+                ..ResponseMeta::default()
+            },
+        )
     }
 
     async fn until<F: Future<Output = bool>>(what: &str, mut good: impl FnMut() -> F) {
@@ -187,19 +224,44 @@ mod tests {
         };
         let cache = Refreshed::default();
         let get = |max_age| cache.get("k".into(), max_age, Arc::clone(&fetch));
-        assert!(matches!(get(None).await.unwrap(), (value, None) if value.0 == 1), "the first is no hit");
-        assert!(matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero()));
+        assert!(
+            matches!(get(None).await.unwrap(), (value, None) if value.0 == 1),
+            "the first is no hit"
+        );
+        assert!(
+            matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 1 && age.is_zero())
+        );
         change.send_replace(2);
-        until("the change", || async { matches!(get(None).await.unwrap(), (value, Some(_)) if value.0 == 2) }).await;
-        assert!(matches!(get(Some(Duration::ZERO)).await.unwrap(), (value, None) if value.0 == 2), "max-age=0 asks");
-        // The first read, its refresh, the refresh after the change, and the one that `max-age=0` made.
-        until("the next wait", || async { reads.load(Ordering::SeqCst) == 4 }).await;
+        until("the change", || async {
+            matches!(get(None).await.unwrap(), (value, Some(_)) if value.0 == 2)
+        })
+        .await;
+        assert!(
+            matches!(get(Some(Duration::ZERO)).await.unwrap(), (value, None) if value.0 == 2),
+            "max-age=0 asks"
+        );
+        // The first read, its refresh, the refresh after the change, and the one that `max-age=0`
+        // made.
+        until("the next wait", || async {
+            reads.load(Ordering::SeqCst) == 4
+        })
+        .await;
 
         broken.store(true, Ordering::SeqCst);
         change.send_replace(3);
-        until("an age", || async { get(None).await.unwrap().1.is_some_and(|age| !age.is_zero()) }).await;
-        assert_eq!(get(None).await.unwrap().0.0, 2, "what was known goes on being given");
-        assert!(get(Some(Duration::from_nanos(1))).await.is_err(), "but not to whom it is too old");
+        until("an age", || async {
+            get(None).await.unwrap().1.is_some_and(|age| !age.is_zero())
+        })
+        .await;
+        assert_eq!(
+            get(None).await.unwrap().0.0,
+            2,
+            "what was known goes on being given"
+        );
+        assert!(
+            get(Some(Duration::from_nanos(1))).await.is_err(),
+            "but not to whom it is too old"
+        );
         broken.store(false, Ordering::SeqCst);
         until("the end of it", || async {
             matches!(get(None).await.unwrap(), (value, Some(age)) if value.0 == 3 && age.is_zero())
@@ -219,10 +281,16 @@ mod tests {
         });
         let cache = Refreshed::default();
         for n in 0..MAX_RESPONSES + 3 {
-            cache.get(format!("{n:03}"), None, Arc::clone(&fetch)).await.unwrap();
+            cache
+                .get(format!("{n:03}"), None, Arc::clone(&fetch))
+                .await
+                .unwrap();
         }
         assert_eq!(cache.entries.lock().len(), MAX_RESPONSES);
-        assert!(!cache.entries.lock().contains_key("000"), "the one asked for longest ago went");
+        assert!(
+            !cache.entries.lock().contains_key("000"),
+            "the one asked for longest ago went"
+        );
         until("their tasks went", || async {
             let mut tasks = cache.tasks.lock();
             while tasks.try_join_next().is_some() {}
@@ -237,10 +305,21 @@ mod tests {
         let last_requested = Instant::now();
         entries.lock().insert(
             "k".into(),
-            CachedResponse { value: Arc::new(answer(7)), failing_since: None, last_requested, task: None },
+            CachedResponse {
+                value: Arc::new(answer(7)),
+                failing_since: None,
+                last_requested,
+                task: None,
+            },
         );
-        assert_eq!(entries.index_to_await("k", last_requested + IDLE_TIMEOUT / 2), Some(7));
-        assert_eq!(entries.index_to_await("k", last_requested + IDLE_TIMEOUT), None);
+        assert_eq!(
+            entries.index_to_await("k", last_requested + IDLE_TIMEOUT / 2),
+            Some(7)
+        );
+        assert_eq!(
+            entries.index_to_await("k", last_requested + IDLE_TIMEOUT),
+            None
+        );
         assert!(entries.lock().is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! Interfaces to the agent's other parts, as small traits, so that the HTTP API can be tested alone. `src/node/src` implements them.
+//! Interfaces to the agent's other parts, as small traits, so that the HTTP API can be tested
+//! alone. `src/node/src` implements them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,7 +31,8 @@ use crate::message::access::Access;
 use crate::message::params::Reads;
 use crate::web_ui::WebUi;
 
-/// Failure of another part of the agent. The text is for the user, in Consul's words where Consul has them.
+/// Failure of another part of the agent. The text is for the user, in Consul's words where Consul
+/// has them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
     /// Invalid request (HTTP 400).
@@ -63,12 +65,23 @@ pub trait LocalRegistry: Send + Sync + 'static {
     /// Removes a check; an unknown ID is no error.
     fn remove_check(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Sets the status of a TTL check.
-    fn update_ttl(&self, id: String, status: Status, output: String) -> BoxFuture<'_, Result<(), BackendError>>;
+    fn update_ttl(
+        &self,
+        id: String,
+        status: Status,
+        output: String,
+    ) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Runs a check now and returns status and output of this run.
     fn run_check(&self, id: String) -> BoxFuture<'_, Result<(Status, String), BackendError>>;
-    /// Sets node maintenance: on, with a reason that may be empty, or off (`None`). `token` is for the update of the catalog.
-    fn node_maintenance(&self, reason: Option<String>, token: Secret) -> BoxFuture<'_, Result<(), BackendError>>;
-    /// Sets maintenance of a service, as [`Self::node_maintenance`] does. The service was in the snapshot.
+    /// Sets node maintenance: on, with a reason that may be empty, or off (`None`). `token` is for
+    /// the update of the catalog.
+    fn node_maintenance(
+        &self,
+        reason: Option<String>,
+        token: Secret,
+    ) -> BoxFuture<'_, Result<(), BackendError>>;
+    /// Sets maintenance of a service, as [`Self::node_maintenance`] does. The service was in the
+    /// snapshot.
     fn service_maintenance(
         &self,
         id: String,
@@ -83,8 +96,13 @@ pub trait LocalMembers: Send + Sync + 'static {
     fn members(&self) -> Members;
     /// Completes when the members differ from these.
     fn changed<'a>(&'a self, since: &'a Members) -> BoxFuture<'a, ()>;
-    /// Joins the members at these addresses and returns how many answered. The error gives the cause for each address.
-    fn join(&self, addresses: Vec<String>, deadline: Duration) -> BoxFuture<'_, Result<usize, BackendError>>;
+    /// Joins the members at these addresses and returns how many answered. The error gives the
+    /// cause for each address.
+    fn join(
+        &self,
+        addresses: Vec<String>,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<usize, BackendError>>;
     /// Marks a failed member as left; `prune` also removes it from the list.
     fn force_leave(&self, node: String, prune: bool) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Network coordinate of this node; `None`: coordinates are off.
@@ -110,7 +128,8 @@ pub struct CachedService {
 
 /// Reads from views in the agent's memory, for `?cached`, and for `?stale` of another datacenter.
 pub trait CachedReads: Send + Sync + 'static {
-    /// Instances of a service; `datacenter: None` is the local one. Waits for the view's first snapshot until the deadline.
+    /// Instances of a service; `datacenter: None` is the local one. Waits for the view's first
+    /// snapshot until the deadline.
     fn service<'a>(
         &'a self,
         datacenter: Option<&'a str>,
@@ -118,7 +137,8 @@ pub trait CachedReads: Send + Sync + 'static {
         token: Option<&'a str>,
         deadline: Duration,
     ) -> BoxFuture<'a, Result<CachedService, tonic::Status>>;
-    /// Maximum age of responses about an unreachable datacenter (`federation.stale_if_unreachable`).
+    /// Maximum age of responses about an unreachable datacenter
+    /// (`federation.stale_if_unreachable`).
     fn stale_limit(&self) -> Duration;
 }
 
@@ -170,7 +190,9 @@ pub struct CreatedToken {
 impl std::fmt::Debug for CreatedToken {
     /// Never shows the token.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CreatedToken").field("datacenter", &self.datacenter).finish_non_exhaustive()
+        f.debug_struct("CreatedToken")
+            .field("datacenter", &self.datacenter)
+            .finish_non_exhaustive()
     }
 }
 
@@ -208,11 +230,14 @@ pub trait FederationBackend: Send + Sync + 'static {
     /// Channel to the gateway's directory: datacenters with their links, and changes of them.
     fn directory(&self) -> Channel;
     /// Creates a join token.
-    fn create_token(&self, request: TokenRequest) -> BoxFuture<'_, Result<CreatedToken, BackendError>>;
+    fn create_token(
+        &self,
+        request: TokenRequest,
+    ) -> BoxFuture<'_, Result<CreatedToken, BackendError>>;
     /// Removes a datacenter from the federation. `true`: everywhere; `false`: only at this gateway.
     fn remove(&self, datacenter: String) -> BoxFuture<'_, Result<bool, BackendError>>;
-    /// Readmits a removed datacenter. `old_certificates` also accepts those that it had before, even if it was readmitted without them
-    /// earlier.
+    /// Readmits a removed datacenter. `old_certificates` also accepts those that it had before,
+    /// even if it was readmitted without them earlier.
     fn readmit(
         &self,
         datacenter: String,
@@ -221,7 +246,10 @@ pub trait FederationBackend: Send + Sync + 'static {
     /// Removes a gateway of this datacenter that is gone, in every datacenter.
     fn remove_gateway(&self, name: String) -> BoxFuture<'_, Result<(), BackendError>>;
     /// Checks what links need, for all known datacenters or one.
-    fn doctor(&self, datacenter: Option<String>) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>>;
+    fn doctor(
+        &self,
+        datacenter: Option<String>,
+    ) -> BoxFuture<'_, Result<Vec<Finding>, BackendError>>;
 }
 
 /// Identity and configuration of the agent.
@@ -253,7 +281,8 @@ pub struct Info {
     pub debug_config: Vec<(String, Setting)>,
     /// `acl.default_policy`; empty: access control is off.
     pub acl_default_policy: String,
-    /// Whether the service mesh is switched off (`connect.enabled = false`). Requests for its roots and discovery chains are then refused.
+    /// Whether the service mesh is switched off (`connect.enabled = false`). Requests for its roots
+    /// and discovery chains are then refused.
     pub mesh_is_off: bool,
 }
 
@@ -280,7 +309,11 @@ pub struct BodyLimits {
 
 impl Default for BodyLimits {
     fn default() -> Self {
-        Self { kv_max_value_size: 512 * 1024, txn_max_req_len: 512 * 1024, other: 2 * 1024 * 1024 }
+        Self {
+            kv_max_value_size: 512 * 1024,
+            txn_max_req_len: 512 * 1024,
+            other: 2 * 1024 * 1024,
+        }
     }
 }
 
@@ -289,7 +322,8 @@ impl Default for BodyLimits {
 pub struct TokenBackend {
     /// Current tokens.
     pub tokens: Tokens,
-    /// Called after `PUT /v1/agent/token/` has set one: persists it if configured, and updates the parts that use it.
+    /// Called after `PUT /v1/agent/token/` has set one: persists it if configured, and updates the
+    /// parts that use it.
     pub changed: Action,
 }
 
@@ -310,8 +344,10 @@ pub enum LogLevel {
     Trace,
 }
 
-/// Follows the log from now on, as text or (`true`) JSON; `None`: too many clients follow it. Ends when the receiver is dropped.
-pub type FollowLog = Arc<dyn Fn(LogLevel, bool) -> Option<tokio::sync::mpsc::Receiver<bytes::Bytes>> + Send + Sync>;
+/// Follows the log from now on, as text or (`true`) JSON; `None`: too many clients follow it. Ends
+/// when the receiver is dropped.
+pub type FollowLog =
+    Arc<dyn Fn(LogLevel, bool) -> Option<tokio::sync::mpsc::Receiver<bytes::Bytes>> + Send + Sync>;
 
 /// Dependencies of the HTTP API.
 #[derive(Clone)]
@@ -338,13 +374,16 @@ pub struct Context {
     pub info: Arc<Info>,
     /// Reloads the configuration.
     pub reload: Action,
-    /// Leaves the datacenter gracefully and stops the agent. Must return before the process ends, so that the client gets its response.
+    /// Leaves the datacenter gracefully and stops the agent. Must return before the process ends,
+    /// so that the client gets its response.
     pub leave: Action,
     /// Metrics; `None`: they are off.
     pub metrics: Option<Arc<Metrics>>,
-    /// Whether metrics are also available in Prometheus' format (`telemetry.prometheus_retention_time` above 0).
+    /// Whether metrics are also available in Prometheus' format
+    /// (`telemetry.prometheus_retention_time` above 0).
     pub prometheus: bool,
-    /// Whether nodes of other datacenters are shown with their WAN addresses (`translate_wan_addrs`).
+    /// Whether nodes of other datacenters are shown with their WAN addresses
+    /// (`translate_wan_addrs`).
     pub translate_wan_addrs: bool,
     /// Configured defaults of reads.
     pub reads: Reads,
@@ -352,11 +391,13 @@ pub struct Context {
     pub any_character: bool,
     /// Added to every response (`http_config.response_headers`).
     pub response_headers: Vec<(http::HeaderName, http::HeaderValue)>,
-    /// Warning for operators, such as a certificate that expires. Added to every response for the command line.
+    /// Warning for operators, such as a certificate that expires. Added to every response for the
+    /// command line.
     pub notice: Notice,
     /// Access control by tokens; `None`: it is off.
     pub acls: Option<Acls>,
-    /// The agent's tokens, among them the default for clients without one; `None`: none was ever configured.
+    /// The agent's tokens, among them the default for clients without one; `None`: none was ever
+    /// configured.
     pub tokens: Option<TokenBackend>,
     /// Configured access rules.
     pub access: Access,
@@ -374,6 +415,8 @@ pub struct Context {
 
 impl std::fmt::Debug for Context {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Context").field("info", &self.info.node_name).finish_non_exhaustive()
+        f.debug_struct("Context")
+            .field("info", &self.info.node_name)
+            .finish_non_exhaustive()
     }
 }

@@ -1,5 +1,6 @@
-//! Reads from views in the agent's memory: `?cached`, and `?stale` of another datacenter. They need no network and work while the
-//! datacenter is unreachable. Responses carry their age, and the reason if they are not current.
+//! Reads from views in the agent's memory: `?cached`, and `?stale` of another datacenter. They need
+//! no network and work while the datacenter is unreachable. Responses carry their age, and the
+//! reason if they are not current.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,8 +25,19 @@ const REASON: HeaderName = HeaderName::from_static("x-causeway-reason");
 
 /// Whether the instance has these tags (in any case, as in Consul) and its node this metadata.
 fn matches(entry: &ServiceHealth, tags: &[String], node_meta: &BTreeMap<String, String>) -> bool {
-    let has = |tag: &String| entry.service.as_ref().is_some_and(|s| s.tags.iter().any(|t| t.eq_ignore_ascii_case(tag)));
-    tags.iter().all(has) && node_meta.iter().all(|(k, v)| entry.node.as_ref().is_some_and(|n| n.meta.get(k) == Some(v)))
+    let has = |tag: &String| {
+        entry
+            .service
+            .as_ref()
+            .is_some_and(|s| s.tags.iter().any(|t| t.eq_ignore_ascii_case(tag)))
+    };
+    tags.iter().all(has)
+        && node_meta.iter().all(|(k, v)| {
+            entry
+                .node
+                .as_ref()
+                .is_some_and(|n| n.meta.get(k) == Some(v))
+        })
 }
 
 /// Instances of a service from its view; `None`: a server must answer this read.
@@ -38,50 +50,79 @@ pub(crate) async fn service(
 ) -> Result<Option<CachedService>, Failure> {
     let meta = &options.meta;
     let stale = meta.consistency == Consistency::Stale && options.remote();
-    // Views do not know distances and never block: blocking reads go to a server, unless it is unreachable.
+    // Views do not know distances and never block: blocking reads go to a server, unless it is
+    // unreachable.
     let waits = meta.min_index > 0;
     let fits = (stale || options.cached && !waits) && call.params.get("near").is_empty();
-    // Views are read with the agent's token. A client with another token may have other rights, so the servers answer.
+    // Views are read with the agent's token. A client with another token may have other rights, so
+    // the servers answer.
     let own = || call.ctx.tokens.as_ref().and_then(|port| port.tokens.dns());
     let fits = fits && (call.ctx.acls.is_none() || meta.token.as_deref() == own().as_deref());
 
     let Some(views) = call.ctx.views.as_ref().filter(|_| fits) else {
         return Ok(None);
     };
-    let mut found =
-        match views.service(meta.datacenter.as_deref(), name, meta.token.as_deref(), FIRST_SNAPSHOT_TIMEOUT).await {
-            Ok(found) => found,
-            // Servers may answer where no view can be opened.
-            Err(status) if !options.cached && Reason::from_status(&status) != Reason::Unreachable => return Ok(None),
-            Err(status) => return Err(Failure::from_status(&status, options.remote())),
-        };
+    let mut found = match views
+        .service(
+            meta.datacenter.as_deref(),
+            name,
+            meta.token.as_deref(),
+            FIRST_SNAPSHOT_TIMEOUT,
+        )
+        .await
+    {
+        Ok(found) => found,
+        // Servers may answer where no view can be opened.
+        Err(status) if !options.cached && Reason::from_status(&status) != Reason::Unreachable => {
+            return Ok(None);
+        }
+        Err(status) => return Err(Failure::from_status(&status, options.remote())),
+    };
 
     if waits && found.age.is_none() {
         return Ok(None);
     }
-    if !options.cached && options.max_stale.is_some_and(|max_age| found.age.is_some_and(|age| age > max_age)) {
+    if !options.cached
+        && options
+            .max_stale
+            .is_some_and(|max_age| found.age.is_some_and(|age| age > max_age))
+    {
         return Ok(None);
     }
 
     if !tags.is_empty() || !node_meta.is_empty() {
-        found.instances.retain(|entry| matches(entry, tags, node_meta));
+        found
+            .instances
+            .retain(|entry| matches(entry, tags, node_meta));
     }
     Ok(Some(found))
 }
 
 /// Marks a stored response of this age, served while its datacenter is unreachable.
 pub(crate) fn aged(reply: Reply, age: Duration) -> Reply {
-    let answer = ResponseMeta { known_leader: false, last_contact: age, ..ResponseMeta::default() };
-    let reply = reply.made_stale().contact(&answer).header(AGE, &age.as_millis().to_string());
+    let answer = ResponseMeta {
+        known_leader: false,
+        last_contact: age,
+        ..ResponseMeta::default()
+    };
+    let reply = reply
+        .made_stale()
+        .contact(&answer)
+        .header(AGE, &age.as_millis().to_string());
     reply.header(REASON, Reason::Unreachable.as_str())
 }
 
 /// Adds the headers of a read from a view.
 pub(crate) fn headed(reply: Reply, found: &CachedService, options: &Options) -> Reply {
     let age = found.age.unwrap_or_default();
-    let answer =
-        ResponseMeta { index: found.index, known_leader: found.age.is_none(), last_contact: age, filtered: false };
-    let mut reply = super::headed(reply, &answer, options).header(AGE, &age.as_millis().to_string());
+    let answer = ResponseMeta {
+        index: found.index,
+        known_leader: found.age.is_none(),
+        last_contact: age,
+        filtered: false,
+    };
+    let mut reply =
+        super::headed(reply, &answer, options).header(AGE, &age.as_millis().to_string());
     reply = reply.header(crate::message::reply::BACKEND, "streaming");
     // Consul sends cache headers only to `?cached`.
     if options.cached {

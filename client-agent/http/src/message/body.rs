@@ -42,11 +42,18 @@ impl std::fmt::Debug for ResponseBody {
 
 impl ResponseBody {
     pub(crate) fn whole(bytes: impl Into<Bytes>) -> Self {
-        Self(Kind::Whole(Some(bytes.into()).filter(|bytes: &Bytes| !bytes.is_empty())))
+        Self(Kind::Whole(
+            Some(bytes.into()).filter(|bytes: &Bytes| !bytes.is_empty()),
+        ))
     }
 
     pub(crate) fn lines(from: mpsc::Receiver<Bytes>, until: Option<EndSignal>) -> Self {
-        Self(Kind::Lines(Box::new(Lines { from, until, stop: None, _busy: None })))
+        Self(Kind::Lines(Box::new(Lines {
+            from,
+            until,
+            stop: None,
+            _busy: None,
+        })))
     }
 
     /// Replaces the bytes of a whole body; `None`: `map` refuses them.
@@ -57,8 +64,13 @@ impl ResponseBody {
         })
     }
 
-    /// Ties a streamed body to its connection: `busy` lives as long as the body, which ends with `stop`.
-    pub(crate) fn on_connection(self, busy: impl Any + Send + Sync, stop: &CancellationToken) -> Self {
+    /// Ties a streamed body to its connection: `busy` lives as long as the body, which ends with
+    /// `stop`.
+    pub(crate) fn on_connection(
+        self,
+        busy: impl Any + Send + Sync,
+        stop: &CancellationToken,
+    ) -> Self {
         match self.0 {
             Kind::Whole(_) => self,
             Kind::Lines(mut lines) => {
@@ -81,15 +93,26 @@ impl Body for ResponseBody {
         match &mut self.0 {
             Kind::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Kind::Lines(lines) => {
-                let over = lines.until.as_mut().is_some_and(|until| until.0.as_mut().poll(cx).is_ready());
-                if over || lines.stop.as_mut().is_some_and(|stop| stop.as_mut().poll(cx).is_ready()) {
+                let over = lines
+                    .until
+                    .as_mut()
+                    .is_some_and(|until| until.0.as_mut().poll(cx).is_ready());
+                if over
+                    || lines
+                        .stop
+                        .as_mut()
+                        .is_some_and(|stop| stop.as_mut().poll(cx).is_ready())
+                {
                     // Neither may be polled again after it completed.
                     (lines.until, lines.stop) = (None, None);
                     lines.from.close();
                     while lines.from.try_recv().is_ok() {}
                     return Poll::Ready(None);
                 }
-                lines.from.poll_recv(cx).map(|line| line.map(|line| Ok(Frame::data(line))))
+                lines
+                    .from
+                    .poll_recv(cx)
+                    .map(|line| line.map(|line| Ok(Frame::data(line))))
             }
         }
     }
@@ -103,7 +126,9 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Kind::Whole(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
+            Kind::Whole(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
+            }
             Kind::Lines(_) => SizeHint::default(),
         }
     }

@@ -28,7 +28,14 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(code: StatusCode, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), reason: None, allow: None, read: false, not_exported: false }
+        Self {
+            code,
+            text: text.into(),
+            reason: None,
+            allow: None,
+            read: false,
+            not_exported: false,
+        }
     }
 
     pub(crate) fn bad(text: impl Into<String>) -> Self {
@@ -50,7 +57,10 @@ impl Failure {
 
     /// A failure with its reason. The text stays unchanged.
     pub(crate) fn of(reason: Reason, text: impl Into<String>) -> Self {
-        Self { reason: Some(reason.as_str()), ..Self::new(code(reason), text) }
+        Self {
+            reason: Some(reason.as_str()),
+            ..Self::new(code(reason), text)
+        }
     }
 
     /// The failure of a call to the servers. `remote`: another datacenter was asked.
@@ -67,7 +77,11 @@ impl Failure {
         let message = status.message();
         let text = match reason {
             Reason::Deadline => {
-                let message = if message.is_empty() { "no answer in time" } else { message };
+                let message = if message.is_empty() {
+                    "no answer in time"
+                } else {
+                    message
+                };
                 format!("rpc error: deadline exceeded: {message}")
             }
             // The other datacenter has not answered, so Consul's prefix does not apply.
@@ -75,7 +89,10 @@ impl Failure {
             _ if remote => format!("{RPC_PREFIX}{message}"),
             _ => message.to_owned(),
         };
-        Self { not_exported: is_not_exported(status), ..Self::of(reason, text) }
+        Self {
+            not_exported: is_not_exported(status),
+            ..Self::of(reason, text)
+        }
     }
 
     /// The failure for an impossible name of a datacenter.
@@ -114,22 +131,73 @@ mod tests {
         for (reason, text, remote, code, shown) in [
             (Reason::NoPath, NO_PATH, true, 500, NO_PATH),
             (Reason::Unreachable, UNREACHABLE, true, 500, UNREACHABLE),
-            (Reason::NoLeader, "No cluster leader", true, 500, "rpc error making call: No cluster leader"),
-            (Reason::NoLeader, "No cluster leader", false, 500, "No cluster leader"),
-            (Reason::Denied, "Permission denied", true, 403, "rpc error making call: Permission denied"),
+            (
+                Reason::NoLeader,
+                "No cluster leader",
+                true,
+                500,
+                "rpc error making call: No cluster leader",
+            ),
+            (
+                Reason::NoLeader,
+                "No cluster leader",
+                false,
+                500,
+                "No cluster leader",
+            ),
+            (
+                Reason::Denied,
+                "Permission denied",
+                true,
+                403,
+                "rpc error making call: Permission denied",
+            ),
             (Reason::Invalid, "Must", false, 400, "Must"),
             (Reason::Overloaded, "later", false, 429, "later"),
-            (Reason::Unreachable, "connection refused", true, 500, "connection refused"),
-            (Reason::Refused, "rpc error", true, 500, "rpc error making call: rpc error"),
-            (Reason::Deadline, "rpc error", true, 500, "rpc error: deadline exceeded: rpc error"),
-            (Reason::Deadline, "", false, 500, "rpc error: deadline exceeded: no answer in time"),
+            (
+                Reason::Unreachable,
+                "connection refused",
+                true,
+                500,
+                "connection refused",
+            ),
+            (
+                Reason::Refused,
+                "rpc error",
+                true,
+                500,
+                "rpc error making call: rpc error",
+            ),
+            (
+                Reason::Deadline,
+                "rpc error",
+                true,
+                500,
+                "rpc error: deadline exceeded: rpc error",
+            ),
+            (
+                Reason::Deadline,
+                "",
+                false,
+                500,
+                "rpc error: deadline exceeded: no answer in time",
+            ),
         ] {
             let failure = Failure::from_status(&reason.status(text), remote);
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, shown));
+            assert_eq!(
+                (failure.code.as_u16(), failure.text.as_str()),
+                (code, shown)
+            );
             assert_eq!(failure.reason, Some(reason.as_str()));
         }
-        assert_eq!(Failure::from_status(&Status::unknown("broken"), false).reason, Some("unreachable"));
+        assert_eq!(
+            Failure::from_status(&Status::unknown("broken"), false).reason,
+            Some("unreachable")
+        );
         let disabled = Failure::from_status(&causeway_proto::rejection::acl_disabled(), true);
-        assert_eq!((disabled.code.as_u16(), disabled.text.as_str()), (401, "ACL support disabled"));
+        assert_eq!(
+            (disabled.code.as_u16(), disabled.text.as_str()),
+            (401, "ACL support disabled")
+        );
     }
 }

@@ -6,7 +6,9 @@ use super::failure::Failure;
 
 impl From<FilterError> for Failure {
     fn from(error: FilterError) -> Self {
-        Self::internal(format!("Failed to create boolean expression evaluator: {error}"))
+        Self::internal(format!(
+            "Failed to create boolean expression evaluator: {error}"
+        ))
     }
 }
 
@@ -63,12 +65,20 @@ mod tests {
             ("Checks.Status == critical", true),
             ("Checks.Status == warning", false),
             ("Checks is not empty", true),
-            ("Node.Node == s2 or Service.Service == web and Service.Port == 80", true),
-            ("(Node.Node == s1 or Service.Service == web) and Service.Port == 81", false),
+            (
+                "Node.Node == s2 or Service.Service == web and Service.Port == 80",
+                true,
+            ),
+            (
+                "(Node.Node == s1 or Service.Service == web) and Service.Port == 81",
+                false,
+            ),
             ("Node.Address == \"127.0.0.1\"", true),
         ] {
             let filter = Filter::parse(text).unwrap_or_else(|e| panic!("{text}: {e}"));
-            filter.check(&SERVICE_HEALTH).unwrap_or_else(|e| panic!("{text}: {e}"));
+            filter
+                .check(&SERVICE_HEALTH)
+                .unwrap_or_else(|e| panic!("{text}: {e}"));
             assert_eq!(filter.matches(&entry()), holds, "{text}");
         }
     }
@@ -76,22 +86,41 @@ mod tests {
     #[test]
     fn refusals() {
         let refuse = |text: &str| {
-            Filter::parse(text).and_then(|f| f.check(&NODE)).map(|()| format!("{text} passed")).unwrap_err().to_string()
+            Filter::parse(text)
+                .and_then(|f| f.check(&NODE))
+                .map(|()| format!("{text} passed"))
+                .unwrap_err()
+                .to_string()
         };
         for (text, reason) in [
             (
                 "Node==",
                 "1:7 (6): no match found, expected: \"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]",
             ),
-            ("Node", "1:5 (4): no match found, expected: \"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]"),
-            ("Meta.a==b and", "1:14 (13): no match found, expected: [ \\t\\r\\n]"),
-            ("Node == \"a\" b", "1:13 (12): no match found, expected: \"and\", \"or\", [ \\t\\r\\n] or EOF"),
+            (
+                "Node",
+                "1:5 (4): no match found, expected: \"!=\", \".\", \"==\", \"[\", [ \\t\\r\\n] or [a-zA-Z0-9_]",
+            ),
+            (
+                "Meta.a==b and",
+                "1:14 (13): no match found, expected: [ \\t\\r\\n]",
+            ),
+            (
+                "Node == \"a\" b",
+                "1:13 (12): no match found, expected: \"and\", \"or\", [ \\t\\r\\n] or EOF",
+            ),
             ("Foo==a", "Selector \"Foo\" is not valid"),
             ("Meta.x.y == 2", "Selector \"Meta.x.y\" is not valid"),
             ("node == s1", "Selector \"node\" is not valid"),
             ("Node in s1", "Selector \"s1\" is not valid"),
-            ("Node is empty", "Invalid match operator \"Is Empty\" for selector \"Node\""),
-            ("Node matches \"[\"", "Failed to compile regular expression \"[\""),
+            (
+                "Node is empty",
+                "Invalid match operator \"Is Empty\" for selector \"Node\"",
+            ),
+            (
+                "Node matches \"[\"",
+                "Failed to compile regular expression \"[\"",
+            ),
             ("!Node==s1", "1:1 (0)"),
             ("(Node==s1", "expected: \")\""),
             ("", "1:1 (0)"),
@@ -100,44 +129,79 @@ mod tests {
             let text = refuse(text);
             assert!(text.contains(reason), "{text}");
         }
-        let port = Filter::parse("Port == abc").unwrap().check(&SERVICE).unwrap_err();
+        let port = Filter::parse("Port == abc")
+            .unwrap()
+            .check(&SERVICE)
+            .unwrap_err();
         assert!(matches!(port, FilterError::Coerce { .. }));
     }
 
     #[test]
     fn depth_and_length_are_bounded() {
-        assert_eq!(Filter::parse(&"(".repeat(7_000)).unwrap_err(), FilterError::TooDeep);
-        assert_eq!(Filter::parse(&"not ".repeat(1_000)).unwrap_err(), FilterError::TooDeep);
-        assert_eq!(Filter::parse(&"x".repeat(10_000)).unwrap_err(), FilterError::TooLong);
+        assert_eq!(
+            Filter::parse(&"(".repeat(7_000)).unwrap_err(),
+            FilterError::TooDeep
+        );
+        assert_eq!(
+            Filter::parse(&"not ".repeat(1_000)).unwrap_err(),
+            FilterError::TooDeep
+        );
+        assert_eq!(
+            Filter::parse(&"x".repeat(10_000)).unwrap_err(),
+            FilterError::TooLong
+        );
         let long = vec!["Node == s1"; 500].join(" or ");
         assert!(Filter::parse(&long).is_ok());
         let patterns = |n| vec!["Node matches `[a-z]{60}`"; n].join(" or ");
         assert!(Filter::parse(&patterns(MAX_PATTERNS)).is_ok());
-        assert_eq!(Filter::parse(&patterns(MAX_PATTERNS + 1)).unwrap_err(), FilterError::TooManyPatterns);
+        assert_eq!(
+            Filter::parse(&patterns(MAX_PATTERNS + 1)).unwrap_err(),
+            FilterError::TooManyPatterns
+        );
     }
 
-    /// Patterns that take a backtracking engine exponential time. Here the time is at most proportional to the length of the pattern times
-    /// that of the text.
+    /// Patterns that take a backtracking engine exponential time. Here the time is at most
+    /// proportional to the length of the pattern times that of the text.
     #[test]
     #[allow(clippy::disallowed_methods, reason = "measures")]
     fn no_pattern_takes_exponential_time() {
-        // Of the processor, where the system tells it: the time of the day depends on what else runs.
+        // Of the processor, where the system tells it: the time of the day depends on what else
+        // runs.
         let used = || {
             let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-            text.split(' ').next()?.parse().ok().map(std::time::Duration::from_nanos)
+            text.split(' ')
+                .next()?
+                .parse()
+                .ok()
+                .map(std::time::Duration::from_nanos)
         };
         let text = format!("{}!", "a".repeat(20_000));
         let mut entry = entry();
         entry["Node"]["Node"] = json!(text);
-        for pattern in ["(a+)+$", "(a|aa)+$", "(a*)*b", "^(([a-z])+.)+[A-Z]([a-z])+$", "(.*)*(.*)*(.*)*x"] {
+        for pattern in [
+            "(a+)+$",
+            "(a|aa)+$",
+            "(a*)*b",
+            "^(([a-z])+.)+[A-Z]([a-z])+$",
+            "(.*)*(.*)*(.*)*x",
+        ] {
             let began = std::time::Instant::now();
             let before = used();
             let filter = Filter::parse(&format!("Node.Node matches `{pattern}`")).unwrap();
             assert!(!filter.matches(&entry), "{pattern}");
-            let took = used().zip(before).map_or_else(|| began.elapsed(), |(now, before)| now - before);
-            assert!(took < std::time::Duration::from_secs(10), "{pattern}: {took:?}");
+            let took = used()
+                .zip(before)
+                .map_or_else(|| began.elapsed(), |(now, before)| now - before);
+            assert!(
+                took < std::time::Duration::from_secs(10),
+                "{pattern}: {took:?}"
+            );
         }
-        for bomb in ["(a{1000}){1000}", r"\w{5000}", "((((a{30}){30}){30}){30}){30}"] {
+        for bomb in [
+            "(a{1000}){1000}",
+            r"\w{5000}",
+            "((((a{30}){30}){30}){30}){30}",
+        ] {
             let refused = Filter::parse(&format!("Node.Node matches `{bomb}`"));
             assert!(matches!(refused, Err(FilterError::Regex { .. })), "{bomb}");
         }
@@ -148,12 +212,14 @@ mod tests {
     fn garbage_never_panics() {
         use rand::{RngExt, SeedableRng};
         let words = [
-            "Node", "==", "!=", " ", "(", ")", "not", "and", "or", "\"", "`", "in", "is", "empty", "é", "[", "]", ".",
-            "5", "matches",
+            "Node", "==", "!=", " ", "(", ")", "not", "and", "or", "\"", "`", "in", "is", "empty",
+            "é", "[", "]", ".", "5", "matches",
         ];
         let mut rng = rand::rngs::StdRng::seed_from_u64(7);
         for _ in 0..50_000 {
-            let text: String = (0..rng.random_range(0..12)).map(|_| words[rng.random_range(0..words.len())]).collect();
+            let text: String = (0..rng.random_range(0..12))
+                .map(|_| words[rng.random_range(0..words.len())])
+                .collect();
             if let Ok(filter) = Filter::parse(&text) {
                 let _ = filter.check(&NODE);
                 filter.matches(&entry());

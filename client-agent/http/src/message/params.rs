@@ -16,8 +16,8 @@ pub(crate) fn unescape(text: &str, plus: bool) -> Option<String> {
     String::from_utf8(percent::decode(text, plus)?).ok()
 }
 
-/// Query parameters, in order. As in Go, a pair with an invalid escape is dropped. Bytes that are not UTF-8 become U+FFFD, so that a
-/// damaged filter or datacenter is refused and not ignored.
+/// Query parameters, in order. As in Go, a pair with an invalid escape is dropped. Bytes that are
+/// not UTF-8 become U+FFFD, so that a damaged filter or datacenter is refused and not ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Params(Vec<(String, String)>);
 
@@ -29,7 +29,9 @@ impl Params {
                 .filter(|pair| !pair.is_empty())
                 .filter_map(|pair| {
                     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    let text = |part| Some(String::from_utf8_lossy(&percent::decode(part, true)?).into_owned());
+                    let text = |part| {
+                        Some(String::from_utf8_lossy(&percent::decode(part, true)?).into_owned())
+                    };
                     Some((text(name)?, text(value)?))
                 })
                 .collect(),
@@ -46,10 +48,11 @@ impl Params {
         self
     }
 
-    /// Reads `peer` as `dc`, since a linked datacenter is a peer in Consul's cluster peering. An empty `peer` remains as a mark
-    /// ([`Self::is_of_peer`]).
+    /// Reads `peer` as `dc`, since a linked datacenter is a peer in Consul's cluster peering. An
+    /// empty `peer` remains as a mark ([`Self::is_of_peer`]).
     pub(crate) fn with_peer(mut self) -> Self {
-        self.0.retain(|(name, value)| name != "peer" || !value.is_empty());
+        self.0
+            .retain(|(name, value)| name != "peer" || !value.is_empty());
         if self.has("dc") || !self.has("peer") {
             return self;
         }
@@ -65,7 +68,13 @@ impl Params {
 
     /// The parameters without these.
     pub(crate) fn without(&self, names: &[&str]) -> Self {
-        Self(self.0.iter().filter(|(name, _)| !names.contains(&name.as_str())).cloned().collect())
+        Self(
+            self.0
+                .iter()
+                .filter(|(name, _)| !names.contains(&name.as_str()))
+                .cloned()
+                .collect(),
+        )
     }
 
     /// Whether the parameter is there, with or without a value.
@@ -75,12 +84,18 @@ impl Params {
 
     /// The first value; empty if there is none.
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.0.iter().find(|(n, _)| n == name).map_or("", |(_, v)| v.as_str())
+        self.0
+            .iter()
+            .find(|(n, _)| n == name)
+            .map_or("", |(_, v)| v.as_str())
     }
 
     /// All values.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
+        self.0
+            .iter()
+            .filter(move |(n, _)| n == name)
+            .map(|(_, v)| v.as_str())
     }
 
     /// A boolean. Present without a value means `true`; an invalid value is refused.
@@ -90,7 +105,8 @@ impl Params {
         }
         match self.get(name) {
             "" => Ok(true),
-            value => boolean::parse(value).ok_or_else(|| Failure::bad(format!("Invalid value for ?{name}"))),
+            value => boolean::parse(value)
+                .ok_or_else(|| Failure::bad(format!("Invalid value for ?{name}"))),
         }
     }
 
@@ -100,12 +116,18 @@ impl Params {
             return Ok(None);
         }
         let text = self.get(name);
-        match text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse::<u64>()) {
+        match text
+            .bytes()
+            .all(|b| b.is_ascii_digit())
+            .then(|| text.parse::<u64>())
+        {
             Some(Ok(n)) => Ok(Some(n)),
-            Some(Err(_)) if !text.is_empty() => {
-                Err(Failure::internal(format!("strconv.ParseUint: parsing {text:?}: value out of range")))
-            }
-            _ => Err(Failure::internal(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"))),
+            Some(Err(_)) if !text.is_empty() => Err(Failure::internal(format!(
+                "strconv.ParseUint: parsing {text:?}: value out of range"
+            ))),
+            _ => Err(Failure::internal(format!(
+                "strconv.ParseUint: parsing {text:?}: invalid syntax"
+            ))),
         }
     }
 
@@ -120,11 +142,17 @@ impl Params {
 
 const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
-/// The token of a request: `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in Consul's order of precedence. A token that cannot be
-/// sent in a header is refused, so that the client does not become anonymous.
+/// The token of a request: `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in Consul's
+/// order of precedence. A token that cannot be sent in a header is refused, so that the client does
+/// not become anonymous.
 pub(crate) fn token(params: &Params, headers: &HeaderMap) -> Result<Option<String>, Failure> {
     let denied = || Failure::new(StatusCode::FORBIDDEN, "ACL not found");
-    let text = |name| headers.get(name).map(|v: &http::HeaderValue| v.to_str().map_err(|_| denied())).transpose();
+    let text = |name| {
+        headers
+            .get(name)
+            .map(|v: &http::HeaderValue| v.to_str().map_err(|_| denied()))
+            .transpose()
+    };
     let query = Some(params.get("token")).filter(|t| !t.is_empty());
     let header = text(TOKEN)?.filter(|t| !t.is_empty());
     let bearer = text(header::AUTHORIZATION)?
@@ -141,20 +169,22 @@ pub(crate) fn token(params: &Params, headers: &HeaderMap) -> Result<Option<Strin
     }
 }
 
-/// Default timeout of a call that does not block on a change. Consul holds a call for 7 s while there is no leader.
+/// Default timeout of a call that does not block on a change. Consul holds a call for 7 s while
+/// there is no leader.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Configured defaults of reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reads {
-    /// Whether views answer `?cached` (`http_config.use_cache`). Otherwise the parameter is ignored.
+    /// Whether views answer `?cached` (`http_config.use_cache`). Otherwise the parameter is
+    /// ignored.
     pub use_cache: bool,
     /// Timeout of a blocking query without `wait` (`default_query_time`).
     pub default_query_time: Duration,
     /// Maximum timeout of a blocking query (`max_query_time`).
     pub max_query_time: Duration,
-    /// Maximum staleness of reads of the catalog and of health that do not choose a mode (`discovery_max_stale`). Zero: such reads go to
-    /// the leader.
+    /// Maximum staleness of reads of the catalog and of health that do not choose a mode
+    /// (`discovery_max_stale`). Zero: such reads go to the leader.
     pub discovery_max_stale: Duration,
     /// Timeout of calls to the servers, except blocking queries (`limits.rpc_client_timeout`).
     pub call_timeout: Duration,
@@ -197,11 +227,17 @@ pub(crate) fn datacenter(name: &str, own: &str) -> Result<Option<String>, Failur
     if name.is_empty() || name.eq_ignore_ascii_case(own) {
         return Ok(None);
     }
-    name::datacenter(name).map(Some).map_err(|_| Failure::no_path())
+    name::datacenter(name)
+        .map(Some)
+        .map_err(|_| Failure::no_path())
 }
 
 /// Metadata of any call: datacenter and token.
-pub(crate) fn meta(params: &Params, headers: &HeaderMap, own_datacenter: &str) -> Result<Meta, Failure> {
+pub(crate) fn meta(
+    params: &Params,
+    headers: &HeaderMap,
+    own_datacenter: &str,
+) -> Result<Meta, Failure> {
     Ok(Meta {
         datacenter: datacenter(params.get("dc"), own_datacenter)?,
         token: token(params, headers)?,
@@ -214,21 +250,31 @@ pub(crate) fn blocking(params: &Params, rules: &Reads) -> Result<(u64, Option<Du
     let mut index = 0;
     let mut wait = None;
     if !params.get("wait").is_empty() {
-        let requested = duration::parse(params.get("wait")).map_err(|_| Failure::bad("Invalid wait time"))?;
+        let requested =
+            duration::parse(params.get("wait")).map_err(|_| Failure::bad("Invalid wait time"))?;
         wait = Some(requested).filter(|wait| !wait.is_zero());
     }
     if wait.is_some() || params.has("index") || params.has("hash") {
-        wait = Some(wait.unwrap_or(rules.default_query_time).min(rules.max_query_time).min(MAX_WAIT));
+        wait = Some(
+            wait.unwrap_or(rules.default_query_time)
+                .min(rules.max_query_time)
+                .min(MAX_WAIT),
+        );
     }
     if !params.get("index").is_empty() {
-        index = params.get("index").parse().map_err(|_| Failure::bad("Invalid index"))?;
+        index = params
+            .get("index")
+            .parse()
+            .map_err(|_| Failure::bad("Invalid index"))?;
     }
     Ok((index, wait))
 }
 
 /// Refuses an invalid `Cache-Control`, as Consul does on every read.
 fn cache_control(headers: &HeaderMap) -> Result<(), Failure> {
-    let control = headers.get(http::header::CACHE_CONTROL).map_or(Ok(""), |v| v.to_str());
+    let control = headers
+        .get(http::header::CACHE_CONTROL)
+        .map_or(Ok(""), |v| v.to_str());
     let right = |part: &str| match part.trim().split_once('=') {
         Some(("max-age" | "stale-if-error", seconds)) => seconds.parse::<i64>().is_ok(),
         _ => true,
@@ -239,7 +285,8 @@ fn cache_control(headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// Parses the options of a read, with Consul's refusals. `discovery`: whether it reads the catalog or health.
+/// Parses the options of a read, with Consul's refusals. `discovery`: whether it reads the catalog
+/// or health.
 pub(crate) fn options(
     params: &Params,
     headers: &HeaderMap,
@@ -268,10 +315,14 @@ pub(crate) fn options(
     }
 
     if stale && consistent {
-        return Err(Failure::bad("Cannot specify ?stale with ?consistent, conflicting semantics."));
+        return Err(Failure::bad(
+            "Cannot specify ?stale with ?consistent, conflicting semantics.",
+        ));
     }
     if cached && consistent {
-        return Err(Failure::bad("Cannot specify ?cached with ?consistent, conflicting semantics."));
+        return Err(Failure::bad(
+            "Cannot specify ?cached with ?consistent, conflicting semantics.",
+        ));
     }
 
     // The client chose no mode, so the configured one applies.
@@ -285,7 +336,12 @@ pub(crate) fn options(
         (_, true) => Consistency::Consistent,
         _ => Consistency::Default,
     };
-    Ok(Options { meta, max_stale, cached, filter: filter(params)? })
+    Ok(Options {
+        meta,
+        max_stale,
+        cached,
+        filter: filter(params)?,
+    })
 }
 
 /// Parses `?filter=`.
@@ -303,15 +359,32 @@ mod tests {
     #[test]
     fn without_a_cache_nobody_asks_it() {
         let read = |text: &str, use_cache| {
-            let rules = Reads { use_cache, ..Reads::default() };
-            options(&Params::parse(text), &HeaderMap::new(), "dc1", &rules, false)
+            let rules = Reads {
+                use_cache,
+                ..Reads::default()
+            };
+            options(
+                &Params::parse(text),
+                &HeaderMap::new(),
+                "dc1",
+                &rules,
+                false,
+            )
         };
         assert!(read("cached", true).unwrap().cached && !read("cached", false).unwrap().cached);
-        assert!(read("cached&consistent", true).is_err() && read("cached&consistent", false).is_ok());
+        assert!(
+            read("cached&consistent", true).is_err() && read("cached&consistent", false).is_ok()
+        );
     }
 
     fn read(query: &str) -> Result<Options, Failure> {
-        options(&Params::parse(query), &HeaderMap::new(), "dc1", &Reads::default(), false)
+        options(
+            &Params::parse(query),
+            &HeaderMap::new(),
+            "dc1",
+            &Reads::default(),
+            false,
+        )
     }
 
     #[test]
@@ -323,16 +396,33 @@ mod tests {
             ..Reads::default()
         };
         let of = |query: &str, discovery| {
-            let o = options(&Params::parse(query), &HeaderMap::new(), "dc1", &rules, discovery).unwrap();
-            (o.meta.wait.map(|w| w.as_secs()), o.meta.consistency, o.max_stale.map(|d| d.as_secs()))
+            let o = options(
+                &Params::parse(query),
+                &HeaderMap::new(),
+                "dc1",
+                &rules,
+                discovery,
+            )
+            .unwrap();
+            (
+                o.meta.wait.map(|w| w.as_secs()),
+                o.meta.consistency,
+                o.max_stale.map(|d| d.as_secs()),
+            )
         };
         assert_eq!(of("index=1", false), (Some(20), Consistency::Default, None));
         assert_eq!(of("index=1&wait=0s", false).0, Some(20));
         assert_eq!(of("index=1&wait=5m", false).0, Some(60));
         assert_eq!(of("", true), (None, Consistency::Stale, Some(5)));
-        assert_eq!(of("consistent", true), (None, Consistency::Consistent, None));
+        assert_eq!(
+            of("consistent", true),
+            (None, Consistency::Consistent, None)
+        );
         assert_eq!(of("leader", true).1, Consistency::Default);
-        assert_eq!(of("max_stale=9s", true), (None, Consistency::Stale, Some(9)));
+        assert_eq!(
+            of("max_stale=9s", true),
+            (None, Consistency::Stale, Some(9))
+        );
     }
 
     #[test]
@@ -356,11 +446,17 @@ mod tests {
     fn reads() {
         let o = read("dc=DC2&index=7&wait=8s&stale&tag=a&tag=b&pretty").unwrap();
         assert_eq!(o.meta.datacenter.as_deref(), Some("dc2"));
-        assert_eq!((o.meta.min_index, o.meta.wait), (7, Some(Duration::from_secs(8))));
+        assert_eq!(
+            (o.meta.min_index, o.meta.wait),
+            (7, Some(Duration::from_secs(8)))
+        );
         assert_eq!(o.meta.consistency, Consistency::Stale);
         assert_eq!(read("dc=dc1").unwrap().meta.datacenter, None);
         assert_eq!(read("wait=99h").unwrap().meta.wait, Some(MAX_WAIT));
-        assert_eq!(read("max_stale=5s").unwrap().meta.consistency, Consistency::Stale);
+        assert_eq!(
+            read("max_stale=5s").unwrap().meta.consistency,
+            Consistency::Stale
+        );
     }
 
     #[test]
@@ -370,13 +466,25 @@ mod tests {
             ("index=-1", 400, "Invalid index"),
             ("wait=x", 400, "Invalid wait time"),
             ("wait=-5s", 400, "Invalid wait time"),
-            ("stale&consistent", 400, "Cannot specify ?stale with ?consistent, conflicting semantics."),
-            ("cached&consistent", 400, "Cannot specify ?cached with ?consistent, conflicting semantics."),
+            (
+                "stale&consistent",
+                400,
+                "Cannot specify ?stale with ?consistent, conflicting semantics.",
+            ),
+            (
+                "cached&consistent",
+                400,
+                "Cannot specify ?cached with ?consistent, conflicting semantics.",
+            ),
             ("max_stale=x", 400, "Invalid max_stale value \"x\""),
             ("dc=a%0ab", 500, "No path to datacenter"),
         ] {
             let failure = read(query).unwrap_err();
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, text), "{query}");
+            assert_eq!(
+                (failure.code.as_u16(), failure.text.as_str()),
+                (code, text),
+                "{query}"
+            );
         }
     }
 
@@ -385,8 +493,14 @@ mod tests {
         let number = |q: &str| Params::parse(q).number("cas").map_err(|f| f.text);
         assert_eq!(number("cas=5"), Ok(Some(5)));
         assert_eq!(number("x=5"), Ok(None));
-        assert_eq!(number("cas=-1"), Err("strconv.ParseUint: parsing \"-1\": invalid syntax".into()));
-        assert_eq!(number("cas="), Err("strconv.ParseUint: parsing \"\": invalid syntax".into()));
+        assert_eq!(
+            number("cas=-1"),
+            Err("strconv.ParseUint: parsing \"-1\": invalid syntax".into())
+        );
+        assert_eq!(
+            number("cas="),
+            Err("strconv.ParseUint: parsing \"\": invalid syntax".into())
+        );
         assert_eq!(
             number("cas=18446744073709551616"),
             Err("strconv.ParseUint: parsing \"18446744073709551616\": value out of range".into())
@@ -398,13 +512,22 @@ mod tests {
         let mut headers = HeaderMap::new();
         let none = Params::default();
         assert_eq!(token(&none, &headers), Ok(None));
-        headers.insert(header::AUTHORIZATION, http::HeaderValue::from_static("bearer  abc"));
+        headers.insert(
+            header::AUTHORIZATION,
+            http::HeaderValue::from_static("bearer  abc"),
+        );
         assert_eq!(token(&none, &headers), Ok(Some("abc".into())));
         headers.insert("x-consul-token", http::HeaderValue::from_static("def"));
         assert_eq!(token(&none, &headers), Ok(Some("def".into())));
-        assert_eq!(token(&Params::parse("token=ghi"), &headers), Ok(Some("ghi".into())));
+        assert_eq!(
+            token(&Params::parse("token=ghi"), &headers),
+            Ok(Some("ghi".into()))
+        );
         for bad in ["token=a%0Ab", "token=%C3%A9", "token=a%20b"] {
-            assert_eq!(token(&Params::parse(bad), &headers).unwrap_err().code, StatusCode::FORBIDDEN);
+            assert_eq!(
+                token(&Params::parse(bad), &headers).unwrap_err().code,
+                StatusCode::FORBIDDEN
+            );
         }
     }
 }

@@ -24,7 +24,8 @@ pub(crate) struct Reply {
     pub(crate) lines: Option<mpsc::Receiver<Bytes>>,
     /// Ends the lines early; `None`: they end with their sender.
     pub(crate) until: Option<EndSignal>,
-    /// The compressed body, if many clients share the response. The first client that accepts compression creates it.
+    /// The compressed body, if many clients share the response. The first client that accepts
+    /// compression creates it.
     pub(crate) compressed: Option<Arc<OnceCell<Bytes>>>,
 }
 
@@ -41,7 +42,8 @@ pub(crate) const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 /// Tells that access control removed results.
-pub(crate) const FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
+pub(crate) const FILTERED: HeaderName =
+    HeaderName::from_static("x-consul-results-filtered-by-acls");
 const EFFECTIVE: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 /// Kind of blocking query: `blocking-query`, or `streaming` from a view.
 pub(crate) const BACKEND: HeaderName = HeaderName::from_static("x-consul-query-backend");
@@ -65,34 +67,62 @@ impl Reply {
         let status = StatusCode::OK;
         let headers = HeaderMap::with_capacity(HEADER_CAPACITY);
         let body = Bytes::new();
-        Self { status, headers, body, lines: None, until: None, compressed: None }
+        Self {
+            status,
+            headers,
+            body,
+            lines: None,
+            until: None,
+            compressed: None,
+        }
     }
 
     /// Streams lines until the client disconnects.
     pub(crate) fn lines(lines: mpsc::Receiver<Bytes>) -> Self {
-        Self { lines: Some(lines), ..Self::empty() }
+        Self {
+            lines: Some(lines),
+            ..Self::empty()
+        }
     }
 
     /// A JSON response. `pretty` indents by four spaces, as Consul does.
     pub(crate) fn json<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Result<Self, Failure> {
-        let failed = |e: serde_json::Error| Failure::internal(format!("the answer could not be rendered: {e}"));
+        let failed = |e: serde_json::Error| {
+            Failure::internal(format!("the answer could not be rendered: {e}"))
+        };
         let mut body = Vec::with_capacity(512);
         if pretty {
             let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-            value.serialize(&mut serde_json::Serializer::with_formatter(&mut body, formatter)).map_err(failed)?;
+            value
+                .serialize(&mut serde_json::Serializer::with_formatter(
+                    &mut body, formatter,
+                ))
+                .map_err(failed)?;
             body.push(b'\n');
         } else {
             serde_json::to_writer(&mut body, value).map_err(failed)?;
         }
-        let mut reply = Self { body: body.into(), ..Self::empty() };
-        reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        let mut reply = Self {
+            body: body.into(),
+            ..Self::empty()
+        };
+        reply.headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
         Ok(reply)
     }
 
     /// Plain text.
     pub(crate) fn text(text: impl Into<String>) -> Self {
-        let mut reply = Self { body: text.into().into_bytes().into(), ..Self::empty() };
-        reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        let mut reply = Self {
+            body: text.into().into_bytes().into(),
+            ..Self::empty()
+        };
+        reply.headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; charset=utf-8"),
+        );
         reply
     }
 
@@ -109,17 +139,23 @@ impl Reply {
         self
     }
 
-    /// Adds Consul's headers of a read. The index is never 0, since a client that blocks on 0 would loop without pause.
+    /// Adds Consul's headers of a read. The index is never 0, since a client that blocks on 0 would
+    /// loop without pause.
     pub(crate) fn meta(mut self, meta: &ResponseMeta) -> Self {
-        self.headers.insert(INDEX, HeaderValue::from(meta.index.max(1)));
-        self.headers.insert(BACKEND, HeaderValue::from_static("blocking-query"));
+        self.headers
+            .insert(INDEX, HeaderValue::from(meta.index.max(1)));
+        self.headers
+            .insert(BACKEND, HeaderValue::from_static("blocking-query"));
         self.contact(meta)
     }
 
     /// Adds the headers about the leader, without those about the index.
     pub(crate) fn contact(mut self, meta: &ResponseMeta) -> Self {
         let millis = u64::try_from(meta.last_contact.as_millis()).unwrap_or(u64::MAX);
-        self.headers.insert(KNOWN_LEADER, HeaderValue::from_static(if meta.known_leader { "true" } else { "false" }));
+        self.headers.insert(
+            KNOWN_LEADER,
+            HeaderValue::from_static(if meta.known_leader { "true" } else { "false" }),
+        );
         self.headers.insert(LAST_CONTACT, HeaderValue::from(millis));
         self.filtered(meta.filtered)
     }
@@ -127,20 +163,26 @@ impl Reply {
     /// Adds Consul's header for results that access control removed, if there are any.
     pub(crate) fn filtered(mut self, left_out: bool) -> Self {
         if left_out {
-            self.headers.insert(FILTERED, HeaderValue::from_static("true"));
+            self.headers
+                .insert(FILTERED, HeaderValue::from_static("true"));
         }
         self
     }
 
     /// Adds the reason why the requested datacenter did not answer itself.
     pub(crate) fn reason(mut self, reason: &'static str) -> Self {
-        self.headers.insert(REASON, HeaderValue::from_static(reason));
+        self.headers
+            .insert(REASON, HeaderValue::from_static(reason));
         self
     }
 
     /// Changes the consistency to stale, on endpoints that report it.
     pub(crate) fn made_stale(self) -> Self {
-        if self.headers.contains_key(EFFECTIVE) { self.effective(Consistency::Stale) } else { self }
+        if self.headers.contains_key(EFFECTIVE) {
+            self.effective(Consistency::Stale)
+        } else {
+            self
+        }
     }
 
     /// Adds the consistency of the read, which some endpoints report.
@@ -150,7 +192,8 @@ impl Reply {
             Consistency::Consistent => "consistent",
             Consistency::Stale => "stale",
         };
-        self.headers.insert(EFFECTIVE, HeaderValue::from_static(text));
+        self.headers
+            .insert(EFFECTIVE, HeaderValue::from_static(text));
         self
     }
 }
@@ -179,7 +222,13 @@ impl BufferedReply {
 impl Reply {
     /// A copy for other clients; `None`: the response is a stream.
     pub(crate) fn whole(&self) -> Option<BufferedReply> {
-        let Self { status, headers, body, lines, .. } = self;
+        let Self {
+            status,
+            headers,
+            body,
+            lines,
+            ..
+        } = self;
         lines.is_none().then(|| BufferedReply {
             status: *status,
             headers: headers.clone(),
@@ -190,7 +239,11 @@ impl Reply {
 
     /// Whether the data is current, and not a stored response of an unreachable datacenter.
     pub(crate) fn is_current(&self) -> bool {
-        !self.headers.contains_key(REASON) && self.headers.get(KNOWN_LEADER).is_none_or(|known| known != "false")
+        !self.headers.contains_key(REASON)
+            && self
+                .headers
+                .get(KNOWN_LEADER)
+                .is_none_or(|known| known != "false")
     }
 
     /// The index of the data.
@@ -200,8 +253,21 @@ impl Reply {
 }
 
 impl From<BufferedReply> for Reply {
-    fn from(BufferedReply { status, headers, body, compressed }: BufferedReply) -> Self {
-        Self { status, headers, body, compressed: Some(compressed), ..Self::empty() }
+    fn from(
+        BufferedReply {
+            status,
+            headers,
+            body,
+            compressed,
+        }: BufferedReply,
+    ) -> Self {
+        Self {
+            status,
+            headers,
+            body,
+            compressed: Some(compressed),
+            ..Self::empty()
+        }
     }
 }
 
@@ -212,7 +278,9 @@ impl From<Failure> for Reply {
             reply = reply.meta(&ResponseMeta::default());
         }
         if let Some(reason) = failure.reason {
-            reply.headers.insert(REASON, HeaderValue::from_static(reason));
+            reply
+                .headers
+                .insert(REASON, HeaderValue::from_static(reason));
         }
         match failure.allow {
             Some(allow) => reply.header(header::ALLOW, &allow),

@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "the clock and chance of requests")]
-//! Entry point of the HTTP API for listeners and watches: trace, metrics and unread response bytes of each request.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock and chance of requests"
+)]
+//! Entry point of the HTTP API for listeners and watches: trace, metrics and unread response bytes
+//! of each request.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
@@ -49,7 +53,12 @@ impl Api {
             peers: Default::default(),
             archives: Arc::default(),
         };
-        Self { shared: Arc::new(shared), meters: Arc::new(Meters::new()), from: None, unread: Arc::default() }
+        Self {
+            shared: Arc::new(shared),
+            meters: Arc::new(Meters::new()),
+            from: None,
+            unread: Arc::default(),
+        }
     }
 
     /// Clients in blocking queries.
@@ -60,16 +69,21 @@ impl Api {
 
     /// A handle for the requests of one connection.
     pub(crate) fn of(&self, from: Option<IpAddr>) -> Self {
-        Self { from, ..self.clone() }
+        Self {
+            from,
+            ..self.clone()
+        }
     }
 
-    /// Reserves budget for the bytes that the client has yet to read; refuses with 429 if there is none.
+    /// Reserves budget for the bytes that the client has yet to read; refuses with 429 if there is
+    /// none.
     fn reserve(&self, response: Response<ResponseBody>) -> Response<ResponseBody> {
         let (parts, body) = response.into_parts();
         match body.map_whole(|bytes| self.unread.reserve(self.from, bytes)) {
             Some(body) => Response::from_parts(parts, body),
             None => {
-                let text = "too many unread response bytes: read the pending responses, then retry\n";
+                let text =
+                    "too many unread response bytes: read the pending responses, then retry\n";
                 let mut refused = Response::new(ResponseBody::whole(text));
                 *refused.status_mut() = StatusCode::TOO_MANY_REQUESTS;
                 refused
@@ -85,7 +99,13 @@ impl Api {
         let from = self.from;
         let found = endpoints::find(path);
         let trace = trace(&parts.headers);
-        let head = |trace| Head { parts: &parts, found, from, now, trace };
+        let head = |trace| Head {
+            parts: &parts,
+            found,
+            from,
+            now,
+            trace,
+        };
 
         let refused = |failure: Failure| {
             debug!(code = failure.code.as_u16(), text = %failure.text, "request refused");
@@ -97,17 +117,30 @@ impl Api {
             let own = trace.span();
             // The query is left out, since it may carry a token.
             let span = tracing::debug_span!("http", trace = %id, span = %own, method = %parts.method, path);
-            let answer = dispatch::answer(&self.shared, head(trace), body).instrument(span.clone()).await;
+            let answer = dispatch::answer(&self.shared, head(trace), body)
+                .instrument(span.clone())
+                .await;
             span.in_scope(|| {
                 let reply = answer.unwrap_or_else(refused);
-                debug!(code = reply.status.as_u16(), ms = millis(now.elapsed()), "request answered");
+                debug!(
+                    code = reply.status.as_u16(),
+                    ms = millis(now.elapsed()),
+                    "request answered"
+                );
                 reply
             })
         } else {
-            dispatch::answer(&self.shared, head(trace), body).await.unwrap_or_else(refused)
+            dispatch::answer(&self.shared, head(trace), body)
+                .await
+                .unwrap_or_else(refused)
         };
 
-        self.meters.count(found.map(|found| found.row), &parts.method, reply.status, now.elapsed());
+        self.meters.count(
+            found.map(|found| found.row),
+            &parts.method,
+            reply.status,
+            now.elapsed(),
+        );
         self.reserve(response::of(&self.shared.context, &parts.headers, reply).await)
     }
 }
@@ -116,8 +149,8 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Request counts and durations, by endpoint, method and class of status code. Handles are cached: looking one up costs as much as reading
-/// a key.
+/// Request counts and durations, by endpoint, method and class of status code. Handles are cached:
+/// looking one up costs as much as reading a key.
 struct Meters(Vec<OnceLock<(Counter, Histogram)>>);
 
 /// Method labels. Bounded, whatever methods clients send.
@@ -131,14 +164,25 @@ impl Meters {
     }
 
     fn count(&self, row: Option<usize>, method: &Method, status: StatusCode, took: Duration) {
-        let method = METHODS.iter().position(|m| *m == method.as_str()).unwrap_or(METHODS.len() - 1);
+        let method = METHODS
+            .iter()
+            .position(|m| *m == method.as_str())
+            .unwrap_or(METHODS.len() - 1);
         let class = usize::from(status.as_u16() / 100).clamp(2, 5) - 2;
         let path = row.unwrap_or(TABLE.len());
-        let Some(kind) = self.0.get((path * METHODS.len() + method) * CLASSES.len() + class) else { return };
+        let Some(kind) = self
+            .0
+            .get((path * METHODS.len() + method) * CLASSES.len() + class)
+        else {
+            return;
+        };
         let (requests, seconds) = kind.get_or_init(|| {
             let labels = [
                 ("method", METHODS.get(method).copied().unwrap_or("other")),
-                ("path", TABLE.get(path).map_or("other", |endpoint| endpoint.path)),
+                (
+                    "path",
+                    TABLE.get(path).map_or("other", |endpoint| endpoint.path),
+                ),
                 ("code", CLASSES.get(class).copied().unwrap_or("5xx")),
             ];
             (
@@ -163,10 +207,19 @@ mod tests {
         let made = trace(&headers);
         assert_ne!(made.id(), trace(&headers).id());
         for (text, kept) in [
-            ("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", true),
-            ("00-00000000000000000000000000000000-b7ad6b7169203331-01", false),
+            (
+                "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+                true,
+            ),
+            (
+                "00-00000000000000000000000000000000-b7ad6b7169203331-01",
+                false,
+            ),
             ("garbage", false),
-            ("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331", false),
+            (
+                "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
+                false,
+            ),
         ] {
             headers.insert("traceparent", HeaderValue::from_static(text));
             assert_eq!(trace(&headers).to_string() == text, kept, "{text}");

@@ -1,8 +1,9 @@
-//! Coalesces equal reads into one request to the servers, whose response is rendered once for all: those that wait for a change, large
-//! ones, and at a client agent all of its own datacenter. Ten thousand clients that watch a service cost the servers as much as one.
+//! Coalesces equal reads into one request to the servers, whose response is rendered once for all:
+//! those that wait for a change, large ones, and at a client agent all of its own datacenter. Ten
+//! thousand clients that watch a service cost the servers as much as one.
 //!
-//! A response serves the clients that were waiting when it was requested. A later client may know a newer index, so the next request is
-//! made for it ([`in_flight`]).
+//! A response serves the clients that were waiting when it was requested. A later client may know a
+//! newer index, so the next request is made for it ([`in_flight`]).
 
 pub(crate) mod in_flight;
 
@@ -36,14 +37,23 @@ pub(crate) struct QueryKey {
 }
 
 impl QueryKey {
-    /// The key of a read, with how long it waits for others. `None`: it is not coalesced. A small read that does not block is cheaper than
-    /// its key at a server, would wait for a whole round trip if it is of another datacenter, and would lose a trace of the client's.
-    pub(crate) fn of(call: &Call<'_>, endpoint: &'static str, large: bool) -> Option<(Self, Duration)> {
+    /// The key of a read, with how long it waits for others. `None`: it is not coalesced. A small
+    /// read that does not block is cheaper than its key at a server, would wait for a whole round
+    /// trip if it is of another datacenter, and would lose a trace of the client's.
+    pub(crate) fn of(
+        call: &Call<'_>,
+        endpoint: &'static str,
+        large: bool,
+    ) -> Option<(Self, Duration)> {
         let may_share = !call.ctx.info.server && Trace::from_headers(call.headers).is_none();
         if !large && !may_share && call.params.get("index").is_empty() {
             return None;
         }
-        let meta = call.options().ok().filter(|options| !options.cached || options.meta.min_index > 0)?.meta;
+        let meta = call
+            .options()
+            .ok()
+            .filter(|options| !options.cached || options.meta.min_index > 0)?
+            .meta;
         let wait = match meta.min_index {
             0 if large => meta.timeout.unwrap_or(CALL_TIMEOUT),
             0 => (may_share && meta.datacenter.is_none()).then_some(SHARE_TIMEOUT)?,
@@ -52,11 +62,21 @@ impl QueryKey {
         let rest = call.rest.clone();
         let params = call.params.without(&["wait"]);
         let virtual_addresses = call.tunnel().is_some();
-        Some((Self { endpoint, rest, params, token: meta.token, index: meta.min_index, virtual_addresses }, wait))
+        Some((
+            Self {
+                endpoint,
+                rest,
+                params,
+                token: meta.token,
+                index: meta.min_index,
+                virtual_addresses,
+            },
+            wait,
+        ))
     }
 
-    /// The key of a read of another datacenter, regardless of index and consistency, with the maximum age of a stored response that the
-    /// client accepts. Zero: it accepts none.
+    /// The key of a read of another datacenter, regardless of index and consistency, with the
+    /// maximum age of a stored response that the client accepts. Zero: it accepts none.
     pub(crate) fn of_remote(call: &Call<'_>, endpoint: &'static str) -> Option<(Self, Duration)> {
         if call.params.get("dc").is_empty() {
             return None;
@@ -66,11 +86,28 @@ impl QueryKey {
             Consistency::Stale => options.max_stale.unwrap_or(Duration::MAX),
             Consistency::Default | Consistency::Consistent => Duration::ZERO,
         };
-        let params = call.params.without(&["consistent", "index", "leader", "max_stale", "stale", "wait"]);
+        let params = call.params.without(&[
+            "consistent",
+            "index",
+            "leader",
+            "max_stale",
+            "stale",
+            "wait",
+        ]);
         let rest = call.rest.clone();
         let token = options.meta.token;
         let virtual_addresses = call.tunnel().is_some();
-        Some((Self { endpoint, rest, params, token, index: 0, virtual_addresses }, oldest))
+        Some((
+            Self {
+                endpoint,
+                rest,
+                params,
+                token,
+                index: 0,
+                virtual_addresses,
+            },
+            oldest,
+        ))
     }
 
     pub(crate) fn token(&self) -> Option<&str> {
@@ -79,11 +116,19 @@ impl QueryKey {
 
     #[cfg(test)]
     pub(crate) fn test(endpoint: &'static str, rest: &str, params: Params) -> Self {
-        Self { endpoint, rest: rest.into(), params, token: None, index: 0, virtual_addresses: false }
+        Self {
+            endpoint,
+            rest: rest.into(),
+            params,
+            token: None,
+            index: 0,
+            virtual_addresses: false,
+        }
     }
 
-    /// Whether the response is worth returning: a higher index, or an error. A lower index is a change only if a server ended the wait for
-    /// it, and not if the wait `timed_out` or the response is a stored one.
+    /// Whether the response is worth returning: a higher index, or an error. A lower index is a
+    /// change only if a server ended the wait for it, and not if the wait `timed_out` or the
+    /// response is a stored one.
     fn has_change(&self, answer: &Result<Reply, Failure>, timed_out: bool) -> bool {
         let Ok(reply) = answer else { return true };
         match reply.index() {
@@ -126,7 +171,10 @@ mod tests {
             left: None,
         };
         let endpoint = "/v1/health/service/";
-        [QueryKey::of(&call, endpoint, false).unwrap().0, QueryKey::of_remote(&call, endpoint).unwrap().0]
+        [
+            QueryKey::of(&call, endpoint, false).unwrap().0,
+            QueryKey::of_remote(&call, endpoint).unwrap().0,
+        ]
     }
 
     #[tokio::test]
@@ -134,11 +182,20 @@ mod tests {
         let (mut context, _) = context(&Servers::new());
         let here = [127, 0, 0, 1];
         let elsewhere = [192, 0, 2, 1];
-        assert_eq!(keys(&context, here), keys(&context, elsewhere), "there are none");
+        assert_eq!(
+            keys(&context, here),
+            keys(&context, elsewhere),
+            "there are none"
+        );
 
         let stop = CancellationToken::new();
         let parts = TunnelParts {
-            views: Views::start(context.channel.clone(), "dc1".into(), Limits::default(), stop.clone()),
+            views: Views::start(
+                context.channel.clone(),
+                "dc1".into(),
+                Limits::default(),
+                stop.clone(),
+            ),
             channel: context.channel.clone(),
             gateways: Arc::new(Vec::new),
             node: "s1".into(),
@@ -149,7 +206,13 @@ mod tests {
         context.tunnel = Some(Tunnel::start(parts, stop.clone()));
         let local = keys(&context, here);
         let remote = keys(&context, elsewhere);
-        assert!(local.iter().zip(&remote).all(|(local, remote)| local != remote), "{local:?} {remote:?}");
+        assert!(
+            local
+                .iter()
+                .zip(&remote)
+                .all(|(local, remote)| local != remote),
+            "{local:?} {remote:?}"
+        );
         stop.cancel();
     }
 }

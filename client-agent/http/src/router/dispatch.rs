@@ -28,7 +28,8 @@ use crate::message::failure::Failure;
 use crate::message::params;
 use crate::message::reply::Reply;
 
-/// Snapshot archives in flight: the maximum for one client address, and in total. Each is as large as the whole state.
+/// Snapshot archives in flight: the maximum for one client address, and in total. Each is as large
+/// as the whole state.
 const ARCHIVE_LIMITS: (usize, usize) = (2, 4);
 
 /// State shared by all requests.
@@ -56,8 +57,18 @@ pub(super) struct Head<'a> {
 }
 
 /// Answers a request. The body is read last, after every check that can refuse the request.
-pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body: B) -> Result<Reply, Failure> {
-    let Head { parts, found, from, now, trace } = head;
+pub(super) async fn answer<B: RequestBody>(
+    shared: &Shared,
+    head: Head<'_>,
+    body: B,
+) -> Result<Reply, Failure> {
+    let Head {
+        parts,
+        found,
+        from,
+        now,
+        trace,
+    } = head;
     let ctx = &*shared.context;
     let method = &parts.method;
     let headers = &parts.headers;
@@ -71,7 +82,9 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
         return reply;
     }
 
-    let Some(found) = found else { return Err(no_endpoint(path)) };
+    let Some(found) = found else {
+        return Err(no_endpoint(path));
+    };
     let endpoint = found.endpoint;
     let params = found.params(parts.uri.query().unwrap_or_default());
     if let Some(reply) = found.check(method, &params, headers)? {
@@ -96,24 +109,34 @@ pub(super) async fn answer<B: RequestBody>(shared: &Shared, head: Head<'_>, body
         left: None,
     };
     if let Err(refused) = admit(&mut call, found).await {
-        // A client that is still sending does not read the response before it has sent the whole body.
+        // A client that is still sending does not read the response before it has sent the whole
+        // body.
         request_body::discard(parts, body).await;
         return Err(refused);
     }
 
     let _archive = match endpoint.body {
-        BodyLimit::Archive => {
-            Some(shared.archives.try_reserve(from, 1, ARCHIVE_LIMITS.0, ARCHIVE_LIMITS.1).ok_or_else(|| {
-                Failure::new(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    "too many snapshots are in progress: retry when they have finished",
-                )
-            })?)
-        }
+        BodyLimit::Archive => Some(
+            shared
+                .archives
+                .try_reserve(from, 1, ARCHIVE_LIMITS.0, ARCHIVE_LIMITS.1)
+                .ok_or_else(|| {
+                    Failure::new(
+                        StatusCode::TOO_MANY_REQUESTS,
+                        "too many snapshots are in progress: retry when they have finished",
+                    )
+                })?,
+        ),
         _ => None,
     };
     if request_body::expected(parts, &body) {
-        call.body = Box::pin(request_body::read(parts, body, &ctx.body_limits, endpoint.body)).await?;
+        call.body = Box::pin(request_body::read(
+            parts,
+            body,
+            &ctx.body_limits,
+            endpoint.body,
+        ))
+        .await?;
     }
 
     if endpoint.coalesces(method) {
@@ -146,7 +169,11 @@ async fn admit(call: &mut Call<'_>, found: EndpointMatch<'_>) -> Result<(), Fail
 
 /// Resolves the client's token, and checks the right that the endpoint needs.
 async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(), Failure> {
-    let access = if *call.method == Method::GET { Access::Read } else { Access::Write };
+    let access = if *call.method == Method::GET {
+        Access::Read
+    } else {
+        Access::Write
+    };
 
     let by_servers = match right {
         Right::Open | Right::Servers => true,
@@ -165,7 +192,9 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
     let allows_anybody = || meta.token.is_none() && call.ctx.info.acl_default_policy == "allow";
     call.identity = match acls.resolve(meta.token.as_deref()).await {
         Ok(identity) => Some(identity),
-        Err(AclError::Unanswered(..)) if right == Right::Doctor && allows_anybody() => return Ok(()),
+        Err(AclError::Unanswered(..)) if right == Right::Doctor && allows_anybody() => {
+            return Ok(());
+        }
         Err(error) => return Err(acl_failure(error)),
     };
 
@@ -178,18 +207,28 @@ async fn authorize(call: &mut Call<'_>, acls: &Acls, right: Right) -> Result<(),
         Right::Snapshot => call.must(Permission::Acl(Access::Write)),
         Right::Keyring if call.may(|authorizer| authorizer.keyring(access)) => Ok(()),
         // Text and status code are Consul's.
-        Right::Keyring if access == Access::Read => Err(Failure::internal("Reading keyring denied by ACLs")),
+        Right::Keyring if access == Access::Read => {
+            Err(Failure::internal("Reading keyring denied by ACLs"))
+        }
         Right::Keyring => Err(Failure::internal("Modifying keyring denied due to ACLs")),
     }
 }
 
 async fn respond(call: &Call<'_>, endpoint: &'static Endpoint) -> Result<Reply, Failure> {
-    endpoint.handler.run(call).await.map_err(|failure| as_read(failure, endpoint))
+    endpoint
+        .handler
+        .run(call)
+        .await
+        .map_err(|failure| as_read(failure, endpoint))
 }
 
-/// Marks a refusal by the servers or a filter as a failed read where Consul does, so that it gets the headers of one.
+/// Marks a refusal by the servers or a filter as a failed read where Consul does, so that it gets
+/// the headers of one.
 fn as_read(failure: Failure, endpoint: &Endpoint) -> Failure {
-    Failure { read: endpoint.fails_as_read && failure.code == StatusCode::INTERNAL_SERVER_ERROR, ..failure }
+    Failure {
+        read: endpoint.fails_as_read && failure.code == StatusCode::INTERNAL_SERVER_ERROR,
+        ..failure
+    }
 }
 
 /// Coalesces equal reads into one request to the servers.
@@ -201,7 +240,9 @@ async fn coalesced(
 ) -> Result<Reply, Failure> {
     let large = endpoint.large || shared.large.expects(path);
     let how = (endpoint, path, large);
-    let Some((key, wait)) = QueryKey::of(call, endpoint.path, large) else { return read(shared, call, how).await };
+    let Some((key, wait)) = QueryKey::of(call, endpoint.path, large) else {
+        return read(shared, call, how).await;
+    };
     let waiter = shared.coalescer.join(key, wait);
     let leader = match waiter.next().await {
         Next::Response(answer) => return answer,
@@ -212,9 +253,12 @@ async fn coalesced(
     let mut tries = 0;
     let answer = loop {
         call.left = Some(waiter.left());
-        // Boxed to keep the future small: most waiting clients get the leader's response and never run this.
+        // Boxed to keep the future small: most waiting clients get the leader's response and never
+        // run this.
         let answer = Box::pin(read(shared, call, how)).await;
-        let Some(delay) = waiter.retry_delay(&answer, tries) else { break answer };
+        let Some(delay) = waiter.retry_delay(&answer, tries) else {
+            break answer;
+        };
         tokio::time::sleep(delay).await;
         tries += 1;
     };
@@ -224,7 +268,8 @@ async fn coalesced(
     answer
 }
 
-/// Makes one read; a large one on its own threads. While the datacenter is unreachable, the last response may stand in.
+/// Makes one read; a large one on its own threads. While the datacenter is unreachable, the last
+/// response may stand in.
 async fn read(
     shared: &Shared,
     call: &Call<'_>,
@@ -232,7 +277,9 @@ async fn read(
 ) -> Result<Reply, Failure> {
     let answer = if large {
         let read = call.detached(Arc::clone(&shared.context), endpoint.handler);
-        Box::pin(shared.large.run(read)).await.map_err(|failure| as_read(failure, endpoint))
+        Box::pin(shared.large.run(read))
+            .await
+            .map_err(|failure| as_read(failure, endpoint))
     } else {
         respond(call, endpoint).await
     };
@@ -243,13 +290,16 @@ async fn read(
     }
     let was_there = is_known_peer(&shared.peers, call, answer.is_ok());
     match answer {
-        Err(failure) if !was_there && failure.reason == Some(NO_PATH) => unknown_peer(call, endpoint.path).await,
+        Err(failure) if !was_there && failure.reason == Some(NO_PATH) => {
+            unknown_peer(call, endpoint.path).await
+        }
         answer => answer,
     }
 }
 
-/// Whether the datacenter in `?peer=` has ever answered, as far as this agent or its client knows. `answers`: it answers now. A datacenter
-/// whose gateways restart may be unknown for a moment: an empty list would make clients drop all its instances.
+/// Whether the datacenter in `?peer=` has ever answered, as far as this agent or its client knows.
+/// `answers`: it answers now. A datacenter whose gateways restart may be unknown for a moment: an
+/// empty list would make clients drop all its instances.
 fn is_known_peer(peers: &Mutex<BTreeSet<String>>, call: &Call<'_>, answers: bool) -> bool {
     let name = call.params.get("dc").to_ascii_lowercase();
     let mut peers = peers.lock();
@@ -264,11 +314,12 @@ fn is_known_peer(peers: &Mutex<BTreeSet<String>>, call: &Call<'_>, answers: bool
 /// Rejection reason for an unknown datacenter.
 const NO_PATH: &str = Reason::NoPath.as_str();
 
-/// Consul's response about an unknown peer: nothing is imported from it. The reason in the header makes blocking queries retry until the
-/// peer is linked.
+/// Consul's response about an unknown peer: nothing is imported from it. The reason in the header
+/// makes blocking queries retry until the peer is linked.
 async fn unknown_peer(call: &Call<'_>, path: &str) -> Result<Reply, Failure> {
     let options = call.options()?;
-    // Without `left` the read is not coalesced, and nothing else waits until the blocking query times out.
+    // Without `left` the read is not coalesced, and nothing else waits until the blocking query
+    // times out.
     if call.left.is_none() && options.meta.min_index > 0 {
         tokio::time::sleep(options.meta.wait_time(0.0)).await;
     }
@@ -277,6 +328,9 @@ async fn unknown_peer(call: &Call<'_>, path: &str) -> Result<Reply, Failure> {
         "/v1/catalog/node/" | "/v1/catalog/node-services/" => call.json(&()),
         _ => call.json(&[(); 0]),
     }?;
-    let answer = ResponseMeta { known_leader: true, ..ResponseMeta::default() };
+    let answer = ResponseMeta {
+        known_leader: true,
+        ..ResponseMeta::default()
+    };
     Ok(headed(reply, &answer, &options).reason(NO_PATH))
 }

@@ -1,4 +1,5 @@
-//! The table of endpoints: methods, required right, handler and limits of each. The reference page is generated from it.
+//! The table of endpoints: methods, required right, handler and limits of each. The reference page
+//! is generated from it.
 
 use http::{HeaderMap, Method, StatusCode};
 
@@ -13,8 +14,8 @@ use crate::message::{access, params};
 use crate::v1::internal::{link_status, reach, ui};
 use crate::v1::operator::{autopilot, keyring, rotate};
 use crate::v1::{
-    acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv, mesh, operator, query,
-    session, snapshot, status, txn,
+    acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
+    mesh, operator, query, session, snapshot, status, txn,
 };
 
 /// Support of an endpoint for blocking queries.
@@ -27,7 +28,8 @@ pub(super) enum BlockingMode {
     Hash,
 }
 
-/// The right that a request needs if access control is on: read for GET, write for all other methods.
+/// The right that a request needs if access control is on: read for GET, write for all other
+/// methods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Right {
     /// None, as in Consul.
@@ -40,13 +42,15 @@ pub(super) enum Right {
     Agent,
     /// To the servers and the federation (`operator`).
     Operator,
-    /// As [`Self::Operator`]. While no server can say what the anonymous token may do, the default policy decides.
+    /// As [`Self::Operator`]. While no server can say what the anonymous token may do, the default
+    /// policy decides.
     Doctor,
     /// To this node (`node`).
     Node,
     /// To the gossip keys (`keyring`).
     Keyring,
-    /// Full access (`acl:write`), checked before a snapshot to restore is received. The servers check saves and restores.
+    /// Full access (`acl:write`), checked before a snapshot to restore is received. The servers
+    /// check saves and restores.
     Snapshot,
 }
 
@@ -68,7 +72,8 @@ pub(crate) struct Endpoint {
     /// A path that ends in `/` also matches longer paths.
     pub(crate) path: &'static str,
     pub(crate) methods: Methods,
-    /// Methods by the rest of the path (still escaped), where they depend on it; `None`: no such path.
+    /// Methods by the rest of the path (still escaped), where they depend on it; `None`: no such
+    /// path.
     below: Option<fn(&str) -> Option<Methods>>,
     pub(super) right: Right,
     pub(super) handler: Handler,
@@ -104,31 +109,50 @@ pub(super) struct EndpointMatch<'a> {
 
 impl Endpoint {
     const fn spaced(self) -> Self {
-        Self { spaced: true, ..self }
+        Self {
+            spaced: true,
+            ..self
+        }
     }
 
     /// Reads from the servers: modes and blocking queries.
     const fn reads(self) -> Self {
-        Self { modes: true, waits: BlockingMode::Index, ..self }
+        Self {
+            modes: true,
+            waits: BlockingMode::Index,
+            ..self
+        }
     }
 
     /// [`Self::reads`] with Consul's headers on failures, too.
     const fn read(self) -> Self {
-        Self { fails_as_read: true, ..self.reads() }
+        Self {
+            fails_as_read: true,
+            ..self.reads()
+        }
     }
 
     /// Reads from the servers without blocking queries.
     const fn modes(self) -> Self {
-        Self { modes: true, ..self }
+        Self {
+            modes: true,
+            ..self
+        }
     }
 
     const fn hash(self) -> Self {
-        Self { waits: BlockingMode::Hash, ..self }
+        Self {
+            waits: BlockingMode::Hash,
+            ..self
+        }
     }
 
     /// Blocks on an index of this agent's own.
     const fn index(self) -> Self {
-        Self { waits: BlockingMode::Index, ..self }
+        Self {
+            waits: BlockingMode::Index,
+            ..self
+        }
     }
 
     const fn params(self, params: &'static [&'static str]) -> Self {
@@ -144,15 +168,24 @@ impl Endpoint {
     }
 
     const fn large(self) -> Self {
-        Self { large: true, ..self }
+        Self {
+            large: true,
+            ..self
+        }
     }
 
     const fn alone(self) -> Self {
-        Self { alone: true, ..self }
+        Self {
+            alone: true,
+            ..self
+        }
     }
 
     const fn below(self, methods: fn(&str) -> Option<Methods>) -> Self {
-        Self { below: Some(methods), ..self }
+        Self {
+            below: Some(methods),
+            ..self
+        }
     }
 
     /// Whether equal reads at the same time are coalesced into one.
@@ -186,28 +219,56 @@ impl EndpointMatch<'_> {
         if query.is_empty() {
             return Params::default();
         }
-        let long = [("namespace", "ns"), ("ap", "partition"), ("sg", "sameness-group")];
-        let params = long.into_iter().fold(Params::parse(query), |params, (name, to)| params.renamed(name, to));
-        if self.endpoint.params.contains(&"dc") { params.renamed("datacenter", "dc").with_peer() } else { params }
+        let long = [
+            ("namespace", "ns"),
+            ("ap", "partition"),
+            ("sg", "sameness-group"),
+        ];
+        let params = long
+            .into_iter()
+            .fold(Params::parse(query), |params, (name, to)| {
+                params.renamed(name, to)
+            });
+        if self.endpoint.params.contains(&"dc") {
+            params.renamed("datacenter", "dc").with_peer()
+        } else {
+            params
+        }
     }
 
-    /// Checks method, parameters and headers, which need neither token nor body. `Some`: the response, which needs neither as well.
+    /// Checks method, parameters and headers, which need neither token nor body. `Some`: the
+    /// response, which needs neither as well.
     pub(super) fn check(
         &self,
         method: &Method,
         params: &Params,
         headers: &HeaderMap,
     ) -> Result<Option<Reply>, Failure> {
-        let Endpoint { path, params: own, spaced, .. } = self.endpoint;
+        let Endpoint {
+            path,
+            params: own,
+            spaced,
+            ..
+        } = self.endpoint;
         if *method == Method::OPTIONS {
-            return Ok(Some(Reply::empty().header(http::header::ALLOW, &self.endpoint.allow(self.rest))));
+            return Ok(Some(
+                Reply::empty().header(http::header::ALLOW, &self.endpoint.allow(self.rest)),
+            ));
         }
         // A malformed token is refused before anything else.
         params::token(params, headers)?;
-        if !self.endpoint.methods(self.rest).unwrap_or_default().contains(&method.as_str()) {
+        if !self
+            .endpoint
+            .methods(self.rest)
+            .unwrap_or_default()
+            .contains(&method.as_str())
+        {
             return Err(Failure {
                 allow: Some(self.endpoint.allow(self.rest)),
-                ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed"))
+                ..Failure::new(
+                    StatusCode::METHOD_NOT_ALLOWED,
+                    format!("method {method} not allowed"),
+                )
             });
         }
         if *spaced {
@@ -223,7 +284,13 @@ const PUT_POST: Methods = &["PUT", "POST"];
 const KEYRING: Methods = &["GET", "POST", "PUT", "DELETE"];
 const ANY: Methods = &["GET", "PUT", "POST", "DELETE"];
 
-const fn row(path: &'static str, methods: Methods, right: Right, handler: Handler, doc: &'static str) -> Endpoint {
+const fn row(
+    path: &'static str,
+    methods: Methods,
+    right: Right,
+    handler: Handler,
+    doc: &'static str,
+) -> Endpoint {
     Endpoint {
         path,
         methods,
@@ -380,11 +447,20 @@ pub(crate) const TABLE: &[Endpoint] = &[
 pub(super) fn find(path: &str) -> Option<EndpointMatch<'_>> {
     // The table is sorted, so that the longest prefix of a path is the last one before it.
     let before = TABLE.partition_point(|endpoint| endpoint.path <= path);
-    let found = TABLE.iter().enumerate().take(before).rev().find_map(|(row, endpoint)| {
-        let rest = path.strip_prefix(endpoint.path)?;
-        let longer = endpoint.path.ends_with('/') && endpoint.path.len() > 1;
-        (rest.is_empty() || longer).then_some(EndpointMatch { endpoint, row, rest })
-    });
+    let found = TABLE
+        .iter()
+        .enumerate()
+        .take(before)
+        .rev()
+        .find_map(|(row, endpoint)| {
+            let rest = path.strip_prefix(endpoint.path)?;
+            let longer = endpoint.path.ends_with('/') && endpoint.path.len() > 1;
+            (rest.is_empty() || longer).then_some(EndpointMatch {
+                endpoint,
+                row,
+                rest,
+            })
+        });
     found.filter(|found| found.endpoint.methods(found.rest).is_some())
 }
 
@@ -399,9 +475,15 @@ mod tests {
             ("/", Some(("/", ""))),
             ("/v1/kv/a/b", Some(("/v1/kv/", "a/b"))),
             ("/v1/kv/", Some(("/v1/kv/", ""))),
-            ("/v1/agent/service/register", Some(("/v1/agent/service/register", ""))),
+            (
+                "/v1/agent/service/register",
+                Some(("/v1/agent/service/register", "")),
+            ),
             ("/v1/agent/service/web", Some(("/v1/agent/service/", "web"))),
-            ("/v1/agent/service/deregister/web", Some(("/v1/agent/service/deregister/", "web"))),
+            (
+                "/v1/agent/service/deregister/web",
+                Some(("/v1/agent/service/deregister/", "web")),
+            ),
             ("/v1/acl/tokens", Some(("/v1/acl/", "tokens"))),
             ("/v1/acl/nope", None),
             ("/v1/agent/selfx", None),
@@ -410,7 +492,11 @@ mod tests {
             ("", None),
         ] {
             let found = find(path);
-            assert_eq!(found.map(|found| (found.endpoint.path, found.rest)), expected, "{path}");
+            assert_eq!(
+                found.map(|found| (found.endpoint.path, found.rest)),
+                expected,
+                "{path}"
+            );
             assert!(found.is_none_or(|found| TABLE[found.row].path == found.endpoint.path));
         }
     }
@@ -424,7 +510,10 @@ mod tests {
     fn methods() {
         assert!(check(Method::PUT, "/v1/kv/a", "").unwrap().is_none());
         let failure = check(Method::POST, "/v1/kv/a", "").unwrap_err();
-        assert_eq!((failure.code.as_u16(), failure.text.as_str()), (405, "method POST not allowed"));
+        assert_eq!(
+            (failure.code.as_u16(), failure.text.as_str()),
+            (405, "method POST not allowed")
+        );
         assert_eq!(failure.allow.as_deref(), Some("OPTIONS,GET,PUT,DELETE"));
         let options = check(Method::OPTIONS, "/v1/kv/a", "").unwrap().unwrap();
         assert_eq!(options.headers["allow"], "OPTIONS,GET,PUT,DELETE");
@@ -446,7 +535,9 @@ mod tests {
             ("/v1/acl/token/x", "expanded=false", None),
             ("/v1/acl/tokens", "servicename=web", None),
         ] {
-            let text = check(Method::GET, path, query).err().map(|failure| failure.text);
+            let text = check(Method::GET, path, query)
+                .err()
+                .map(|failure| failure.text);
             let expected = refused.map(|name| {
                 let path = find(path).unwrap().endpoint.path;
                 format!("Bad request: Invalid query parameter: {name:?} - {path} does not know it")

@@ -1,6 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "the clock and tasks of large reads")]
-//! Large reads: decoded and rendered on threads of their own, so that small requests, DNS and a server in this process never wait
-//! behind them. Equal ones are coalesced ([`super::coalesce`]).
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock and tasks of large reads"
+)]
+//! Large reads: decoded and rendered on threads of their own, so that small requests, DNS and a
+//! server in this process never wait behind them. Equal ones are coalesced ([`super::coalesce`]).
 //!
 //! Predicts which reads are large, and runs them.
 
@@ -30,7 +33,10 @@ pub(crate) struct LargeReads {
 impl LargeReads {
     /// Runs large reads on this runtime; `None`: on the caller's.
     pub(crate) fn new(threads: Option<Handle>) -> Self {
-        Self { threads, paths: Mutex::new(ExpiringCache::new(MAX_PATHS)) }
+        Self {
+            threads,
+            paths: Mutex::new(ExpiringCache::new(MAX_PATHS)),
+        }
     }
 
     /// Whether the last response of this path was large.
@@ -40,7 +46,10 @@ impl LargeReads {
 
     /// Remembers the path if its response was large.
     pub(crate) fn learn(&self, path: &str, answer: &Result<Reply, Failure>) {
-        if answer.as_ref().is_ok_and(|reply| reply.body.len() >= LARGE_RESPONSE_BYTES) {
+        if answer
+            .as_ref()
+            .is_ok_and(|reply| reply.body.len() >= LARGE_RESPONSE_BYTES)
+        {
             self.paths.lock().insert(Instant::now(), path, (), PATH_TTL);
         }
     }
@@ -50,7 +59,9 @@ impl LargeReads {
         &self,
         read: impl Future<Output = Result<Reply, Failure>> + Send + 'static,
     ) -> Result<Reply, Failure> {
-        let Some(threads) = &self.threads else { return read.await };
+        let Some(threads) = &self.threads else {
+            return read.await;
+        };
         let task = AbortOnDropHandle::new(threads.spawn(read));
         task.await.unwrap_or_else(|ended| {
             Err(Failure::internal(if ended.is_panic() {

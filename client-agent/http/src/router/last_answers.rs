@@ -1,7 +1,8 @@
-//! Last responses to reads of other datacenters, served to `?stale` reads while those cannot be reached.
+//! Last responses to reads of other datacenters, served to `?stale` reads while those cannot be
+//! reached.
 //!
-//! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data but count errors, and some exit after a
-//! few. Reads that must be current are refused at once.
+//! Programs that follow another datacenter use blocking queries with `?stale`. They accept old data
+//! but count errors, and some exit after a few. Reads that must be current are refused at once.
 
 pub(crate) mod store;
 
@@ -27,7 +28,8 @@ struct Entry {
     used: u64,
 }
 
-/// Responses by read, least recently used first in `by_use`. Every read of another datacenter passes here, so no operation scans them all.
+/// Responses by read, least recently used first in `by_use`. Every read of another datacenter
+/// passes here, so no operation scans them all.
 #[derive(Default)]
 struct Answers {
     entries: HashMap<Arc<QueryKey>, Entry>,
@@ -49,7 +51,13 @@ impl Answers {
         self.entries.get(read).map(|entry| entry.answer.clone())
     }
 
-    fn keep(&mut self, now: Instant, read: QueryKey, answer: BufferedReply, permissions: Option<Permissions>) {
+    fn keep(
+        &mut self,
+        now: Instant,
+        read: QueryKey,
+        answer: BufferedReply,
+        permissions: Option<Permissions>,
+    ) {
         self.remove(&read);
         if answer.size() > MAX_BYTES / 4 {
             return;
@@ -58,14 +66,29 @@ impl Answers {
         self.uses += 1;
         let read = Arc::new(read);
         self.by_use.insert(self.uses, Arc::clone(&read));
-        self.entries.insert(read, Entry { answer, permissions, at: now, used: self.uses });
+        self.entries.insert(
+            read,
+            Entry {
+                answer,
+                permissions,
+                at: now,
+                used: self.uses,
+            },
+        );
         while self.bytes > MAX_BYTES || self.entries.len() > MAX_ANSWERS {
-            let Some(oldest) = self.by_use.first_key_value().map(|(_, read)| Arc::clone(read)) else { return };
+            let Some(oldest) = self
+                .by_use
+                .first_key_value()
+                .map(|(_, read)| Arc::clone(read))
+            else {
+                return;
+            };
             self.remove(&oldest);
         }
     }
 
-    /// The last response with its age, if it is no older than `max_age` and was read with the same rights.
+    /// The last response with its age, if it is no older than `max_age` and was read with the same
+    /// rights.
     fn get(
         &mut self,
         now: Instant,
@@ -73,10 +96,13 @@ impl Answers {
         permissions: Option<&Permissions>,
         max_age: Duration,
     ) -> Option<(BufferedReply, Duration)> {
-        let entry = self.entries.get_mut(read).filter(|entry| match (&entry.permissions, permissions) {
-            (Some(then), Some(now)) => then.are_same(now),
-            (then, now) => then.is_none() && now.is_none(),
-        })?;
+        let entry =
+            self.entries
+                .get_mut(read)
+                .filter(|entry| match (&entry.permissions, permissions) {
+                    (Some(then), Some(now)) => then.are_same(now),
+                    (then, now) => then.is_none() && now.is_none(),
+                })?;
         let age = now.saturating_duration_since(entry.at);
         self.uses += 1;
         if let Some(read) = self.by_use.remove(&entry.used) {
@@ -114,16 +140,24 @@ mod tests {
                 accessor_id: accessor.to_owned(),
                 ..ResolveReply::default()
             }));
-            Permissions { here: Arc::clone(&token), elsewhere: token }
+            Permissions {
+                here: Arc::clone(&token),
+                elsewhere: token,
+            }
         };
         answers.keep(t, read("a"), answer(1), Some(permissions("ann")));
         let later = t + Duration::from_secs(60);
         let mut get = |permissions: Option<&Permissions>, max_age| {
-            answers.get(later, &read("a"), permissions, Duration::from_secs(max_age)).map(|(_, age)| age.as_secs())
+            answers
+                .get(later, &read("a"), permissions, Duration::from_secs(max_age))
+                .map(|(_, age)| age.as_secs())
         };
         assert_eq!(get(Some(&permissions("ann")), 60), Some(60));
         assert_eq!(get(Some(&permissions("ann")), 59), None);
-        assert_eq!((get(Some(&permissions("bob")), 60), get(None, 60)), (None, None));
+        assert_eq!(
+            (get(Some(&permissions("bob")), 60), get(None, 60)),
+            (None, None)
+        );
     }
 
     #[test]
@@ -138,16 +172,39 @@ mod tests {
         now += Duration::from_secs(1);
         assert!(answers.get(now, &read("0"), None, Duration::MAX).is_some());
         answers.keep(now, read("8"), answer(size), None);
-        assert!(answers.get(now, &read("0"), None, Duration::MAX).is_some(), "it was used");
+        assert!(
+            answers.get(now, &read("0"), None, Duration::MAX).is_some(),
+            "it was used"
+        );
         assert!(answers.get(now, &read("1"), None, Duration::MAX).is_none());
         assert_eq!(answers.bytes, 8 * size);
         answers.keep(now, read("9"), answer(MAX_BYTES), None);
-        assert_eq!(answers.bytes, 8 * size, "what would evict most of the others is not kept");
+        assert_eq!(
+            answers.bytes,
+            8 * size,
+            "what would evict most of the others is not kept"
+        );
         for n in 0..2 * MAX_ANSWERS {
             answers.keep(now, read(&n.to_string()), answer(1), None);
         }
-        assert_eq!((answers.entries.len(), answers.by_use.len()), (MAX_ANSWERS, MAX_ANSWERS));
-        assert!(answers.get(now, &read(&(MAX_ANSWERS - 1).to_string()), None, Duration::MAX).is_none());
-        assert!(answers.get(now, &read(&MAX_ANSWERS.to_string()), None, Duration::MAX).is_some());
+        assert_eq!(
+            (answers.entries.len(), answers.by_use.len()),
+            (MAX_ANSWERS, MAX_ANSWERS)
+        );
+        assert!(
+            answers
+                .get(
+                    now,
+                    &read(&(MAX_ANSWERS - 1).to_string()),
+                    None,
+                    Duration::MAX
+                )
+                .is_none()
+        );
+        assert!(
+            answers
+                .get(now, &read(&MAX_ANSWERS.to_string()), None, Duration::MAX)
+                .is_some()
+        );
     }
 }

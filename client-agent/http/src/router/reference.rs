@@ -35,7 +35,11 @@ pub fn page() -> String {
         let of = row.path.split('/').nth(2).unwrap_or_default();
         if of != family || page.len() == HEAD.len() {
             family = of;
-            let title = if of.is_empty() { "/".to_owned() } else { format!("/v1/{of}") };
+            let title = if of.is_empty() {
+                "/".to_owned()
+            } else {
+                format!("/v1/{of}")
+            };
             page.push_str(&format!(
                 "\n## `{title}`\n\n| methods | path | parameters | modes | waits | ns | codes | description |\n|---|---|---|---|---|---|---|---|\n"
             ));
@@ -47,7 +51,12 @@ pub fn page() -> String {
 
 fn line(row: &Endpoint) -> String {
     let list = |items: Vec<String>| items.join(", ");
-    let methods = list(row.methods.iter().map(|method| (*method).to_owned()).collect());
+    let methods = list(
+        row.methods
+            .iter()
+            .map(|method| (*method).to_owned())
+            .collect(),
+    );
     let params = list(row.params.iter().map(|name| format!("`{name}`")).collect());
     let waits = match row.waits {
         BlockingMode::No => "",
@@ -57,7 +66,10 @@ fn line(row: &Endpoint) -> String {
     let codes = list(row.codes.iter().map(u16::to_string).collect());
     let modes = if row.modes { "all" } else { "" };
     let spaced = if row.spaced { "refused" } else { "" };
-    format!("| {methods} | `{}` | {params} | {modes} | {waits} | {spaced} | {codes} | {} |\n", row.path, row.doc)
+    format!(
+        "| {methods} | `{}` | {params} | {modes} | {waits} | {spaced} | {codes} | {} |\n",
+        row.path, row.doc
+    )
 }
 
 #[cfg(test)]
@@ -68,11 +80,24 @@ mod tests {
     fn every_endpoint_has_its_line() {
         let page = page();
         for row in TABLE {
-            assert!(page.contains(&format!("| `{}` |", row.path)), "{}", row.path);
-            assert!(row.doc.ends_with('.') && row.doc.len() > 5, "{} says nothing", row.path);
+            assert!(
+                page.contains(&format!("| `{}` |", row.path)),
+                "{}",
+                row.path
+            );
+            assert!(
+                row.doc.ends_with('.') && row.doc.len() > 5,
+                "{} says nothing",
+                row.path
+            );
             assert!(row.modes || !row.fails_as_read, "{}", row.path);
         }
-        let families: std::collections::BTreeSet<_> = TABLE.iter().map(|row| row.path.split('/').nth(2)).collect();
-        assert_eq!(page.matches("| methods |").count(), families.len(), "a table for each family");
+        let families: std::collections::BTreeSet<_> =
+            TABLE.iter().map(|row| row.path.split('/').nth(2)).collect();
+        assert_eq!(
+            page.matches("| methods |").count(),
+            families.len(),
+            "a table for each family"
+        );
     }
 }

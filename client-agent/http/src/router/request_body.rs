@@ -17,7 +17,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Timeout for receiving a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A refused body is still read up to this size, so that the client reads the response instead of a connection reset.
+/// A refused body is still read up to this size, so that the client reads the response instead of a
+/// connection reset.
 const MAX_DRAIN_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum size of a snapshot archive.
 const MAX_ARCHIVE_BYTES: usize = 256 << 20;
@@ -44,8 +45,12 @@ fn limit(limits: &BodyLimits, of: BodyLimit) -> (usize, Option<&'static str>) {
 /// Consul's text for a body that is too large.
 fn too_large(size: Option<u64>, max: usize, hint: Option<&str>) -> Failure {
     let size = size.map(|n| format!("({n} bytes)")).unwrap_or_default();
-    let hint = hint.map(|h| format!(" See https://www.consul.io/docs/agent/options.html#{h}.")).unwrap_or_default();
-    Failure::too_large(format!("Request body{size} too large, max size: {max} bytes.{hint}"))
+    let hint = hint
+        .map(|h| format!(" See https://www.consul.io/docs/agent/options.html#{h}."))
+        .unwrap_or_default();
+    Failure::too_large(format!(
+        "Request body{size} too large, max size: {max} bytes.{hint}"
+    ))
 }
 
 /// Reads a body up to the limit of its endpoint.
@@ -67,10 +72,15 @@ pub(super) async fn read<B: RequestBody>(
     match timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await {
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large(None, max, hint)),
-        Ok(Err(error)) => Err(Failure::bad(format!("cannot read the request body: {error}"))),
+        Ok(Err(error)) => Err(Failure::bad(format!(
+            "cannot read the request body: {error}"
+        ))),
         Err(_) => Err(Failure::new(
             StatusCode::REQUEST_TIMEOUT,
-            format!("timed out reading the request body after {} s", BODY_TIMEOUT.as_secs()),
+            format!(
+                "timed out reading the request body after {} s",
+                BODY_TIMEOUT.as_secs()
+            ),
         )),
     }
 }
@@ -78,10 +88,17 @@ pub(super) async fn read<B: RequestBody>(
 /// Reads and drops the body of a refused request if its length is known and small.
 pub(super) async fn discard(parts: &Parts, mut body: impl RequestBody) {
     if !body.is_end_stream() && content_length(parts).is_some_and(|size| size <= MAX_DRAIN_BYTES) {
-        let _ = timeout(BODY_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+        let _ = timeout(BODY_TIMEOUT, async {
+            while let Some(Ok(_)) = body.frame().await {}
+        })
+        .await;
     }
 }
 
 fn content_length(parts: &Parts) -> Option<u64> {
-    parts.headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()).and_then(|v| v.parse().ok())
+    parts
+        .headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|v| v.to_str().ok())
+        .and_then(|v| v.parse().ok())
 }

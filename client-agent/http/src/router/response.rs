@@ -26,11 +26,26 @@ const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl
 const POLICIES: [&str; 2] = ["allow", "deny"];
 
 /// Makes the response. `request`: headers of the request.
-pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> Response<ResponseBody> {
-    let Reply { status, mut headers, mut body, lines, until, compressed: shared } = reply;
+pub(super) async fn of(
+    context: &Context,
+    request: &HeaderMap,
+    reply: Reply,
+) -> Response<ResponseBody> {
+    let Reply {
+        status,
+        mut headers,
+        mut body,
+        lines,
+        until,
+        compressed: shared,
+    } = reply;
     headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
 
-    let is_archive = || headers.get(header::CONTENT_TYPE).is_some_and(|t| t == "application/x-gzip");
+    let is_archive = || {
+        headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|t| t == "application/x-gzip")
+    };
     // If compression fails, as it does while the runtime shuts down, the body is sent uncompressed.
     if body.len() > MIN_COMPRESS_BYTES
         && !is_archive()
@@ -42,12 +57,16 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
     }
 
     if let Some(notice) = &*context.notice.load() {
-        headers.entry(NOTICE).or_insert_with(|| HeaderValue::clone(notice));
+        headers
+            .entry(NOTICE)
+            .or_insert_with(|| HeaderValue::clone(notice));
     }
     if context.translate_wan_addrs {
         headers.insert(TRANSLATE, HeaderValue::from_static("true"));
     }
-    if let Some(policy) = POLICIES.into_iter().find(|policy| *policy == context.info.acl_default_policy)
+    if let Some(policy) = POLICIES
+        .into_iter()
+        .find(|policy| *policy == context.info.acl_default_policy)
         && headers.contains_key(INDEX)
     {
         headers.insert(DEFAULT_POLICY, HeaderValue::from_static(policy));
@@ -56,7 +75,10 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
         headers.insert(name.clone(), value.clone());
     }
 
-    let body = lines.map_or_else(|| ResponseBody::whole(body), |lines| ResponseBody::lines(lines, until));
+    let body = lines.map_or_else(
+        || ResponseBody::whole(body),
+        |lines| ResponseBody::lines(lines, until),
+    );
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
@@ -64,17 +86,29 @@ pub(super) async fn of(context: &Context, request: &HeaderMap, reply: Reply) -> 
 }
 
 fn accepts_gzip(headers: &HeaderMap) -> bool {
-    headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(',')).any(
-        |coding| {
+    headers
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|v| v.to_str().ok())
+        .flat_map(|v| v.split(','))
+        .any(|coding| {
             let mut parts = coding.split(';').map(str::trim);
-            parts.next().is_some_and(|name| name.eq_ignore_ascii_case("gzip"))
-                && !parts.any(|q| q.strip_prefix("q=").is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0)))
-        },
-    )
+            parts
+                .next()
+                .is_some_and(|name| name.eq_ignore_ascii_case("gzip"))
+                && !parts.any(|q| {
+                    q.strip_prefix("q=")
+                        .is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0))
+                })
+        })
 }
 
 /// Compresses a body; once for all clients that share it.
-async fn compressed(body: &Bytes, shared: Option<Arc<OnceCell<Bytes>>>, threads: Option<&Handle>) -> io::Result<Bytes> {
+async fn compressed(
+    body: &Bytes,
+    shared: Option<Arc<OnceCell<Bytes>>>,
+    threads: Option<&Handle>,
+) -> io::Result<Bytes> {
     let compress = async || {
         if body.len() <= MAX_INLINE_COMPRESS_BYTES {
             return gzip(body, Compression::fast());
@@ -98,10 +132,15 @@ mod tests {
 
     #[test]
     fn encodings() {
-        for (text, expected) in
-            [("gzip", true), ("deflate, GZIP;q=0.5", true), ("gzip;q=0", false), ("br", false), ("", false)]
-        {
-            let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(text))]);
+        for (text, expected) in [
+            ("gzip", true),
+            ("deflate, GZIP;q=0.5", true),
+            ("gzip;q=0", false),
+            ("br", false),
+            ("", false),
+        ] {
+            let headers =
+                HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(text))]);
             assert_eq!(accepts_gzip(&headers), expected, "{text}");
         }
     }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "the sockets, clock and tasks of HTTP connections")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the sockets, clock and tasks of HTTP connections"
+)]
 //! Accepts connections and serves them within their limits.
 
 mod http2;
@@ -45,7 +48,8 @@ pub struct Limits {
     pub max_connections_per_client: Bound,
     /// Connections of each listener.
     pub max_connections: usize,
-    /// Timeout for the head of a request, from its first byte; for the first request, from the start of the connection.
+    /// Timeout for the head of a request, from its first byte; for the first request, from the
+    /// start of the connection.
     pub header_timeout: Duration,
     /// Timeout between requests.
     pub idle_timeout: Duration,
@@ -118,34 +122,52 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Connections per client address; `None`: a UNIX socket.
 type Slots = Quotas<Option<IpAddr>>;
 
-/// Takes a slot for a connection, which is released when the guard is dropped; `None`: a limit is reached.
-fn admit(slots: &Arc<Slots>, ip: Option<IpAddr>, limits: &Limits) -> Option<QuotaGuard<Option<IpAddr>>> {
+/// Takes a slot for a connection, which is released when the guard is dropped; `None`: a limit is
+/// reached.
+fn admit(
+    slots: &Arc<Slots>,
+    ip: Option<IpAddr>,
+    limits: &Limits,
+) -> Option<QuotaGuard<Option<IpAddr>>> {
     // Clients of this machine still get in when others use up the limit.
-    let own = if ip.is_none_or(|ip| ip.is_loopback()) { RESERVED_LOCAL_CONNECTIONS } else { 0 };
+    let own = if ip.is_none_or(|ip| ip.is_loopback()) {
+        RESERVED_LOCAL_CONNECTIONS
+    } else {
+        0
+    };
     let each = ip.map_or(usize::MAX, |_| limits.max_connections_per_client.get());
     slots.try_reserve(ip, 1, each, limits.max_connections.saturating_add(own))
 }
 
-/// Enforces the timeouts of a connection. Heads must arrive within their timeout. The idle timeout between requests is longer, so that
-/// clients can pool connections.
+/// Enforces the timeouts of a connection. Heads must arrive within their timeout. The idle timeout
+/// between requests is longer, so that clients can pool connections.
 struct Timeouts {
     progress: Arc<Progress>,
     limits: Arc<Limits>,
-    /// State at the last poll: steps, whether part of a head had arrived, and whether the client had unread data.
+    /// State at the last poll: steps, whether part of a head had arrived, and whether the client
+    /// had unread data.
     seen: (usize, bool, bool),
     /// Deadline of the next step; `None`: not set yet.
     until: Option<Instant>,
-    /// Fires at `until` or earlier. It is reset only if it would fire too late or has fired, and not for each request.
+    /// Fires at `until` or earlier. It is reset only if it would fire too late or has fired, and
+    /// not for each request.
     timer: Pin<Box<Sleep>>,
 }
 
 impl Timeouts {
     fn new(progress: Arc<Progress>, limits: Arc<Limits>) -> Self {
         let timer = Box::pin(sleep(limits.header_timeout));
-        Self { progress, limits, seen: (0, true, false), until: None, timer }
+        Self {
+            progress,
+            limits,
+            seen: (0, true, false),
+            until: None,
+            timer,
+        }
     }
 
-    /// Completes when the client has exceeded a timeout. Must be polled after each poll of the connection.
+    /// Completes when the client has exceeded a timeout. Must be polled after each poll of the
+    /// connection.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let full = self.progress.full.load(Ordering::Acquire);
         if self.progress.serving.load(Ordering::Acquire) && !full {
@@ -180,8 +202,8 @@ impl Timeouts {
     }
 }
 
-/// Serves one connection until it ends or `stop` is cancelled. Buffers are allocated with the first request: an idle or slow client costs
-/// one kilobyte, not twenty.
+/// Serves one connection until it ends or `stop` is cancelled. Buffers are allocated with the first
+/// request: an idle or slow client costs one kilobyte, not twenty.
 async fn connection<I>(mut io: I, api: Api, limits: Arc<Limits>, stop: CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -195,24 +217,40 @@ where
         Ok(Ok(first)) if first.is_empty() => {}
         Ok(Ok(first)) => match first_request::refusal(&first, max_bytes) {
             Some(answer) => refuse(io, answer).await,
-            None => Box::pin(requests(Box::new(Prefixed::new(first, io)), api, limits, stop)).await,
+            None => {
+                Box::pin(requests(
+                    Box::new(Prefixed::new(first, io)),
+                    api,
+                    limits,
+                    stop,
+                ))
+                .await
+            }
         },
         Ok(Err(error)) => debug!(%error, "connection ended"),
         Err(_) => debug!("closed a connection: the first request timed out"),
     }
 }
 
-/// Serves the requests of a connection. When the client disconnects, hyper drops the future of its request, which ends a blocking query.
+/// Serves the requests of a connection. When the client disconnects, hyper drops the future of its
+/// request, which ends a blocking query.
 async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: CancellationToken) {
     let progress = Arc::new(Progress::default());
     let mut timeouts = Timeouts::new(Arc::clone(&progress), Arc::clone(&limits));
-    let noted = TrackedIo { io, progress: Arc::clone(&progress) };
+    let noted = TrackedIo {
+        io,
+        progress: Arc::clone(&progress),
+    };
 
     // Borrowed, since clones would contend for the same reference counts on all connections.
     let api = &api;
     let stopping = &stop;
     let service = service_fn(move |mut request: Request<hyper::body::Incoming>| {
-        if request.uri().query().is_some_and(|query| query.contains("index=")) {
+        if request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("index="))
+        {
             copy_head(&mut request);
         }
         let under_way = ServingGuard::start(&progress);
@@ -252,8 +290,9 @@ async fn requests(io: AnyStream, api: Api, limits: Arc<Limits>, stop: Cancellati
     }
 }
 
-/// Copies a head out of the connection's read buffer. While it refers to that one, hyper allocates a second buffer of 8 KiB to watch for
-/// the end of the connection, and a blocking query would hold both.
+/// Copies a head out of the connection's read buffer. While it refers to that one, hyper allocates
+/// a second buffer of 8 KiB to watch for the end of the connection, and a blocking query would hold
+/// both.
 fn copy_head<B>(request: &mut Request<B>) {
     if let Ok(uri) = request.uri().to_string().parse() {
         *request.uri_mut() = uri;
@@ -266,7 +305,8 @@ fn copy_head<B>(request: &mut Request<B>) {
 }
 
 /// Refusal of a client with too many connections.
-const CLIENT_LIMIT: &[u8] = b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
+const CLIENT_LIMIT: &[u8] =
+    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n\
     Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// Refusal at the limit of all clients together.
@@ -282,15 +322,26 @@ async fn refuse<I: AsyncWrite + Unpin>(mut io: I, answer: &[u8]) {
     .await;
 }
 
-/// Accepts on all listeners until `stop`. Returns when all connections have ended, `limits.drain` later at most.
+/// Accepts on all listeners until `stop`. Returns when all connections have ended, `limits.drain`
+/// later at most.
 ///
 /// Boxed, so that it is compiled with this crate and not again with each program that calls it.
-pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits, stop: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn serve(
+    listeners: Vec<Listener>,
+    api: Api,
+    limits: Limits,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let limits = Arc::new(limits);
         let mut loops = JoinSet::new();
         for listener in listeners {
-            loops.spawn(accept(listener, api.clone(), Arc::clone(&limits), stop.clone()));
+            loops.spawn(accept(
+                listener,
+                api.clone(),
+                Arc::clone(&limits),
+                stop.clone(),
+            ));
         }
         while loops.join_next().await.is_some() {}
     })
@@ -298,8 +349,15 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits, stop: Cancellat
 
 async fn accept(listener: Listener, api: Api, limits: Arc<Limits>, stop: CancellationToken) {
     let slots = Arc::new(Slots::default());
-    let streams = StreamLimits::new(limits.max_connections_per_client.clone(), limits.max_connections);
-    let name = if matches!(listener, Listener::Tls(..)) { "https" } else { "http" };
+    let streams = StreamLimits::new(
+        limits.max_connections_per_client.clone(),
+        limits.max_connections,
+    );
+    let name = if matches!(listener, Listener::Tls(..)) {
+        "https"
+    } else {
+        "http"
+    };
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -365,10 +423,20 @@ async fn https(
     };
     match stream {
         Ok(Ok(stream)) => {
-            let revoked = tls.material.wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
+            let revoked = tls
+                .material
+                .wait_until_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default());
             let served = async {
                 if stream.get_ref().1.alpn_protocol() == Some(HTTP2_ALPN) {
-                    Box::pin(http2::serve(Box::new(stream), ip, api, limits, streams, stop)).await;
+                    Box::pin(http2::serve(
+                        Box::new(stream),
+                        ip,
+                        api,
+                        limits,
+                        streams,
+                        stop,
+                    ))
+                    .await;
                 } else {
                     connection(Box::new(stream), api, limits, stop).await;
                 }
@@ -416,7 +484,11 @@ mod tests {
 
     #[test]
     fn slots_are_counted_and_given_back() {
-        let limits = Limits { max_connections_per_client: 2.into(), max_connections: 3, ..Limits::default() };
+        let limits = Limits {
+            max_connections_per_client: 2.into(),
+            max_connections: 3,
+            ..Limits::default()
+        };
         let slots: Arc<Slots> = Arc::default();
         let a = IpAddr::from([10, 0, 0, 1]);
         let b = IpAddr::from([10, 0, 0, 2]);
@@ -426,7 +498,8 @@ mod tests {
         let _three = admit(&slots, Some(b), &limits).unwrap();
         assert!(admit(&slots, Some(b), &limits).is_none());
         assert!(
-            admit(&slots, Some([127, 0, 0, 1].into()), &limits).is_some() && admit(&slots, None, &limits).is_some()
+            admit(&slots, Some([127, 0, 0, 1].into()), &limits).is_some()
+                && admit(&slots, None, &limits).is_some()
         );
         drop(one);
         assert!(admit(&slots, Some(a), &limits).is_some());

@@ -12,13 +12,17 @@ use tokio::io::{AsyncRead, ReadBuf};
 /// Maximum number of header fields that are parsed. hyper refuses requests with more.
 const MAX_HEADER_FIELDS: usize = 100;
 
-/// Reads until there is a whole head, perhaps with data behind it, or bytes that cannot become one, which hyper refuses. Empty if the
-/// client disconnected. Reads no further than the first `max_bytes` bytes and the rest of the last read.
+/// Reads until there is a whole head, perhaps with data behind it, or bytes that cannot become one,
+/// which hyper refuses. Empty if the client disconnected. Reads no further than the first
+/// `max_bytes` bytes and the rest of the last read.
 ///
 /// # Errors
 ///
 /// Those of the connection.
-pub(crate) async fn first(io: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> io::Result<Bytes> {
+pub(crate) async fn first(
+    io: &mut (impl AsyncRead + Unpin),
+    max_bytes: usize,
+) -> io::Result<Bytes> {
     let mut came = Vec::new();
     loop {
         let more = poll_fn(|cx| {
@@ -35,8 +39,8 @@ pub(crate) async fn first(io: &mut (impl AsyncRead + Unpin), max_bytes: usize) -
     }
 }
 
-/// The refusal of an incomplete head of `max_bytes` bytes or more; `None`: hyper answers. hyper's own refusal would depend on how the bytes were
-/// split.
+/// The refusal of an incomplete head of `max_bytes` bytes or more; `None`: hyper answers. hyper's
+/// own refusal would depend on how the bytes were split.
 pub(crate) fn refusal(came: &[u8], max_bytes: usize) -> Option<&'static [u8]> {
     if came.len() < max_bytes || decided(came) {
         return None;
@@ -52,7 +56,10 @@ pub(crate) fn refusal(came: &[u8], max_bytes: usize) -> Option<&'static [u8]> {
 /// Whether the bytes are a whole head, or cannot become one.
 fn decided(came: &[u8]) -> bool {
     let mut fields = [httparse::EMPTY_HEADER; MAX_HEADER_FIELDS];
-    !matches!(httparse::Request::new(&mut fields).parse(came), Ok(httparse::Status::Partial))
+    !matches!(
+        httparse::Request::new(&mut fields).parse(came),
+        Ok(httparse::Status::Partial)
+    )
 }
 
 #[cfg(test)]
@@ -86,7 +93,8 @@ mod tests {
             (b"GET /short", None),
             (b"no request at all", None),
         ] {
-            let status = refusal(text, 14).map(|answer| std::str::from_utf8(&answer[9..12]).unwrap());
+            let status =
+                refusal(text, 14).map(|answer| std::str::from_utf8(&answer[9..12]).unwrap());
             assert_eq!(status, expected, "{}", text.escape_ascii());
         }
     }
@@ -105,8 +113,15 @@ mod tests {
         assert!(sent.is_err(), "the body is left to who reads it");
 
         let (mut client, mut server) = tokio::io::duplex(100);
-        client.write_all(b"GET / HTTP/1.1\r\nX-Long: and so on").await.unwrap();
-        assert_eq!(first(&mut server, 20).await.unwrap().len(), 33, "as long as a head may be, and what came with it");
+        client
+            .write_all(b"GET / HTTP/1.1\r\nX-Long: and so on")
+            .await
+            .unwrap();
+        assert_eq!(
+            first(&mut server, 20).await.unwrap().len(),
+            33,
+            "as long as a head may be, and what came with it"
+        );
         client.write_all(b"GE").await.unwrap();
         drop(client);
         assert_eq!(&first(&mut server, 1000).await.unwrap()[..], b"GE");

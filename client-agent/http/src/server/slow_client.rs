@@ -47,7 +47,9 @@ pub(crate) struct TrackedIo<I> {
 
 impl<I> TrackedIo<I> {
     fn written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        self.progress.full.store(written.is_pending(), Ordering::Release);
+        self.progress
+            .full
+            .store(written.is_pending(), Ordering::Release);
         if matches!(written, Poll::Ready(Ok(_))) {
             self.progress.steps.fetch_add(1, Ordering::AcqRel);
         }
@@ -56,7 +58,11 @@ impl<I> TrackedIo<I> {
 }
 
 impl<I: AsyncRead + Unpin> AsyncRead for TrackedIo<I> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buf);
         if buf.filled().len() > before && !self.progress.serving.load(Ordering::Acquire) {
@@ -67,7 +73,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for TrackedIo<I> {
 }
 
 impl<I: AsyncWrite + Unpin> AsyncWrite for TrackedIo<I> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
         self.written(written)
     }

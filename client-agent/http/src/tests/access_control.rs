@@ -6,7 +6,10 @@ use super::*;
 #[tokio::test]
 async fn an_agent_says_whether_access_control_is_on() {
     for (agent, expected) in [(Agent::new(), "disabled"), (Agent::with_acls(), "enabled")] {
-        let request = Request::get("/v1/agent/self").header("X-Consul-Token", RECOVERY).body(Body::default()).unwrap();
+        let request = Request::get("/v1/agent/self")
+            .header("X-Consul-Token", RECOVERY)
+            .body(Body::default())
+            .unwrap();
         let this = agent.send(request).await;
         assert_eq!(this.code, StatusCode::OK, "{}", this.text());
         assert_eq!(this.json()["Stats"]["consul"]["acl"], expected);
@@ -23,18 +26,35 @@ async fn only_clients_with_a_token_learn_that_results_were_left_out() {
         let channel = channel.clone();
         async move {
             let mut response = channel.call(request).await?;
-            response.headers_mut().insert(causeway_proto::meta::FILTERED, HeaderValue::from_static("true"));
+            response.headers_mut().insert(
+                causeway_proto::meta::FILTERED,
+                HeaderValue::from_static("true"),
+            );
             Ok(response)
         }
     });
-    let agent = Agent { router: Api::new(context), servers, registry };
+    let agent = Agent {
+        router: Api::new(context),
+        servers,
+        registry,
+    };
     for (token, expected) in [(None, ""), (Some("secret"), "true")] {
-        let mut request = Request::get("/v1/catalog/services").body(Body::default()).unwrap();
+        let mut request = Request::get("/v1/catalog/services")
+            .body(Body::default())
+            .unwrap();
         if let Some(token) = token {
-            request.headers_mut().insert("x-consul-token", HeaderValue::from_static(token));
+            request
+                .headers_mut()
+                .insert("x-consul-token", HeaderValue::from_static(token));
         }
         let answer = agent.send(request).await;
-        assert_eq!((answer.code, answer.header("x-consul-results-filtered-by-acls")), (StatusCode::OK, expected));
+        assert_eq!(
+            (
+                answer.code,
+                answer.header("x-consul-results-filtered-by-acls")
+            ),
+            (StatusCode::OK, expected)
+        );
     }
 }
 
@@ -43,33 +63,68 @@ async fn only_clients_with_a_token_learn_that_results_were_left_out() {
 async fn wrong_methods_of_access_control() {
     for agent in [Agent::new(), Agent::with_acls()] {
         let answer = agent.request("POST", "/v1/acl/token/x", "").await;
-        assert_eq!((answer.code.as_u16(), answer.text()), (405, "method POST not allowed"));
+        assert_eq!(
+            (answer.code.as_u16(), answer.text()),
+            (405, "method POST not allowed")
+        );
         assert_eq!(answer.headers["allow"], "OPTIONS,GET,PUT,DELETE");
-        assert_eq!(agent.request("GET", "/v1/acl/nope", "").await.code.as_u16(), 404);
+        assert_eq!(
+            agent.request("GET", "/v1/acl/nope", "").await.code.as_u16(),
+            404
+        );
         let options = agent.request("OPTIONS", "/v1/acl/policies", "").await;
-        assert_eq!((options.code.as_u16(), options.headers["allow"].to_str().unwrap()), (200, "OPTIONS,GET"));
+        assert_eq!(
+            (
+                options.code.as_u16(),
+                options.headers["allow"].to_str().unwrap()
+            ),
+            (200, "OPTIONS,GET")
+        );
     }
     let answer = Agent::new().request("GET", "/v1/acl/policies", "").await;
-    assert_eq!((answer.code.as_u16(), answer.text()), (401, "ACL support disabled"));
+    assert_eq!(
+        (answer.code.as_u16(), answer.text()),
+        (401, "ACL support disabled")
+    );
 }
 
 /// A clone needs a body; without one, only the servers can refuse the request.
 #[tokio::test]
 async fn only_put_clones_a_token() {
     for (method, is_refused_here) in [("PUT", true), ("GET", false), ("DELETE", false)] {
-        let answer = Agent::with_acls().request(method, "/v1/acl/token/x/clone", "").await;
-        assert_eq!(answer.text().contains("Token decoding failed"), is_refused_here, "{method}: {}", answer.text());
+        let answer = Agent::with_acls()
+            .request(method, "/v1/acl/token/x/clone", "")
+            .await;
+        assert_eq!(
+            answer.text().contains("Token decoding failed"),
+            is_refused_here,
+            "{method}: {}",
+            answer.text()
+        );
     }
 }
 
 /// They would drop the policies without an error, and the token would have no rights.
 #[tokio::test]
 async fn servers_of_an_earlier_release_are_sent_no_templated_policies() {
-    let text = "this needs feature level 3 of all servers, and s1 runs an earlier release: upgrade it";
+    let text =
+        "this needs feature level 3 of all servers, and s1 runs an earlier release: upgrade it";
     Agent::with_acls()
         .answers(&[
-            ("PUT", "/v1/acl/token", r#"{"TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#, 500, text),
-            ("PUT", "/v1/acl/role", r#"{"Name":"r","TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#, 500, text),
+            (
+                "PUT",
+                "/v1/acl/token",
+                r#"{"TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#,
+                500,
+                text,
+            ),
+            (
+                "PUT",
+                "/v1/acl/role",
+                r#"{"Name":"r","TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#,
+                500,
+                text,
+            ),
         ])
         .await;
 }

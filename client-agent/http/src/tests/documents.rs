@@ -19,10 +19,19 @@ async fn read<T: DeserializeOwned>(agent: &Agent, method: &str, path: &str) -> T
 async fn the_agent_and_its_members_are_read_back() {
     let agent = Agent::new();
     let own: AgentSelf = read(&agent, "GET", "/v1/agent/self").await;
-    assert_eq!((own.config.node_name.as_str(), own.stats["consul"]["leader"].as_str()), ("s1", "true"));
+    assert_eq!(
+        (
+            own.config.node_name.as_str(),
+            own.stats["consul"]["leader"].as_str()
+        ),
+        ("s1", "true")
+    );
 
     let members: Vec<Member> = read(&agent, "GET", "/v1/agent/members").await;
-    assert_eq!((members[0].tag(tag::ROLE), members[0].status()), ("consul", Some(MemberStatus::Alive)));
+    assert_eq!(
+        (members[0].tag(tag::ROLE), members[0].status()),
+        ("consul", Some(MemberStatus::Alive))
+    );
 
     let event: FiredEvent = read(&agent, "PUT", "/v1/event/fire/deploy").await;
     assert!(causeway_util::uuid::is_valid(&event.id), "{event:?}");
@@ -31,14 +40,21 @@ async fn the_agent_and_its_members_are_read_back() {
 #[tokio::test]
 async fn checks_of_the_agent_are_read_back() {
     let agent = Agent::new();
-    agent.request("PUT", "/v1/agent/check/register", r#"{"Name": "disk", "TTL": "5s"}"#).await;
+    agent
+        .request(
+            "PUT",
+            "/v1/agent/check/register",
+            r#"{"Name": "disk", "TTL": "5s"}"#,
+        )
+        .await;
     let checks: BTreeMap<String, Check> = read(&agent, "GET", "/v1/agent/checks").await;
     assert_eq!(checks["disk"].check_id, "disk");
 }
 
 #[test]
 fn findings_are_read_back() {
-    let [at, check, subject, found, advice] = ["dc1", "udp", "dc2", "no reply", "open the port"].map(str::to_owned);
+    let [at, check, subject, found, advice] =
+        ["dc1", "udp", "dc2", "no reply", "open the port"].map(str::to_owned);
     let expected = federation::Finding {
         at: at.clone(),
         verdict: "FAIL".to_owned(),
@@ -47,6 +63,17 @@ fn findings_are_read_back() {
         found: found.clone(),
         advice: advice.clone(),
     };
-    let written = serde_json::to_value(Finding { at, verdict: "FAIL", check, subject, found, advice }).unwrap();
-    assert_eq!(serde_json::from_value::<federation::Finding>(written).unwrap(), expected);
+    let written = serde_json::to_value(Finding {
+        at,
+        verdict: "FAIL",
+        check,
+        subject,
+        found,
+        advice,
+    })
+    .unwrap();
+    assert_eq!(
+        serde_json::from_value::<federation::Finding>(written).unwrap(),
+        expected
+    );
 }

@@ -20,13 +20,25 @@ async fn served(limits: Limits) -> Served {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let stop = CancellationToken::new();
-    let task = tokio::spawn(serve(vec![Listener::Tcp(listener)], agent.router.clone(), limits, stop.clone()));
-    Served { agent, addr, stop, task }
+    let task = tokio::spawn(serve(
+        vec![Listener::Tcp(listener)],
+        agent.router.clone(),
+        limits,
+        stop.clone(),
+    ));
+    Served {
+        agent,
+        addr,
+        stop,
+        task,
+    }
 }
 
 async fn to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
     let mut text = Vec::new();
-    let _ = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut text)).await.expect("the answer ends");
+    let _ = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut text))
+        .await
+        .expect("the answer ends");
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -34,7 +46,10 @@ async fn to_end(stream: &mut (impl AsyncReadExt + Unpin)) -> String {
 async fn a_blocked_read_ends_with_its_client() {
     let served = served(Limits::default()).await;
     let mut client = TcpStream::connect(served.addr).await.unwrap();
-    client.write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n")
+        .await
+        .unwrap();
     let blocked = Arc::clone(&served.agent.servers.blocked);
     until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
     drop(client);
@@ -47,26 +62,41 @@ async fn a_blocked_read_returns_with_a_change() {
     let served = served(Limits::default()).await;
     let mut client = TcpStream::connect(served.addr).await.unwrap();
     client
-        .write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .write_all(
+            b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+        )
         .await
         .unwrap();
     let blocked = Arc::clone(&served.agent.servers.blocked);
     until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
     served.agent.request("PUT", "/v1/kv/x", "v").await;
     let text = to_end(&mut client).await;
-    assert!(text.contains("X-Consul-Index: 61") && text.contains("\"Value\":\"dg==\""), "{text}");
+    assert!(
+        text.contains("X-Consul-Index: 61") && text.contains("\"Value\":\"dg==\""),
+        "{text}"
+    );
     served.stop.cancel();
 }
 
 #[tokio::test]
 async fn stopping_ends_blocked_reads() {
-    let served = served(Limits { drain: Duration::from_millis(50), ..Limits::default() }).await;
+    let served = served(Limits {
+        drain: Duration::from_millis(50),
+        ..Limits::default()
+    })
+    .await;
     let mut client = TcpStream::connect(served.addr).await.unwrap();
-    client.write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /v1/kv/x?index=60&wait=300s HTTP/1.1\r\nHost: a\r\n\r\n")
+        .await
+        .unwrap();
     let blocked = Arc::clone(&served.agent.servers.blocked);
     until("the read blocks", || blocked.load(Ordering::SeqCst) == 1).await;
     served.stop.cancel();
-    tokio::time::timeout(TEST_TIMEOUT, served.task).await.expect("the blocked read holds up the stop").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, served.task)
+        .await
+        .expect("the blocked read holds up the stop")
+        .unwrap();
 }
 
 /// Between requests the idle timeout applies, not the one for heads.
@@ -74,10 +104,18 @@ async fn stopping_ends_blocked_reads() {
 async fn idle_connections_end() {
     let header_timeout = Duration::from_millis(500);
     let idle_timeout = Duration::from_millis(1500);
-    let served = served(Limits { header_timeout, idle_timeout, ..Limits::default() }).await;
+    let served = served(Limits {
+        header_timeout,
+        idle_timeout,
+        ..Limits::default()
+    })
+    .await;
     let mut stream = TcpStream::connect(served.addr).await.unwrap();
     let started = std::time::Instant::now();
-    stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n")
+        .await
+        .unwrap();
     let answer = to_end(&mut stream).await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     let took = started.elapsed();
@@ -88,22 +126,36 @@ async fn idle_connections_end() {
 
 #[tokio::test]
 async fn slow_heads_are_cut_off_and_idle_connections_are_not() {
-    let served = served(Limits { header_timeout: Duration::from_secs(1), ..Limits::default() }).await;
+    let served = served(Limits {
+        header_timeout: Duration::from_secs(1),
+        ..Limits::default()
+    })
+    .await;
     let mut slow = TcpStream::connect(served.addr).await.unwrap();
-    slow.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHo").await.unwrap();
+    slow.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHo")
+        .await
+        .unwrap();
     let mut idle = TcpStream::connect(served.addr).await.unwrap();
-    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n")
+        .await
+        .unwrap();
     let mut some = [0u8; 4096];
     assert!(idle.read(&mut some).await.unwrap() > 0);
-    // The slow connection is closed after the timeout. By then the idle one has waited longer, and still works.
+    // The slow connection is closed after the timeout. By then the idle one has waited longer, and
+    // still works.
     to_end(&mut slow).await;
     // The timeout applies to every request, not only to the first.
     let mut later = TcpStream::connect(served.addr).await.unwrap();
-    later.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    later
+        .write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n")
+        .await
+        .unwrap();
     assert!(later.read(&mut some).await.unwrap() > 0);
     later.write_all(b"GET /v1/st").await.unwrap();
     to_end(&mut later).await;
-    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+    idle.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
     assert!(to_end(&mut idle).await.contains("127.0.0.1:18300"));
     served.stop.cancel();
 }
@@ -111,12 +163,19 @@ async fn slow_heads_are_cut_off_and_idle_connections_are_not() {
 /// Clients that do not read their responses have a shorter timeout than idle ones.
 #[tokio::test]
 async fn who_takes_no_answer_is_cut_off() {
-    let served = served(Limits { answer_timeout: Duration::from_millis(300), ..Limits::default() }).await;
+    let served = served(Limits {
+        answer_timeout: Duration::from_millis(300),
+        ..Limits::default()
+    })
+    .await;
     let client = TcpStream::connect(served.addr).await.unwrap();
     let requests = b"GET /v1/health/service/many HTTP/1.1\r\nHost: a\r\n\r\n".repeat(2000);
     let mut sent = 0;
     until("the client to be cut off", || {
-        let rest = requests.get(sent..).filter(|rest| !rest.is_empty()).unwrap_or(b"G");
+        let rest = requests
+            .get(sent..)
+            .filter(|rest| !rest.is_empty())
+            .unwrap_or(b"G");
         match client.try_write(rest) {
             Ok(n) => sent += n,
             Err(e) => return e.kind() != std::io::ErrorKind::WouldBlock,
@@ -144,9 +203,16 @@ async fn too_large_bodies_are_refused_before_they_are_kept() {
 
 #[tokio::test]
 async fn clients_have_a_limit_of_connections() {
-    let served = served(Limits { max_connections_per_client: 1.into(), ..Limits::default() }).await;
+    let served = served(Limits {
+        max_connections_per_client: 1.into(),
+        ..Limits::default()
+    })
+    .await;
     let mut first = TcpStream::connect(served.addr).await.unwrap();
-    first.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    first
+        .write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n")
+        .await
+        .unwrap();
     let mut some = [0u8; 4096];
     assert!(first.read(&mut some).await.unwrap() > 0);
     let mut second = TcpStream::connect(served.addr).await.unwrap();
@@ -156,13 +222,19 @@ async fn clients_have_a_limit_of_connections() {
     let again = async {
         loop {
             let mut third = TcpStream::connect(addr).await.unwrap();
-            let _ = third.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await;
+            let _ = third
+                .write_all(
+                    b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+                )
+                .await;
             if to_end(&mut third).await.starts_with("HTTP/1.1 200") {
                 break;
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, again).await.expect("the place is given back");
+    tokio::time::timeout(TEST_TIMEOUT, again)
+        .await
+        .expect("the place is given back");
     served.stop.cancel();
 }
 
@@ -173,10 +245,17 @@ async fn a_socket_in_the_file_system() {
     let agent = Agent::new();
     let listener = UnixListener::bind(&path).unwrap();
     let stop = CancellationToken::new();
-    let task =
-        tokio::spawn(serve(vec![Listener::Unix(listener)], agent.router.clone(), Limits::default(), stop.clone()));
+    let task = tokio::spawn(serve(
+        vec![Listener::Unix(listener)],
+        agent.router.clone(),
+        Limits::default(),
+        stop.clone(),
+    ));
     let mut client = UnixStream::connect(&path).await.unwrap();
-    client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
+    client
+        .write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        .await
+        .unwrap();
     assert!(to_end(&mut client).await.contains("127.0.0.1:18300"));
     stop.cancel();
     task.await.unwrap();

@@ -1,5 +1,6 @@
-//! `/v1/acl/*`, `/v1/internal/acl/authorize` and `/v1/agent/token/*`. The endpoints of Consul before 1.4 (`create`, `update`, `destroy`,
-//! `info`, `clone`, `list`, `rules/translate`) answer 410, as in Consul from 1.11 on.
+//! `/v1/acl/*`, `/v1/internal/acl/authorize` and `/v1/agent/token/*`. The endpoints of Consul
+//! before 1.4 (`create`, `update`, `destroy`, `info`, `clone`, `list`, `rules/translate`) answer
+//! 410, as in Consul from 1.11 on.
 
 mod json;
 mod login;
@@ -12,12 +13,14 @@ use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::documents::acl::{ExpandedToken, PrimaryMove};
 use causeway_api::render::Seq;
-use causeway_proto::access::{Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, needs_feature_level_3};
+use causeway_proto::access::{
+    Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, needs_feature_level_3,
+};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, MoveRequest, OwnRequest, Ref,
-    ReplicationRequest, SetRequest, Token,
+    BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, MoveRequest,
+    OwnRequest, Ref, ReplicationRequest, SetRequest, Token,
 };
 use causeway_proto::member;
 use causeway_util::{duration, time};
@@ -68,13 +71,16 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
     }
 
-    let Some((route, _)) = path::find(&call.rest) else { return Err(Failure::not_found("")) };
+    let Some((route, _)) = path::find(&call.rest) else {
+        return Err(Failure::not_found(""));
+    };
     access::no_namespace(&call.params, call.headers)?;
     let route = match route {
         // With other methods, `ID/clone` is an ID, as in Consul.
-        AclRequest::Clone(_) if *call.method != Method::PUT => {
-            AclRequest::One(Kind::Token, call.rest.strip_prefix("token/").unwrap_or_default())
-        }
+        AclRequest::Clone(_) if *call.method != Method::PUT => AclRequest::One(
+            Kind::Token,
+            call.rest.strip_prefix("token/").unwrap_or_default(),
+        ),
         route => route,
     };
 
@@ -87,25 +93,48 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         (AclRequest::New(kind), _) => {
             let item = decode_body(call, kind)?;
             if kind == Kind::BindingRule && !id_of(&item).is_empty() {
-                return Err(Failure::bad("Bad request: BindingRule ID in URL and payload do not match"));
+                return Err(Failure::bad(
+                    "Bad request: BindingRule ID in URL and payload do not match",
+                ));
             }
             if matches!(kind, Kind::Policy | Kind::Role) && !id_of(&item).is_empty() {
                 let kind = word(kind).to_lowercase();
-                return Err(Failure::bad(format!("Bad request: Cannot specify the ID when creating a new {kind}")));
+                return Err(Failure::bad(format!(
+                    "Bad request: Cannot specify the ID when creating a new {kind}"
+                )));
             }
             set(call, item, true).await
         }
         (AclRequest::All(kind), _) => all(call, kind).await,
         // As in Consul, PUT without an ID creates an item.
         (AclRequest::One(kind, ""), "PUT") => set(call, decode_body(call, kind)?, true).await,
-        (AclRequest::One(kind, ""), _) => Err(Failure::bad(format!("Bad request: Missing {}", missing(kind)))),
+        (AclRequest::One(kind, ""), _) => Err(Failure::bad(format!(
+            "Bad request: Missing {}",
+            missing(kind)
+        ))),
         (AclRequest::One(kind, id), "PUT") => change(call, kind, id).await,
         (AclRequest::One(kind, id), "DELETE") => delete(call, kind, id).await,
         (AclRequest::One(kind, id), _) => {
-            one(call, GetRequest { kind: kind.into(), id: id.to_owned(), name: String::new() }).await
+            one(
+                call,
+                GetRequest {
+                    kind: kind.into(),
+                    id: id.to_owned(),
+                    name: String::new(),
+                },
+            )
+            .await
         }
         (AclRequest::Named(kind, name), _) => {
-            one(call, GetRequest { kind: kind.into(), id: String::new(), name: name.to_owned() }).await
+            one(
+                call,
+                GetRequest {
+                    kind: kind.into(),
+                    id: String::new(),
+                    name: name.to_owned(),
+                },
+            )
+            .await
         }
         (AclRequest::Login, _) => match login::login(call).await {
             Ok(item) => shown(call, &item, TokenDetail::Whole),
@@ -114,7 +143,10 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
         (AclRequest::Logout, _) => login::logout(call).await,
         (AclRequest::Gone, _) => Err(Failure::new(
             StatusCode::GONE,
-            format!("Endpoint /v1/acl/{} for the legacy ACL system was removed in Consul 1.11.", call.rest),
+            format!(
+                "Endpoint /v1/acl/{} for the legacy ACL system was removed in Consul 1.11.",
+                call.rest
+            ),
         )),
     }
 }
@@ -147,7 +179,9 @@ fn decode_body(call: &Call<'_>, kind: Kind) -> Result<Item, Failure> {
             .and_then(|ttl| duration::parse(ttl.strip_prefix('-')?).ok())
     {
         let ttl = duration::format(ttl);
-        return Err(Failure::internal(format!("Token Expiration TTL '-{ttl}' should be > 0")));
+        return Err(Failure::internal(format!(
+            "Token Expiration TTL '-{ttl}' should be > 0"
+        )));
     }
     Ok(Item { item: Some(of) })
 }
@@ -188,8 +222,17 @@ fn bootstrap_secret(body: &[u8]) -> Result<String, DecodeError> {
 async fn bootstrap(call: &Call<'_>) -> Result<Reply, Failure> {
     let secret = bootstrap_secret(&call.body).map_err(refused_as("Bootstrap"))?;
     // There is no token yet.
-    let meta = causeway_proto::meta::Meta { token: None, ..call.meta()? };
-    let (reply, _) = call_once!(call, meta, AclClient<_>, bootstrap, BootstrapRequest { secret })?;
+    let meta = causeway_proto::meta::Meta {
+        token: None,
+        ..call.meta()?
+    };
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        AclClient<_>,
+        bootstrap,
+        BootstrapRequest { secret }
+    )?;
     shown(call, &reply.item.unwrap_or_default(), TokenDetail::First)
 }
 
@@ -208,7 +251,11 @@ async fn set(call: &Call<'_>, item: Item, create: bool) -> Result<Reply, Failure
         call.require_level(&meta, member::TEMPLATED_POLICIES_LEVEL)?;
     }
     let requested = templated(&item);
-    let request = SetRequest { item: Some(item), create, handed_on: false };
+    let request = SetRequest {
+        item: Some(item),
+        create,
+        handed_on: false,
+    };
     let (reply, _) = call_once!(call, meta, AclClient<_>, set, request)?;
     let written = reply.item.unwrap_or_default();
     // The release of the servers that write is unknown here: they may be in another datacenter.
@@ -230,7 +277,9 @@ async fn change(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure>
             Kind::AuthMethod => "AuthMethod Name".to_owned(),
             kind => format!("{} ID", word(kind)),
         };
-        return Err(Failure::bad(format!("Bad request: {what} in URL and payload do not match")));
+        return Err(Failure::bad(format!(
+            "Bad request: {what} in URL and payload do not match"
+        )));
     }
     match &mut item.item {
         Some(Of::Token(token)) => id.clone_into(&mut token.accessor_id),
@@ -246,25 +295,61 @@ async fn change(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure>
 async fn clone(call: &Call<'_>, id: &str) -> Result<Reply, Failure> {
     let refused = refused_as("Token");
     let value = decode::parse(&call.body).map_err(&refused)?;
-    let description = Fields::of(&value, false).and_then(|f| f.text("Description")).map_err(&refused)?;
+    let description = Fields::of(&value, false)
+        .and_then(|f| f.text("Description"))
+        .map_err(&refused)?;
     let meta = call.meta()?;
-    let request = GetRequest { kind: Kind::Token.into(), id: id.to_owned(), name: String::new() };
+    let request = GetRequest {
+        kind: Kind::Token.into(),
+        id: id.to_owned(),
+        name: String::new(),
+    };
     let (reply, _) = call_once!(call, meta, AclClient<_>, get, request)?;
-    let Some(Item { item: Some(Of::Token(old)) }) = reply.item else { return Err(not_found()) };
+    let Some(Item {
+        item: Some(Of::Token(old)),
+    }) = reply.item
+    else {
+        return Err(not_found());
+    };
     if !old.auth_method.is_empty() {
-        return Err(Failure::internal("Cannot clone a token created from an auth method"));
+        return Err(Failure::internal(
+            "Cannot clone a token created from an auth method",
+        ));
     }
-    let description = if description.is_empty() { old.description } else { description };
+    let description = if description.is_empty() {
+        old.description
+    } else {
+        description
+    };
     let accessor_id = String::new();
     let secret_id = String::new();
     let origin = String::new();
-    let token = Token { accessor_id, secret_id, description, origin, ..old };
-    set(call, Item { item: Some(Of::Token(token)) }, true).await
+    let token = Token {
+        accessor_id,
+        secret_id,
+        description,
+        origin,
+        ..old
+    };
+    set(
+        call,
+        Item {
+            item: Some(Of::Token(token)),
+        },
+        true,
+    )
+    .await
 }
 
 async fn delete(call: &Call<'_>, kind: Kind, id: &str) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let request = DeleteRequest { r#ref: Some(Ref { kind: kind.into(), id: id.to_owned() }), handed_on: false };
+    let request = DeleteRequest {
+        r#ref: Some(Ref {
+            kind: kind.into(),
+            id: id.to_owned(),
+        }),
+        handed_on: false,
+    };
     call_once!(call, meta, AclClient<_>, delete, request)?;
     call.json(&true)
 }
@@ -274,15 +359,17 @@ async fn one(call: &Call<'_>, request: GetRequest) -> Result<Reply, Failure> {
     let kind = request.kind();
     let (reply, answer) = read!(call, &mut options, AclClient<_>, get, request)?;
     match reply.item {
-        Some(Item { item: Some(Of::Token(token)) }) if call.params.flag("expanded")? => {
-            Ok(expanded(call, &token).await?.meta(&answer))
-        }
+        Some(Item {
+            item: Some(Of::Token(token)),
+        }) if call.params.flag("expanded")? => Ok(expanded(call, &token).await?.meta(&answer)),
         Some(item) => Ok(shown(call, &item, TokenDetail::Whole)?.meta(&answer)),
         None if matches!(kind, Kind::Role | Kind::AuthMethod | Kind::BindingRule) => {
             Ok(Reply::empty().status(StatusCode::NOT_FOUND))
         }
         // Clients of Consul 1.8 look for the last words, later ones for the status.
-        None if kind == Kind::Policy => Err(Failure::not_found("Requested policy does not exist: ACL not found")),
+        None if kind == Kind::Policy => Err(Failure::not_found(
+            "Requested policy does not exist: ACL not found",
+        )),
         None => Err(not_found()),
     }
 }
@@ -290,7 +377,9 @@ async fn one(call: &Call<'_>, request: GetRequest) -> Result<Reply, Failure> {
 async fn own(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let (reply, answer) = read!(call, &mut options, AclClient<_>, own, OwnRequest {})?;
-    if let Some(Item { item: Some(Of::Token(token)) }) = &reply.item
+    if let Some(Item {
+        item: Some(Of::Token(token)),
+    }) = &reply.item
         && call.params.flag("expanded")?
     {
         return Ok(expanded(call, token).await?.meta(&answer));
@@ -299,11 +388,19 @@ async fn own(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// The policies or roles behind these links.
-async fn linked(call: &Call<'_>, kind: Kind, links: impl Iterator<Item = &Link>) -> Result<Vec<Of>, Failure> {
+async fn linked(
+    call: &Call<'_>,
+    kind: Kind,
+    links: impl Iterator<Item = &Link>,
+) -> Result<Vec<Of>, Failure> {
     let mut found = Vec::new();
     for id in links.map(|link| link.id.as_str()).collect::<BTreeSet<_>>() {
         let meta = call.meta()?;
-        let request = GetRequest { kind: kind.into(), id: id.to_owned(), name: String::new() };
+        let request = GetRequest {
+            kind: kind.into(),
+            id: id.to_owned(),
+            name: String::new(),
+        };
         let (reply, _) = call_once!(call, meta, AclClient<_>, get, request)?;
         found.extend(reply.item.and_then(|item| item.item));
     }
@@ -313,14 +410,33 @@ async fn linked(call: &Call<'_>, kind: Kind, links: impl Iterator<Item = &Link>)
 /// A token with its policies and roles, and the policies of its roles.
 async fn expanded(call: &Call<'_>, token: &Token) -> Result<Reply, Failure> {
     let roles = linked(call, Kind::Role, token.roles.iter()).await?;
-    let roles = || roles.iter().filter_map(|of| if let Of::Role(role) = of { Some(role) } else { None });
-    let links = token.policies.iter().chain(roles().flat_map(|role| &role.policies));
+    let roles = || {
+        roles.iter().filter_map(|of| {
+            if let Of::Role(role) = of {
+                Some(role)
+            } else {
+                None
+            }
+        })
+    };
+    let links = token
+        .policies
+        .iter()
+        .chain(roles().flat_map(|role| &role.policies));
     let policies = linked(call, Kind::Policy, links).await?;
-    let policies = policies.iter().filter_map(|of| if let Of::Policy(policy) = of { Some(policy) } else { None });
+    let policies = policies.iter().filter_map(|of| {
+        if let Of::Policy(policy) = of {
+            Some(policy)
+        } else {
+            None
+        }
+    });
     let info = &call.ctx.info;
     call.json(&ExpandedToken {
         token: token_document(token, TokenDetail::Whole),
-        expanded_policies: policies.map(|policy| policy_document(policy, false)).collect(),
+        expanded_policies: policies
+            .map(|policy| policy_document(policy, false))
+            .collect(),
         expanded_roles: roles().map(role_document).collect(),
         namespace_default_policies: None,
         namespace_default_roles: None,
@@ -335,11 +451,20 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
 
     let is_set = |name: &&str| !call.params.get(name).is_empty();
     if kind == Kind::Token
-        && ["authmethod", "policy", "role", "servicename"].iter().filter(|name| is_set(name)).count() > 1
+        && ["authmethod", "policy", "role", "servicename"]
+            .iter()
+            .filter(|name| is_set(name))
+            .count()
+            > 1
     {
         // Consul 1.8 cannot filter by service.
-        let service = if call.params.get("servicename").is_empty() { "" } else { "serviceName, " };
-        let text = format!("can only filter by one of policy, role, {service}or methodName at a time");
+        let service = if call.params.get("servicename").is_empty() {
+            ""
+        } else {
+            "serviceName, "
+        };
+        let text =
+            format!("can only filter by one of policy, role, {service}or methodName at a time");
         return Err(Failure::internal(text));
     }
 
@@ -355,13 +480,23 @@ async fn all(call: &Call<'_>, kind: Kind) -> Result<Reply, Failure> {
     let service = call.params.get("servicename");
     let of_service = |item: &&Of| match item {
         Of::Token(token) => {
-            let templated = token.templated_policies.iter().filter(|of| of.template == "builtin/service");
+            let templated = token
+                .templated_policies
+                .iter()
+                .filter(|of| of.template == "builtin/service");
             let of_identities = token.service_identities.iter().map(|i| &i.service_name);
-            service.is_empty() || of_identities.chain(templated.map(|of| &of.name)).any(|name| name == service)
+            service.is_empty()
+                || of_identities
+                    .chain(templated.map(|of| &of.name))
+                    .any(|name| name == service)
         }
         _ => true,
     };
-    let items = reply.items.iter().filter_map(|item| item.item.as_ref()).filter(of_service);
+    let items = reply
+        .items
+        .iter()
+        .filter_map(|item| item.item.as_ref())
+        .filter(of_service);
 
     let shown = match kind {
         Kind::Token => call.json(&Seq(items.filter_map(|item| match item {
@@ -405,7 +540,8 @@ struct ReplicationJson<'a> {
     /// Milliseconds since the replica was last known to be equal. Not a field of Consul's.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag_milliseconds: Option<u64>,
-    /// The primary datacenter, and the number of moves of that role. Not fields of Consul's; absent at a primary that was never moved.
+    /// The primary datacenter, and the number of moves of that role. Not fields of Consul's; absent
+    /// at a primary that was never moved.
     #[serde(skip_serializing_if = "str::is_empty")]
     primary_datacenter: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -417,14 +553,34 @@ async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let to = call.params.get("to").to_owned();
     let force = call.params.flag("force")?;
-    let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, MoveRequest { to, force, handed_on: false })?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        AclClient<_>,
+        move_primary,
+        MoveRequest {
+            to,
+            force,
+            handed_on: false
+        }
+    )?;
     let primary = reply.primary_record.unwrap_or_default();
-    call.json(&PrimaryMove { datacenter: primary.datacenter, term: primary.term, done: reply.done })
+    call.json(&PrimaryMove {
+        datacenter: primary.datacenter,
+        term: primary.term,
+        done: reply.done,
+    })
 }
 
 async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let (reply, _) = read!(call, &mut options, AclClient<_>, replication, ReplicationRequest {})?;
+    let (reply, _) = read!(
+        call,
+        &mut options,
+        AclClient<_>,
+        replication,
+        ReplicationRequest {}
+    )?;
     call.json(&ReplicationJson {
         enabled: reply.enabled,
         running: reply.running,
@@ -437,7 +593,11 @@ async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
         last_error: time::format(reply.error_ms.saturating_mul(1_000_000)),
         last_error_message: &reply.error,
         lag_milliseconds: reply.running.then_some(reply.lag_ms),
-        primary_datacenter: if reply.enabled || reply.term > 0 { &reply.primary } else { "" },
+        primary_datacenter: if reply.enabled || reply.term > 0 {
+            &reply.primary
+        } else {
+            ""
+        },
         primary_term: (reply.term > 0).then_some(reply.term),
     })
 }
@@ -474,15 +634,21 @@ const MAX_AUTHORIZE_REQUESTS: usize = 64;
 
 /// Answers which permissions the client's token has.
 pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(identity) = &call.identity else { return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED)) };
+    let Some(identity) = &call.identity else {
+        return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
+    };
 
     let bad = |e: DecodeError| Failure::bad(format!("Failed to decode request body: {e}"));
     let value = decode::parse(&call.body).map_err(bad)?;
     let Value::Array(requests) = &value else {
-        return Err(Failure::bad("Failed to decode request body: a list of questions is expected"));
+        return Err(Failure::bad(
+            "Failed to decode request body: a list of questions is expected",
+        ));
     };
     if requests.len() > MAX_AUTHORIZE_REQUESTS {
-        let text = format!("Refusing to process more than {MAX_AUTHORIZE_REQUESTS} authorizations at once");
+        let text = format!(
+            "Refusing to process more than {MAX_AUTHORIZE_REQUESTS} authorizations at once"
+        );
         return Err(Failure::bad(text));
     }
 
@@ -498,19 +664,24 @@ pub(crate) fn authorize(call: &Call<'_>) -> Result<Reply, Failure> {
             "write" => Some(Access::Write),
             _ => None,
         };
-        let allow = level.and_then(|level| allowed(&identity.authorizer, &resource, &segment, level));
+        let allow =
+            level.and_then(|level| allowed(&identity.authorizer, &resource, &segment, level));
         let allow = allow.ok_or_else(|| {
-            Failure::internal(format!("Invalid access level or resource: {access:?} of {resource:?}"))
+            Failure::internal(format!(
+                "Invalid access level or resource: {access:?} of {resource:?}"
+            ))
         })?;
         questions.push((resource, segment, access, allow));
     }
 
-    call.json(&Seq(questions.iter().map(|(resource, segment, access, allow)| AuthorizationJson {
-        resource,
-        segment,
-        access,
-        allow: *allow,
-    })))
+    call.json(&Seq(questions.iter().map(
+        |(resource, segment, access, allow)| AuthorizationJson {
+            resource,
+            segment,
+            access,
+            allow: *allow,
+        },
+    )))
 }
 
 /// Sets one of the agent's tokens.
@@ -518,12 +689,16 @@ pub(crate) async fn agent_token(call: &Call<'_>) -> Result<Reply, Failure> {
     let (Some(port), Some(_)) = (&call.ctx.tokens, &call.ctx.acls) else {
         return Err(Failure::new(StatusCode::UNAUTHORIZED, DISABLED));
     };
-    let value = decode::parse(&call.body).map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
+    let value = decode::parse(&call.body)
+        .map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
     let secret = Fields::of(&value, false)
         .and_then(|fields| fields.only(&["Token"]).and_then(|()| fields.text("Token")))
         .map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
     let Some(of) = TokenKind::parse(&call.rest) else {
-        return Err(Failure::not_found(format!("Token {:?} is unknown", call.rest)));
+        return Err(Failure::not_found(format!(
+            "Token {:?} is unknown",
+            call.rest
+        )));
     };
     port.tokens.set_from_http(of, &secret);
     (port.changed)().await.map_err(Failure::internal)?;

@@ -26,12 +26,15 @@ impl From<BackendError> for Failure {
     }
 }
 
-/// The client's token, with which its registration is written to the catalog. A malformed one is refused.
+/// The client's token, with which its registration is written to the catalog. A malformed one is
+/// refused.
 fn token(call: &Call<'_>) -> Result<Secret, Failure> {
-    crate::message::params::token(&call.params, call.headers).map(|token| token.unwrap_or_default().into())
+    crate::message::params::token(&call.params, call.headers)
+        .map(|token| token.unwrap_or_default().into())
 }
 
-/// Parses `?enable=` and `?reason=` of maintenance endpoints: the reason if maintenance starts, `None` if it ends.
+/// Parses `?enable=` and `?reason=` of maintenance endpoints: the reason if maintenance starts,
+/// `None` if it ends.
 fn maintenance(call: &Call<'_>) -> Result<Option<String>, Failure> {
     if !call.params.has("enable") {
         return Err(Failure::bad("Missing value for enable"));

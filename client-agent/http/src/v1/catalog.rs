@@ -9,8 +9,8 @@ use causeway_api::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
 use causeway_api::{decode, filter_fields};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
-    DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest, Node,
-    NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
+    DatacentersRequest, DeregisterRequest, InventoryRequest, ListNodesRequest, ListServicesRequest,
+    Node, NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
 };
 use causeway_proto::registration;
 use futures::future::BoxFuture;
@@ -19,7 +19,9 @@ use serde_json::json;
 
 use super::no_effect;
 use crate::cache;
-use crate::call::{Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view};
+use crate::call::{
+    Call, MAX_RESPONSE_BYTES, call_once, filtered_by_name, headed, once, read, view,
+};
 use crate::message::failure::Failure;
 use crate::message::filter::Filter;
 use crate::message::params::Options;
@@ -57,7 +59,10 @@ pub(crate) fn registration(fields: &Fields<'_>) -> Result<RegisterRequest, Decod
     ])?;
 
     let node = decode::catalog_node(fields, "NodeMeta")?;
-    let service = fields.object("Service")?.map(|f| decode::catalog_service(&f)).transpose()?;
+    let service = fields
+        .object("Service")?
+        .map(|f| decode::catalog_service(&f))
+        .transpose()?;
 
     let mut checks = Vec::new();
     if let Some(check) = fields.object("Check")? {
@@ -79,7 +84,12 @@ pub(crate) fn registration(fields: &Fields<'_>) -> Result<RegisterRequest, Decod
         }
     }
 
-    Ok(RegisterRequest { node: Some(node), service, checks, skip_node_update: fields.flag("SkipNodeUpdate")? })
+    Ok(RegisterRequest {
+        node: Some(node),
+        service,
+        checks,
+        skip_node_update: fields.flag("SkipNodeUpdate")?,
+    })
 }
 
 pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -91,13 +101,19 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     match &request.node {
         Some(node) if node.name.is_empty() => return Err(Failure::internal("Must provide node")),
         Some(node) if node.address.is_empty() && !request.skip_node_update => {
-            return Err(Failure::internal("Must provide address if SkipNodeUpdate is not set"));
+            return Err(Failure::internal(
+                "Must provide address if SkipNodeUpdate is not set",
+            ));
         }
         _ => {}
     }
 
     let notice = fields.get("Service").and_then(no_effect::of_service);
-    let name = request.service.as_ref().filter(|_| notice.is_some()).map(|service| service.name.clone());
+    let name = request
+        .service
+        .as_ref()
+        .filter(|_| notice.is_some())
+        .map(|service| service.name.clone());
 
     // A server in this process writes if it can, else any other one.
     let written = async |request: RegisterRequest| {
@@ -106,11 +122,14 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut client =
+            CatalogClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Box::pin(client.register(meta.request(request))).await
     };
     let write = |request| once(&meta, written(request));
-    let (_, left_out) = call.register(&meta, request, registration::without_level_3_fields, write).await?;
+    let (_, left_out) = call
+        .register(&meta, request, registration::without_level_3_fields, write)
+        .await?;
 
     let reply = call.json(&true)?;
     let reply = match left_out {
@@ -126,7 +145,9 @@ pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
     let fields = Fields::of(&value, false).map_err(malformed)?;
     meta.datacenter = body_datacenter(call, &fields)?;
     // Consul before 0.7 needed an address.
-    fields.understood(&["Node", "Address", "ServiceID", "CheckID", "Token"]).map_err(malformed)?;
+    fields
+        .understood(&["Node", "Address", "ServiceID", "CheckID", "Token"])
+        .map_err(malformed)?;
     let request = DeregisterRequest {
         node: fields.text("Node").map_err(malformed)?,
         service_id: fields.text("ServiceID").map_err(malformed)?,
@@ -141,41 +162,80 @@ pub(crate) async fn deregister(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     // Each datacenter answers with what it knows itself, so `dc` is ignored.
-    let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-    let fresh =
-        async { Ok(call_once!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?.0.datacenters) };
+    let meta = causeway_proto::meta::Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
+    let fresh = async {
+        Ok(call_once!(
+            call,
+            meta,
+            CatalogClient<_>,
+            datacenters,
+            DatacentersRequest {}
+        )?
+        .0
+        .datacenters)
+    };
     if !call.params.has("cached") {
         return call.json(&fresh.await?);
     }
-    let (datacenters, age) = call.ctx.response_cache.datacenters(call.now, call.headers, fresh).await?;
+    let (datacenters, age) = call
+        .ctx
+        .response_cache
+        .datacenters(call.now, call.headers, fresh)
+        .await?;
     Ok(cache::headed(call.json(&*datacenters)?, age))
 }
 
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ListNodesRequest { node_meta: call.params.node_meta(), near: call.near() };
+    let request = ListNodesRequest {
+        node_meta: call.params.node_meta(),
+        near: call.near(),
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_nodes, request)?;
     let rendering = call.rendering(&options.meta);
-    let list =
-        call.list(reply.nodes.iter().map(|n| NodeJson(n, rendering)), options.filter.as_ref(), &filter_fields::NODE)?;
+    let list = call.list(
+        reply.nodes.iter().map(|n| NodeJson(n, rendering)),
+        options.filter.as_ref(),
+        &filter_fields::NODE,
+    )?;
     Ok(headed(list, &answer, &options))
 }
 
 /// Names and tags of services with an instance that passes the filter.
-async fn services_by_instance(call: &Call<'_>, mut options: Options, filter: &Filter) -> Result<Reply, Failure> {
-    let request = InventoryRequest { node: String::new(), counts: false };
+async fn services_by_instance(
+    call: &Call<'_>,
+    mut options: Options,
+    filter: &Filter,
+) -> Result<Reply, Failure> {
+    let request = InventoryRequest {
+        node: String::new(),
+        counts: false,
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
     let rendering = call.rendering(&options.meta);
     let node_meta = call.params.node_meta();
     let mut found: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for row in &reply.nodes {
-        let has = |node: &Node| node_meta.iter().all(|(key, value)| node.meta.get(key) == Some(value));
-        let Some(node) = row.node.as_ref().filter(|node| has(node)) else { continue };
+        let has = |node: &Node| {
+            node_meta
+                .iter()
+                .all(|(key, value)| node.meta.get(key) == Some(value))
+        };
+        let Some(node) = row.node.as_ref().filter(|node| has(node)) else {
+            continue;
+        };
         for service in &row.services {
             let shown = serde_json::to_value(ServiceNodeJson(node, service, rendering));
-            let shown = shown.map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
+            let shown = shown
+                .map_err(|e| Failure::internal(format!("the answer could not be rendered: {e}")))?;
             if filter.matches(&shown) {
-                found.entry(&service.name).or_default().extend(service.tags.iter().map(String::as_str));
+                found
+                    .entry(&service.name)
+                    .or_default()
+                    .extend(service.tags.iter().map(String::as_str));
             }
         }
     }
@@ -184,40 +244,70 @@ async fn services_by_instance(call: &Call<'_>, mut options: Options, filter: &Fi
 
 pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ListServicesRequest { node_meta: call.params.node_meta() };
+    let request = ListServicesRequest {
+        node_meta: call.params.node_meta(),
+    };
     let mut filter = options.filter.take();
 
-    // A filter by name is applied here. Consul 1.8 does not filter this list, and its clients send the filter for `health/service`, which
-    // they read next: such a filter is ignored.
-    if let Some(filter) = filter.take_if(|filter| filter.check(&filter_fields::SERVICE_NAME).is_err()) {
+    // A filter by name is applied here. Consul 1.8 does not filter this list, and its clients send
+    // the filter for `health/service`, which they read next: such a filter is ignored.
+    if let Some(filter) =
+        filter.take_if(|filter| filter.check(&filter_fields::SERVICE_NAME).is_err())
+    {
         match filter.check(&filter_fields::SERVICE_NODE) {
             Ok(()) => return Box::pin(services_by_instance(call, options, &filter)).await,
-            Err(unknown) => filter.check(&filter_fields::SERVICE_HEALTH).or(Err(unknown))?,
+            Err(unknown) => filter
+                .check(&filter_fields::SERVICE_HEALTH)
+                .or(Err(unknown))?,
         }
     }
     let show = |reply: &ServicesReply| {
-        let matches_filter =
-            |name: &&String| filter.as_ref().is_none_or(|f| f.matches(&json!({ "ServiceName": name })));
-        let services = reply.services.iter().filter(|(name, _)| matches_filter(name));
+        let matches_filter = |name: &&String| {
+            filter
+                .as_ref()
+                .is_none_or(|f| f.matches(&json!({ "ServiceName": name })))
+        };
+        let services = reply
+            .services
+            .iter()
+            .filter(|(name, _)| matches_filter(name));
         call.json(&Object(services.map(|(name, tags)| (name, &tags.values))))
     };
 
     // A cached response outlives the right to read it, so with access control the servers answer.
     if options.cached && options.meta.min_index == 0 && call.ctx.acls.is_none() {
         // Refreshes do not belong to the trace of this request.
-        let meta = causeway_proto::meta::Meta { trace: None, ..options.meta.clone() };
-        let key = format!("{:?} {:?} {:?} {:?}", meta.datacenter, meta.token, meta.consistency, request.node_meta);
+        let meta = causeway_proto::meta::Meta {
+            trace: None,
+            ..options.meta.clone()
+        };
+        let key = format!(
+            "{:?} {:?} {:?} {:?}",
+            meta.datacenter, meta.token, meta.consistency, request.node_meta
+        );
         let channel = call.channel();
         let fetch = Arc::new(move |min_index: u64| -> BoxFuture<'static, _> {
             // Bounded, so that a dead server is noticed.
             let wait = (min_index > 0).then_some(REFRESH_TIMEOUT);
-            let meta = causeway_proto::meta::Meta { min_index, wait, ..meta.clone() };
-            let mut client = CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            let meta = causeway_proto::meta::Meta {
+                min_index,
+                wait,
+                ..meta.clone()
+            };
+            let mut client =
+                CatalogClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
             let request = meta.request(request.clone());
             Box::pin(async move { once(&meta, client.list_services(request)).await })
         });
-        let (found, age) = call.ctx.response_cache.services(key, call.headers, fetch).await?;
-        return Ok(cache::headed(headed(show(&found.0)?, &found.1, &options), age));
+        let (found, age) = call
+            .ctx
+            .response_cache
+            .services(key, call.headers, fetch)
+            .await?;
+        return Ok(cache::headed(
+            headed(show(&found.0)?, &found.1, &options),
+            age,
+        ));
     }
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, list_services, request)?;
     Ok(headed(show(&reply)?, &answer, &options))
@@ -229,17 +319,40 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
     let node_meta = call.params.node_meta();
     if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
-        let rendering = call.rendering_of_service(&options.meta, &service, !found.instances.is_empty()).await;
-        let parts = found.instances.iter().filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
+        let rendering = call
+            .rendering_of_service(&options.meta, &service, !found.instances.is_empty())
+            .await;
+        let parts = found
+            .instances
+            .iter()
+            .filter_map(|e| Some((e.node.as_ref()?, e.service.as_ref()?)));
         let entries = parts.map(|(node, service)| ServiceNodeJson(node, service, rendering));
-        let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
+        let list = call.list(
+            entries,
+            options.filter.as_ref(),
+            &filter_fields::SERVICE_NODE,
+        )?;
         return Ok(view::headed(list, &found, &options));
     }
-    let request = ServiceNodesRequest { service: service.clone(), tags, node_meta, near: call.near() };
+    let request = ServiceNodesRequest {
+        service: service.clone(),
+        tags,
+        node_meta,
+        near: call.near(),
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)?;
-    let rendering = call.rendering_of_service(&options.meta, &service, !reply.instances.is_empty()).await;
-    let entries = reply.instances.iter().filter_map(|entry| ServiceNodeJson::new(entry, rendering));
-    let list = call.list(entries, options.filter.as_ref(), &filter_fields::SERVICE_NODE)?;
+    let rendering = call
+        .rendering_of_service(&options.meta, &service, !reply.instances.is_empty())
+        .await;
+    let entries = reply
+        .instances
+        .iter()
+        .filter_map(|entry| ServiceNodeJson::new(entry, rendering));
+    let list = call.list(
+        entries,
+        options.filter.as_ref(),
+        &filter_fields::SERVICE_NODE,
+    )?;
     Ok(headed(list, &answer, &options))
 }
 
@@ -252,19 +365,37 @@ struct NodeServices<N, T> {
 
 pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = NodeServicesRequest { node: call.named("Missing node name")?.to_owned() };
+    let request = NodeServicesRequest {
+        node: call.named("Missing node name")?.to_owned(),
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, node_services, request)?;
-    let Some(node) = &reply.node else { return Ok(headed(call.json(&())?, &answer, &options)) };
+    let Some(node) = &reply.node else {
+        return Ok(headed(call.json(&())?, &answer, &options));
+    };
     let rendering = call.rendering(&options.meta);
-    let entries =
-        reply.services.iter().map(|service| (&service.id, ServiceJson { service, rendering, tags_null: false }));
+    let entries = reply.services.iter().map(|service| {
+        (
+            &service.id,
+            ServiceJson {
+                service,
+                rendering,
+                tags_null: false,
+            },
+        )
+    });
     let node = NodeJson(node, rendering);
     let body = match &options.filter {
-        None => call.json(&NodeServices { node, services: Object(entries) })?,
+        None => call.json(&NodeServices {
+            node,
+            services: Object(entries),
+        })?,
         Some(filter) => {
             filter.check(&filter_fields::SERVICE)?;
             let matching = filtered_by_name(entries, filter)?;
-            call.json(&NodeServices { node, services: Object(matching.iter().map(|(id, value)| (id, value))) })?
+            call.json(&NodeServices {
+                node,
+                services: Object(matching.iter().map(|(id, value)| (id, value))),
+            })?
         }
     };
     Ok(headed(body, &answer, &options))
@@ -272,21 +403,44 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn node_services(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = NodeServicesRequest { node: call.named("Missing node name")?.to_owned() };
+    let request = NodeServicesRequest {
+        node: call.named("Missing node name")?.to_owned(),
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, node_services, request)?;
     let Some(node) = &reply.node else {
-        return Ok(headed(call.json(&NodeServices { node: (), services: () })?, &answer, &options));
+        return Ok(headed(
+            call.json(&NodeServices {
+                node: (),
+                services: (),
+            })?,
+            &answer,
+            &options,
+        ));
     };
     let rendering = call.rendering(&options.meta);
-    let entries =
-        reply.services.iter().map(|service| (&service.id, ServiceJson { service, rendering, tags_null: false }));
+    let entries = reply.services.iter().map(|service| {
+        (
+            &service.id,
+            ServiceJson {
+                service,
+                rendering,
+                tags_null: false,
+            },
+        )
+    });
     let node = NodeJson(node, rendering);
     let body = match &options.filter {
-        None => call.json(&NodeServices { node, services: Seq(entries.map(|(_, service)| service)) })?,
+        None => call.json(&NodeServices {
+            node,
+            services: Seq(entries.map(|(_, service)| service)),
+        })?,
         Some(filter) => {
             filter.check(&filter_fields::SERVICE)?;
             let matching = filtered_by_name(entries, filter)?;
-            call.json(&NodeServices { node, services: Seq(matching.iter().map(|(_, value)| value)) })?
+            call.json(&NodeServices {
+                node,
+                services: Seq(matching.iter().map(|(_, value)| value)),
+            })?
         }
     };
     Ok(headed(body, &answer, &options))

@@ -1,4 +1,5 @@
-//! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links, which each gateway keeps for itself.
+//! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links,
+//! which each gateway keeps for itself.
 
 use causeway_api::documents::changes::Journal;
 use causeway_api::render::time;
@@ -22,8 +23,12 @@ const LINK: &str = "link";
 const MAX_LINKS: u32 = 1000;
 
 /// Names of the kinds, in requests and answers.
-const KINDS: [(&str, Kind); 4] =
-    [("health", Kind::Health), ("registration", Kind::Registration), ("key", Kind::Key), ("leader", Kind::Leader)];
+const KINDS: [(&str, Kind); 4] = [
+    ("health", Kind::Health),
+    ("registration", Kind::Registration),
+    ("key", Kind::Key),
+    ("leader", Kind::Leader),
+];
 
 fn kind(name: &str) -> Result<i32, Failure> {
     let known = KINDS.iter().find(|(known, _)| *known == name);
@@ -76,7 +81,9 @@ impl Serialize for ChangeJson<'_> {
 
         let mut fields = |kind: &str, fields: &[(&'static str, &str)]| {
             out.serialize_field("Kind", kind)?;
-            fields.iter().try_for_each(|(name, value)| out.serialize_field(name, value))
+            fields
+                .iter()
+                .try_for_each(|(name, value)| out.serialize_field(name, value))
         };
         match &change.change {
             Some(What::Health(of)) => fields(
@@ -101,7 +108,9 @@ impl Serialize for ChangeJson<'_> {
                     ("ServiceName", &of.service_name),
                 ],
             )?,
-            Some(What::Key(of)) => fields("key", &[("Action", action(of.action)), ("Key", &of.key)])?,
+            Some(What::Key(of)) => {
+                fields("key", &[("Action", action(of.action)), ("Key", &of.key)])?
+            }
             Some(What::Leader(of)) => fields("leader", &[("Node", &of.node)])?,
             None => {}
         }
@@ -109,10 +118,16 @@ impl Serialize for ChangeJson<'_> {
     }
 }
 
-/// Refuses clients that may not read the status of links. This is the only kind that the servers do not filter.
+/// Refuses clients that may not read the status of links. This is the only kind that the servers do
+/// not filter.
 async fn may_read_links(call: &Call<'_>) -> Result<(), Failure> {
-    let Some(acls) = &call.ctx.acls else { return Ok(()) };
-    let identity = acls.resolve(call.meta()?.token.as_deref()).await.map_err(acl_failure)?;
+    let Some(acls) = &call.ctx.acls else {
+        return Ok(());
+    };
+    let identity = acls
+        .resolve(call.meta()?.token.as_deref())
+        .await
+        .map_err(acl_failure)?;
     allowed(&identity.authorizer, Permission::Operator(Access::Read))
 }
 
@@ -120,7 +135,10 @@ async fn may_read_links(call: &Call<'_>) -> Result<(), Failure> {
 async fn gateway(call: &Call<'_>) {
     loop {
         let members = call.ctx.members.members();
-        if members.iter().any(|member| member.is_alive() && member.gateway_addr().is_some()) {
+        if members
+            .iter()
+            .any(|member| member.is_alive() && member.gateway_addr().is_some())
+        {
             return;
         }
         call.ctx.members.changed(&members).await;
@@ -130,12 +148,18 @@ async fn gateway(call: &Call<'_>) {
 /// Changes of links as one gateway recorded them, with its own indexes.
 async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure> {
     may_read_links(call).await?;
-    let max_changes = if limit == 0 { MAX_LINKS } else { limit.min(MAX_LINKS) };
+    let max_changes = if limit == 0 {
+        MAX_LINKS
+    } else {
+        limit.min(MAX_LINKS)
+    };
     let meta = call.options()?.meta;
 
     // A datacenter without a gateway has no links.
     let has_none = |result: &Result<_, Failure>| {
-        let no_path = result.as_ref().is_err_and(|failure| failure.reason == Some(Reason::NoPath.as_str()));
+        let no_path = result
+            .as_ref()
+            .is_err_and(|failure| failure.reason == Some(Reason::NoPath.as_str()));
         no_path && meta.datacenter.is_none()
     };
 
@@ -143,7 +167,9 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
     if has_none(&result) && meta.min_index > 0 {
         let gateway = tokio::time::timeout(meta.wait_time(0.0), gateway(call));
         if call
-            .while_allowed(gateway, |authorizer| allowed(authorizer, Permission::Operator(Access::Read)))
+            .while_allowed(gateway, |authorizer| {
+                allowed(authorizer, Permission::Operator(Access::Read))
+            })
             .await?
             .0
             .is_ok()
@@ -151,7 +177,11 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
             result = link_status::query_gateway(call, max_changes).await;
         }
     }
-    let (reply, answer) = if has_none(&result) { Default::default() } else { result? };
+    let (reply, answer) = if has_none(&result) {
+        Default::default()
+    } else {
+        result?
+    };
 
     // The client's rights may have changed during a blocking query.
     may_read_links(call).await?;
@@ -159,7 +189,9 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
     let newer = reply.changes.iter().filter(|change| index(change) > after);
     let journal = Journal {
         complete_after: reply.changes_since_ms.saturating_sub(1),
-        changes: newer.map(|change| LinkJson(change, &reply.gateway)).collect(),
+        changes: newer
+            .map(|change| LinkJson(change, &reply.gateway))
+            .collect(),
     };
     Ok(call.json(&journal)?.meta(&answer))
 }
@@ -169,18 +201,27 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let kinds: Vec<_> = all.filter(|name| !name.is_empty()).collect();
     let limit = match call.params.get("limit") {
         "" => 0,
-        text => text.parse().map_err(|_| Failure::bad(format!("limit is {text:?}: it must be a whole number")))?,
+        text => text
+            .parse()
+            .map_err(|_| Failure::bad(format!("limit is {text:?}: it must be a whole number")))?,
     };
-    // From the parameters, since the index of the options is 0 once the timeout of a blocking query has passed.
+    // From the parameters, since the index of the options is 0 once the timeout of a blocking query
+    // has passed.
     let after = call.params.get("index").parse().unwrap_or_default();
     if kinds.iter().all(|name| *name == LINK) && !kinds.is_empty() {
         return links(call, after, limit).await;
     }
     let mut options = call.options()?;
-    let request = ChangesRequest { kinds: kinds.into_iter().map(kind).collect::<Result<_, _>>()?, limit, after };
+    let request = ChangesRequest {
+        kinds: kinds.into_iter().map(kind).collect::<Result<_, _>>()?,
+        limit,
+        after,
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, changes, request)?;
-    let journal =
-        Journal { complete_after: reply.complete_after, changes: reply.changes.iter().map(ChangeJson).collect() };
+    let journal = Journal {
+        complete_after: reply.complete_after,
+        changes: reply.changes.iter().map(ChangeJson).collect(),
+    };
     Ok(headed(call.json(&journal)?, &answer, &options))
 }
 
@@ -194,8 +235,15 @@ mod tests {
     use super::*;
 
     fn read_back(rendered: impl Serialize) -> document::Change {
-        let journal = serde_json::to_value(Journal { complete_after: 0, changes: vec![rendered] }).unwrap();
-        serde_json::from_value::<Journal>(journal).unwrap().changes.remove(0)
+        let journal = serde_json::to_value(Journal {
+            complete_after: 0,
+            changes: vec![rendered],
+        })
+        .unwrap();
+        serde_json::from_value::<Journal>(journal)
+            .unwrap()
+            .changes
+            .remove(0)
     }
 
     #[test]
@@ -210,8 +258,15 @@ mod tests {
             status: "critical".into(),
             output: "refused".into(),
         };
-        let read = read_back(ChangeJson(&Change { index: 7, time_ms: 1000, change: Some(What::Health(health)) }));
-        assert_eq!((read.index, read.time.as_str(), read.kind.as_str()), (7, "1970-01-01T00:00:01Z", "health"));
+        let read = read_back(ChangeJson(&Change {
+            index: 7,
+            time_ms: 1000,
+            change: Some(What::Health(health)),
+        }));
+        assert_eq!(
+            (read.index, read.time.as_str(), read.kind.as_str()),
+            (7, "1970-01-01T00:00:01Z", "health")
+        );
         assert_eq!(
             [
                 read.node,
@@ -223,11 +278,20 @@ mod tests {
                 read.status,
                 read.output
             ],
-            ["a", "c", "HTTP", "w", "web", "passing", "critical", "refused"]
+            [
+                "a", "c", "HTTP", "w", "web", "passing", "critical", "refused"
+            ]
         );
 
-        let key = KeyChange { action: Action::Removed.into(), key: "k".into() };
-        let read = read_back(ChangeJson(&Change { index: 8, time_ms: 0, change: Some(What::Key(key)) }));
+        let key = KeyChange {
+            action: Action::Removed.into(),
+            key: "k".into(),
+        };
+        let read = read_back(ChangeJson(&Change {
+            index: 8,
+            time_ms: 0,
+            change: Some(What::Key(key)),
+        }));
         assert_eq!([read.time, read.action, read.key], ["", "removed", "k"]);
 
         let link = PathChange {
@@ -240,7 +304,14 @@ mod tests {
         };
         let read = read_back(LinkJson(&link, "g"));
         assert_eq!(
-            [read.gateway, read.datacenter, read.was_path, read.state, read.path, read.reason],
+            [
+                read.gateway,
+                read.datacenter,
+                read.was_path,
+                read.state,
+                read.path,
+                read.reason
+            ],
             ["g", "dc2", "quic", "linked", "tcp", "no reply"]
         );
     }
@@ -253,16 +324,31 @@ mod tests {
             status: "critical".into(),
             ..HealthChange::default()
         };
-        let change = Change { index: 7, time_ms: 1_000, change: Some(What::Health(health)) };
+        let change = Change {
+            index: 7,
+            time_ms: 1_000,
+            change: Some(What::Health(health)),
+        };
         let expected = json!({
             "Index": 7, "Time": "1970-01-01T00:00:01Z", "Kind": "health", "Node": "a", "CheckID": "", "CheckName": "",
             "ServiceID": "", "ServiceName": "", "Was": "passing", "Status": "critical", "Output": "",
         });
         assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), expected);
-        let key = KeyChange { action: Action::Removed.into(), key: "k".into() };
-        let change = Change { index: 8, time_ms: 0, change: Some(What::Key(key)) };
+        let key = KeyChange {
+            action: Action::Removed.into(),
+            key: "k".into(),
+        };
+        let change = Change {
+            index: 8,
+            time_ms: 0,
+            change: Some(What::Key(key)),
+        };
         let expected = json!({ "Index": 8, "Kind": "key", "Action": "removed", "Key": "k" });
-        assert_eq!(serde_json::to_value(ChangeJson(&change)).unwrap(), expected, "a time that is not known is absent");
+        assert_eq!(
+            serde_json::to_value(ChangeJson(&change)).unwrap(),
+            expected,
+            "a time that is not known is absent"
+        );
         assert!(kind("health").is_ok() && kind("value").is_err() && kind(LINK).is_err());
         let change = PathChange {
             datacenter: "dc2".into(),
@@ -278,6 +364,9 @@ mod tests {
             "Index": 1200, "Time": "1970-01-01T00:00:01Z", "Kind": "link", "Gateway": "g", "Datacenter": "dc2", "Was": "linked",
             "WasPath": "quic", "State": "linked", "Path": "tcp", "Reason": "quic: no answer to probes",
         });
-        assert_eq!(serde_json::to_value(LinkJson(&change, "g")).unwrap(), expected);
+        assert_eq!(
+            serde_json::to_value(LinkJson(&change, "g")).unwrap(),
+            expected
+        );
     }
 }

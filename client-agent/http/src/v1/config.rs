@@ -1,5 +1,6 @@
-//! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover between datacenters. Those of the
-//! service mesh are stored unchanged, so that tools that write them work.
+//! `/v1/config`: config entries. Of their kinds, only `service-resolver` has an effect, on failover
+//! between datacenters. Those of the service mesh are stored unchanged, so that tools that write
+//! them work.
 
 use causeway_api::config_entry::{config_entry, render};
 use causeway_api::decode;
@@ -31,10 +32,18 @@ pub(crate) async fn write(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let name = format!("{}/{}", entry.kind, entry.name);
     let notice = no_effect::of_config_entry(&entry);
-    let request =
-        ApplyRequest { verb: verb.into(), entry: Some(entry), cas_index: cas.unwrap_or_default(), handed_on: false };
+    let request = ApplyRequest {
+        verb: verb.into(),
+        entry: Some(entry),
+        cas_index: cas.unwrap_or_default(),
+        handed_on: false,
+    };
     let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
-    Ok(no_effect::report(call.json(&reply.done)?, &name, notice.filter(|_| reply.done)))
+    Ok(no_effect::report(
+        call.json(&reply.done)?,
+        &name,
+        notice.filter(|_| reply.done),
+    ))
 }
 
 /// Adds Consul's headers of a read, and the age of a replica.
@@ -44,7 +53,11 @@ fn headed(reply: Reply, answer: &ResponseMeta, found: &EntriesReply) -> Reply {
         None => reply,
         Some(source) => {
             let reply = reply.header(PRIMARY, &source.datacenter);
-            if source.known { reply.header(AGE, &source.age_ms.to_string()) } else { reply }
+            if source.known {
+                reply.header(AGE, &source.age_ms.to_string())
+            } else {
+                reply
+            }
         }
     }
 }
@@ -57,27 +70,55 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
 
     if call.method == Method::DELETE {
         if kind.is_empty() || name.is_empty() {
-            return Err(Failure::not_found("Must provide both a kind and name to delete"));
+            return Err(Failure::not_found(
+                "Must provide both a kind and name to delete",
+            ));
         }
         let meta = call.meta()?;
-        let entry = Some(Entry { kind, name, ..Entry::default() });
+        let entry = Some(Entry {
+            kind,
+            name,
+            ..Entry::default()
+        });
         let cas = call.params.number("cas")?;
-        let verb = if cas.is_some() { Verb::DeleteCas } else { Verb::Delete };
-        let request =
-            ApplyRequest { verb: verb.into(), entry, cas_index: cas.unwrap_or_default(), ..ApplyRequest::default() };
+        let verb = if cas.is_some() {
+            Verb::DeleteCas
+        } else {
+            Verb::Delete
+        };
+        let request = ApplyRequest {
+            verb: verb.into(),
+            entry,
+            cas_index: cas.unwrap_or_default(),
+            ..ApplyRequest::default()
+        };
         let (reply, _) = call_once!(call, meta, ConfigClient<_>, apply, request)?;
-        return if cas.is_some() { call.json(&reply.done) } else { call.json(&serde_json::json!({})) };
+        return if cas.is_some() {
+            call.json(&reply.done)
+        } else {
+            call.json(&serde_json::json!({}))
+        };
     }
 
     if kind.is_empty() {
-        return Err(Failure::not_found("Must provide either a kind or both kind and name"));
+        return Err(Failure::not_found(
+            "Must provide either a kind or both kind and name",
+        ));
     }
     let mut options = call.options()?;
-    let request = ListRequest { kind: kind.clone(), name: name.clone(), ..ListRequest::default() };
+    let request = ListRequest {
+        kind: kind.clone(),
+        name: name.clone(),
+        ..ListRequest::default()
+    };
     let (reply, answer) = read!(call, &mut options, ConfigClient<_>, list, request)?;
 
     if name.is_empty() {
-        return Ok(headed(call.json(&Seq(reply.entries.iter().map(render)))?, &answer, &reply));
+        return Ok(headed(
+            call.json(&Seq(reply.entries.iter().map(render)))?,
+            &answer,
+            &reply,
+        ));
     }
     match reply.entries.first() {
         Some(entry) => Ok(headed(call.json(&render(entry))?, &answer, &reply)),

@@ -18,19 +18,37 @@ use crate::message::reply::Reply;
 fn enabled(call: &Call<'_>) -> Result<(), Failure> {
     match call.ctx.members.coordinate() {
         Some(_) => Ok(()),
-        None => Err(Failure::new(StatusCode::UNAUTHORIZED, "Coordinate support disabled")),
+        None => Err(Failure::new(
+            StatusCode::UNAUTHORIZED,
+            "Coordinate support disabled",
+        )),
     }
 }
 
 /// `/v1/coordinate/datacenters`: coordinates from round trips between gateways. `dc` is ignored.
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
-    let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-    let (reply, _) = call_once!(call, meta, CoordinatesClient<_>, datacenters, DatacentersRequest {})?;
-    call.json(&Seq(reply.datacenters.iter().map(|datacenter| documents::DatacenterCoordinates {
-        datacenter: datacenter.datacenter.clone(),
-        area_id: "wan".to_owned(),
-        coordinates: datacenter.servers.iter().map(documents::NodeCoordinate::from).collect(),
+    let meta = causeway_proto::meta::Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        CoordinatesClient<_>,
+        datacenters,
+        DatacentersRequest {}
+    )?;
+    call.json(&Seq(reply.datacenters.iter().map(|datacenter| {
+        documents::DatacenterCoordinates {
+            datacenter: datacenter.datacenter.clone(),
+            area_id: "wan".to_owned(),
+            coordinates: datacenter
+                .servers
+                .iter()
+                .map(documents::NodeCoordinate::from)
+                .collect(),
+        }
     })))
 }
 
@@ -43,8 +61,18 @@ fn in_segment(call: &Call<'_>, node: &NodeCoordinate) -> bool {
 pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let mut options = call.options()?;
-    let (reply, answer) = read!(call, &mut options, CoordinatesClient<_>, list_nodes, ListNodesRequest {})?;
-    let shown = reply.nodes.iter().filter(|node| in_segment(call, node)).map(documents::NodeCoordinate::from);
+    let (reply, answer) = read!(
+        call,
+        &mut options,
+        CoordinatesClient<_>,
+        list_nodes,
+        ListNodesRequest {}
+    )?;
+    let shown = reply
+        .nodes
+        .iter()
+        .filter(|node| in_segment(call, node))
+        .map(documents::NodeCoordinate::from);
     Ok(call.json(&Seq(shown))?.meta(&answer))
 }
 
@@ -52,10 +80,16 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
 pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     enabled(call)?;
     let mut options = call.options()?;
-    let request = NodeRequest { node: call.rest.clone() };
+    let request = NodeRequest {
+        node: call.rest.clone(),
+    };
     let (reply, answer) = read!(call, &mut options, CoordinatesClient<_>, node, request)?;
-    let found: Vec<_> =
-        reply.nodes.iter().filter(|node| in_segment(call, node)).map(documents::NodeCoordinate::from).collect();
+    let found: Vec<_> = reply
+        .nodes
+        .iter()
+        .filter(|node| in_segment(call, node))
+        .map(documents::NodeCoordinate::from)
+        .collect();
     if found.is_empty() {
         return Ok(Reply::empty().status(StatusCode::NOT_FOUND));
     }
@@ -67,11 +101,25 @@ fn malformed(error: DecodeError) -> Failure {
 }
 
 pub(crate) fn decode_body(f: &Fields<'_>) -> Result<NodeCoordinate, DecodeError> {
-    f.only(&["Datacenter", "Node", "Segment", "Coord", "Token", "Partition"])?;
+    f.only(&[
+        "Datacenter",
+        "Node",
+        "Segment",
+        "Coord",
+        "Token",
+        "Partition",
+    ])?;
     let coord = |f: Fields<'_>| {
         f.only(&["Vec", "Error", "Adjustment", "Height"])?;
-        let vec = f.list("Vec")?.iter().map(|value| decode::float(value, "Coord.Vec")).collect::<Result<_, _>>()?;
-        let number = |name| f.get(name).map_or(Ok(0.0), |value| decode::float(value, name));
+        let vec = f
+            .list("Vec")?
+            .iter()
+            .map(|value| decode::float(value, "Coord.Vec"))
+            .collect::<Result<_, _>>()?;
+        let number = |name| {
+            f.get(name)
+                .map_or(Ok(0.0), |value| decode::float(value, name))
+        };
         Ok::<_, DecodeError>(Coordinate {
             vec,
             error: number("Error")?,
@@ -98,6 +146,14 @@ pub(crate) async fn update(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     let mut meta = call.meta()?;
     meta.datacenter = crate::message::params::datacenter(&named, &call.ctx.info.datacenter)?;
-    call_once!(call, meta, CoordinatesClient<_>, update, UpdateRequest { update: Some(update) })?;
+    call_once!(
+        call,
+        meta,
+        CoordinatesClient<_>,
+        update,
+        UpdateRequest {
+            update: Some(update)
+        }
+    )?;
     Ok(Reply::empty())
 }

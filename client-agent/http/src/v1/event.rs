@@ -52,23 +52,33 @@ pub(crate) async fn fire(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     call.must(Permission::Of(Kind::Event, name, Access::Write))?;
     let mut event = Events::draft(name.to_owned(), call.body.to_vec());
-    for (filter, param) in
-        [(&mut event.node_filter, "node"), (&mut event.service_filter, "service"), (&mut event.tag_filter, "tag")]
-    {
+    for (filter, param) in [
+        (&mut event.node_filter, "node"),
+        (&mut event.service_filter, "service"),
+        (&mut event.tag_filter, "tag"),
+    ] {
         call.params.get(param).clone_into(filter);
     }
     let refused = |e: causeway_agent::events::EventError| Failure::internal(e.to_string());
     Events::check(&event).map_err(refused)?;
     if meta.datacenter.is_some() {
-        call_once!(call, meta, EventsClient<_>, fire, FireRequest { event: Some(to_message(&event)) })?;
+        call_once!(
+            call,
+            meta,
+            EventsClient<_>,
+            fire,
+            FireRequest {
+                event: Some(to_message(&event))
+            }
+        )?;
     } else {
         call.ctx.events.fire(event.clone()).await.map_err(refused)?;
     }
     call.json(&EventJson::from(&event))
 }
 
-/// Events that this agent received, with `?name=` only those of that name. `?index=` blocks until the last event differs. As in Consul,
-/// other filters and the datacenter are ignored.
+/// Events that this agent received, with `?name=` only those of that name. `?index=` blocks until
+/// the last event differs. As in Consul, other filters and the datacenter are ignored.
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let (index, wait) = params::blocking(&call.params, &call.ctx.reads)?;
     let wait = wait.filter(|w| !w.is_zero()).unwrap_or(MAX_WAIT);
@@ -86,11 +96,16 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
             }
         }
     };
-    let (found, identity) = call.while_allowed(tokio::time::timeout(wait, another), |_| Ok(())).await?;
+    let (found, identity) = call
+        .while_allowed(tokio::time::timeout(wait, another), |_| Ok(()))
+        .await?;
     let (events, index) = found.unwrap_or_else(|_| call.ctx.events.watch().borrow().list(name));
 
-    let seen =
-        |event: &Event| identity.as_ref().is_none_or(|identity| identity.authorizer.event(&event.name, Access::Read));
+    let seen = |event: &Event| {
+        identity
+            .as_ref()
+            .is_none_or(|identity| identity.authorizer.event(&event.name, Access::Read))
+    };
     let left_out = events.iter().any(|event| !seen(event));
     let events: Vec<_> = events.into_iter().filter(|event| seen(event)).collect();
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use causeway_api::decode;
 use causeway_api::decode::Fields;
 use causeway_api::documents::federation::{
-    CandidatePath, CatalogSummary, DatacenterStatus, Gateway, JoinToken, MembershipChange, Peering, PeeringRemote,
+    CandidatePath, CatalogSummary, DatacenterStatus, Gateway, JoinToken, MembershipChange, Peering,
+    PeeringRemote,
 };
 use causeway_api::render::Seq;
 use causeway_proto::access::Secret;
@@ -33,7 +34,8 @@ use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-/// Maximum number of ACL tokens for a new datacenter: for its operators, its servers, and replication.
+/// Maximum number of ACL tokens for a new datacenter: for its operators, its servers, and
+/// replication.
 const MAX_TOKENS: usize = 3;
 /// Timeout of a gateway's checks, which have timeouts of their own.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
@@ -53,7 +55,12 @@ pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus
     Some(DatacenterStatus {
         datacenter: record.datacenter.clone(),
         local: status.local,
-        state: if status.local { "linked" } else { state(status.state()) }.to_owned(),
+        state: if status.local {
+            "linked"
+        } else {
+            state(status.state())
+        }
+        .to_owned(),
         since_ms: status.since_ms,
         rtt_us: status.rtt_us,
         clock_skew_ms: status.clock_skew_ms,
@@ -62,7 +69,10 @@ pub(crate) fn status_document(status: &GatewayStatus) -> Option<DatacenterStatus
         gateways: record
             .gateways
             .iter()
-            .map(|g| Gateway { name: g.name.clone(), addresses: g.addresses.clone() })
+            .map(|g| Gateway {
+                name: g.name.clone(),
+                addresses: g.addresses.clone(),
+            })
             .collect(),
         servers: record.servers.iter().map(|s| s.name.clone()).collect(),
         neighbours: record.neighbours.clone(),
@@ -97,8 +107,18 @@ async fn query_datacenters(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
     if let Some(port) = &call.ctx.federation {
         return Ok(port.list_gateways());
     }
-    let meta = Meta { datacenter: None, ..call.meta()? };
-    Ok(call_once!(call, meta, DirectoryClient<_>, sites, DirectoryRequest::default())?.0)
+    let meta = Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
+    Ok(call_once!(
+        call,
+        meta,
+        DirectoryClient<_>,
+        sites,
+        DirectoryRequest::default()
+    )?
+    .0)
 }
 
 pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -108,7 +128,9 @@ pub(crate) async fn datacenters(call: &Call<'_>) -> Result<Reply, Failure> {
 
 fn gateway<'a>(call: &'a Call<'_>) -> Result<&'a dyn FederationBackend, Failure> {
     call.ctx.federation.as_deref().ok_or_else(|| {
-        Failure::bad("this agent is no gateway: ask one (-http-addr of a process with a \"gateway\" block)")
+        Failure::bad(
+            "this agent is no gateway: ask one (-http-addr of a process with a \"gateway\" block)",
+        )
     })
 }
 
@@ -117,35 +139,58 @@ pub(crate) async fn token(call: &Call<'_>) -> Result<Reply, Failure> {
 
     let malformed = |e: decode::DecodeError| Failure::bad(format!("Request decode failed: {e}"));
     let none = Value::Object(serde_json::Map::new());
-    let body = if call.body.is_empty() { none } else { decode::parse(&call.body).map_err(malformed)? };
+    let body = if call.body.is_empty() {
+        none
+    } else {
+        decode::parse(&call.body).map_err(malformed)?
+    };
     let fields = Fields::of(&body, false).map_err(malformed)?;
 
     let datacenter = fields.text("Datacenter").map_err(malformed)?;
     if datacenter.is_empty() {
-        return Err(Failure::bad("Missing Datacenter: the name that the new datacenter will have"));
+        return Err(Failure::bad(
+            "Missing Datacenter: the name that the new datacenter will have",
+        ));
     }
     admission::must_certify(call, &datacenter).await?;
 
     let lifetime = match fields.text("Expires").map_err(malformed)?.as_str() {
         "" => None,
-        text => Some(duration::parse(text).map_err(|e| Failure::bad(format!("Expires {text:?}: {e}")))?),
+        text => Some(
+            duration::parse(text).map_err(|e| Failure::bad(format!("Expires {text:?}: {e}")))?,
+        ),
     };
     let addresses = fields.texts("Addresses").map_err(malformed)?;
     let purpose = match fields.text("For").map_err(malformed)?.as_str() {
         "" => TokenPurpose::Datacenter,
         "gateway" => TokenPurpose::Gateway,
         "renewal" => TokenPurpose::Renewal,
-        other => return Err(Failure::bad(format!("For {other:?}: a token is for a \"gateway\" or a \"renewal\""))),
+        other => {
+            return Err(Failure::bad(format!(
+                "For {other:?}: a token is for a \"gateway\" or a \"renewal\""
+            )));
+        }
     };
 
     let tokens = fields.texts("Tokens").map_err(malformed)?;
     if tokens.len() > MAX_TOKENS || !tokens.iter().all(|token| uuid::is_valid(token)) {
-        return Err(Failure::bad(format!("Tokens: {MAX_TOKENS} secrets of tokens at most, each a UUID")));
+        return Err(Failure::bad(format!(
+            "Tokens: {MAX_TOKENS} secrets of tokens at most, each a UUID"
+        )));
     }
     let tokens = tokens.into_iter().map(Secret).collect();
     let forgotten = fields.flag("Forgotten").map_err(malformed)?;
 
-    let made = port.create_token(TokenRequest { datacenter, purpose, forgotten, lifetime, addresses, tokens }).await?;
+    let made = port
+        .create_token(TokenRequest {
+            datacenter,
+            purpose,
+            forgotten,
+            lifetime,
+            addresses,
+            tokens,
+        })
+        .await?;
     call.json(&JoinToken {
         token: made.token,
         datacenter: made.datacenter,
@@ -158,15 +203,23 @@ pub(crate) async fn remove(call: &Call<'_>) -> Result<Reply, Failure> {
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
     let everywhere = port.remove(datacenter).await?;
-    call.json(&MembershipChange { everywhere, issued_after: None })
+    call.json(&MembershipChange {
+        everywhere,
+        issued_after: None,
+    })
 }
 
 pub(crate) async fn readmit(call: &Call<'_>) -> Result<Reply, Failure> {
     admission::must_admit(call)?;
     let port = gateway(call)?;
     let datacenter = call.named("Missing the name of the datacenter")?.to_owned();
-    let done = port.readmit(datacenter, call.params.has("old-certificates")).await?;
-    call.json(&MembershipChange { everywhere: done.everywhere, issued_after: done.issued_after })
+    let done = port
+        .readmit(datacenter, call.params.has("old-certificates"))
+        .await?;
+    call.json(&MembershipChange {
+        everywhere: done.everywhere,
+        issued_after: done.issued_after,
+    })
 }
 
 pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -178,7 +231,12 @@ pub(crate) async fn remove_gateway(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     let selected = Some(call.rest.clone()).filter(|name| !name.is_empty());
-    let listed = call.ctx.tunnel.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
+    let listed = call
+        .ctx
+        .tunnel
+        .as_ref()
+        .map(causeway_agent::tunnel::Tunnel::list)
+        .unwrap_or_default();
     let own = &call.ctx.info.datacenter;
     let connections = connections::findings(own, &listed, selected.as_deref());
 
@@ -188,16 +246,23 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
             None => examine(call, selected.clone().unwrap_or_default()).await,
         }
     };
-    let other = selected.as_deref().filter(|name| !name.eq_ignore_ascii_case(own));
+    let other = selected
+        .as_deref()
+        .filter(|name| !name.eq_ignore_ascii_case(own));
     let there = async {
         match other {
             Some(name) => replication(call, Some(name.to_owned())).await.ok(),
             None => None,
         }
     };
-    let meta = Meta { datacenter: None, ..call.meta()? };
-    // Without a gateway nothing is renewed by design, and the other checks report gateways that are down.
-    let renewal = async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.gateways).await) };
+    let meta = Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
+    // Without a gateway nothing is renewed by design, and the other checks report gateways that are
+    // down.
+    let renewal =
+        async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.gateways).await) };
 
     let (looked, here, there, replicas, renewal) = tokio::join!(
         look,
@@ -207,20 +272,34 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         Box::pin(renewal)
     );
 
-    let silent = here.as_ref().err().filter(|status| servers::are_silent(status));
+    let silent = here
+        .as_ref()
+        .err()
+        .filter(|status| servers::are_silent(status));
     let mut findings = match looked {
-        // The servers would have forwarded the request to a gateway. What this machine knows itself is still reported.
+        // The servers would have forwarded the request to a gateway. What this machine knows itself
+        // is still reported.
         Err(_) if silent.is_some() && call.ctx.federation.is_none() => Vec::new(),
         looked => looked?,
     };
     findings.extend(silent.map(|status| servers::silent(own, status)));
-    findings.extend(here.iter().filter_map(|reply| servers::replication(own, reply)));
+    findings.extend(
+        here.iter()
+            .filter_map(|reply| servers::replication(own, reply)),
+    );
     // If the link is down, other checks report it.
-    findings.extend(other.zip(there).and_then(|(name, reply)| servers::replication(name, &reply)));
+    findings.extend(
+        other
+            .zip(there)
+            .and_then(|(name, reply)| servers::replication(name, &reply)),
+    );
     findings.extend(replicas.into_iter().chain(renewal).chain(connections));
 
-    // A gateway checks only its own certificate. One in this process has found what the agent would report.
-    let is_own = |f: &Finding| f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own;
+    // A gateway checks only its own certificate. One in this process has found what the agent would
+    // report.
+    let is_own = |f: &Finding| {
+        f.check == "certificate" && f.verdict == "FAIL" && f.at == *own && f.subject == *own
+    };
     let is_found = call.ctx.federation.is_some() && findings.iter().any(is_own);
     let notice = call.ctx.notice.load_full();
     if let Some(notice) = notice.as_ref().and_then(|notice| notice.to_str().ok())
@@ -240,21 +319,35 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// Status of ACL replication, here or in another datacenter. Reading it needs no token.
-async fn replication(call: &Call<'_>, datacenter: Option<String>) -> Result<ReplicationReply, Status> {
-    let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
+async fn replication(
+    call: &Call<'_>,
+    datacenter: Option<String>,
+) -> Result<ReplicationReply, Status> {
+    let meta = Meta {
+        datacenter,
+        trace: Some(call.trace),
+        ..Meta::default()
+    };
     let mut client = AclClient::new(call.channel());
     let pending = client.replication(meta.request(ReplicationRequest {}));
     let answered = tokio::time::timeout(SERVERS_TIMEOUT, pending).await;
-    answered.unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time"))).map(tonic::Response::into_inner)
+    answered
+        .unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time")))
+        .map(tonic::Response::into_inner)
 }
 
 /// Has a gateway of this datacenter run its checks.
 async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Failure> {
-    let meta = Meta { datacenter: None, ..call.meta()? };
+    let meta = Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
     let mut request = meta.request(ExamineRequest { datacenter });
     request.set_timeout(CHECK_TIMEOUT);
     let reply = DirectoryClient::new(call.channel()).examine(request).await;
-    let reply = reply.map_err(|status| Failure::from_status(&status, false))?.into_inner();
+    let reply = reply
+        .map_err(|status| Failure::from_status(&status, false))?
+        .into_inner();
     if !reply.unknown.is_empty() {
         return Err(Failure::not_found(reply.unknown));
     }
@@ -274,22 +367,41 @@ async fn examine(call: &Call<'_>, datacenter: String) -> Result<Vec<Finding>, Fa
 }
 
 fn peer(status: &GatewayStatus) -> Option<Peering> {
-    let record = status.record.as_ref().filter(|_| !status.local && status.state() != GatewayState::Left)?;
+    let record = status
+        .record
+        .as_ref()
+        .filter(|_| !status.local && status.state() != GatewayState::Left)?;
     Some(Peering {
         id: record.datacenter.clone(),
         name: record.datacenter.clone(),
-        state: if status.state() == GatewayState::Linked { "ACTIVE" } else { "FAILING" }.to_owned(),
+        state: if status.state() == GatewayState::Linked {
+            "ACTIVE"
+        } else {
+            "FAILING"
+        }
+        .to_owned(),
         peer_id: record.datacenter.clone(),
-        peer_server_addresses: record.gateways.iter().flat_map(|g| g.addresses.iter().cloned()).collect(),
-        remote: PeeringRemote { datacenter: record.datacenter.clone() },
+        peer_server_addresses: record
+            .gateways
+            .iter()
+            .flat_map(|g| g.addresses.iter().cloned())
+            .collect(),
+        remote: PeeringRemote {
+            datacenter: record.datacenter.clone(),
+        },
     })
 }
 
 /// Known datacenters; none if this datacenter has no gateway, and thus no peers.
 async fn peers(call: &Call<'_>) -> Result<DirectoryReply, Failure> {
     let members = call.ctx.members.members();
-    let has_gateway = call.ctx.federation.is_some() || members.iter().any(|member| member.gateway_addr().is_some());
-    if has_gateway { query_datacenters(call).await } else { Ok(DirectoryReply::default()) }
+    let has_gateway = call.ctx.federation.is_some()
+        || members.iter().any(|member| member.gateway_addr().is_some());
+    if has_gateway {
+        query_datacenters(call).await
+    } else {
+        Ok(DirectoryReply::default())
+    }
 }
 
 pub(crate) async fn peerings(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -304,8 +416,15 @@ pub(crate) async fn peering(call: &Call<'_>) -> Result<Reply, Failure> {
     }
     let name = call.named("Missing peer name")?;
     let reply = peers(call).await?;
-    match reply.gateways.iter().filter_map(peer).find(|peer| peer.name == name) {
+    match reply
+        .gateways
+        .iter()
+        .filter_map(peer)
+        .find(|peer| peer.name == name)
+    {
         Some(peer) => call.json(&peer),
-        None => Err(Failure::not_found(format!("Peering not found for {name:?}"))),
+        None => Err(Failure::not_found(format!(
+            "Peering not found for {name:?}"
+        ))),
     }
 }

@@ -1,4 +1,5 @@
-//! `/v1/internal/*`: rights of other datacenters, replicated key prefixes, and services that are read across datacenters.
+//! `/v1/internal/*`: rights of other datacenters, replicated key prefixes, and services that are
+//! read across datacenters.
 
 pub(crate) mod link_status;
 pub(crate) mod reach;
@@ -22,9 +23,19 @@ use crate::message::reply::Reply;
 /// Rights of all datacenters in this one, or, with `?dc=`, those of this one there.
 pub(crate) async fn exports(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, ExportsRequest::default())?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        StatusClient<_>,
+        exports,
+        ExportsRequest::default()
+    )?;
     let rules = reply.rules.iter().map(Export::from).collect();
-    call.json(&Exports { datacenter: reply.datacenter, open: reply.open, rules })
+    call.json(&Exports {
+        datacenter: reply.datacenter,
+        open: reply.open,
+        rules,
+    })
 }
 
 #[derive(Serialize)]
@@ -39,19 +50,27 @@ struct ReaderJson<'a> {
 
 impl<'a> From<&'a Reader> for ReaderJson<'a> {
     fn from(reader: &'a Reader) -> Self {
-        Self { datacenter: &reader.datacenter, follows: reader.follows, ago_ms: reader.ago_ms }
+        Self {
+            datacenter: &reader.datacenter,
+            follows: reader.follows,
+            ago_ms: reader.ago_ms,
+        }
     }
 }
 
 /// Other datacenters that read a service of this datacenter, or of `?dc=`.
 pub(crate) async fn readers(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let request = ExportsRequest { readers_of: call.named("Missing service name")?.to_owned(), alone: false };
+    let request = ExportsRequest {
+        readers_of: call.named("Missing service name")?.to_owned(),
+        alone: false,
+    };
     let (reply, _) = call_once!(call, meta, StatusClient<_>, exports, request)?;
     call.json(&Seq(reply.readers.iter().map(ReaderJson::from)))
 }
 
-/// Number of services without a healthy instance here that no other datacenter has been asked for yet.
+/// Number of services without a healthy instance here that no other datacenter has been asked for
+/// yet.
 const UNASKED: HeaderName = HeaderName::from_static("x-causeway-unasked");
 /// Timeout for finding datacenters that have a service.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,20 +84,37 @@ struct RemoteServiceJson<'a> {
 
 /// Services of this datacenter that another one currently answers for.
 pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
-    let Some(failover) = &call.ctx.failover else { return call.json(&Seq(std::iter::empty::<()>())) };
+    let Some(failover) = &call.ctx.failover else {
+        return call.json(&Seq(std::iter::empty::<()>()));
+    };
     let own = super::health::client_failover(call, failover, None).await;
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
-    let RemoteServices { mut found, unchecked: unasked } =
-        failover.remote_services(failover.deadline(LOOKUP_TIMEOUT)).await;
+    let RemoteServices {
+        mut found,
+        unchecked: unasked,
+    } = failover
+        .remote_services(failover.deadline(LOOKUP_TIMEOUT))
+        .await;
     let is_seen = |service: &str| call.may(|authorizer| authorizer.service(service, Access::Read));
     found.retain(|(service, _)| is_seen(service));
     let unasked = unasked.iter().filter(|service| is_seen(service)).count();
-    let reply = call.json(&Seq(found.iter().map(|(service, datacenter)| RemoteServiceJson { service, datacenter })))?;
+    let reply = call.json(&Seq(found.iter().map(|(service, datacenter)| {
+        RemoteServiceJson {
+            service,
+            datacenter,
+        }
+    })))?;
     Ok(reply.header(UNASKED, &unasked.to_string()))
 }
 
 pub(crate) async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let (reply, _) = call_once!(call, meta, StatusClient<_>, replication, ReplicationRequest {})?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        StatusClient<_>,
+        replication,
+        ReplicationRequest {}
+    )?;
     call.json(&reply.copies.iter().map(Replica::from).collect::<Vec<_>>())
 }

@@ -18,17 +18,20 @@ use crate::message::reply::Reply;
 /// Go's client returns it as a warning.
 const WARNING: HeaderName = HeaderName::from_static("x-consul-kv-warning");
 
-/// Futures of calls to other servers are large, and boxed. Reads from the server in this process stay cheap.
+/// Futures of calls to other servers are large, and boxed. Reads from the server in this process
+/// stay cheap.
 pub(crate) async fn entry(call: &Call<'_>) -> Result<Reply, Failure> {
     // Servers cannot tell these requests from those of a gateway in the same process.
     let is_reserved = is_reserved_key(&call.rest);
     match *call.method {
-        Method::PUT | Method::DELETE if is_reserved => {
-            Err(Failure::of(Reason::Denied, ReservedKey(call.rest.clone()).to_string()))
-        }
+        Method::PUT | Method::DELETE if is_reserved => Err(Failure::of(
+            Reason::Denied,
+            ReservedKey(call.rest.clone()).to_string(),
+        )),
         Method::PUT => Box::pin(put(call)).await,
         Method::DELETE => Box::pin(delete(call)).await,
-        // A list of reserved keys is always empty: the response is 404, with the index for a blocking query.
+        // A list of reserved keys is always empty: the response is 404, with the index for a
+        // blocking query.
         _ if is_reserved || call.params.has("keys") => Box::pin(keys(call)).await,
         _ if call.params.has("recurse") => Box::pin(list(call)).await,
         _ => get(call).await,
@@ -42,14 +45,18 @@ fn absent(answer: &ResponseMeta) -> Reply {
 
 async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ListRequest { prefix: call.rest.clone() };
+    let request = ListRequest {
+        prefix: call.rest.clone(),
+    };
     let (mut reply, answer) = read!(call, &mut options, KvClient<_>, list, request)?;
     // Servers of earlier releases list the federation's state, too.
     reply.entries.retain(|entry| !is_reserved_key(&entry.key));
     if reply.entries.is_empty() {
         return Ok(absent(&answer));
     }
-    Ok(call.json(&Seq(reply.entries.iter().map(EntryJson)))?.meta(&answer))
+    Ok(call
+        .json(&Seq(reply.entries.iter().map(EntryJson)))?
+        .meta(&answer))
 }
 
 async fn get(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -59,22 +66,34 @@ async fn get(call: &Call<'_>) -> Result<Reply, Failure> {
         Some(read) => read,
         None => Box::pin(from_server(call, options, key)).await?,
     };
-    let Some(entry) = entry else { return Ok(absent(&answer)) };
+    let Some(entry) = entry else {
+        return Ok(absent(&answer));
+    };
     if call.params.has("raw") {
         // As text that no browser executes.
-        return Ok(Reply { body: entry.value.clone().into(), ..Reply::empty() }
-            .header(header::CONTENT_TYPE, "text/plain")
-            .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
-            .header(header::CONTENT_SECURITY_POLICY, "sandbox")
-            .meta(&answer));
+        return Ok(Reply {
+            body: entry.value.clone().into(),
+            ..Reply::empty()
+        }
+        .header(header::CONTENT_TYPE, "text/plain")
+        .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(header::CONTENT_SECURITY_POLICY, "sandbox")
+        .meta(&answer));
     }
     Ok(call.json(&[EntryJson(&entry)])?.meta(&answer))
 }
 
 /// The response of a server in this process, if it is as fresh as requested.
-async fn from_memory(call: &Call<'_>, options: &Options, key: &str) -> Option<(Option<Arc<Entry>>, ResponseMeta)> {
+async fn from_memory(
+    call: &Call<'_>,
+    options: &Options,
+    key: &str,
+) -> Option<(Option<Arc<Entry>>, ResponseMeta)> {
     let (entry, answer) = call.ctx.memory.as_ref()?.kv_get(&options.meta, key).await?;
-    options.max_stale.is_none_or(|max| answer.last_contact <= max).then_some((entry, answer))
+    options
+        .max_stale
+        .is_none_or(|max| answer.last_contact <= max)
+        .then_some((entry, answer))
 }
 
 async fn from_server(
@@ -82,14 +101,19 @@ async fn from_server(
     mut options: Options,
     key: &str,
 ) -> Result<(Option<Arc<Entry>>, ResponseMeta), Failure> {
-    let request = GetRequest { key: key.to_owned() };
+    let request = GetRequest {
+        key: key.to_owned(),
+    };
     let (reply, answer) = read!(call, &mut options, KvClient<_>, get, request)?;
     Ok((reply.entry.map(Arc::new), answer))
 }
 
 async fn keys(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = KeysRequest { prefix: call.rest.clone(), separator: call.params.get("separator").to_owned() };
+    let request = KeysRequest {
+        prefix: call.rest.clone(),
+        separator: call.params.get("separator").to_owned(),
+    };
     let (mut reply, answer) = read!(call, &mut options, KvClient<_>, keys, request)?;
     reply.keys.retain(|key| !is_reserved_key(key));
     // As in Consul, an empty store gives an empty list, and an unknown prefix 404.
@@ -107,7 +131,10 @@ fn exclusive(call: &Call<'_>, names: &[&str]) -> Result<(), Failure> {
         .map(|name| format!("{name}={}", call.params.get(name)))
         .collect();
     if found.len() > 1 {
-        return Err(Failure::bad(format!("Conflicting flags: {}", found.join("&"))));
+        return Err(Failure::bad(format!(
+            "Conflicting flags: {}",
+            found.join("&")
+        )));
     }
     Ok(())
 }
@@ -168,7 +195,8 @@ async fn apply(call: &Call<'_>, meta: &Meta, request: ApplyRequest) -> Result<Re
         {
             return written.map(tonic::Response::new);
         }
-        let mut client = KvClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut client =
+            KvClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Box::pin(client.apply(meta.request(request))).await
     };
     let (reply, _) = once(meta, written).await?;
@@ -183,10 +211,18 @@ async fn delete(call: &Call<'_>) -> Result<Reply, Failure> {
         Verb::DeleteTree
     } else {
         call.named("Missing key name")?;
-        if cas.is_some() { Verb::DeleteCas } else { Verb::Delete }
+        if cas.is_some() {
+            Verb::DeleteCas
+        } else {
+            Verb::Delete
+        }
     };
-    let request =
-        ApplyRequest { verb: verb.into(), key: call.rest.clone(), index: cas.unwrap_or(0), ..ApplyRequest::default() };
+    let request = ApplyRequest {
+        verb: verb.into(),
+        key: call.rest.clone(),
+        index: cas.unwrap_or(0),
+        ..ApplyRequest::default()
+    };
     apply(call, &meta, request).await
 }
 
@@ -204,7 +240,11 @@ mod tests {
         ] {
             let warning = portability_warning(key);
             assert_eq!(warning.is_some(), found.is_some(), "{key}");
-            assert!(warning.is_none_or(|text| text.contains(found.unwrap_or_default()) && text.is_ascii()), "{key}");
+            assert!(
+                warning
+                    .is_none_or(|text| text.contains(found.unwrap_or_default()) && text.is_ascii()),
+                "{key}"
+            );
         }
     }
 }

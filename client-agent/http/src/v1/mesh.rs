@@ -1,7 +1,8 @@
-//! Answers for an empty service mesh. Causeway runs no sidecars, but Consul's UI and clients ask about them.
+//! Answers for an empty service mesh. Causeway runs no sidecars, but Consul's UI and clients ask
+//! about them.
 //!
-//! Reads get the responses of a Consul without proxies, gateways and intentions. Requests that would change or need a mesh are refused by
-//! name.
+//! Reads get the responses of a Consul without proxies, gateways and intentions. Requests that
+//! would change or need a mesh are refused by name.
 
 mod root;
 
@@ -25,11 +26,16 @@ async fn unchanging(call: &Call<'_>, value: &(impl Serialize + ?Sized)) -> Resul
     if options.meta.min_index >= CONSTANT_INDEX {
         tokio::time::sleep(options.meta.wait_time(0.0)).await;
     }
-    let answer = ResponseMeta { index: CONSTANT_INDEX, known_leader: true, ..ResponseMeta::default() };
+    let answer = ResponseMeta {
+        index: CONSTANT_INDEX,
+        known_leader: true,
+        ..ResponseMeta::default()
+    };
     Ok(headed(call.json(value)?, &answer, &options))
 }
 
-/// Refuses a request that needs a service mesh. Clients without the right get Consul's refusal, others the reason.
+/// Refuses a request that needs a service mesh. Clients without the right get Consul's refusal,
+/// others the reason.
 pub(crate) async fn refuse(call: &Call<'_>) -> Result<Reply, Failure> {
     if !call.may(|authorizer| authorizer.operator(Access::Write)) {
         call.must_write_service(&call.rest)?;
@@ -38,7 +44,9 @@ pub(crate) async fn refuse(call: &Call<'_>) -> Result<Reply, Failure> {
         Method::GET => "there is nothing to read",
         _ => "nothing was changed",
     };
-    Err(Failure::internal(format!("Causeway has no service mesh: {what}")))
+    Err(Failure::internal(format!(
+        "Causeway has no service mesh: {what}"
+    )))
 }
 
 /// An empty list of proxies, gateways or services behind them.
@@ -49,7 +57,9 @@ pub(crate) async fn nothing(call: &Call<'_>) -> Result<Reply, Failure> {
 /// Consul's refusal if the mesh is switched off.
 fn must_be_on(call: &Call<'_>) -> Result<(), Failure> {
     match call.ctx.info.mesh_is_off {
-        true => Err(Failure::internal("Connect must be enabled in order to use this endpoint")),
+        true => Err(Failure::internal(
+            "Connect must be enabled in order to use this endpoint",
+        )),
         false => Ok(()),
     }
 }
@@ -84,29 +94,43 @@ pub(crate) async fn roots(call: &Call<'_>) -> Result<Reply, Failure> {
 
 /// `/v1/connect/intentions`: an empty list.
 pub(crate) async fn intentions(call: &Call<'_>) -> Result<Reply, Failure> {
-    if call.method == Method::GET { nothing(call).await } else { refuse(call).await }
+    if call.method == Method::GET {
+        nothing(call).await
+    } else {
+        refuse(call).await
+    }
 }
 
 /// Below `/v1/connect/intentions/`: no intention exists.
 pub(crate) async fn intention(call: &Call<'_>) -> Result<Reply, Failure> {
-    let require = |names: &[&str]| match names.iter().find(|name| call.params.get(name).is_empty()) {
-        Some(name) => Err(Failure::internal(format!("required query parameter '{name}' not set"))),
+    let require = |names: &[&str]| match names.iter().find(|name| call.params.get(name).is_empty())
+    {
+        Some(name) => Err(Failure::internal(format!(
+            "required query parameter '{name}' not set"
+        ))),
         None => Ok(()),
     };
     match (call.method, call.rest.as_str()) {
         (&Method::GET, "check") => {
             require(&["source", "destination"])?;
             // Without intentions, the default policy of access control decides.
-            unchanging(call, &json!({ "Allowed": call.ctx.info.acl_default_policy != "deny" })).await
+            unchanging(
+                call,
+                &json!({ "Allowed": call.ctx.info.acl_default_policy != "deny" }),
+            )
+            .await
         }
         (&Method::GET, "match") => {
             require(&["by", "name"])?;
-            let names = call.params.all("name").map(|name| (name.to_owned(), serde_json::Value::Null));
+            let names = call
+                .params
+                .all("name")
+                .map(|name| (name.to_owned(), serde_json::Value::Null));
             unchanging(call, &names.collect::<serde_json::Map<_, _>>()).await
         }
-        (&Method::GET, id) if id != "exact" && id.len() != 36 => {
-            Err(Failure::bad("Bad request: failed intention lookup: index error: UUID must be 36 characters"))
-        }
+        (&Method::GET, id) if id != "exact" && id.len() != 36 => Err(Failure::bad(
+            "Bad request: failed intention lookup: index error: UUID must be 36 characters",
+        )),
         (&Method::GET, _) => Err(Failure::not_found("Intention not found")),
         _ => refuse(call).await,
     }
@@ -123,7 +147,9 @@ pub(crate) async fn chain(call: &Call<'_>) -> Result<Reply, Failure> {
         "" => call.rendering(&meta).datacenter,
         named => named,
     };
-    let trust = &root().map_err(|error| Failure::internal(error.to_string()))?.trust_domain;
+    let trust = &root()
+        .map_err(|error| Failure::internal(error.to_string()))?
+        .trust_domain;
     let target = format!("{service}.default.{datacenter}");
     let node = format!("resolver:{target}");
     let sni = format!("{target}.internal.{trust}.consul");

@@ -1,4 +1,5 @@
-//! Names the parts of a write that are accepted for compatibility with Consul and have no effect, in the response and in the log.
+//! Names the parts of a write that are accepted for compatibility with Consul and have no effect,
+//! in the response and in the log.
 //!
 //! The notice is a header, since clients parse the body. Commands print it as a warning.
 
@@ -12,12 +13,20 @@ use crate::message::reply::{NOTICE, Reply};
 
 const NO_MESH: &str = "Causeway has no service mesh";
 
-/// Adds the notice to the response of a successful write, behind any that it has, and logs it. `name`: what was written.
+/// Adds the notice to the response of a successful write, behind any that it has, and logs it.
+/// `name`: what was written.
 pub(super) fn report(reply: Reply, name: &str, notice: Option<String>) -> Reply {
     let Some(notice) = notice else { return reply };
-    tracing::warn!(name, notice, "accepted a write that has parts without effect");
+    tracing::warn!(
+        name,
+        notice,
+        "accepted a write that has parts without effect"
+    );
 
-    let earlier = reply.headers.get(NOTICE).and_then(|text| text.to_str().ok());
+    let earlier = reply
+        .headers
+        .get(NOTICE)
+        .and_then(|text| text.to_str().ok());
     let text = earlier.map_or_else(|| notice.clone(), |earlier| format!("{earlier}; {notice}"));
     reply.header(NOTICE, &text)
 }
@@ -28,21 +37,34 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
     if kinds::WITHOUT_EFFECT.contains(&kind) {
         let advice = match kind {
             "service-intentions" => ", and this entry neither allows nor denies any connection",
-            "exported-services" => "; the servers' exports setting decides what other datacenters may use",
+            "exported-services" => {
+                "; the servers' exports setting decides what other datacenters may use"
+            }
             _ => "",
         };
-        return Some(format!("{kind} entries are stored, but have no effect: {NO_MESH}{advice}"));
+        return Some(format!(
+            "{kind} entries are stored, but have no effect: {NO_MESH}{advice}"
+        ));
     }
 
     // `other` has the fields of a resolver that are only stored.
     let stored: Map<String, Value> = serde_json::from_str(&entry.other).unwrap_or_default();
     let is_unused = |name: &str| !["Meta", "Failover", "Hash"].contains(&name);
-    let mut unused: Vec<&str> =
-        stored.iter().filter(|(name, value)| is_unused(name) && is_set(value)).map(|(name, _)| name.as_str()).collect();
-    if entry.resolver.as_ref().is_some_and(|resolver| !matches!(resolver.connect_timeout.as_str(), "" | "0s")) {
+    let mut unused: Vec<&str> = stored
+        .iter()
+        .filter(|(name, value)| is_unused(name) && is_set(value))
+        .map(|(name, _)| name.as_str())
+        .collect();
+    if entry
+        .resolver
+        .as_ref()
+        .is_some_and(|resolver| !matches!(resolver.connect_timeout.as_str(), "" | "0s"))
+    {
         unused.push("ConnectTimeout");
     }
-    let failover = stored.get("Failover").and_then(|failover| Fields::of(failover.get("*")?, true).ok());
+    let failover = stored
+        .get("Failover")
+        .and_then(|failover| Fields::of(failover.get("*")?, true).ok());
     if failover.is_some_and(|failover| failover.get("Policy").is_some_and(is_set)) {
         unused.push("Failover.Policy");
     }
@@ -53,8 +75,13 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
 pub(super) fn of_service(service: &Value) -> Option<String> {
     let fields = Fields::of(service, true).ok()?;
     let mesh = ["Kind", "Connect", "Proxy", "AI"].into_iter();
-    let unused: Vec<&str> =
-        mesh.filter(|name| fields.get(name).is_some_and(|value| is_set(value) && value != "typical")).collect();
+    let unused: Vec<&str> = mesh
+        .filter(|name| {
+            fields
+                .get(name)
+                .is_some_and(|value| is_set(value) && value != "typical")
+        })
+        .collect();
     listed(&unused, NO_MESH)
 }
 
@@ -65,8 +92,14 @@ pub(super) fn of_autopilot(config: &Autopilot) -> Option<String> {
         ("UpgradeVersionTag", !config.upgrade_version_tag.is_empty()),
         ("DisableUpgradeMigration", config.disable_upgrade_migration),
     ];
-    let unused: Vec<&str> = fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name)).collect();
-    listed(&unused, "redundancy zones and upgrade migrations are features of Consul Enterprise")
+    let unused: Vec<&str> = fields
+        .into_iter()
+        .filter_map(|(name, is_set)| is_set.then_some(name))
+        .collect();
+    listed(
+        &unused,
+        "redundancy zones and upgrade migrations are features of Consul Enterprise",
+    )
 }
 
 fn listed(fields: &[&str], reason: &str) -> Option<String> {
@@ -82,7 +115,9 @@ fn is_set(value: &Value) -> bool {
         Value::Number(number) => number.as_f64() != Some(0.0),
         Value::String(text) => !matches!(text.as_str(), "" | "0s"),
         Value::Array(items) => items.iter().any(is_set),
-        Value::Object(fields) => fields.iter().any(|(name, value)| is_set(value) || is_sidecar(name, value)),
+        Value::Object(fields) => fields
+            .iter()
+            .any(|(name, value)| is_set(value) || is_sidecar(name, value)),
     }
 }
 
@@ -100,13 +135,28 @@ mod tests {
 
     #[test]
     fn only_fields_that_are_set_are_named() {
-        let fields = |notice: Option<String>| notice.map(|text| text.split(" ha").next().unwrap().to_owned());
+        let fields = |notice: Option<String>| {
+            notice.map(|text| text.split(" ha").next().unwrap().to_owned())
+        };
         for (service, expected) in [
-            (json!({"Name": "a", "Kind": "", "Connect": {"Native": false}, "Proxy": {"Expose": {}}}), None),
-            (json!({"Name": "a", "connect": {"sidecar_service": {}}}), Some("Connect")),
-            (json!({"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "a"}}), Some("Kind, Proxy")),
+            (
+                json!({"Name": "a", "Kind": "", "Connect": {"Native": false}, "Proxy": {"Expose": {}}}),
+                None,
+            ),
+            (
+                json!({"Name": "a", "connect": {"sidecar_service": {}}}),
+                Some("Connect"),
+            ),
+            (
+                json!({"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "a"}}),
+                Some("Kind, Proxy"),
+            ),
         ] {
-            assert_eq!(fields(of_service(&service)).as_deref(), expected, "{service}");
+            assert_eq!(
+                fields(of_service(&service)).as_deref(),
+                expected,
+                "{service}"
+            );
         }
 
         for (mut entry, expected) in [
@@ -124,7 +174,11 @@ mod tests {
             ),
         ] {
             entry["Kind"] = json!("service-resolver");
-            assert_eq!(fields(of_config_entry(&config_entry(&entry).unwrap())).as_deref(), expected, "{entry}");
+            assert_eq!(
+                fields(of_config_entry(&config_entry(&entry).unwrap())).as_deref(),
+                expected,
+                "{entry}"
+            );
         }
     }
 }

@@ -7,7 +7,9 @@ pub(crate) mod rotate;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use causeway_api::documents::operator::{DatacenterUsage, Job, RaftConfiguration, RaftServer, Usage};
+use causeway_api::documents::operator::{
+    DatacenterUsage, Job, RaftConfiguration, RaftServer, Usage,
+};
 use causeway_proto::catalog::DatacentersRequest;
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::jobs;
@@ -21,13 +23,20 @@ use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
-/// `/v1/operator/raft/configuration`: the leader answers, unless `?stale` asks for what one server has in its own log.
+/// `/v1/operator/raft/configuration`: the leader answers, unless `?stale` asks for what one server
+/// has in its own log.
 pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut meta = call.meta()?;
     if !call.params.has("stale") {
         meta.consistency = causeway_proto::meta::Consistency::Consistent;
     }
-    let (reply, _) = call_once!(call, meta, StatusClient<_>, raft_configuration, RaftConfigurationRequest {})?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        StatusClient<_>,
+        raft_configuration,
+        RaftConfigurationRequest {}
+    )?;
     let servers = reply.servers.iter().map(|server| RaftServer {
         id: server.id.clone(),
         node: server.node.clone(),
@@ -37,7 +46,10 @@ pub(crate) async fn raft_configuration(call: &Call<'_>) -> Result<Reply, Failure
         voter: server.voter,
         last_index: server.last_index,
     });
-    call.json(&RaftConfiguration { servers: servers.collect(), index: reply.index })
+    call.json(&RaftConfiguration {
+        servers: servers.collect(),
+        index: reply.index,
+    })
 }
 
 /// `/v1/operator/raft/peer`: removes a server from the Raft configuration.
@@ -50,33 +62,52 @@ pub(crate) async fn remove_peer(call: &Call<'_>) -> Result<Reply, Failure> {
         ));
     }
     if has_id && has_address {
-        return Err(Failure::bad("Bad request: Must specify only one of ?id or ?address"));
+        return Err(Failure::bad(
+            "Bad request: Must specify only one of ?id or ?address",
+        ));
     }
     let id = call.params.get("id").to_owned();
     let address = call.params.get("address").to_owned();
     if id.is_empty() && address.is_empty() {
         let what = if has_id { "id" } else { "address" };
-        return Err(Failure::internal(format!("{what} \"\" was not found in the Raft configuration")));
+        return Err(Failure::internal(format!(
+            "{what} \"\" was not found in the Raft configuration"
+        )));
     }
     let meta = call.meta()?;
-    call_once!(call, meta, OperatorClient<_>, remove_peer, RemovePeerRequest { id, address })?;
+    call_once!(
+        call,
+        meta,
+        OperatorClient<_>,
+        remove_peer,
+        RemovePeerRequest { id, address }
+    )?;
     Ok(Reply::empty())
 }
 
 /// `/v1/operator/features`: feature gates of Consul 2, of which there are none here.
 pub(crate) fn features(call: &Call<'_>) -> Result<Reply, Failure> {
-    Ok(call.json(&[(); 0])?.meta(&ResponseMeta { index: 1, known_leader: true, ..ResponseMeta::default() }))
+    Ok(call.json(&[(); 0])?.meta(&ResponseMeta {
+        index: 1,
+        known_leader: true,
+        ..ResponseMeta::default()
+    }))
 }
 
 /// `/v1/operator/feature/NAME`.
 pub(crate) fn feature(call: &Call<'_>) -> Result<Reply, Failure> {
-    Err(Failure::not_found(format!("unknown feature gate {:?}: Causeway has none", call.rest)))
+    Err(Failure::not_found(format!(
+        "unknown feature gate {:?}: Causeway has none",
+        call.rest
+    )))
 }
 
 /// `/v1/operator/raft/transfer-leader`.
 pub(crate) async fn transfer_leader(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let request = TransferLeaderRequest { id: call.params.get("id").to_owned() };
+    let request = TransferLeaderRequest {
+        id: call.params.get("id").to_owned(),
+    };
     call_once!(call, meta, OperatorClient<_>, transfer_leader, request)?;
     call.json(&serde_json::json!({"Success": true}))
 }
@@ -86,14 +117,23 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let mut metas = vec![meta.clone()];
     if call.params.flag("global")? {
-        let (all, _) = call_once!(call, meta, CatalogClient<_>, datacenters, DatacentersRequest {})?;
+        let (all, _) = call_once!(
+            call,
+            meta,
+            CatalogClient<_>,
+            datacenters,
+            DatacentersRequest {}
+        )?;
         let own = &call.ctx.info.datacenter;
         metas = all
             .datacenters
             .into_iter()
             .map(|dc| {
                 let datacenter = Some(dc).filter(|dc| dc != own);
-                causeway_proto::meta::Meta { datacenter, ..meta.clone() }
+                causeway_proto::meta::Meta {
+                    datacenter,
+                    ..meta.clone()
+                }
             })
             .collect();
     }
@@ -128,8 +168,14 @@ pub(crate) async fn usage(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// Kinds of instances in Consul's mesh, none of which exist here.
-const MESH: &[&str] =
-    &["api-gateway", "connect-native", "connect-proxy", "ingress-gateway", "mesh-gateway", "terminating-gateway"];
+const MESH: &[&str] = &[
+    "api-gateway",
+    "connect-native",
+    "connect-proxy",
+    "ingress-gateway",
+    "mesh-gateway",
+    "terminating-gateway",
+];
 
 /// `/v1/operator/jobs`: background jobs of this process.
 pub(crate) fn jobs(call: &Call<'_>) -> Result<Reply, Failure> {

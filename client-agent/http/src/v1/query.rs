@@ -7,8 +7,8 @@ use causeway_proto::catalog::{ServiceHealth, StringList};
 use causeway_proto::meta::Consistency;
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{
-    ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery, StringMap, Target,
-    Template, Verb,
+    ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery,
+    StringMap, Target, Template, Verb,
 };
 use http::{HeaderName, Method, StatusCode};
 use serde::{Serialize, Serializer};
@@ -42,16 +42,24 @@ fn failover(f: &Fields<'_>) -> Result<Failover, DecodeError> {
     let target = |value: &Value| {
         let f = Fields::of(value, false)?;
         f.only(&["Datacenter", "Peer", "Partition", "Namespace"])?;
-        // A peer is a datacenter. Servers up to 0.2.0 refuse the field `peer`, so it is used only for a target with both.
+        // A peer is a datacenter. Servers up to 0.2.0 refuse the field `peer`, so it is used only
+        // for a target with both.
         Ok(match (f.text("Datacenter")?, f.text("Peer")?) {
-            (datacenter, peer) if datacenter.is_empty() => Target { datacenter: peer, peer: datacenter },
+            (datacenter, peer) if datacenter.is_empty() => Target {
+                datacenter: peer,
+                peer: datacenter,
+            },
             (datacenter, peer) => Target { datacenter, peer },
         })
     };
     Ok(Failover {
         nearest_n: i64::from(f.int("NearestN")?),
         datacenters: list(f, "Datacenters")?,
-        targets: f.list("Targets")?.iter().map(target).collect::<Result<_, _>>()?,
+        targets: f
+            .list("Targets")?
+            .iter()
+            .map(target)
+            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -83,7 +91,17 @@ fn service(f: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
 pub(crate) fn decode_body(body: &[u8]) -> Result<PreparedQuery, DecodeError> {
     let value = decode::parse(body)?;
     let f = Fields::of(&value, false)?;
-    f.only(&["ID", "Name", "Session", "Token", "Template", "Service", "DNS", "CreateIndex", "ModifyIndex"])?;
+    f.only(&[
+        "ID",
+        "Name",
+        "Session",
+        "Token",
+        "Template",
+        "Service",
+        "DNS",
+        "CreateIndex",
+        "ModifyIndex",
+    ])?;
     let template = |f: Fields<'_>| {
         f.only(&["Type", "Regexp", "RemoveEmptyTags"])?;
         Ok::<_, DecodeError>(Template {
@@ -92,7 +110,11 @@ pub(crate) fn decode_body(body: &[u8]) -> Result<PreparedQuery, DecodeError> {
             remove_empty_tags: f.flag("RemoveEmptyTags")?,
         })
     };
-    let dns_ttl = f.object("DNS")?.map(|f| f.text("TTL")).transpose()?.unwrap_or_default();
+    let dns_ttl = f
+        .object("DNS")?
+        .map(|f| f.text("TTL"))
+        .transpose()?
+        .unwrap_or_default();
     Ok(PreparedQuery {
         id: f.text("ID")?,
         name: f.text("Name")?,
@@ -119,7 +141,8 @@ pub(crate) struct QueryJson<'a> {
     dns: DnsJson<'a>,
     create_index: u64,
     modify_index: u64,
-    /// The datacenter that it was replicated from. Not a field of Consul's, and absent from other queries.
+    /// The datacenter that it was replicated from. Not a field of Consul's, and absent from other
+    /// queries.
     #[serde(skip_serializing_if = "str::is_empty")]
     copied_from: &'a str,
 }
@@ -199,18 +222,27 @@ pub(crate) fn shown(query: &PreparedQuery) -> QueryJson<'_> {
                 targets: failover
                     .iter()
                     .flat_map(|f| &f.targets)
-                    .map(|t| TargetJson { peer: &t.peer, datacenter: &t.datacenter })
+                    .map(|t| TargetJson {
+                        peer: &t.peer,
+                        datacenter: &t.datacenter,
+                    })
                     .collect(),
             },
             only_passing: service.is_some_and(|s| s.only_passing),
             ignore_check_ids: values(service.and_then(|s| s.ignore_check_ids.as_ref())),
             near: service.map_or("", |s| &s.near),
             tags: values(service.and_then(|s| s.tags.as_ref())),
-            node_meta: service.and_then(|s| s.node_meta.as_ref()).map(|m| &m.values),
-            service_meta: service.and_then(|s| s.service_meta.as_ref()).map(|m| &m.values),
+            node_meta: service
+                .and_then(|s| s.node_meta.as_ref())
+                .map(|m| &m.values),
+            service_meta: service
+                .and_then(|s| s.service_meta.as_ref())
+                .map(|m| &m.values),
             connect: service.is_some_and(|s| s.connect),
         },
-        dns: DnsJson { ttl: &query.dns_ttl },
+        dns: DnsJson {
+            ttl: &query.dns_ttl,
+        },
         create_index: query.create_index,
         modify_index: query.modify_index,
         copied_from: &query.origin,
@@ -262,15 +294,34 @@ struct InstanceJson<'a> {
     checks: &'a [causeway_proto::catalog::Check],
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, clippy::ptr_arg, reason = "serde asks for a reference to the field")]
-fn checks<S: Serializer>(checks: &&[causeway_proto::catalog::Check], s: S) -> Result<S::Ok, S::Error> {
-    Seq(checks.iter().map(|check| CheckJson { check, tags_null: true })).serialize(s)
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    clippy::ptr_arg,
+    reason = "serde asks for a reference to the field"
+)]
+fn checks<S: Serializer>(
+    checks: &&[causeway_proto::catalog::Check],
+    s: S,
+) -> Result<S::Ok, S::Error> {
+    Seq(checks.iter().map(|check| CheckJson {
+        check,
+        tags_null: true,
+    }))
+    .serialize(s)
 }
 
 impl<'a> InstanceJson<'a> {
     fn new(entry: &'a ServiceHealth, rendering: Rendering<'a>) -> Option<Self> {
-        let service = ServiceJson { service: entry.service.as_ref()?, rendering, tags_null: true };
-        Some(Self { node: NodeJson(entry.node.as_ref()?, rendering), service, checks: &entry.checks })
+        let service = ServiceJson {
+            service: entry.service.as_ref()?,
+            rendering,
+            tags_null: true,
+        };
+        Some(Self {
+            node: NodeJson(entry.node.as_ref()?, rendering),
+            service,
+            checks: &entry.checks,
+        })
     }
 }
 
@@ -293,13 +344,26 @@ pub(crate) async fn all(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::POST {
         let query = decode_body(&call.body).map_err(malformed)?;
         let meta = call.meta()?;
-        let request = ApplyRequest { verb: Verb::Create.into(), query: Some(query) };
+        let request = ApplyRequest {
+            verb: Verb::Create.into(),
+            query: Some(query),
+        };
         let (reply, _) = call_once!(call, meta, QueriesClient<_>, apply, request)?;
         return call.json(&Id { id: &reply.id });
     }
     let mut options = call.options()?;
-    let (reply, answer) = read!(call, &mut options, QueriesClient<_>, list, ListRequest::default())?;
-    Ok(headed(call.json(&Seq(reply.queries.iter().map(shown)))?, &answer, &options))
+    let (reply, answer) = read!(
+        call,
+        &mut options,
+        QueriesClient<_>,
+        list,
+        ListRequest::default()
+    )?;
+    Ok(headed(
+        call.json(&Seq(reply.queries.iter().map(shown)))?,
+        &answer,
+        &options,
+    ))
 }
 
 /// `/v1/query/...`.
@@ -308,7 +372,10 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         true => Ok(()),
         false => Err(Failure {
             allow: Some("OPTIONS,GET".to_owned()),
-            ..Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("method {} not allowed", call.method))
+            ..Failure::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                format!("method {} not allowed", call.method),
+            )
         }),
     };
 
@@ -335,7 +402,16 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     query.id = id;
 
     let meta = call.meta()?;
-    call_once!(call, meta, QueriesClient<_>, apply, ApplyRequest { verb: verb.into(), query: Some(query) })?;
+    call_once!(
+        call,
+        meta,
+        QueriesClient<_>,
+        apply,
+        ApplyRequest {
+            verb: verb.into(),
+            query: Some(query)
+        }
+    )?;
     Ok(Reply::empty())
 }
 
@@ -345,16 +421,22 @@ async fn get(call: &Call<'_>, id: String) -> Result<Reply, Failure> {
     if reply.queries.is_empty() {
         return Err(Failure::not_found("Query not found"));
     }
-    Ok(headed(call.json(&Seq(reply.queries.iter().map(shown)))?, &answer, &options))
+    Ok(headed(
+        call.json(&Seq(reply.queries.iter().map(shown)))?,
+        &answer,
+        &options,
+    ))
 }
 
 async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let limit = match call.params.get("limit") {
         "" => 0,
-        text => text
-            .parse::<i64>()
-            .map_err(|_| Failure::internal(format!("Bad limit: strconv.Atoi: parsing {text:?}: invalid syntax")))?,
+        text => text.parse::<i64>().map_err(|_| {
+            Failure::internal(format!(
+                "Bad limit: strconv.Atoi: parsing {text:?}: invalid syntax"
+            ))
+        })?,
     };
 
     let request = ExecuteRequest {
@@ -368,12 +450,22 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
 
     let own = &call.ctx.info.datacenter;
     let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
-    let rendering = Rendering { datacenter: &reply.datacenter, translate, virtual_address: None };
+    let rendering = Rendering {
+        datacenter: &reply.datacenter,
+        translate,
+        virtual_address: None,
+    };
 
     let shown = call.json(&ExecuteJson {
         service: &reply.service,
-        nodes: reply.instances.iter().filter_map(|entry| InstanceJson::new(entry, rendering)).collect(),
-        dns: DnsJson { ttl: &reply.dns_ttl },
+        nodes: reply
+            .instances
+            .iter()
+            .filter_map(|entry| InstanceJson::new(entry, rendering))
+            .collect(),
+        dns: DnsJson {
+            ttl: &reply.dns_ttl,
+        },
         datacenter: &reply.datacenter,
         failovers: reply.failovers,
         tail: tail(&answer, options.meta.consistency),
@@ -383,16 +475,30 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
         // Never cached: distance and health change too often.
         shown = shown.header(CACHE, "MISS");
     }
-    Ok(if reply.unreachable { shown.header(REASON, UNREACHABLE) } else { shown })
+    Ok(if reply.unreachable {
+        shown.header(REASON, UNREACHABLE)
+    } else {
+        shown
+    })
 }
 
 async fn explain(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ExecuteRequest { id_or_name: name.to_owned(), ..ExecuteRequest::default() };
+    let request = ExecuteRequest {
+        id_or_name: name.to_owned(),
+        ..ExecuteRequest::default()
+    };
     let (reply, answer) = read!(call, &mut options, QueriesClient<_>, explain, request)?;
     let query = reply.query.unwrap_or_default();
     let tail = tail(&answer, options.meta.consistency);
-    Ok(headed(call.json(&ExplainJson { query: shown(&query), tail })?, &answer, &options))
+    Ok(headed(
+        call.json(&ExplainJson {
+            query: shown(&query),
+            tail,
+        })?,
+        &answer,
+        &options,
+    ))
 }
 
 #[cfg(test)]
@@ -402,11 +508,28 @@ mod tests {
     #[test]
     fn peers_among_targets_are_datacenters() {
         let targets = |targets: &str| {
-            let body = format!(r#"{{"Service":{{"Service":"web","Failover":{{"Targets":[{targets}]}}}}}}"#);
-            decode_body(body.as_bytes()).unwrap().service.unwrap().failover.unwrap().targets
+            let body = format!(
+                r#"{{"Service":{{"Service":"web","Failover":{{"Targets":[{targets}]}}}}}}"#
+            );
+            decode_body(body.as_bytes())
+                .unwrap()
+                .service
+                .unwrap()
+                .failover
+                .unwrap()
+                .targets
         };
-        let target = |datacenter: &str, peer: &str| Target { datacenter: datacenter.into(), peer: peer.into() };
-        assert_eq!(targets(r#"{"Peer":"dc2"},{"Datacenter":"dc3"}"#), [target("dc2", ""), target("dc3", "")]);
-        assert_eq!(targets(r#"{"Peer":"dc2","Datacenter":"dc3"}"#), [target("dc3", "dc2")]);
+        let target = |datacenter: &str, peer: &str| Target {
+            datacenter: datacenter.into(),
+            peer: peer.into(),
+        };
+        assert_eq!(
+            targets(r#"{"Peer":"dc2"},{"Datacenter":"dc3"}"#),
+            [target("dc2", ""), target("dc3", "")]
+        );
+        assert_eq!(
+            targets(r#"{"Peer":"dc2","Datacenter":"dc3"}"#),
+            [target("dc3", "dc2")]
+        );
     }
 }

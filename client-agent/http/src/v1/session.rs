@@ -52,7 +52,11 @@ fn service_checks(fields: &Fields<'_>) -> Result<Vec<String>, DecodeError> {
 
 pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failure> {
     let none = Value::Object(serde_json::Map::new());
-    let value = if body.is_empty() { none } else { decode::parse(body).map_err(malformed)? };
+    let value = if body.is_empty() {
+        none
+    } else {
+        decode::parse(body).map_err(malformed)?
+    };
     let fields = Fields::of(&value, false).map_err(malformed)?;
 
     let mut lock_delay = match fields.get("LockDelay") {
@@ -66,9 +70,10 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
     let ttl = fields.text("TTL").map_err(malformed)?;
     let ttl_ms = match ttl.as_str() {
         "" => 0,
-        text => {
-            millis(duration::parse(text).map_err(|e| Failure::internal(format!("Session TTL '{text}' invalid: {e}")))?)
-        }
+        text => millis(
+            duration::parse(text)
+                .map_err(|e| Failure::internal(format!("Session TTL '{text}' invalid: {e}")))?,
+        ),
     };
 
     let node_checks = match (fields.get("NodeChecks"), fields.get("Checks")) {
@@ -79,7 +84,13 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
         (Some(_), Some(_)) => fields.texts("NodeChecks"),
         (None, None) => Ok(vec![NODE_CHECK.to_owned()]),
     };
-    let or = |text: String, default: &str| if text.is_empty() { default.to_owned() } else { text };
+    let or = |text: String, default: &str| {
+        if text.is_empty() {
+            default.to_owned()
+        } else {
+            text
+        }
+    };
 
     Ok(Session {
         name: fields.text("Name").map_err(malformed)?,
@@ -96,14 +107,18 @@ pub(crate) fn decode_body(body: &[u8], own_node: &str) -> Result<Session, Failur
 pub(crate) async fn create(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let session = decode_body(&call.body, &call.ctx.info.node_name)?;
-    let request = CreateRequest { session: Some(session) };
+    let request = CreateRequest {
+        session: Some(session),
+    };
     let (reply, _) = call_once!(call, meta, SessionsClient<_>, create, request)?;
     call.json(&Id { id: &reply.id })
 }
 
 pub(crate) async fn destroy(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let request = DestroyRequest { id: call.named("Missing session")?.to_owned() };
+    let request = DestroyRequest {
+        id: call.named("Missing session")?.to_owned(),
+    };
     call_once!(call, meta, SessionsClient<_>, destroy, request)?;
     call.json(&true)
 }
@@ -115,7 +130,13 @@ fn list_of(call: &Call<'_>, reply: &SessionsReply) -> Result<Reply, Failure> {
 pub(crate) async fn renew(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     let id = call.named("Missing session")?.to_owned();
-    let (reply, _) = call_once!(call, meta, SessionsClient<_>, renew, RenewRequest { id: id.clone() })?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        SessionsClient<_>,
+        renew,
+        RenewRequest { id: id.clone() }
+    )?;
     if reply.sessions.is_empty() {
         return Err(Failure::not_found(format!("Session id '{id}' not found")));
     }
@@ -124,21 +145,27 @@ pub(crate) async fn renew(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn info(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = GetRequest { id: call.named("Missing session")?.to_owned() };
+    let request = GetRequest {
+        id: call.named("Missing session")?.to_owned(),
+    };
     let (reply, answer) = read!(call, &mut options, SessionsClient<_>, get, request)?;
     Ok(list_of(call, &reply)?.meta(&answer))
 }
 
 pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ListRequest { node: call.named("Missing node name")?.to_owned() };
+    let request = ListRequest {
+        node: call.named("Missing node name")?.to_owned(),
+    };
     let (reply, answer) = read!(call, &mut options, SessionsClient<_>, list, request)?;
     Ok(list_of(call, &reply)?.meta(&answer))
 }
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
-    let request = ListRequest { node: String::new() };
+    let request = ListRequest {
+        node: String::new(),
+    };
     let (reply, answer) = read!(call, &mut options, SessionsClient<_>, list, request)?;
     Ok(list_of(call, &reply)?.meta(&answer))
 }
@@ -150,7 +177,10 @@ mod tests {
     #[test]
     fn sessions_have_defaults() {
         let session = decode_body(b"", "s1").unwrap();
-        assert_eq!((session.node.as_str(), session.behavior.as_str()), ("s1", "release"));
+        assert_eq!(
+            (session.node.as_str(), session.behavior.as_str()),
+            ("s1", "release")
+        );
         assert_eq!((session.lock_delay_ms, session.ttl_ms), (15_000, 0));
         assert_eq!(session.node_checks, ["serfHealth"]);
     }
@@ -158,9 +188,13 @@ mod tests {
     #[test]
     fn sessions_as_clients_write_them() {
         let of = |text: &str| decode_body(text.as_bytes(), "s1").unwrap();
-        let s =
-            of(r#"{"name":"s","ttl":"20s","lockdelay":"0.001s","behavior":"delete","serviceChecks":[{"ID":"a"},"b"]}"#);
-        assert_eq!((s.ttl_ms, s.lock_delay_ms, s.behavior.as_str()), (20_000, 1, "delete"));
+        let s = of(
+            r#"{"name":"s","ttl":"20s","lockdelay":"0.001s","behavior":"delete","serviceChecks":[{"ID":"a"},"b"]}"#,
+        );
+        assert_eq!(
+            (s.ttl_ms, s.lock_delay_ms, s.behavior.as_str()),
+            (20_000, 1, "delete")
+        );
         assert_eq!(s.service_checks, ["a", "b"]);
         assert_eq!(of(r#"{"LockDelay":7}"#).lock_delay_ms, 7_000);
         assert_eq!(of(r#"{"LockDelay":7000000000}"#).lock_delay_ms, 7_000);
@@ -174,10 +208,17 @@ mod tests {
     fn refusals() {
         for (text, code, reason) in [
             ("{", 400, "Request decode failed: unexpected EOF"),
-            (r#"{"TTL":"x"}"#, 500, "Session TTL 'x' invalid: time: invalid duration \"x\""),
+            (
+                r#"{"TTL":"x"}"#,
+                500,
+                "Session TTL 'x' invalid: time: invalid duration \"x\"",
+            ),
         ] {
             let failure = decode_body(text.as_bytes(), "s1").unwrap_err();
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
+            assert_eq!(
+                (failure.code.as_u16(), failure.text.as_str()),
+                (code, reason)
+            );
         }
     }
 }

@@ -23,13 +23,21 @@ use crate::message::reply::Reply;
 const RESTORE_CHUNK_BYTES: usize = 512 << 10;
 
 pub(crate) async fn snapshot(call: &Call<'_>) -> Result<Reply, Failure> {
-    if call.method == Method::PUT { restore(call).await } else { save(call).await }
+    if call.method == Method::PUT {
+        restore(call).await
+    } else {
+        save(call).await
+    }
 }
 
 async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let mut client = SnapshotsClient::new(call.channel());
-    let (mut chunks, answer) = once(&options.meta, client.save(options.meta.request(SaveRequest {}))).await?;
+    let (mut chunks, answer) = once(
+        &options.meta,
+        client.save(options.meta.request(SaveRequest {})),
+    )
+    .await?;
     let remote = options.meta.datacenter.is_some();
 
     let mut state = Vec::new();
@@ -37,13 +45,20 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut whole = false;
     loop {
         // The timeout applies to each piece.
-        let chunk = once(&options.meta, async { chunks.message().await.map(tonic::Response::new) }).await;
-        let Some(chunk) = chunk.map(|(chunk, _)| chunk)? else { break };
+        let chunk = once(&options.meta, async {
+            chunks.message().await.map(tonic::Response::new)
+        })
+        .await;
+        let Some(chunk) = chunk.map(|(chunk, _)| chunk)? else {
+            break;
+        };
         state.extend_from_slice(&chunk.bytes);
         at = chunk.at.unwrap_or(at);
         whole |= chunk.size == state.len() as u64 && chunk.size > 0;
         if state.len() as u64 > MAX_STATE_BYTES {
-            return Err(Failure::internal("the state is larger than a snapshot may be (1 GiB)"));
+            return Err(Failure::internal(
+                "the state is larger than a snapshot may be (1 GiB)",
+            ));
         }
     }
 
@@ -54,11 +69,21 @@ async fn save(call: &Call<'_>) -> Result<Reply, Failure> {
 
     let meta = Meta::new(at.index, at.term, state.len() as u64);
     let packed = tokio::task::spawn_blocking(move || archive::pack(&meta, &state)).await;
-    let failed = |reason: String| Failure::internal(format!("the snapshot could not be packed: {reason}"));
-    let body = packed.map_err(|e| failed(e.to_string()))?.map_err(|e| failed(e.to_string()))?;
+    let failed =
+        |reason: String| Failure::internal(format!("the snapshot could not be packed: {reason}"));
+    let body = packed
+        .map_err(|e| failed(e.to_string()))?
+        .map_err(|e| failed(e.to_string()))?;
 
-    let mut reply = Reply { body: body.into(), ..Reply::empty() }.meta(&answer);
-    reply.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-gzip"));
+    let mut reply = Reply {
+        body: body.into(),
+        ..Reply::empty()
+    }
+    .meta(&answer);
+    reply.headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/x-gzip"),
+    );
     Ok(reply)
 }
 
@@ -68,7 +93,8 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
     // The archive is verified before anything is sent.
     let body = call.body.clone();
     let unpacked = tokio::task::spawn_blocking(move || archive::unpack_ours(&body[..])).await;
-    let unpacked = unpacked.map_err(|e| Failure::internal(format!("the snapshot could not be unpacked: {e}")))?;
+    let unpacked = unpacked
+        .map_err(|e| Failure::internal(format!("the snapshot could not be unpacked: {e}")))?;
     let state = match unpacked {
         Ok((_, state)) => state,
         Err(error) => {
@@ -89,22 +115,33 @@ async fn restore(call: &Call<'_>) -> Result<Reply, Failure> {
     for (i, bytes) in state.chunks(RESTORE_CHUNK_BYTES).enumerate() {
         let offset = (i * RESTORE_CHUNK_BYTES) as u64;
         let last = i + 1 == count;
-        let request = RestoreRequest { id: id.clone(), offset, bytes: bytes.to_vec(), last };
+        let request = RestoreRequest {
+            id: id.clone(),
+            offset,
+            bytes: bytes.to_vec(),
+            last,
+        };
         call_once!(call, meta, SnapshotsClient<_>, restore, request)?;
     }
     if count == 0 {
-        return Err(Failure::internal("failed to read snapshot file: state.bin is empty"));
+        return Err(Failure::internal(
+            "failed to read snapshot file: state.bin is empty",
+        ));
     }
     Ok(Reply::empty())
 }
 
-/// Refuses to send another datacenter the secrets of this one: tokens, and the key that signs certificates of agents.
+/// Refuses to send another datacenter the secrets of this one: tokens, and the key that signs
+/// certificates of agents.
 async fn check_secrets(call: &Call<'_>, to: &str, mut state: &[u8]) -> Result<(), Failure> {
     let own = &call.ctx.info.datacenter;
     let mut origin = String::new();
 
     // The servers report a damaged record.
-    while let Ok(SnapshotRecord { record: Some(record) }) = SnapshotRecord::decode_length_delimited(&mut state) {
+    while let Ok(SnapshotRecord {
+        record: Some(record),
+    }) = SnapshotRecord::decode_length_delimited(&mut state)
+    {
         let is_secret = match record {
             Record::Header(header) if header.datacenter.eq_ignore_ascii_case(to) => return Ok(()),
             Record::Header(header) => {
@@ -114,7 +151,9 @@ async fn check_secrets(call: &Call<'_>, to: &str, mut state: &[u8]) -> Result<()
             Record::End(_) => break,
             Record::Authority(_) => !origin.is_empty(),
             Record::Acl(item) => match item.item {
-                Some(Item::Token(token)) if !matches!(token.secret_id.as_str(), "" | ANONYMOUS_SECRET) => {
+                Some(Item::Token(token))
+                    if !matches!(token.secret_id.as_str(), "" | ANONYMOUS_SECRET) =>
+                {
                     // Earlier releases do not say whose snapshot it is.
                     !origin.is_empty() || is_valid_here(call, &token.secret_id).await?
                 }
@@ -133,7 +172,9 @@ async fn check_secrets(call: &Call<'_>, to: &str, mut state: &[u8]) -> Result<()
 }
 
 async fn is_valid_here(call: &Call<'_>, secret: &str) -> Result<bool, Failure> {
-    let Some(acls) = &call.ctx.acls else { return Ok(false) };
+    let Some(acls) = &call.ctx.acls else {
+        return Ok(false);
+    };
     match Box::pin(acls.resolve(Some(secret))).await {
         Ok(_) => Ok(true),
         Err(AclError::NotFound | AclError::NotBootstrapped | AclError::Disabled) => Ok(false),

@@ -6,7 +6,9 @@ use causeway_api::render::{CheckJson, EntryJson, NodeJson, Rendering, Seq, Servi
 use causeway_proto::kv::Entry;
 use causeway_proto::registration;
 use causeway_proto::txn::txn_client::TxnClient;
-use causeway_proto::txn::{CheckOp, KvOp, NodeOp, Op, ServiceOp, SessionOp, TxnReply, TxnRequest, op, result};
+use causeway_proto::txn::{
+    CheckOp, KvOp, NodeOp, Op, ServiceOp, SessionOp, TxnReply, TxnRequest, op, result,
+};
 use http::StatusCode;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
@@ -17,7 +19,15 @@ use crate::message::reply::{NOTICE, Reply};
 /// Maximum number of operations in one transaction.
 const MAX_OPS: usize = 128;
 /// Verbs of key/value operations that write.
-const KV_WRITES: [&str; 7] = ["set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas"];
+const KV_WRITES: [&str; 7] = [
+    "set",
+    "cas",
+    "lock",
+    "unlock",
+    "delete",
+    "delete-tree",
+    "delete-cas",
+];
 
 fn malformed(error: DecodeError) -> Failure {
     Failure::bad(format!("Failed to parse body: {error}"))
@@ -25,7 +35,9 @@ fn malformed(error: DecodeError) -> Failure {
 
 /// A required inner object.
 fn inner<'a>(fields: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
-    fields.object(name)?.ok_or_else(|| DecodeError(format!("operation without {name:?}")))
+    fields
+        .object(name)?
+        .ok_or_else(|| DecodeError(format!("operation without {name:?}")))
 }
 
 /// One operation, and whether it writes; `None`: an empty object, which is skipped.
@@ -43,7 +55,13 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
             modify_index: f.unsigned("Index")?,
             ..Entry::default()
         };
-        return Ok(Some((op::Op::Kv(KvOp { verb, entry: Some(entry) }), writes)));
+        return Ok(Some((
+            op::Op::Kv(KvOp {
+                verb,
+                entry: Some(entry),
+            }),
+            writes,
+        )));
     }
 
     let writes = |verb: &str| verb != "get";
@@ -51,10 +69,23 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         f.only(&["Verb", "Node"])?;
         let verb = f.text("Verb")?;
         let node = inner(&f, "Node")?;
-        node.understood(&["ID", "Node", "Address", "TaggedAddresses", "Meta", "Locality"])?;
+        node.understood(&[
+            "ID",
+            "Node",
+            "Address",
+            "TaggedAddresses",
+            "Meta",
+            "Locality",
+        ])?;
         let node = decode::catalog_node(&node, "Meta")?;
         let writes = writes(&verb);
-        return Ok(Some((op::Op::Node(NodeOp { verb, node: Some(node) }), writes)));
+        return Ok(Some((
+            op::Op::Node(NodeOp {
+                verb,
+                node: Some(node),
+            }),
+            writes,
+        )));
     }
 
     if let Some(f) = fields.object("Service")? {
@@ -62,7 +93,11 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         let verb = f.text("Verb")?;
         let service = decode::catalog_service(&inner(&f, "Service")?)?;
         let writes = writes(&verb);
-        let op = ServiceOp { verb, node: f.text("Node")?, service: Some(service) };
+        let op = ServiceOp {
+            verb,
+            node: f.text("Node")?,
+            service: Some(service),
+        };
         return Ok(Some((op::Op::Service(op), writes)));
     }
 
@@ -71,11 +106,20 @@ fn operation(fields: &Fields<'_>) -> Result<Option<(op::Op, bool)>, DecodeError>
         let verb = f.text("Verb")?;
         let check = decode::catalog_check(&inner(&f, "Check")?)?;
         let writes = writes(&verb);
-        return Ok(Some((op::Op::Check(CheckOp { verb, check: Some(check) }), writes)));
+        return Ok(Some((
+            op::Op::Check(CheckOp {
+                verb,
+                check: Some(check),
+            }),
+            writes,
+        )));
     }
 
     if let Some(f) = fields.object("Session")? {
-        let op = SessionOp { verb: f.text("Verb")?, id: inner(&f, "Session")?.text("ID")? };
+        let op = SessionOp {
+            verb: f.text("Verb")?,
+            id: inner(&f, "Session")?.text("ID")?,
+        };
         return Ok(Some((op::Op::Session(op), true)));
     }
     Ok(None)
@@ -103,10 +147,15 @@ pub(crate) fn decode_body(body: &[u8], max_value: usize) -> Result<(TxnRequest, 
     let mut request = TxnRequest::default();
     let mut writes = false;
     for value in list {
-        let Some((op, write)) = Fields::of(value, false).and_then(|f| operation(&f)).map_err(malformed)? else {
+        let Some((op, write)) = Fields::of(value, false)
+            .and_then(|f| operation(&f))
+            .map_err(malformed)?
+        else {
             continue;
         };
-        if let op::Op::Kv(KvOp { entry: Some(entry), .. }) = &op
+        if let op::Op::Kv(KvOp {
+            entry: Some(entry), ..
+        }) = &op
             && entry.value.len() > max_value
         {
             return Err(Failure::too_large(format!(
@@ -129,11 +178,26 @@ impl Serialize for ResultJson<'_> {
         let mut map = s.serialize_map(Some(1))?;
         match result {
             result::Result::Kv(entry) => map.serialize_entry("KV", &EntryJson(entry))?,
-            result::Result::Node(node) => map.serialize_entry("Node", &NodeJson(node, *rendering))?,
-            result::Result::Service(service) => {
-                map.serialize_entry("Service", &ServiceJson { service, rendering: *rendering, tags_null: true })?;
+            result::Result::Node(node) => {
+                map.serialize_entry("Node", &NodeJson(node, *rendering))?
             }
-            result::Result::Check(check) => map.serialize_entry("Check", &CheckJson { check, tags_null: true })?,
+            result::Result::Service(service) => {
+                map.serialize_entry(
+                    "Service",
+                    &ServiceJson {
+                        service,
+                        rendering: *rendering,
+                        tags_null: true,
+                    },
+                )?;
+            }
+            result::Result::Check(check) => map.serialize_entry(
+                "Check",
+                &CheckJson {
+                    check,
+                    tags_null: true,
+                },
+            )?,
         }
         map.end()
     }
@@ -153,7 +217,8 @@ impl Serialize for ErrorJson<'_> {
 struct ReplyJson<'a> {
     reply: &'a TxnReply,
     rendering: Rendering<'a>,
-    /// Of a read: milliseconds since the server's last contact with the leader, and whether it knows one.
+    /// Of a read: milliseconds since the server's last contact with the leader, and whether it
+    /// knows one.
     read: Option<(u64, bool)>,
 }
 
@@ -162,7 +227,10 @@ impl Serialize for ReplyJson<'_> {
         let mut map = s.serialize_map(None)?;
         if self.reply.errors.is_empty() {
             let results = self.reply.results.iter().filter_map(|r| r.result.as_ref());
-            map.serialize_entry("Results", &Seq(results.map(|r| ResultJson(r, self.rendering))))?;
+            map.serialize_entry(
+                "Results",
+                &Seq(results.map(|r| ResultJson(r, self.rendering))),
+            )?;
             map.serialize_entry("Errors", &())?;
         } else {
             map.serialize_entry("Results", &())?;
@@ -183,9 +251,19 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
     let reply = if writes {
         let meta = call.meta()?;
         let write = async |request| call_once!(call, meta, TxnClient<_>, apply, request);
-        let ((reply, _), left_out) =
-            call.register(&meta, request, registration::txn_without_level_3_fields, write).await?;
-        let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&meta), read: None })?;
+        let ((reply, _), left_out) = call
+            .register(
+                &meta,
+                request,
+                registration::txn_without_level_3_fields,
+                write,
+            )
+            .await?;
+        let body = call.json(&ReplyJson {
+            reply: &reply,
+            rendering: call.rendering(&meta),
+            read: None,
+        })?;
         let body = match left_out {
             Some(text) => body.header(NOTICE, &text),
             None => body,
@@ -197,7 +275,11 @@ pub(crate) async fn apply(call: &Call<'_>) -> Result<Reply, Failure> {
         let (reply, answer) = read!(call, &mut options, TxnClient<_>, read, request)?;
         let millis = u64::try_from(answer.last_contact.as_millis()).unwrap_or(u64::MAX);
         let read = Some((millis, answer.known_leader));
-        let body = call.json(&ReplyJson { reply: &reply, rendering: call.rendering(&options.meta), read })?;
+        let body = call.json(&ReplyJson {
+            reply: &reply,
+            rendering: call.rendering(&options.meta),
+            read,
+        })?;
         (reply.errors.is_empty(), body.contact(&answer))
     };
 
@@ -218,13 +300,22 @@ mod tests {
         let (request, writes) = decode_body(body, 100).unwrap();
         assert!(writes);
         assert_eq!(request.ops.len(), 3);
-        let Some(op::Op::Kv(kv)) = &request.ops[0].op else { panic!("{request:?}") };
+        let Some(op::Op::Kv(kv)) = &request.ops[0].op else {
+            panic!("{request:?}")
+        };
         assert_eq!(
-            kv.entry.as_ref().map(|e| (e.key.as_str(), e.value.as_slice(), e.flags)),
+            kv.entry
+                .as_ref()
+                .map(|e| (e.key.as_str(), e.value.as_slice(), e.flags)),
             Some(("t1", &b"v"[..], 3))
         );
         assert!(
-            !decode_body(br#"[{"KV":{"Verb":"get","Key":"t1"}},{"KV":{"Verb":"bogus","Key":"t1"}}]"#, 9).unwrap().1
+            !decode_body(
+                br#"[{"KV":{"Verb":"get","Key":"t1"}},{"KV":{"Verb":"bogus","Key":"t1"}}]"#,
+                9
+            )
+            .unwrap()
+            .1
         );
     }
 
@@ -238,7 +329,11 @@ mod tests {
                 400,
                 "Failed to parse body: illegal base64 data at input byte 0",
             ),
-            (many.as_str(), 413, "Transaction contains too many operations (129 > 128)"),
+            (
+                many.as_str(),
+                413,
+                "Transaction contains too many operations (129 > 128)",
+            ),
             (
                 r#"[{"KV":{"Verb":"set","Key":"a","Value":"dnZ2"}}]"#,
                 413,
@@ -246,7 +341,10 @@ mod tests {
             ),
         ] {
             let failure = decode_body(text.as_bytes(), 2).unwrap_err();
-            assert_eq!((failure.code.as_u16(), failure.text.as_str()), (code, reason));
+            assert_eq!(
+                (failure.code.as_u16(), failure.text.as_str()),
+                (code, reason)
+            );
         }
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "it reads the files of a directory")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it reads the files of a directory"
+)]
 //! Serves files from `ui_config.dir`.
 
 use std::io::ErrorKind;
@@ -10,7 +13,11 @@ use crate::message::failure::Failure;
 const INDEX: &str = "index.html";
 
 /// Reads the requested file or, if it does not exist, the page, whose script interprets the URL.
-pub(super) async fn read(dir: &Path, url_path: &str, fill: impl Fn(&str) -> String) -> Result<File, Failure> {
+pub(super) async fn read(
+    dir: &Path,
+    url_path: &str,
+    fill: impl Fn(&str) -> String,
+) -> Result<File, Failure> {
     if let Some(path) = below(dir, url_path).filter(|path| !path.ends_with(INDEX))
         && let Ok(body) = tokio::fs::read(&path).await
     {
@@ -18,9 +25,13 @@ pub(super) async fn read(dir: &Path, url_path: &str, fill: impl Fn(&str) -> Stri
     }
     match tokio::fs::read_to_string(dir.join(INDEX)).await {
         Ok(page) => Ok(File::new(INDEX, fill(&page))),
-        Err(e) if e.kind() == ErrorKind::NotFound => {
-            Err(Failure::not_found(format!("ui_config.dir {} has no {INDEX}\n", dir.display())))
-        }
-        Err(e) => Err(Failure::internal(format!("ui_config.dir {}: {e}\n", dir.display()))),
+        Err(e) if e.kind() == ErrorKind::NotFound => Err(Failure::not_found(format!(
+            "ui_config.dir {} has no {INDEX}\n",
+            dir.display()
+        ))),
+        Err(e) => Err(Failure::internal(format!(
+            "ui_config.dir {}: {e}\n",
+            dir.display()
+        ))),
     }
 }

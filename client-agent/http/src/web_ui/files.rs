@@ -67,7 +67,10 @@ pub(super) const FILES: &[(&str, &[u8])] = files![
 ];
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods, reason = "it reads the folder of the pages")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "it reads the folder of the pages"
+)]
 mod tests {
     use std::path::Path;
 
@@ -88,7 +91,11 @@ mod tests {
     #[test]
     fn every_file_of_the_folder_is_served() {
         let mut found = Vec::new();
-        walk(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui"), "", &mut found);
+        walk(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join("../ui"),
+            "",
+            &mut found,
+        );
         // Files for developers are not served.
         found.retain(|name| {
             !name.starts_with("tests/")
@@ -98,7 +105,10 @@ mod tests {
                 && name != "index.html"
         });
         found.sort();
-        assert_eq!(found, FILES.iter().map(|(name, _)| *name).collect::<Vec<_>>());
+        assert_eq!(
+            found,
+            FILES.iter().map(|(name, _)| *name).collect::<Vec<_>>()
+        );
         let bytes: usize = FILES.iter().map(|(_, body)| body.len()).sum();
         assert!(bytes < 300_000, "{bytes} bytes are added to the executable");
     }

@@ -26,18 +26,26 @@ async fn server(answer: impl Fn(&str) -> String + Send + 'static) -> SocketAddr 
                     _ => break,
                 }
             }
-            let _ = stream.write_all(answer(&String::from_utf8_lossy(&request)).as_bytes()).await;
+            let _ = stream
+                .write_all(answer(&String::from_utf8_lossy(&request)).as_bytes())
+                .await;
         }
     });
     addr
 }
 
 fn response(status: &str, headers: &str, body: &str) -> String {
-    format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n{headers}\r\n{body}", body.len())
+    format!(
+        "HTTP/1.1 {status}\r\ncontent-length: {}\r\n{headers}\r\n{body}",
+        body.len()
+    )
 }
 
 fn check(url: String) -> HttpCheck {
-    HttpCheck { url, ..HttpCheck::default() }
+    HttpCheck {
+        url,
+        ..HttpCheck::default()
+    }
 }
 
 async fn go(check: &HttpCheck) -> Outcome {
@@ -58,7 +66,10 @@ async fn statuses() {
         let addr = server(move |_| response(line, "", body)).await;
         let url = format!("http://{addr}/health");
         let outcome = go(&check(url.clone())).await;
-        assert_eq!(outcome, Outcome::new(status, format!("HTTP GET {url}: {line} Output: {body}")));
+        assert_eq!(
+            outcome,
+            Outcome::new(status, format!("HTTP GET {url}: {line} Output: {body}"))
+        );
     }
 }
 
@@ -70,13 +81,22 @@ async fn nobody_listens() {
     let addr = refuses.local_addr().unwrap();
     let url = format!("http://{addr}/");
     let outcome = go(&check(url.clone())).await;
-    assert_eq!(outcome, Outcome::critical(format!("Get {url:?}: dial tcp {addr}: connect: connection refused")));
+    assert_eq!(
+        outcome,
+        Outcome::critical(format!(
+            "Get {url:?}: dial tcp {addr}: connect: connection refused"
+        ))
+    );
 }
 
 #[tokio::test]
 async fn bad_urls_are_critical() {
     for url in ["", "http://", "ftp://a/", "nonsense", "http://a b/"] {
-        assert_eq!(go(&check(url.into())).await.status, Status::Critical, "{url:?}");
+        assert_eq!(
+            go(&check(url.into())).await.status,
+            Status::Critical,
+            "{url:?}"
+        );
     }
 }
 
@@ -85,7 +105,10 @@ async fn method_headers_and_body_are_sent() {
     let addr = server(|request| response("200 OK", "", &request.to_ascii_lowercase())).await;
     let check = HttpCheck {
         method: "POST".into(),
-        header: BTreeMap::from([("X-A".into(), vec!["1".into(), "2".into()]), ("Host".into(), vec!["other".into()])]),
+        header: BTreeMap::from([
+            ("X-A".into(), vec!["1".into(), "2".into()]),
+            ("Host".into(), vec!["other".into()]),
+        ]),
         body: "ping".into(),
         ..check(format!("http://me:secret@{addr}/p?q=1"))
     };
@@ -112,21 +135,34 @@ async fn redirects_are_followed_ten_times_and_take_no_secrets_along() {
     let addr = server(move |request| match request.split(' ').nth(1) {
         Some("/a") => response("302 Found", "location: /b\r\n", ""),
         Some("/b") => response("200 OK", "", "at b"),
-        Some("/away") => response("307 Temporary Redirect", &format!("location: http://{other}/\r\n"), ""),
+        Some("/away") => response(
+            "307 Temporary Redirect",
+            &format!("location: http://{other}/\r\n"),
+            "",
+        ),
         _ => response("301 Moved Permanently", "location: loop\r\n", ""),
     })
     .await;
 
     let outcome = go(&check(format!("http://{addr}/a"))).await;
-    assert!(outcome.output.ends_with("200 OK Output: at b"), "{outcome:?}");
+    assert!(
+        outcome.output.ends_with("200 OK Output: at b"),
+        "{outcome:?}"
+    );
     let outcome = go(&check(format!("http://{addr}/loop"))).await;
-    assert!(outcome.output.ends_with("stopped after 10 redirects"), "{outcome:?}");
+    assert!(
+        outcome.output.ends_with("stopped after 10 redirects"),
+        "{outcome:?}"
+    );
     let secret = HttpCheck {
         header: BTreeMap::from([("Authorization".into(), vec!["x".into()])]),
         ..check(format!("http://{addr}/away"))
     };
     assert_eq!(go(&secret).await.status, Status::Passing);
-    let stay = HttpCheck { disable_redirects: true, ..check(format!("http://{addr}/a")) };
+    let stay = HttpCheck {
+        disable_redirects: true,
+        ..check(format!("http://{addr}/a"))
+    };
     assert_eq!(go(&stay).await.status, Status::Critical);
 }
 
@@ -135,7 +171,13 @@ async fn large_answers_are_cut() {
     let addr = server(|_| response("200 OK", "", &"x".repeat(100_000))).await;
     let url = format!("http://{addr}/");
     let outcome = run(&check(url), 10, &Tls::new(&[]).unwrap()).await;
-    assert!(outcome.output.ends_with(&format!("Output: {}", "x".repeat(10))), "{}", outcome.output.len());
+    assert!(
+        outcome
+            .output
+            .ends_with(&format!("Output: {}", "x".repeat(10))),
+        "{}",
+        outcome.output.len()
+    );
 }
 
 #[test]
@@ -157,14 +199,19 @@ fn locations() {
 /// An HTTPS server on this machine that answers 200, and its certificate as PEM.
 async fn https_server() -> (SocketAddr, String) {
     let key = rcgen::generate_simple_self_signed(vec!["127.0.0.1".into()]).unwrap();
-    let secret = rustls::pki_types::PrivateKeyDer::try_from(key.signing_key.serialize_der()).unwrap();
-    (https_server_with(key.cert.der().clone(), &secret).await, key.cert.pem())
+    let secret =
+        rustls::pki_types::PrivateKeyDer::try_from(key.signing_key.serialize_der()).unwrap();
+    (
+        https_server_with(key.cert.der().clone(), &secret).await,
+        key.cert.pem(),
+    )
 }
 
 /// As [`https_server`], with a certificate that is not checked before it is sent.
 async fn https_server_with(cert: CertificateDer<'static>, key: &PrivateKeyDer<'_>) -> SocketAddr {
     let provider = Arc::new(ring::default_provider());
-    let shown = rustls::sign::CertifiedKey::new(vec![cert], ring::sign::any_supported_type(key).unwrap());
+    let shown =
+        rustls::sign::CertifiedKey::new(vec![cert], ring::sign::any_supported_type(key).unwrap());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -175,9 +222,13 @@ async fn https_server_with(cert: CertificateDer<'static>, key: &PrivateKeyDer<'_
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let Ok(mut stream) = acceptor.accept(stream).await else { continue };
+            let Ok(mut stream) = acceptor.accept(stream).await else {
+                continue;
+            };
             let _ = stream.read(&mut [0; 4096]).await;
-            let _ = stream.write_all(response("200 OK", "", "safe").as_bytes()).await;
+            let _ = stream
+                .write_all(response("200 OK", "", "safe").as_bytes())
+                .await;
             let _ = stream.shutdown().await;
         }
     });
@@ -191,14 +242,24 @@ async fn certificates_of_version_1_pass_where_nobody_verifies() {
     let secret = PrivateKeyDer::try_from(key.signing_key.serialize_der()).unwrap();
     let mut der = key.cert.der().to_vec();
     // The version, `[0] INTEGER 2` for version 3, comes first.
-    let version = der.windows(5).position(|w| w == [0xa0, 3, 2, 1, 2]).unwrap();
+    let version = der
+        .windows(5)
+        .position(|w| w == [0xa0, 3, 2, 1, 2])
+        .unwrap();
     der[version + 4] = 0;
     let addr = https_server_with(der.into(), &secret).await;
     let strict = check(format!("https://{addr}/"));
     assert_eq!(go(&strict).await.status, Status::Critical);
-    let careless = HttpCheck { tls_skip_verify: true, ..strict };
+    let careless = HttpCheck {
+        tls_skip_verify: true,
+        ..strict
+    };
     let outcome = go(&careless).await;
-    assert!(outcome.output.ends_with("200 OK Output: safe"), "{}", outcome.output);
+    assert!(
+        outcome.output.ends_with("200 OK Output: safe"),
+        "{}",
+        outcome.output
+    );
 }
 
 #[tokio::test]
@@ -211,27 +272,54 @@ async fn certificates_are_verified_unless_told_otherwise() {
     let trusting = Tls::new(&[pem.into_bytes()]).unwrap();
     assert_eq!(run(&strict, 4096, &trusting).await.status, Status::Passing);
 
-    let named = |name: &str| HttpCheck { tls_server_name: name.into(), ..strict.clone() };
-    assert_eq!(run(&named("127.0.0.1"), 4096, &trusting).await.status, Status::Passing);
+    let named = |name: &str| HttpCheck {
+        tls_server_name: name.into(),
+        ..strict.clone()
+    };
+    assert_eq!(
+        run(&named("127.0.0.1"), 4096, &trusting).await.status,
+        Status::Passing
+    );
     let other = run(&named("other.example"), 4096, &trusting).await;
-    assert!(other.output.contains("tls: "), "the name is what is verified: {}", other.output);
+    assert!(
+        other.output.contains("tls: "),
+        "the name is what is verified: {}",
+        other.output
+    );
     // The same with a TCP check.
     let with = |on, server_name: &str| crate::registry::CheckTls {
         enabled: on,
         skip_verify: false,
         server_name: server_name.into(),
     };
-    let tcp =
-        |with| async move { crate::checks::tcp::run(&addr.to_string(), &with, &Tls::new(&[]).unwrap()).await.status };
+    let tcp = |with| async move {
+        crate::checks::tcp::run(&addr.to_string(), &with, &Tls::new(&[]).unwrap())
+            .await
+            .status
+    };
     assert_eq!(tcp(with(false, "")).await, Status::Passing);
-    assert_eq!(tcp(with(true, "")).await, Status::Critical, "an authority nobody trusts");
+    assert_eq!(
+        tcp(with(true, "")).await,
+        Status::Critical,
+        "an authority nobody trusts"
+    );
 
     let address = addr.to_string();
-    assert_eq!(crate::checks::tcp::run(&address, &with(true, ""), &trusting).await.status, Status::Passing);
     assert_eq!(
-        crate::checks::tcp::run(&address, &with(true, "other.example"), &trusting).await.status,
+        crate::checks::tcp::run(&address, &with(true, ""), &trusting)
+            .await
+            .status,
+        Status::Passing
+    );
+    assert_eq!(
+        crate::checks::tcp::run(&address, &with(true, "other.example"), &trusting)
+            .await
+            .status,
         Status::Critical
     );
-    let careless = HttpCheck { tls_skip_verify: true, ..strict };
+    let careless = HttpCheck {
+        tls_skip_verify: true,
+        ..strict
+    };
     assert!(go(&careless).await.output.ends_with("200 OK Output: safe"));
 }

@@ -2,7 +2,8 @@ use causeway_proto::catalog::Check;
 use causeway_proto::catalog::catalog_server::CatalogServer;
 use causeway_proto::health::health_server::{Health, HealthServer};
 use causeway_proto::health::{
-    ChecksInStateRequest, ChecksReply, ServiceChecksRequest, ServiceHealthReply, ServiceHealthRequest,
+    ChecksInStateRequest, ChecksReply, ServiceChecksRequest, ServiceHealthReply,
+    ServiceHealthRequest,
 };
 use causeway_proto::services::Services;
 use tokio::net::TcpListener;
@@ -23,18 +24,31 @@ struct Bench {
 }
 
 fn bench(settings: Settings) -> Bench {
-    let policy = Policy { enable_script_checks: true, ..Policy::default() };
+    let policy = Policy {
+        enable_script_checks: true,
+        ..Policy::default()
+    };
     let registry = Registry::open(None, "n1", policy).unwrap();
     let stop = CancellationToken::new();
     let checks = Checks::start(registry.clone(), settings, stop.clone()).unwrap();
-    Bench { registry, checks, stop }
+    Bench {
+        registry,
+        checks,
+        stop,
+    }
 }
 
 impl Bench {
     async fn until(&self, id: &str, status: Status) -> String {
         let start = std::time::Instant::now();
         loop {
-            if let Some(check) = self.registry.snapshot().checks.get(id).filter(|c| c.status == status) {
+            if let Some(check) = self
+                .registry
+                .snapshot()
+                .checks
+                .get(id)
+                .filter(|c| c.status == status)
+            {
                 return check.check.output.clone();
             }
             assert!(
@@ -48,7 +62,13 @@ impl Bench {
 }
 
 fn every_second(id: &str, kind: CheckKind) -> CheckDefinition {
-    CheckDefinition { id: id.into(), name: id.into(), interval: SECOND, kind, ..CheckDefinition::default() }
+    CheckDefinition {
+        id: id.into(),
+        name: id.into(),
+        interval: SECOND,
+        kind,
+        ..CheckDefinition::default()
+    }
 }
 
 #[tokio::test]
@@ -59,14 +79,26 @@ async fn a_tcp_check_follows_its_server() {
     bench
         .registry
         .add_check(
-            every_second("t", CheckKind::Tcp { address: addr.to_string(), tls: CheckTls::default() }),
+            every_second(
+                "t",
+                CheckKind::Tcp {
+                    address: addr.to_string(),
+                    tls: CheckTls::default(),
+                },
+            ),
             Source::Api,
         )
         .await
         .unwrap();
-    assert_eq!(bench.until("t", Status::Passing).await, format!("TCP connect {addr}: Success"));
+    assert_eq!(
+        bench.until("t", Status::Passing).await,
+        format!("TCP connect {addr}: Success")
+    );
     drop(listener);
-    assert_eq!(bench.until("t", Status::Critical).await, format!("dial tcp {addr}: connect: connection refused"));
+    assert_eq!(
+        bench.until("t", Status::Critical).await,
+        format!("dial tcp {addr}: connect: connection refused")
+    );
     bench.stop.cancel();
     bench.checks.stopped().await;
 }
@@ -74,15 +106,37 @@ async fn a_tcp_check_follows_its_server() {
 #[tokio::test]
 async fn a_check_is_run_at_once_on_request() {
     let bench = bench(Settings::new("n1"));
-    let script = every_second("script", CheckKind::Script(ScriptCheck::Shell("echo hm; exit 1".into())));
-    let ttl_check = CheckDefinition { interval: Duration::ZERO, ttl: SECOND, ..every_second("told", CheckKind::Ttl) };
-    for check in [CheckDefinition { interval: 3600 * SECOND, ..script }, ttl_check] {
+    let script = every_second(
+        "script",
+        CheckKind::Script(ScriptCheck::Shell("echo hm; exit 1".into())),
+    );
+    let ttl_check = CheckDefinition {
+        interval: Duration::ZERO,
+        ttl: SECOND,
+        ..every_second("told", CheckKind::Ttl)
+    };
+    for check in [
+        CheckDefinition {
+            interval: 3600 * SECOND,
+            ..script
+        },
+        ttl_check,
+    ] {
         bench.registry.add_check(check, Source::Api).await.unwrap();
     }
-    assert_eq!(bench.registry.run_check("script").await, Ok((Status::Warning, "hm\n".into())));
+    assert_eq!(
+        bench.registry.run_check("script").await,
+        Ok((Status::Warning, "hm\n".into()))
+    );
     assert_eq!(bench.until("script", Status::Warning).await, "hm\n");
-    assert_eq!(bench.registry.run_check("told").await, Err(ChangeError::NotRun("told".into())));
-    assert_eq!(bench.registry.run_check("x").await, Err(ChangeError::NoCheck("x".into())));
+    assert_eq!(
+        bench.registry.run_check("told").await,
+        Err(ChangeError::NotRun("told".into()))
+    );
+    assert_eq!(
+        bench.registry.run_check("x").await,
+        Err(ChangeError::NoCheck("x".into()))
+    );
     bench.stop.cancel();
     bench.checks.stopped().await;
 }
@@ -93,7 +147,10 @@ async fn a_check_that_is_redefined_during_a_requested_run_is_run_again() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let hourly = |text: &str| {
         let script = every_second("script", CheckKind::Script(ScriptCheck::Shell(text.into())));
-        CheckDefinition { interval: 3600 * SECOND, ..script }
+        CheckDefinition {
+            interval: 3600 * SECOND,
+            ..script
+        }
     };
     let hang = hourly(&format!("echo runs > {}; sleep 600", file.path().display()));
     bench.registry.add_check(hang, Source::Api).await.unwrap();
@@ -104,7 +161,11 @@ async fn a_check_that_is_redefined_during_a_requested_run_is_run_again() {
             assert!(start.elapsed() < TEST_TIMEOUT, "the script never ran");
             sleep(Duration::from_millis(2)).await;
         }
-        bench.registry.add_check(hourly("echo hm; exit 1"), Source::Api).await.unwrap();
+        bench
+            .registry
+            .add_check(hourly("echo hm; exit 1"), Source::Api)
+            .await
+            .unwrap();
     };
     let (result, ()) = tokio::join!(bench.registry.run_check("script"), redefine);
     assert_eq!(result, Ok((Status::Warning, "hm\n".into())));
@@ -116,10 +177,18 @@ async fn a_check_that_is_redefined_during_a_requested_run_is_run_again() {
 async fn scripts_run_and_end_with_the_agent() {
     let bench = bench(Settings::new("n1"));
     let script = |line: &str| CheckKind::Script(ScriptCheck::Shell(line.into()));
-    bench.registry.add_check(every_second("warn", script("echo hm; exit 1")), Source::Api).await.unwrap();
+    bench
+        .registry
+        .add_check(every_second("warn", script("echo hm; exit 1")), Source::Api)
+        .await
+        .unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     let hang = script(&format!("echo $$ > {}; sleep 600", file.path().display()));
-    bench.registry.add_check(every_second("hang", hang), Source::Api).await.unwrap();
+    bench
+        .registry
+        .add_check(every_second("hang", hang), Source::Api)
+        .await
+        .unwrap();
     assert_eq!(bench.until("warn", Status::Warning).await, "hm\n");
 
     let start = std::time::Instant::now();
@@ -134,7 +203,9 @@ async fn scripts_run_and_end_with_the_agent() {
 
     bench.stop.cancel();
     let stopping = std::time::Instant::now();
-    tokio::time::timeout(TEST_TIMEOUT, bench.checks.stopped()).await.expect("the script holds up the stop");
+    tokio::time::timeout(TEST_TIMEOUT, bench.checks.stopped())
+        .await
+        .expect("the script holds up the stop");
     while std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|s| !s.contains(") Z")) {
         assert!(stopping.elapsed() < TEST_TIMEOUT, "the script lives on");
         sleep(Duration::from_millis(2)).await;
@@ -144,16 +215,32 @@ async fn scripts_run_and_end_with_the_agent() {
 #[tokio::test(start_paused = true)]
 async fn ttl_checks_expire_again_and_again() {
     let bench = bench(Settings::new("n1"));
-    let ttl = CheckDefinition { id: "t".into(), name: "t".into(), ttl: 10 * SECOND, ..CheckDefinition::default() };
+    let ttl = CheckDefinition {
+        id: "t".into(),
+        name: "t".into(),
+        ttl: 10 * SECOND,
+        ..CheckDefinition::default()
+    };
     bench.registry.add_check(ttl, Source::Api).await.unwrap();
     for round in 0..3 {
         for _ in 0..5 {
-            bench.registry.update_ttl("t", Status::Passing, "ok").unwrap();
+            bench
+                .registry
+                .update_ttl("t", Status::Passing, "ok")
+                .unwrap();
             sleep(9 * SECOND).await;
-            assert_eq!(bench.registry.snapshot().checks["t"].status, Status::Passing, "round {round}");
+            assert_eq!(
+                bench.registry.snapshot().checks["t"].status,
+                Status::Passing,
+                "round {round}"
+            );
         }
         sleep(Duration::from_millis(1100)).await;
-        assert_eq!(bench.registry.snapshot().checks["t"].status, Status::Critical, "round {round}");
+        assert_eq!(
+            bench.registry.snapshot().checks["t"].status,
+            Status::Critical,
+            "round {round}"
+        );
         sleep(7 * SECOND).await;
     }
 }
@@ -166,8 +253,16 @@ async fn a_service_that_stays_critical_goes() {
         deregister_critical_service_after: 10 * SECOND,
         ..CheckDefinition::default()
     };
-    let web = ServiceDefinition { name: "web".into(), checks: vec![ttl], ..ServiceDefinition::default() };
-    bench.registry.add_service(web, Source::Api, false).await.unwrap();
+    let web = ServiceDefinition {
+        name: "web".into(),
+        checks: vec![ttl],
+        ..ServiceDefinition::default()
+    };
+    bench
+        .registry
+        .add_service(web, Source::Api, false)
+        .await
+        .unwrap();
     sleep(55 * SECOND).await;
     assert_eq!(bench.registry.snapshot().services.len(), 1);
     sleep(40 * SECOND).await;
@@ -178,21 +273,47 @@ async fn a_service_that_stays_critical_goes() {
 #[tokio::test]
 async fn an_alias_follows_at_once() {
     let bench = bench(Settings::new("n1"));
-    let ttl = CheckDefinition { ttl: 600 * SECOND, ..CheckDefinition::default() };
-    let web = ServiceDefinition { name: "web".into(), checks: vec![ttl], ..ServiceDefinition::default() };
+    let ttl = CheckDefinition {
+        ttl: 600 * SECOND,
+        ..CheckDefinition::default()
+    };
+    let web = ServiceDefinition {
+        name: "web".into(),
+        checks: vec![ttl],
+        ..ServiceDefinition::default()
+    };
     let alias = CheckDefinition {
         name: "alias".into(),
-        kind: CheckKind::Alias { node: String::new(), service: "web".into() },
+        kind: CheckKind::Alias {
+            node: String::new(),
+            service: "web".into(),
+        },
         ..CheckDefinition::default()
     };
     bench.registry.add_check(alias, Source::Api).await.unwrap();
     bench.until("alias", Status::Critical).await;
-    bench.registry.add_service(web, Source::Api, false).await.unwrap();
-    bench.registry.update_ttl("service:web", Status::Passing, "").unwrap();
-    assert_eq!(bench.until("alias", Status::Passing).await, "All checks passing.");
-    bench.registry.update_ttl("service:web", Status::Warning, "slow").unwrap();
+    bench
+        .registry
+        .add_service(web, Source::Api, false)
+        .await
+        .unwrap();
+    bench
+        .registry
+        .update_ttl("service:web", Status::Passing, "")
+        .unwrap();
+    assert_eq!(
+        bench.until("alias", Status::Passing).await,
+        "All checks passing."
+    );
+    bench
+        .registry
+        .update_ttl("service:web", Status::Warning, "slow")
+        .unwrap();
     let output = bench.until("alias", Status::Warning).await;
-    assert_eq!(output, "Aliased check \"Service 'web' check\" failing: slow");
+    assert_eq!(
+        output,
+        "Aliased check \"Service 'web' check\" failing: slow"
+    );
 }
 
 /// Nodes with a single check of their own, and none of their services.
@@ -203,8 +324,14 @@ type Answer<T> = Result<Response<T>, tonic::Status>;
 #[tonic::async_trait]
 impl Health for PassingNodes {
     async fn node_checks(&self, _: Request<NodeChecksRequest>) -> Answer<ChecksReply> {
-        let check = Check { id: "serfHealth".into(), status: "passing".into(), ..Check::default() };
-        Ok(Response::new(ChecksReply { checks: vec![check] }))
+        let check = Check {
+            id: "serfHealth".into(),
+            status: "passing".into(),
+            ..Check::default()
+        };
+        Ok(Response::new(ChecksReply {
+            checks: vec![check],
+        }))
     }
 
     async fn service_health(&self, _: Request<ServiceHealthRequest>) -> Answer<ServiceHealthReply> {
@@ -224,7 +351,9 @@ impl Health for PassingNodes {
 async fn an_alias_of_a_service_that_left_another_node_is_critical() {
     let fake = Fake::new();
     fake.put("dc1", instance("n2", "10.0.0.2", "web", "web", 80));
-    let services = Services::default().with(CatalogServer::new(fake.clone())).with(HealthServer::new(PassingNodes));
+    let services = Services::default()
+        .with(CatalogServer::new(fake.clone()))
+        .with(HealthServer::new(PassingNodes));
     let context = Context {
         tls: TlsInUse(Arc::new(ArcSwap::from_pointee(Tls::new(&[]).unwrap()))),
         channel: Some(Channel::new(services)),
@@ -232,7 +361,13 @@ async fn an_alias_of_a_service_that_left_another_node_is_critical() {
         output_max_size: 0,
     };
     let of_web = async || remote_alias("n2", "web", &context).await;
-    assert_eq!(of_web().await, Outcome::new(Status::Passing, "All checks passing."));
+    assert_eq!(
+        of_web().await,
+        Outcome::new(Status::Passing, "All checks passing.")
+    );
     fake.remove("dc1", "n2", "web");
-    assert_eq!(of_web().await, Outcome::critical("Service web could not be found on node n2"));
+    assert_eq!(
+        of_web().await,
+        Outcome::critical("Service web could not be found on node n2")
+    );
 }

@@ -1,7 +1,8 @@
 //! Decides with a client's token where the agent's own one does not show the same instances.
 //!
-//! No token of an agent is sure to read another datacenter, and what it cannot read looks like a service without instances. So such a client
-//! gets views and choices of its own, under the same rules.
+//! No token of an agent is sure to read another datacenter, and what it cannot read looks like a
+//! service without instances. So such a client gets views and choices of its own, under the same
+//! rules.
 
 use std::collections::HashMap;
 use std::ops::Deref;
@@ -16,12 +17,14 @@ use tokio_util::sync::DropGuard;
 
 use super::{Failover, FailoverQuery, Inner};
 
-/// Maximum number of tokens whose decisions are kept between requests. The least recently used one is evicted.
+/// Maximum number of tokens whose decisions are kept between requests. The least recently used one
+/// is evicted.
 const MAX_TOKENS: usize = 256;
 /// Idle time after which the decisions and views of a token are dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Failover decisions for one token. Their tasks and streams end when the last reference is dropped.
+/// Failover decisions for one token. Their tasks and streams end when the last reference is
+/// dropped.
 #[derive(Debug)]
 pub struct ClientFailover {
     failover: Failover,
@@ -51,7 +54,8 @@ impl Failover {
         self.0.definition(query).is_some()
     }
 
-    /// Whether these decisions are known to rest on every instance of a service, or with `None` of all services.
+    /// Whether these decisions are known to rest on every instance of a service, or with `None` of
+    /// all services.
     pub fn sees_all_of(&self, service: Option<&str>) -> bool {
         self.0.views.reads_everywhere(service)
     }
@@ -63,12 +67,18 @@ impl Failover {
         let mut clients = inner.clients.0.lock();
         if clients.len() >= MAX_TOKENS
             && !clients.contains_key(&token)
-            && let Some(oldest) = clients.iter().min_by_key(|(_, client)| client.used).map(|(token, _)| token.clone())
+            && let Some(oldest) = clients
+                .iter()
+                .min_by_key(|(_, client)| client.used)
+                .map(|(token, _)| token.clone())
         {
             clients.remove(&oldest);
         }
 
-        let start = || Client { decisions: Arc::new(inner.start_client(token.clone())), used: now };
+        let start = || Client {
+            decisions: Arc::new(inner.start_client(token.clone())),
+            used: now,
+        };
         let client = clients.entry(token.clone()).or_insert_with(start);
         client.used = now;
         Arc::clone(&client.decisions)
@@ -99,12 +109,20 @@ impl Inner {
             stop: stop.clone(),
         }));
         self.tasks.spawn(failover.clone().tick());
-        ClientFailover { failover, _stop: stop.drop_guard() }
+        ClientFailover {
+            failover,
+            _stop: stop.drop_guard(),
+        }
     }
 
     /// Drops the decisions of tokens that are no longer used.
     pub(super) async fn expire_clients(self: Arc<Self>) {
-        while self.stop.run_until_cancelled(sleep(IDLE_TIMEOUT / 4)).await.is_some() {
+        while self
+            .stop
+            .run_until_cancelled(sleep(IDLE_TIMEOUT / 4))
+            .await
+            .is_some()
+        {
             let now = Instant::now();
             self.clients.0.lock().retain(|_, client| {
                 // A blocking query is using them.

@@ -1,4 +1,5 @@
-//! Follows the datacenters of the federation at a gateway: whether they are reachable, and their round-trip times.
+//! Follows the datacenters of the federation at a gateway: whether they are reachable, and their
+//! round-trip times.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,8 +13,8 @@ use tokio::time::{sleep, timeout};
 use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 use crate::failover::KnownDatacenter;
 
-/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round trip times. Changes of
-/// reachability are reported at once.
+/// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round
+/// trip times. Changes of reachability are reported at once.
 const DATACENTERS_QUERY_WAIT: Duration = Duration::from_secs(5);
 /// Minimum delay between requests for datacenters, if the gateway blocks them.
 const DATACENTERS_QUERY_DELAY: Duration = Duration::from_millis(200);
@@ -26,31 +27,61 @@ impl Inner {
         if last.known && last.list == list {
             return;
         }
-        self.datacenters.store(Arc::new(Datacenters { list, known: true }));
+        self.datacenters
+            .store(Arc::new(Datacenters { list, known: true }));
         self.inputs_version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer at once.
+    /// Requests the datacenters and returns the response's index. `index`: the known one; 0: answer
+    /// at once.
     pub(super) async fn fetch_datacenters(&self, index: u64) -> Option<u64> {
-        let mut client = DirectoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let meta = Meta { min_index: index, wait: Some(DATACENTERS_QUERY_WAIT), ..Meta::default() };
-        let within = if index > 0 { meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT } else { RPC_TIMEOUT };
-        match timeout(within, client.sites(meta.request(DirectoryRequest::default()))).await {
+        let mut client = DirectoryClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let meta = Meta {
+            min_index: index,
+            wait: Some(DATACENTERS_QUERY_WAIT),
+            ..Meta::default()
+        };
+        let within = if index > 0 {
+            meta.wait_time(1.0) + FIRST_LOOKUP_TIMEOUT
+        } else {
+            RPC_TIMEOUT
+        };
+        match timeout(
+            within,
+            client.sites(meta.request(DirectoryRequest::default())),
+        )
+        .await
+        {
             Ok(Ok(reply)) => {
                 let convert = |s: GatewayStatus| {
                     let linked = s.state() == GatewayState::Linked;
                     let left = s.local || s.state() == GatewayState::Left;
                     let rtt_us = Some(s.rtt_us).filter(|rtt| *rtt > 0);
                     let datacenter = s.record.filter(|_| !left)?.datacenter;
-                    Some(KnownDatacenter { datacenter: datacenter.as_str().into(), rtt_us, linked })
+                    Some(KnownDatacenter {
+                        datacenter: datacenter.as_str().into(),
+                        rtt_us,
+                        linked,
+                    })
                 };
                 let index = ResponseMeta::from_response(&reply).index;
-                self.set_datacenters(reply.into_inner().gateways.into_iter().filter_map(convert).collect());
+                self.set_datacenters(
+                    reply
+                        .into_inner()
+                        .gateways
+                        .into_iter()
+                        .filter_map(convert)
+                        .collect(),
+                );
                 return Some(index);
             }
             // The last known datacenters stay valid, since the views know their own age.
             Ok(Err(status)) => {
-                tracing::debug!(error = status.message(), "cannot list datacenters: no gateway answered")
+                tracing::debug!(
+                    error = status.message(),
+                    "cannot list datacenters: no gateway answered"
+                )
             }
             Err(_) => tracing::debug!("listing datacenters timed out"),
         }

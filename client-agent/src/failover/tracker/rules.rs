@@ -15,9 +15,11 @@ use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
 
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
-/// The same while servers of an earlier release hide some entries: they do not respond when the token gets more permissions.
+/// The same while servers of an earlier release hide some entries: they do not respond when the
+/// token gets more permissions.
 const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
-/// How long requests may fail before that is logged. They do so at each start, until the agent has found its servers.
+/// How long requests may fail before that is logged. They do so at each start, until the agent has
+/// found its servers.
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 
 impl Inner {
@@ -35,7 +37,11 @@ impl Inner {
         loop {
             // After a failure it must not block, so that the end of the failure is noticed.
             let min_index = if failures == 0 { last.index } else { 0 };
-            let wait = if last.filtered { FILTERED_RULES_QUERY_WAIT } else { RULES_QUERY_WAIT };
+            let wait = if last.filtered {
+                FILTERED_RULES_QUERY_WAIT
+            } else {
+                RULES_QUERY_WAIT
+            };
             match self.list(min_index, wait, &known).await {
                 Ok((reply, answer)) => {
                     if std::mem::take(&mut is_logged) {
@@ -53,12 +59,15 @@ impl Inner {
                     self.define(&reply.entries, reply.imports);
                 }
                 // A datacenter that runs Consul has no rules for its gateway.
-                Err(status) if Reason::from_status(&status) == Reason::Refused => failures = failures.saturating_add(1),
+                Err(status) if Reason::from_status(&status) == Reason::Refused => {
+                    failures = failures.saturating_add(1)
+                }
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
                     if !is_logged
-                        && (since.elapsed() >= FAILURE_LOG_DELAY || Reason::from_status(&status) == Reason::Denied)
+                        && (since.elapsed() >= FAILURE_LOG_DELAY
+                            || Reason::from_status(&status) == Reason::Denied)
                     {
                         is_logged = true;
                         tracing::warn!(
@@ -72,7 +81,13 @@ impl Inner {
             // Limits the request rate to a server that answers at once.
             let first = Duration::from_millis(50);
             let longest = Duration::from_secs(5);
-            sleep(backoff::delay(first, longest, failures.saturating_add(1), rand::random())).await;
+            sleep(backoff::delay(
+                first,
+                longest,
+                failures.saturating_add(1),
+                rand::random(),
+            ))
+            .await;
         }
     }
 
@@ -82,10 +97,23 @@ impl Inner {
         wait: Duration,
         known: &KnownImports,
     ) -> Result<(EntriesReply, ResponseMeta), Status> {
-        let meta = Meta { consistency: Consistency::Stale, min_index, wait: Some(wait), ..Meta::default() };
-        let request = ListRequest { known: Some(known.clone()), ..ListRequest::default() };
-        let mut client = ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let reply = timeout(meta.wait_time(1.0) + RPC_TIMEOUT, client.list(meta.request(request))).await;
+        let meta = Meta {
+            consistency: Consistency::Stale,
+            min_index,
+            wait: Some(wait),
+            ..Meta::default()
+        };
+        let request = ListRequest {
+            known: Some(known.clone()),
+            ..ListRequest::default()
+        };
+        let mut client =
+            ConfigClient::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let reply = timeout(
+            meta.wait_time(1.0) + RPC_TIMEOUT,
+            client.list(meta.request(request)),
+        )
+        .await;
         let reply = reply.map_err(|_| Reason::Deadline.status("the request timed out"))??;
         let answer = ResponseMeta::from_response(&reply);
         Ok((reply.into_inner(), answer))

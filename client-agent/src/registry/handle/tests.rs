@@ -3,11 +3,22 @@ use causeway_api::definition::{CheckKind, HttpCheck, ScriptCheck};
 use super::*;
 
 fn ttl(id: &str, seconds: u64) -> CheckDefinition {
-    CheckDefinition { id: id.into(), name: id.into(), ttl: Duration::from_secs(seconds), ..CheckDefinition::default() }
+    CheckDefinition {
+        id: id.into(),
+        name: id.into(),
+        ttl: Duration::from_secs(seconds),
+        ..CheckDefinition::default()
+    }
 }
 
 fn web(checks: Vec<CheckDefinition>) -> ServiceDefinition {
-    ServiceDefinition { name: "web".into(), port: 80, token: "s".into(), checks, ..ServiceDefinition::default() }
+    ServiceDefinition {
+        name: "web".into(),
+        port: 80,
+        token: "s".into(),
+        checks,
+        ..ServiceDefinition::default()
+    }
 }
 
 fn open(dir: &tempfile::TempDir) -> Registry {
@@ -20,16 +31,48 @@ async fn a_restart_finds_services_checks_and_ttl_states() {
     let registry = open(&dir);
     let http = CheckDefinition {
         interval: Duration::from_secs(5),
-        kind: CheckKind::Http(HttpCheck { url: "http://a/".into(), ..HttpCheck::default() }),
+        kind: CheckKind::Http(HttpCheck {
+            url: "http://a/".into(),
+            ..HttpCheck::default()
+        }),
         ..CheckDefinition::default()
     };
-    registry.add_service(web(vec![ttl("t", 60), http]), Source::Api, false).await.unwrap();
-    registry.add_check(ttl("node", 60), Source::Api).await.unwrap();
-    registry.add_service(ServiceDefinition { name: "cfg".into(), ..web(vec![]) }, Source::Config, false).await.unwrap();
-    registry.add_service(ServiceDefinition { name: "gone".into(), ..web(vec![]) }, Source::Api, false).await.unwrap();
+    registry
+        .add_service(web(vec![ttl("t", 60), http]), Source::Api, false)
+        .await
+        .unwrap();
+    registry
+        .add_check(ttl("node", 60), Source::Api)
+        .await
+        .unwrap();
+    registry
+        .add_service(
+            ServiceDefinition {
+                name: "cfg".into(),
+                ..web(vec![])
+            },
+            Source::Config,
+            false,
+        )
+        .await
+        .unwrap();
+    registry
+        .add_service(
+            ServiceDefinition {
+                name: "gone".into(),
+                ..web(vec![])
+            },
+            Source::Api,
+            false,
+        )
+        .await
+        .unwrap();
     assert!(registry.remove_service("gone").await.unwrap());
     assert!(!registry.remove_service("gone").await.unwrap());
-    registry.set_service_maintenance("web", true, "why", Secret::default()).await.unwrap();
+    registry
+        .set_service_maintenance("web", true, "why", Secret::default())
+        .await
+        .unwrap();
     registry.update_ttl("t", Status::Passing, "fine").unwrap();
     registry.flush().await;
     let before = registry.snapshot();
@@ -38,10 +81,17 @@ async fn a_restart_finds_services_checks_and_ttl_states() {
     let after = open(&dir).snapshot();
     assert_eq!(after.services.keys().collect::<Vec<_>>(), ["web"]);
     assert_eq!(after.services["web"], before.services["web"]);
-    assert_eq!(after.checks.keys().collect::<Vec<_>>(), ["_service_maintenance:web", "node", "service:web:2", "t"]);
+    assert_eq!(
+        after.checks.keys().collect::<Vec<_>>(),
+        ["_service_maintenance:web", "node", "service:web:2", "t"]
+    );
     for (id, check) in &after.checks {
         let was = &before.checks[id];
-        assert_eq!((&check.check, &check.definition), (&was.check, &was.definition), "{id}");
+        assert_eq!(
+            (&check.check, &check.definition),
+            (&was.check, &was.definition),
+            "{id}"
+        );
     }
     assert_eq!(after.checks["t"].status, Status::Passing);
     assert!(after.checks["t"].ttl_deadline.is_some());
@@ -49,10 +99,19 @@ async fn a_restart_finds_services_checks_and_ttl_states() {
 
 /// Applies the configuration files, as an agent does at its start and at each reload.
 async fn read_files(registry: &Registry) {
-    let mut service = ServiceDefinition { name: "cfg".into(), ..web(vec![ttl("beat", 60)]) };
+    let mut service = ServiceDefinition {
+        name: "cfg".into(),
+        ..web(vec![ttl("beat", 60)])
+    };
     service.complete();
-    registry.add_service(service, Source::Config, false).await.unwrap();
-    registry.retain_config(&["cfg".to_owned()], &["beat".to_owned()]).await.unwrap();
+    registry
+        .add_service(service, Source::Config, false)
+        .await
+        .unwrap();
+    registry
+        .retain_config(&["cfg".to_owned()], &["beat".to_owned()])
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -60,11 +119,25 @@ async fn a_service_of_a_file_keeps_its_maintenance_and_its_health_over_a_reload_
     let dir = tempfile::tempdir().unwrap();
     let mut registry = open(&dir);
     read_files(&registry).await;
-    registry.update_ttl("beat", Status::Passing, "fine").unwrap();
-    registry.set_service_maintenance("cfg", true, "why", Secret::default()).await.unwrap();
-    let apart = CheckDefinition { service_id: "cfg".into(), ..ttl("apart", 60) };
+    registry
+        .update_ttl("beat", Status::Passing, "fine")
+        .unwrap();
+    registry
+        .set_service_maintenance("cfg", true, "why", Secret::default())
+        .await
+        .unwrap();
+    let apart = CheckDefinition {
+        service_id: "cfg".into(),
+        ..ttl("apart", 60)
+    };
     registry.add_check(apart, Source::Api).await.unwrap();
-    assert_eq!(registry.snapshot().checks["_service_maintenance:cfg"].token.get(), Some("s"), "the service's own");
+    assert_eq!(
+        registry.snapshot().checks["_service_maintenance:cfg"]
+            .token
+            .get(),
+        Some("s"),
+        "the service's own"
+    );
 
     for restart in [false, true] {
         if restart {
@@ -74,15 +147,24 @@ async fn a_service_of_a_file_keeps_its_maintenance_and_its_health_over_a_reload_
         }
         read_files(&registry).await;
         let after = registry.snapshot();
-        assert_eq!(after.checks.keys().collect::<Vec<_>>(), ["_service_maintenance:cfg", "apart", "beat"]);
         assert_eq!(
-            (after.checks["beat"].status, after.checks["beat"].check.output.as_str()),
+            after.checks.keys().collect::<Vec<_>>(),
+            ["_service_maintenance:cfg", "apart", "beat"]
+        );
+        assert_eq!(
+            (
+                after.checks["beat"].status,
+                after.checks["beat"].check.output.as_str()
+            ),
             (Status::Passing, "fine")
         );
     }
 
     // The files no longer contain its check.
-    registry.retain_config(&["cfg".to_owned()], &[]).await.unwrap();
+    registry
+        .retain_config(&["cfg".to_owned()], &[])
+        .await
+        .unwrap();
     assert!(!registry.snapshot().checks.contains_key("beat"));
 }
 
@@ -91,26 +173,54 @@ async fn a_service_of_a_file_keeps_its_maintenance_and_its_health_over_a_reload_
 async fn the_last_known_health_outlives_a_restart() {
     let http = |id: &str, status| CheckDefinition {
         interval: Duration::from_secs(5),
-        kind: CheckKind::Http(HttpCheck { url: "http://a/".into(), ..HttpCheck::default() }),
+        kind: CheckKind::Http(HttpCheck {
+            url: "http://a/".into(),
+            ..HttpCheck::default()
+        }),
         status,
         ttl: Duration::ZERO,
         ..ttl(id, 0)
     };
 
-    let ttl_check = CheckDefinition { status: Some(Status::Passing), ..ttl("silent", 60) };
-    for (registered, last) in
-        [(Some(Status::Passing), Status::Critical), (None, Status::Passing), (None, Status::Warning)]
-    {
+    let ttl_check = CheckDefinition {
+        status: Some(Status::Passing),
+        ..ttl("silent", 60)
+    };
+    for (registered, last) in [
+        (Some(Status::Passing), Status::Critical),
+        (None, Status::Passing),
+        (None, Status::Warning),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let registry = open(&dir);
-        registry.add_service(web(vec![http("h", registered), ttl_check.clone()]), Source::Api, false).await.unwrap();
+        registry
+            .add_service(
+                web(vec![http("h", registered), ttl_check.clone()]),
+                Source::Api,
+                false,
+            )
+            .await
+            .unwrap();
         registry.set_status("h", last, "last words").unwrap();
-        assert_eq!(registry.expire_ttl("silent", now() + Duration::from_secs(61)), None);
+        assert_eq!(
+            registry.expire_ttl("silent", now() + Duration::from_secs(61)),
+            None
+        );
         registry.flush().await;
         drop(registry);
         let after = open(&dir).snapshot();
-        assert_eq!((after.checks["h"].status, after.checks["h"].check.output.as_str()), (last, "last words"));
-        assert_eq!(after.checks["silent"].status, Status::Critical, "it had expired");
+        assert_eq!(
+            (
+                after.checks["h"].status,
+                after.checks["h"].check.output.as_str()
+            ),
+            (last, "last words")
+        );
+        assert_eq!(
+            after.checks["silent"].status,
+            Status::Critical,
+            "it had expired"
+        );
     }
 }
 
@@ -119,8 +229,14 @@ async fn a_damaged_file_is_set_aside_and_the_others_load() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     for name in ["a", "b"] {
-        let service = ServiceDefinition { name: name.into(), ..web(vec![]) };
-        registry.add_service(service, Source::Api, false).await.unwrap();
+        let service = ServiceDefinition {
+            name: name.into(),
+            ..web(vec![])
+        };
+        registry
+            .add_service(service, Source::Api, false)
+            .await
+            .unwrap();
     }
     drop(registry);
     let path = dir.path().join("services").join(file::name("a"));
@@ -130,10 +246,21 @@ async fn a_damaged_file_is_set_aside_and_the_others_load() {
     std::fs::write(path.with_extension("tmp"), "torn").unwrap();
 
     let registry = open(&dir);
-    assert_eq!(registry.snapshot().services.keys().collect::<Vec<_>>(), ["b"]);
-    assert!(!path.exists() && path.with_extension("damaged").exists() && !path.with_extension("tmp").exists());
+    assert_eq!(
+        registry.snapshot().services.keys().collect::<Vec<_>>(),
+        ["b"]
+    );
+    assert!(
+        !path.exists()
+            && path.with_extension("damaged").exists()
+            && !path.with_extension("tmp").exists()
+    );
     drop(registry);
-    assert_eq!(open(&dir).snapshot().services.len(), 1, "what was set aside stays aside");
+    assert_eq!(
+        open(&dir).snapshot().services.len(),
+        1,
+        "what was set aside stays aside"
+    );
 }
 
 #[tokio::test]
@@ -141,9 +268,15 @@ async fn files_hold_tokens_and_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
-    registry.add_service(web(vec![]), Source::Api, false).await.unwrap();
+    registry
+        .add_service(web(vec![]), Source::Api, false)
+        .await
+        .unwrap();
     let path = dir.path().join("services").join(file::name("web"));
-    assert_eq!(std::fs::metadata(path).unwrap().permissions().mode() & 0o077, 0);
+    assert_eq!(
+        std::fs::metadata(path).unwrap().permissions().mode() & 0o077,
+        0
+    );
 }
 
 #[tokio::test]
@@ -168,14 +301,20 @@ async fn a_disk_that_fails_is_reported() {
     let services = dir.path().join("services");
     std::fs::remove_dir_all(&services).unwrap();
     std::fs::write(&services, "no folder").unwrap();
-    let error = registry.add_service(web(vec![]), Source::Api, false).await.unwrap_err();
+    let error = registry
+        .add_service(web(vec![]), Source::Api, false)
+        .await
+        .unwrap_err();
     assert!(matches!(error, RegisterError::Disk(_)), "{error}");
 }
 
 #[tokio::test]
 async fn scripts_saved_by_an_agent_that_allowed_them_are_left_out() {
     let dir = tempfile::tempdir().unwrap();
-    let allowing = Policy { enable_script_checks: true, ..Policy::default() };
+    let allowing = Policy {
+        enable_script_checks: true,
+        ..Policy::default()
+    };
     let registry = Registry::open(Some(dir.path().to_owned()), "n1", allowing).unwrap();
     let script = CheckDefinition {
         name: "s".into(),

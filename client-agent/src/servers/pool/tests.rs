@@ -6,7 +6,8 @@ use causeway_proto::member::{Member, MemberStatus};
 use super::*;
 use crate::TEST_TIMEOUT;
 
-type Answer = Arc<dyn Fn(usize) -> BoxFuture<'static, Result<Response, TransportError>> + Send + Sync>;
+type Answer =
+    Arc<dyn Fn(usize) -> BoxFuture<'static, Result<Response, TransportError>> + Send + Sync>;
 
 /// Servers from 10.0.0.1 on with the given responses. Counts calls.
 struct Fakes {
@@ -44,7 +45,9 @@ fn members(n: u8) -> Members {
 
 impl Fakes {
     /// All servers share one function, which gets the number of earlier calls.
-    fn all(answer: impl Fn(usize) -> Result<Response, TransportError> + Send + Sync + 'static) -> Self {
+    fn all(
+        answer: impl Fn(usize) -> Result<Response, TransportError> + Send + Sync + 'static,
+    ) -> Self {
         let answer = Arc::new(answer);
         Self::slow(move |n| {
             let answer = answer(n);
@@ -53,9 +56,15 @@ impl Fakes {
     }
 
     fn slow(
-        answer: impl Fn(usize) -> BoxFuture<'static, Result<Response, TransportError>> + Send + Sync + 'static,
+        answer: impl Fn(usize) -> BoxFuture<'static, Result<Response, TransportError>>
+        + Send
+        + Sync
+        + 'static,
     ) -> Self {
-        Self { answers: vec![Arc::new(answer)], calls: Arc::default() }
+        Self {
+            answers: vec![Arc::new(answer)],
+            calls: Arc::default(),
+        }
     }
 
     fn servers(&self, n: u8, local: Option<Channel>) -> (Servers, watch::Sender<Members>) {
@@ -67,7 +76,16 @@ impl Fakes {
             let calls = calls.clone();
             Channel::from_fn(move |_| answer(calls.fetch_add(1, Ordering::SeqCst)))
         };
-        (Servers::with_dial(receiver, dial, "dc1".into(), local, CancellationToken::new()), sender)
+        (
+            Servers::with_dial(
+                receiver,
+                dial,
+                "dc1".into(),
+                local,
+                CancellationToken::new(),
+            ),
+            sender,
+        )
     }
 
     fn calls(&self) -> usize {
@@ -94,26 +112,45 @@ async fn no_server_known() {
     let (servers, _keep) = fakes.servers(0, None);
     let answer = servers.channel().call(request(READ)).await.unwrap();
     let status = tonic::Status::from_header_map(answer.headers()).unwrap();
-    assert_eq!((Reason::from_status(&status), status.message()), (Reason::NoLeader, "No known Consul servers"));
+    assert_eq!(
+        (Reason::from_status(&status), status.message()),
+        (Reason::NoLeader, "No known Consul servers")
+    );
 }
 
 #[tokio::test]
 async fn reads_go_on_to_another_server_and_stay_there() {
-    let fakes = Fakes::all(|n| if n == 0 { Err(TransportError::in_flight("reset")) } else { ok() });
+    let fakes = Fakes::all(|n| {
+        if n == 0 {
+            Err(TransportError::in_flight("reset"))
+        } else {
+            ok()
+        }
+    });
     let (servers, _keep) = fakes.servers(3, None);
     let before = servers.addresses();
     assert_eq!(reason(servers.channel().call(request(READ)).await), None);
     assert_eq!(fakes.calls(), 2);
     assert_eq!(servers.addresses()[0], before[1]);
     servers.channel().call(request(READ)).await.unwrap();
-    assert_eq!((fakes.calls(), servers.addresses()[0]), (3, before[1]), "sticks");
+    assert_eq!(
+        (fakes.calls(), servers.addresses()[0]),
+        (3, before[1]),
+        "sticks"
+    );
 }
 
 #[tokio::test]
 async fn reads_are_tried_four_times_at_most() {
     let fakes = Fakes::all(|_| Err(TransportError::in_flight("reset")));
     let (servers, _keep) = fakes.servers(7, None);
-    assert!(servers.channel().call(request(READ)).await.is_err_and(|broken| broken.sent));
+    assert!(
+        servers
+            .channel()
+            .call(request(READ))
+            .await
+            .is_err_and(|broken| broken.sent)
+    );
     assert_eq!(fakes.calls(), 4);
 }
 
@@ -121,14 +158,22 @@ async fn reads_are_tried_four_times_at_most() {
 #[tokio::test]
 async fn what_one_try_sent_was_sent() {
     let fakes = Fakes::all(|n| {
-        Err(if n == 0 { TransportError::in_flight("reset") } else { TransportError::unsent("refused") })
+        Err(if n == 0 {
+            TransportError::in_flight("reset")
+        } else {
+            TransportError::unsent("refused")
+        })
     });
     let (servers, _keep) = fakes.servers(2, None);
     let broken = servers.channel().call(request(READ)).await.unwrap_err();
-    assert_eq!((broken.text.as_str(), broken.sent, fakes.calls()), ("refused", true, 2));
+    assert_eq!(
+        (broken.text.as_str(), broken.sent, fakes.calls()),
+        ("refused", true, 2)
+    );
 }
 
-/// A server that refuses the retry of a write knows nothing of the attempt that another one may have executed.
+/// A server that refuses the retry of a write knows nothing of the attempt that another one may
+/// have executed.
 #[tokio::test]
 async fn a_refused_retry_leaves_the_outcome_open() {
     for (path, first, leaves_doubt) in [
@@ -138,9 +183,19 @@ async fn a_refused_retry_leaves_the_outcome_open() {
     ] {
         for refused in [Reason::NoLeader, Reason::Draining] {
             let broken = first.clone();
-            let fakes = Fakes::all(move |n| if n == 0 { Err(broken.clone()) } else { refusal(refused) });
+            let fakes = Fakes::all(move |n| {
+                if n == 0 {
+                    Err(broken.clone())
+                } else {
+                    refusal(refused)
+                }
+            });
             let (servers, _keep) = fakes.servers(2, None);
-            let expected = if leaves_doubt { Reason::OutcomeUnknown } else { refused };
+            let expected = if leaves_doubt {
+                Reason::OutcomeUnknown
+            } else {
+                refused
+            };
             assert_eq!(
                 reason(servers.channel().call(request(path)).await),
                 Some(expected),
@@ -174,10 +229,15 @@ async fn writes_are_repeated_by_their_name() {
 #[tokio::test]
 async fn the_server_in_this_process_comes_first() {
     let fakes = Fakes::all(|_| ok());
-    let (servers, _keep) = fakes.servers(3, Some(Channel::closed(Reason::NotFound.status("local"))));
-    assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::NotFound));
+    let (servers, _keep) =
+        fakes.servers(3, Some(Channel::closed(Reason::NotFound.status("local"))));
+    assert_eq!(
+        reason(servers.channel().call(request(READ)).await),
+        Some(Reason::NotFound)
+    );
     assert_eq!(fakes.calls(), 0);
-    let (servers, _keep) = fakes.servers(3, Some(Channel::closed(Reason::Draining.status("going"))));
+    let (servers, _keep) =
+        fakes.servers(3, Some(Channel::closed(Reason::Draining.status("going"))));
     assert_eq!(reason(servers.channel().call(request(READ)).await), None);
     assert_eq!(fakes.calls(), 1, "it drains, so another is asked");
 }
@@ -197,7 +257,11 @@ async fn a_silent_server_does_not_hold_up_a_read() {
     let before = servers.addresses();
     servers.channel().call(request(READ)).await.unwrap();
     assert_eq!((start.elapsed().as_secs(), fakes.calls()), (2, 2));
-    assert_eq!(servers.addresses()[0], before[1], "the silent one is not asked first again");
+    assert_eq!(
+        servers.addresses()[0],
+        before[1],
+        "the silent one is not asked first again"
+    );
 }
 
 /// The server is stopped or its machine is busy: connections time out one after the other.
@@ -217,18 +281,36 @@ async fn the_only_server_may_be_silent_for_a_while() {
     for path in [READ, WRITE] {
         let fakes = silent_for(3);
         let (servers, _keep) = fakes.servers(1, None);
-        assert_eq!((reason(servers.channel().call(request(path)).await), fakes.calls()), (None, 4), "{path}");
+        assert_eq!(
+            (
+                reason(servers.channel().call(request(path)).await),
+                fakes.calls()
+            ),
+            (None, 4),
+            "{path}"
+        );
     }
 
     let fakes = silent_for(usize::MAX);
     let (servers, _keep) = fakes.servers(1, None);
-    assert_eq!(reason(servers.channel().call(request(READ)).await), Some(Reason::Deadline));
+    assert_eq!(
+        reason(servers.channel().call(request(READ)).await),
+        Some(Reason::Deadline)
+    );
     // A blocking read may watch a lock.
     let mut blocking = request(READ);
     let start = Instant::now();
-    meta::Meta { min_index: 7, ..meta::Meta::default() }.write(blocking.headers_mut());
+    meta::Meta {
+        min_index: 7,
+        ..meta::Meta::default()
+    }
+    .write(blocking.headers_mut());
     assert!(servers.channel().call(blocking).await.is_err());
-    assert!(start.elapsed() < 2 * choose::DEFAULT_DEADLINE, "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < 2 * choose::DEFAULT_DEADLINE,
+        "{:?}",
+        start.elapsed()
+    );
 
     let fakes = Fakes::all(|_| Err(TransportError::unsent("connection refused")));
     let (servers, _keep) = fakes.servers(1, None);
@@ -240,15 +322,28 @@ async fn the_only_server_may_be_silent_for_a_while() {
 async fn every_call_ends_at_its_deadline() {
     let fakes = Fakes::slow(|_| Box::pin(std::future::pending()));
     let (servers, _keep) = fakes.servers(3, None);
-    for (path, timeout, seconds, calls) in [(WRITE, None, 10, 1), (READ, None, 10, 3), (WRITE, Some("3S"), 3, 1)] {
+    for (path, timeout, seconds, calls) in [
+        (WRITE, None, 10, 1),
+        (READ, None, 10, 3),
+        (WRITE, Some("3S"), 3, 1),
+    ] {
         let before = fakes.calls();
         let start = Instant::now();
         let mut request = request(path);
         if let Some(timeout) = timeout {
-            request.headers_mut().insert("grpc-timeout", timeout.parse().unwrap());
+            request
+                .headers_mut()
+                .insert("grpc-timeout", timeout.parse().unwrap());
         }
-        assert_eq!(reason(servers.channel().call(request).await), Some(Reason::Deadline));
-        assert_eq!((start.elapsed().as_secs(), fakes.calls() - before), (seconds, calls), "{path}");
+        assert_eq!(
+            reason(servers.channel().call(request).await),
+            Some(Reason::Deadline)
+        );
+        assert_eq!(
+            (start.elapsed().as_secs(), fakes.calls() - before),
+            (seconds, calls),
+            "{path}"
+        );
     }
 }
 
@@ -279,15 +374,33 @@ async fn a_body_is_sent_again_whole_and_large_ones_are_refused() {
                 async move {
                     let body = request.into_body().collect().await.unwrap().to_bytes();
                     assert_eq!(body, "hello");
-                    if n == 0 { Err(TransportError::in_flight("reset")) } else { ok() }
+                    if n == 0 {
+                        Err(TransportError::in_flight("reset"))
+                    } else {
+                        ok()
+                    }
                 }
             })
         };
-        (Servers::with_dial(receiver, dial, "dc1".into(), None, CancellationToken::new()), sender)
+        (
+            Servers::with_dial(receiver, dial, "dc1".into(), None, CancellationToken::new()),
+            sender,
+        )
     };
     let with = |text: Vec<u8>| request(READ).map(|_| Body::new(Full::new(Bytes::from(text))));
-    assert_eq!(reason(servers.channel().call(with(b"hello".to_vec())).await), None);
-    assert_eq!(reason(servers.channel().call(with(vec![0; MAX_REQUEST_BYTES + 1])).await), Some(Reason::TooLarge));
+    assert_eq!(
+        reason(servers.channel().call(with(b"hello".to_vec())).await),
+        None
+    );
+    assert_eq!(
+        reason(
+            servers
+                .channel()
+                .call(with(vec![0; MAX_REQUEST_BYTES + 1]))
+                .await
+        ),
+        Some(Reason::TooLarge)
+    );
 }
 
 /// A response without end is aborted, and those of other datacenters continue.
@@ -296,16 +409,21 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
     let chunk = Bytes::from(vec![0; 1 << 20]);
     let fakes = Fakes::all(move |_| {
         let chunk = chunk.clone();
-        let chunks =
-            futures::stream::repeat_with(move || Ok::<_, tonic::Status>(hyper::body::Frame::data(chunk.clone())));
-        Ok(Response::new(Body::new(http_body_util::StreamBody::new(chunks))))
+        let chunks = futures::stream::repeat_with(move || {
+            Ok::<_, tonic::Status>(hyper::body::Frame::data(chunk.clone()))
+        });
+        Ok(Response::new(Body::new(http_body_util::StreamBody::new(
+            chunks,
+        ))))
     });
     let (servers, _keep) = fakes.servers(1, None);
 
     // MiB received before an error, up to `expected`, and the response, which has not ended.
     let read = async |datacenter: &str, count: usize| {
         let mut request = request(READ);
-        request.headers_mut().insert(meta::DATACENTER, datacenter.parse().unwrap());
+        request
+            .headers_mut()
+            .insert(meta::DATACENTER, datacenter.parse().unwrap());
         let mut body = servers.channel().call(request).await.unwrap().into_body();
         for came in 0..count {
             if body.frame().await.unwrap().is_err() {
@@ -316,35 +434,61 @@ async fn answers_of_one_datacenter_have_their_part_of_the_memory() {
     };
 
     let (first, open_body) = read("dc2", 200).await;
-    assert_eq!((first, read("dc2", 200).await.0, read("dc3", 200).await.0), (200, 56, 200));
-    assert_eq!(read("dc1", 600).await.0, 600, "the own datacenter is not counted");
+    assert_eq!(
+        (first, read("dc2", 200).await.0, read("dc3", 200).await.0),
+        (200, 56, 200)
+    );
+    assert_eq!(
+        read("dc1", 600).await.0,
+        600,
+        "the own datacenter is not counted"
+    );
     drop(open_body);
     assert_eq!(read("dc2", 200).await.0, 200);
 }
 
-/// Requests of other datacenters are buffered for retries. A datacenter that starts many and completes none is limited.
+/// Requests of other datacenters are buffered for retries. A datacenter that starts many and
+/// completes none is limited.
 #[tokio::test]
 async fn requests_of_one_datacenter_have_their_part_of_the_memory() {
     let fakes = Fakes::all(|_| ok());
     let (servers, _keep) = fakes.servers(1, None);
     let channel = servers.channel();
     let call = |from: &'static str, ends: bool| {
-        let first =
-            futures::stream::iter([Ok::<_, tonic::Status>(hyper::body::Frame::data(Bytes::from(vec![0; 6 << 20])))]);
-        let rest = futures::stream::once(async move { if ends { None } else { std::future::pending().await } });
-        let body = http_body_util::StreamBody::new(first.chain(rest.filter_map(|end| async move { end })));
+        let first = futures::stream::iter([Ok::<_, tonic::Status>(hyper::body::Frame::data(
+            Bytes::from(vec![0; 6 << 20]),
+        ))]);
+        let rest = futures::stream::once(async move {
+            if ends {
+                None
+            } else {
+                std::future::pending().await
+            }
+        });
+        let body =
+            http_body_util::StreamBody::new(first.chain(rest.filter_map(|end| async move { end })));
         let mut request = request(READ);
         let channel = channel.clone();
         *request.body_mut() = Body::new(body);
-        request.headers_mut().insert(meta::FROM, from.parse().unwrap());
+        request
+            .headers_mut()
+            .insert(meta::FROM, from.parse().unwrap());
         async move { reason(channel.call(request).await) }
     };
 
-    let mut running: FuturesUnordered<_> = (0..8).map(|_| Box::pin(call("dc9,dc3", false))).collect();
+    let mut running: FuturesUnordered<_> =
+        (0..8).map(|_| Box::pin(call("dc9,dc3", false))).collect();
     for _ in 0..3 {
-        assert_eq!(running.next().await, Some(Some(Reason::Overloaded)), "five of 6 MiB are all that fit");
+        assert_eq!(
+            running.next().await,
+            Some(Some(Reason::Overloaded)),
+            "five of 6 MiB are all that fit"
+        );
     }
-    assert_eq!((call("dc3", true).await, call("dc2", true).await), (Some(Reason::Overloaded), None));
+    assert_eq!(
+        (call("dc3", true).await, call("dc2", true).await),
+        (Some(Reason::Overloaded), None)
+    );
     drop(running);
     assert_eq!((call("dc3", true).await, fakes.calls()), (None, 2));
 }

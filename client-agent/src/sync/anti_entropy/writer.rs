@@ -12,8 +12,8 @@ use crate::registry::{Local, Registry};
 
 /// Longest wait. It outlasts an election; Consul's agent waits for 7 s.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait once the catalog has been unreachable for more than [`SYNC_TIMEOUT`]. Clients that report their health every few
-/// seconds must not fall behind.
+/// Longest wait once the catalog has been unreachable for more than [`SYNC_TIMEOUT`]. Clients that
+/// report their health every few seconds must not fall behind.
 const OUTAGE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How far the catalog is up to date with the registry.
@@ -29,7 +29,8 @@ pub(super) struct Progress {
     pub alone: bool,
 }
 
-/// A client that changes the registry and waits for the catalog. While one exists, changes are sent without delay.
+/// A client that changes the registry and waits for the catalog. While one exists, changes are sent
+/// without delay.
 #[derive(Debug)]
 #[must_use = "changes are sent without delay until this is dropped"]
 pub struct Writer {
@@ -55,8 +56,8 @@ impl Writer {
         }
     }
 
-    /// The change registers a service. It is sent even if it is registered already, since others may have removed it from the
-    /// catalog.
+    /// The change registers a service. It is sent even if it is registered already, since others
+    /// may have removed it from the catalog.
     pub fn registers_service(mut self, id: String) -> Self {
         self.service.clone_from(&id);
         self.registers(|again| again.services.insert(id))
@@ -77,8 +78,9 @@ impl Writer {
         self
     }
 
-    /// Waits until the catalog has the changes made since this writer was created. If the servers are unreachable, returns within
-    /// seconds: the change is in force here, and is sent as soon as possible.
+    /// Waits until the catalog has the changes made since this writer was created. If the servers
+    /// are unreachable, returns within seconds: the change is in force here, and is sent as soon as
+    /// possible.
     pub async fn synced(self) {
         let started = Instant::now();
         let after = self.registry.snapshot();
@@ -93,16 +95,32 @@ impl Writer {
             if now.version >= after.version && now.registrations >= self.registrations {
                 break;
             }
-            let outage = now.failing_since.is_some_and(|since| started.saturating_duration_since(since) > SYNC_TIMEOUT);
-            let max_wait = if outage { OUTAGE_SYNC_TIMEOUT } else { SYNC_TIMEOUT };
-            if now.alone || !matches!(timeout_at(started + max_wait, progress.changed()).await, Ok(Ok(()))) {
+            let outage = now
+                .failing_since
+                .is_some_and(|since| started.saturating_duration_since(since) > SYNC_TIMEOUT);
+            let max_wait = if outage {
+                OUTAGE_SYNC_TIMEOUT
+            } else {
+                SYNC_TIMEOUT
+            };
+            if now.alone
+                || !matches!(
+                    timeout_at(started + max_wait, progress.changed()).await,
+                    Ok(Ok(()))
+                )
+            {
                 return;
             }
         }
 
         if let Some(views) = self.shared.views.get() {
             let mut names = names_changed(&self.before, &after);
-            names.extend(after.services.get(&self.service).map(|local| local.service.name.as_str()));
+            names.extend(
+                after
+                    .services
+                    .get(&self.service)
+                    .map(|local| local.service.name.as_str()),
+            );
             let shown = views.wait_for_writes(names);
             // The servers have the write already; only its event is in flight.
             let _ = timeout_at(started + SYNC_TIMEOUT, shown).await;

@@ -37,7 +37,10 @@ fn each_direction_ends_by_itself() {
     pass(&mut a, &mut b);
     assert_eq!(b.inbox().next().map(|b| &b[..]), Some(&b"query"[..]));
     b.consume(5);
-    assert!(b.is_received() && !b.is_over() && b.send_capacity() > 0, "the other half is open");
+    assert!(
+        b.is_received() && !b.is_over() && b.send_capacity() > 0,
+        "the other half is open"
+    );
     b.push(Bytes::from_static(b"answer"));
     pass(&mut b, &mut a);
     a.consume(6);
@@ -53,8 +56,8 @@ fn each_direction_ends_by_itself() {
 /// Bytes of data in one network packet.
 const PACKET_BYTES: usize = 1200;
 
-/// Simulates a transfer of some seconds. Returns the final window, and the share of the path's capacity used in the second
-/// half.
+/// Simulates a transfer of some seconds. Returns the final window, and the share of the path's
+/// capacity used in the second half.
 fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
     let mut a = Flow::new(0);
     let mut b = Flow::new(2 * INITIAL_WINDOW);
@@ -106,34 +109,58 @@ fn transfer(path: usize, loss: f64, reads: bool) -> (u64, f64) {
             half = b.receive.received;
         }
     }
-    (b.receive.window, (b.receive.received - half) as f64 / (path * end / 2) as f64)
+    (
+        b.receive.window,
+        (b.receive.received - half) as f64 / (path * end / 2) as f64,
+    )
 }
 
 #[test]
 fn the_window_is_what_the_path_carries_and_not_much_more() {
     // The path's capacity is in bytes per millisecond, with a round trip of 80 ms.
-    for (path, min, max) in [(1250, 1, 512 << 10), (12_500, 2_000_000, 3_000_000), (25_000, 4_000_000, MAX_WINDOW)] {
+    for (path, min, max) in [
+        (1250, 1, 512 << 10),
+        (12_500, 2_000_000, 3_000_000),
+        (25_000, 4_000_000, MAX_WINDOW),
+    ] {
         let (window, share) = transfer(path, 0.0, true);
-        assert!((min..=max).contains(&window) && share > 0.9, "{path}: {window}, {share}");
+        assert!(
+            (min..=max).contains(&window) && share > 0.9,
+            "{path}: {window}, {share}"
+        );
     }
-    assert_eq!(transfer(12_500, 0.0, false).0, 2 * INITIAL_WINDOW, "the program is what is slow");
+    assert_eq!(
+        transfer(12_500, 0.0, false).0,
+        2 * INITIAL_WINDOW,
+        "the program is what is slow"
+    );
 }
 
 #[test]
 fn a_path_that_loses_packets_is_used() {
     for loss in [0.001, 0.01] {
         let (window, share) = transfer(12_500, loss, true);
-        assert!(share > 0.85, "loss {loss}: {share} with a window of {window}");
+        assert!(
+            share > 0.85,
+            "loss {loss}: {share} with a window of {window}"
+        );
     }
 }
 
 #[test]
 fn without_memory_a_flow_goes_on_with_its_first_windows() {
     let (mut a, mut b) = joined();
-    a.receive(Frame::Ack(Position { received: 0, limit: MAX_WINDOW })).unwrap();
+    a.receive(Frame::Ack(Position {
+        received: 0,
+        limit: MAX_WINDOW,
+    }))
+    .unwrap();
     a.push(Bytes::from(vec![0; a.send_capacity()]));
     a.grow_windows(Duration::ZERO, |_| false);
-    assert_eq!((a.buffered_bytes() as u64, a.send_capacity()), (INITIAL_SEND_BUFFER_BYTES, 0));
+    assert_eq!(
+        (a.buffered_bytes() as u64, a.send_capacity()),
+        (INITIAL_SEND_BUFFER_BYTES, 0)
+    );
     a.grow_windows(Duration::ZERO, |_| true);
     assert_eq!(a.send_capacity() as u64, INITIAL_SEND_BUFFER_BYTES);
     pass(&mut a, &mut b);
@@ -167,16 +194,36 @@ fn a_peer_that_breaks_the_rules_is_found_out() {
     let (mut a, _) = joined();
     let much = Bytes::from(vec![0; (1 << 20) + 1]);
     assert_eq!(a.receive(Frame::Data(much)), Err(Violation::Window));
-    let never_sent = Position { received: 1, limit: 0 };
-    assert_eq!(a.receive(Frame::Ack(never_sent)), Err(Violation::Acknowledgement));
+    let never_sent = Position {
+        received: 1,
+        limit: 0,
+    };
+    assert_eq!(
+        a.receive(Frame::Ack(never_sent)),
+        Err(Violation::Acknowledgement)
+    );
     assert_eq!(a.receive(Frame::Accept(never_sent)), Err(Violation::Frame));
     a.receive(Frame::Fin).unwrap();
     assert_eq!(a.receive(Frame::Fin), Err(Violation::Window));
-    assert_eq!(a.receive(Frame::Data(Bytes::from_static(b"more"))), Err(Violation::Window));
+    assert_eq!(
+        a.receive(Frame::Data(Bytes::from_static(b"more"))),
+        Err(Violation::Window)
+    );
     a.push(Bytes::from_static(b"12345"));
     a.write_frames(&mut BytesMut::new(), 1 << 20, true);
-    a.receive(Frame::Ack(Position { received: 5, limit: 1 << 20 })).unwrap();
+    a.receive(Frame::Ack(Position {
+        received: 5,
+        limit: 1 << 20,
+    }))
+    .unwrap();
     a.disconnected();
-    let forgot = Position { received: 2, limit: 0 };
-    assert_eq!(a.connected(forgot), Err(Violation::Acknowledgement), "it had more before");
+    let forgot = Position {
+        received: 2,
+        limit: 0,
+    };
+    assert_eq!(
+        a.connected(forgot),
+        Err(Violation::Acknowledgement),
+        "it had more before"
+    );
 }

@@ -41,8 +41,14 @@ impl AcceptLoop {
 
     /// Carries a connection unless the limits are reached.
     pub(super) fn spawn_flow(self: Arc<Self>, socket: TcpStream) {
-        let Some(place) = self.inner.flows.try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
-            let text = format!("this agent carries {MAX_FLOWS_PER_HOST} connections to it, or {MAX_FLOWS} in all");
+        let Some(place) =
+            self.inner
+                .flows
+                .try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS)
+        else {
+            let text = format!(
+                "this agent carries {MAX_FLOWS_PER_HOST} connections to it, or {MAX_FLOWS} in all"
+            );
             self.metrics.refuse("limit", text);
             return reset(socket);
         };
@@ -54,22 +60,36 @@ impl AcceptLoop {
     }
 
     /// The target of a new flow, and the gateway for it. `None`: refused and counted.
-    pub(super) fn target(&self, program: Option<SocketAddr>, udp: bool) -> Option<(Channel, Target)> {
+    pub(super) fn target(
+        &self,
+        program: Option<SocketAddr>,
+        udp: bool,
+    ) -> Option<(Channel, Target)> {
         let parts = &self.inner.parts;
         let host = &self.host;
         let Some(service) = self.inner.service_at_port(host, self.port, udp) else {
-            self.metrics.refuse("not-exported", format!("port {} is not exported any more", self.port));
+            self.metrics.refuse(
+                "not-exported",
+                format!("port {} is not exported any more", self.port),
+            );
             return None;
         };
         let Some(channel) = (parts.gateways)().into_iter().next() else {
-            self.metrics.refuse("no-gateway", "this datacenter has no gateway that answers".to_owned());
+            self.metrics.refuse(
+                "no-gateway",
+                "this datacenter has no gateway that answers".to_owned(),
+            );
             return None;
         };
         let target = Target {
             service: service.to_string(),
             port: u32::from(self.port),
             from_node: parts.node.clone(),
-            node: if host.kind == Kind::Node { host.name.clone() } else { String::new() },
+            node: if host.kind == Kind::Node {
+                host.name.clone()
+            } else {
+                String::new()
+            },
             from_port: program.map_or(0, |addr| u32::from(addr.port())),
             udp,
         };
@@ -80,7 +100,9 @@ impl AcceptLoop {
         let parts = &self.inner.parts;
         let host = &self.host;
         let program = socket.peer_addr().ok();
-        let Some((channel, target)) = self.target(program, false) else { return reset(socket) };
+        let Some((channel, target)) = self.target(program, false) else {
+            return reset(socket);
+        };
         set_socket_options(&socket);
         let mut flow = Flow::new(INITIAL_RECEIVE_WINDOW);
         let id = FlowId(rand::random());
@@ -89,7 +111,14 @@ impl AcceptLoop {
         let datacenter = host.datacenter.as_str().into();
         let path = self.path.clone();
         let gateways = parts.gateways.clone();
-        let channels = Dial { gateways, datacenter, path, id, target, holder: Arc::default() };
+        let channels = Dial {
+            gateways,
+            datacenter,
+            path,
+            id,
+            target,
+            holder: Arc::default(),
+        };
         self.metrics.begin();
 
         let program = program.map(|addr| addr.to_string()).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Selects and connects to an instance for a flow of another datacenter, as far as `exports` allow it.
+//! Selects and connects to an instance for a flow of another datacenter, as far as `exports` allow
+//! it.
 
 use std::collections::HashMap;
 use std::io;
@@ -41,7 +42,10 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 const UNASSIGNED_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
 const UNASSIGNED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
 /// Rate of warnings about refused addresses. Callers decide how often there is a reason for one.
-const WARNING_RATE: Rate = Rate { per_second: 0.1, burst: 10 };
+const WARNING_RATE: Rate = Rate {
+    per_second: 0.1,
+    burst: 10,
+};
 
 /// Looks up a service in this agent's registry by its ID.
 pub type RegisteredService = Arc<dyn Fn(&str) -> Option<Service> + Send + Sync>;
@@ -92,13 +96,18 @@ struct Rates(HashMap<(String, String), Bucket>);
 
 impl Rates {
     fn take(&mut self, from: &str, service: &str, rate: usize) -> bool {
-        let Ok(burst) = u32::try_from(rate) else { return true };
+        let Ok(burst) = u32::try_from(rate) else {
+            return true;
+        };
         let rate = Rate::new(f64::from(burst), burst);
         if self.0.len() >= MAX_RATE_LIMITERS {
             // Resets all limiters, which grants each a burst of one second.
             self.0.clear();
         }
-        let bucket = self.0.entry((from.to_owned(), service.to_owned())).or_insert_with(|| Bucket::new(rate));
+        let bucket = self
+            .0
+            .entry((from.to_owned(), service.to_owned()))
+            .or_insert_with(|| Bucket::new(rate));
         bucket.set_rate(rate);
         bucket.try_acquire(Instant::now().into_std())
     }
@@ -168,25 +177,37 @@ impl Connector {
     }
 
     /// Connects to an instance of the service if that is allowed.
-    pub(super) async fn connect(&self, from: &str, target: &Target) -> Result<InstanceConnection, ConnectError> {
+    pub(super) async fn connect(
+        &self,
+        from: &str,
+        target: &Target,
+    ) -> Result<InstanceConnection, ConnectError> {
         let name = target.service.to_lowercase();
-        let grants =
-            self.exports.grants(from, EXPORTS_MAX_AGE).await.map_err(|error| (Refusal::Other, error.to_string()))?;
-        let port = PortRule::of(&grants, &name, target).filter(|_| grants.allow(&name)).ok_or_else(|| {
-            let kind = if target.udp { "UDP port" } else { "port" };
-            let text = format!(
-                "{name}, {kind} {}, is not exported to {from} with the operation {:?}",
-                target.port,
-                tunnel::CONNECT
-            );
-            (Refusal::NotExported, text)
-        })?;
+        let grants = self
+            .exports
+            .grants(from, EXPORTS_MAX_AGE)
+            .await
+            .map_err(|error| (Refusal::Other, error.to_string()))?;
+        let port = PortRule::of(&grants, &name, target)
+            .filter(|_| grants.allow(&name))
+            .ok_or_else(|| {
+                let kind = if target.udp { "UDP port" } else { "port" };
+                let text = format!(
+                    "{name}, {kind} {}, is not exported to {from} with the operation {:?}",
+                    target.port,
+                    tunnel::CONNECT
+                );
+                (Refusal::NotExported, text)
+            })?;
 
         let quotas = self.reserve_quotas(from, &name, target, &grants)?;
         let found = self.instances(&name, target, port).await?;
         let mut last = match target.node.as_str() {
             "" => format!("no healthy instance of {name} at port {}", target.port),
-            node => format!("{name} is not registered on {node} with port {}", target.port),
+            node => format!(
+                "{name} is not registered on {node} with port {}",
+                target.port
+            ),
         };
         let wants_header = port == PortRule::Registered && grants.proxy_protocol(&name);
         let networks = grants.networks(&name);
@@ -208,11 +229,20 @@ impl Connector {
             };
             let tried = timeout(CONNECT_TIMEOUT, tried).await;
 
-            // A refused IP address takes no time, and must not keep the allowed instances from being tried.
-            let is_free = matches!(tried, Ok(Err(AttemptError::Refused(_)))) && endpoint.host.parse::<IpAddr>().is_ok();
+            // A refused IP address takes no time, and must not keep the allowed instances from
+            // being tried.
+            let is_free = matches!(tried, Ok(Err(AttemptError::Refused(_))))
+                && endpoint.host.parse::<IpAddr>().is_ok();
             tries += usize::from(!is_free);
             last = match tried {
-                Ok(Ok((socket, basis))) => return Ok(InstanceConnection { socket, port, basis, _quotas: quotas }),
+                Ok(Ok((socket, basis))) => {
+                    return Ok(InstanceConnection {
+                        socket,
+                        port,
+                        basis,
+                        _quotas: quotas,
+                    });
+                }
                 Ok(Err(error)) => format!("{name} at {}:{}: {error}", endpoint.host, endpoint.port),
                 Err(_) => format!("{name} at {}:{}: no answer", endpoint.host, endpoint.port),
             };
@@ -231,10 +261,18 @@ impl Connector {
         port: PortRule,
     ) -> Result<Vec<(Arc<ServiceHealth>, Endpoint)>, ConnectError> {
         let deadline = (Instant::now() + VIEW_TIMEOUT).into_std();
-        let live = self.views.live_service(self.views.datacenter(), name, deadline).await;
-        let view = live.map_err(|error| (Refusal::Other, error.to_string()))?.value;
-        let is_on =
-            |i: &ServiceHealth, node: &str| i.node.as_ref().is_some_and(|on| on.name.eq_ignore_ascii_case(node));
+        let live = self
+            .views
+            .live_service(self.views.datacenter(), name, deadline)
+            .await;
+        let view = live
+            .map_err(|error| (Refusal::Other, error.to_string()))?
+            .value;
+        let is_on = |i: &ServiceHealth, node: &str| {
+            i.node
+                .as_ref()
+                .is_some_and(|on| on.name.eq_ignore_ascii_case(node))
+        };
         // A node requested by name may be unhealthy: its cluster may still be starting it.
         let is_eligible = |instance: &&Arc<ServiceHealth>| match target.node.as_str() {
             "" => is_healthy(instance),
@@ -245,20 +283,34 @@ impl Connector {
                 PortRule::Registered => listens_at(instance, target.port)?,
                 PortRule::Further(port) | PortRule::Udp(port) => port,
             };
-            Some((instance.clone(), Endpoint { port, ..endpoint(instance)? }))
+            Some((
+                instance.clone(),
+                Endpoint {
+                    port,
+                    ..endpoint(instance)?
+                },
+            ))
         };
 
-        let mut found: Vec<_> = view.instances.iter().filter(is_eligible).filter_map(at_port).collect();
+        let mut found: Vec<_> = view
+            .instances
+            .iter()
+            .filter(is_eligible)
+            .filter_map(at_port)
+            .collect();
         // If this agent was chosen for an instance on its node, it connects to that one.
-        if found.iter().any(|(instance, _)| is_on(instance, &self.node)) {
+        if found
+            .iter()
+            .any(|(instance, _)| is_on(instance, &self.node))
+        {
             found.retain(|(instance, _)| is_on(instance, &self.node));
         }
         found.shuffle(&mut rand::rng());
         Ok(found)
     }
 
-    /// The first address of an instance to which connections may lead. The caller connects to this very address, so that a second
-    /// lookup of a host name cannot change it.
+    /// The first address of an instance to which connections may lead. The caller connects to this
+    /// very address, so that a second lookup of a host name cannot change it.
     async fn resolve(
         &self,
         instance: &ServiceHealth,
@@ -269,8 +321,16 @@ impl Connector {
         let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
 
         let members = self.members.borrow().clone();
-        let registered = instance.service.as_ref().and_then(|service| (self.registered)(&service.id));
-        let around = Surroundings { node: &self.node, members: &members, registered: registered.as_ref(), networks };
+        let registered = instance
+            .service
+            .as_ref()
+            .and_then(|service| (self.registered)(&service.id));
+        let around = Surroundings {
+            node: &self.node,
+            members: &members,
+            registered: registered.as_ref(),
+            networks,
+        };
         let mut refusal = DestinationError::Unconfirmed;
         for to in addresses.map(|to| SocketAddr::new(to.ip().to_canonical(), to.port())) {
             match around.check(instance, to, is_local(to)) {
@@ -280,7 +340,10 @@ impl Connector {
         }
 
         if self.warnings.lock().try_acquire(Instant::now().into_std()) {
-            let service = instance.service.as_ref().map(|service| service.name.as_str());
+            let service = instance
+                .service
+                .as_ref()
+                .map(|service| service.name.as_str());
             let address = endpoint.host.as_str();
             let port = endpoint.port;
             tracing::warn!(service, address, port, why = %refusal, "refused to connect another datacenter to an instance");
@@ -298,17 +361,35 @@ impl Connector {
     ) -> Result<[QuotaGuard<Client>; 2], ConnectError> {
         let limits = grants.limits(service);
         if !self.rates.lock().take(from, service, limits.rate) {
-            let text = format!("{from} has reached its limit of {} new connections a second to {service}", limits.rate);
+            let text = format!(
+                "{from} has reached its limit of {} new connections a second to {service}",
+                limits.rate
+            );
             return Err((Refusal::Limit, text));
         }
         let take = |node: &str, max_flows: usize| {
             let client = (from.to_owned(), service.to_owned(), node.to_lowercase());
-            let caller = if node.is_empty() { from.to_owned() } else { format!("{node} of {from}") };
-            let full =
-                || (Refusal::Limit, format!("{caller} has reached its limit of {max_flows} connections to {service}"));
-            self.quotas.try_reserve(client, 1, max_flows, usize::MAX).ok_or_else(full)
+            let caller = if node.is_empty() {
+                from.to_owned()
+            } else {
+                format!("{node} of {from}")
+            };
+            let full = || {
+                (
+                    Refusal::Limit,
+                    format!(
+                        "{caller} has reached its limit of {max_flows} connections to {service}"
+                    ),
+                )
+            };
+            self.quotas
+                .try_reserve(client, 1, max_flows, usize::MAX)
+                .ok_or_else(full)
         };
-        Ok([take("", limits.flows)?, take(&target.from_node, limits.flows_per_client)?])
+        Ok([
+            take("", limits.flows)?,
+            take(&target.from_node, limits.flows_per_client)?,
+        ])
     }
 }
 
@@ -333,27 +414,37 @@ fn is_local(to: SocketAddr) -> bool {
         socket.connect(to)?;
         socket.local_addr().map(|source| source.ip() == to.ip())
     };
-    // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`). Then the kernel's choice of a
-    // source address tells, which misses only the secondary addresses of an interface.
-    let unassigned = if to.is_ipv4() { IpAddr::from(UNASSIGNED_V4) } else { IpAddr::from(UNASSIGNED_V6) };
-    to.ip().is_loopback() || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
+    // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`).
+    // Then the kernel's choice of a source address tells, which misses only the secondary addresses
+    // of an interface.
+    let unassigned = if to.is_ipv4() {
+        IpAddr::from(UNASSIGNED_V4)
+    } else {
+        IpAddr::from(UNASSIGNED_V6)
+    };
+    to.ip().is_loopback()
+        || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
 }
 
-/// Source address for a connection. A service on this machine sees the virtual address of the caller's node, where it can connect
-/// back, and does not mistake a remote caller for a local one.
+/// Source address for a connection. A service on this machine sees the virtual address of the
+/// caller's node, where it can connect back, and does not mistake a remote caller for a local one.
 fn source_address(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
-    (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)).then(|| (address_of(from, target), 0).into())
+    (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to))
+        .then(|| (address_of(from, target), 0).into())
 }
 
 async fn connect_tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
-    let Some(source) = source_address(to, from, target) else { return TcpStream::connect(to).await };
+    let Some(source) = source_address(to, from, target) else {
+        return TcpStream::connect(to).await;
+    };
     let socket = TcpSocket::new_v4()?;
     socket.bind(source)?;
     socket.connect(to).await
 }
 
 async fn connect_udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind(source_address(to, from, target).unwrap_or(any_address(to))).await?;
+    let socket =
+        UdpSocket::bind(source_address(to, from, target).unwrap_or(any_address(to))).await?;
     socket.connect(to).await?;
     Ok(socket)
 }

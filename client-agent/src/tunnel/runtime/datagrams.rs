@@ -1,5 +1,5 @@
-//! UDP: each socket of a program has a session with one instance, whose datagrams travel on a separate stream. Datagrams may be
-//! lost, but are never duplicated.
+//! UDP: each socket of a program has a session with one instance, whose datagrams travel on a
+//! separate stream. Datagrams may be lost, but are never duplicated.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,13 +25,18 @@ const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const SEND_QUEUE_CAPACITY: usize = 64;
 /// Largest datagram over IPv4.
 const MAX_DATAGRAM_BYTES: usize = 65_507;
-/// Number of sessions at which ended ones are removed. Afterwards it is twice the number of those left, if that is more.
+/// Number of sessions at which ended ones are removed. Afterwards it is twice the number of those
+/// left, if that is more.
 const MIN_SWEEP_SESSIONS: usize = 64;
 
 /// The local side of a session: the program or the service.
 pub(super) enum Local {
     /// A program, which shares the socket with others.
-    Program { socket: Arc<UdpSocket>, at: SocketAddr, queue: mpsc::Receiver<Bytes> },
+    Program {
+        socket: Arc<UdpSocket>,
+        at: SocketAddr,
+        queue: mpsc::Receiver<Bytes>,
+    },
     /// An instance to which the socket is connected.
     Service(UdpSocket),
 }
@@ -45,7 +50,8 @@ impl Local {
                 if socket.readable().await.is_err() {
                     return None;
                 }
-                // Allocated only while there is something to read, since thousands of sessions are idle.
+                // Allocated only while there is something to read, since thousands of sessions are
+                // idle.
                 let mut buffer = BytesMut::with_capacity(MAX_DATAGRAM_BYTES);
                 match socket.try_recv_buf(&mut buffer) {
                     Ok(_) => return Some(Bytes::copy_from_slice(&buffer)),
@@ -70,10 +76,16 @@ impl Local {
     }
 }
 
-/// Forwards datagrams in both directions until the session is idle for [`SESSION_IDLE_TIMEOUT`] or its channel is lost.
-pub(super) async fn exchange(mut tunnel_stream: TunnelStream, mut local: Local, metrics: &Metrics) -> Outcome {
+/// Forwards datagrams in both directions until the session is idle for [`SESSION_IDLE_TIMEOUT`] or
+/// its channel is lost.
+pub(super) async fn exchange(
+    mut tunnel_stream: TunnelStream,
+    mut local: Local,
+    metrics: &Metrics,
+) -> Outcome {
     let mut idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
-    // Once the other end has answered, its end of the session is regular, whichever side times out first.
+    // Once the other end has answered, its end of the session is regular, whichever side times out
+    // first.
     let mut answered = matches!(local, Local::Service(_));
     loop {
         tokio::select! {
@@ -140,7 +152,11 @@ impl AcceptLoop {
             let (session, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // The queue is empty, so this succeeds.
             let _ = session.try_send(datagram);
-            if this.clone().spawn_session(Local::Program { socket: socket.clone(), at: program, queue }) {
+            if this.clone().spawn_session(Local::Program {
+                socket: socket.clone(),
+                at: program,
+                queue,
+            }) {
                 sessions.insert(program, session);
             }
         }
@@ -148,8 +164,15 @@ impl AcceptLoop {
 
     /// Starts a session unless the limits are reached.
     fn spawn_session(self: Arc<Self>, local: Local) -> bool {
-        let Some(place) = self.inner.flows.try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS) else {
-            self.metrics.refuse("limit", "too many connections are carried already".to_owned());
+        let Some(place) =
+            self.inner
+                .flows
+                .try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS)
+        else {
+            self.metrics.refuse(
+                "limit",
+                "too many connections are carried already".to_owned(),
+            );
             return false;
         };
         let tasks = self.inner.tasks.clone();
@@ -162,11 +185,20 @@ impl AcceptLoop {
     }
 
     async fn session(&self, local: Local) {
-        let Local::Program { at, .. } = &local else { return };
-        let Some((channel, target)) = self.target(Some(*at), true) else { return };
+        let Local::Program { at, .. } = &local else {
+            return;
+        };
+        let Some((channel, target)) = self.target(Some(*at), true) else {
+            return;
+        };
         let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
-        let tunnel_stream =
-            TunnelStream::open_with(&channel, &self.host.datacenter, &target.service, &first, SEND_QUEUE_CAPACITY);
+        let tunnel_stream = TunnelStream::open_with(
+            &channel,
+            &self.host.datacenter,
+            &target.service,
+            &first,
+            SEND_QUEUE_CAPACITY,
+        );
         self.metrics.begin();
         let ended = exchange(tunnel_stream, local, &self.metrics).await;
         tracing::debug!(host = %self.host, port = self.port, ?ended, "UDP session ended");
@@ -185,11 +217,20 @@ mod tests {
     async fn a_session_lives_for_five_minutes_without_a_datagram() {
         let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let at = socket.local_addr().unwrap();
-        let ((program, queue), (out, mut sent), (_answers, body)) = (mpsc::channel(1), mpsc::channel(1), outgoing());
-        let tunnel_stream = TunnelStream { out, incoming: Incoming::from_body(body) };
+        let ((program, queue), (out, mut sent), (_answers, body)) =
+            (mpsc::channel(1), mpsc::channel(1), outgoing());
+        let tunnel_stream = TunnelStream {
+            out,
+            incoming: Incoming::from_body(body),
+        };
         let session = tokio::spawn(async move {
             let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "log"));
-            exchange(tunnel_stream, Local::Program { socket, at, queue }, &metrics).await
+            exchange(
+                tunnel_stream,
+                Local::Program { socket, at, queue },
+                &metrics,
+            )
+            .await
         });
         for _ in 0..2 {
             program.send(Bytes::from_static(b"a line")).await.unwrap();

@@ -1,4 +1,5 @@
-//! Channels of flows that start here: opened through the gateways of this datacenter, and reopened when one breaks.
+//! Channels of flows that start here: opened through the gateways of this datacenter, and reopened
+//! when one breaks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +30,8 @@ pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
 
 /// State of the path to a datacenter, shared by its flows.
 pub(super) struct Path {
-    /// Whether the last attempt failed. Then one flow at a time probes the path, and the others wait for it.
+    /// Whether the last attempt failed. Then one flow at a time probes the path, and the others
+    /// wait for it.
     broken: AtomicBool,
     probe: Semaphore,
     dial_queue: DialQueue,
@@ -96,7 +98,11 @@ impl Dial {
             }
 
             // One failure is excused: the path may have come back during that attempt.
-            let dial_permit = self.path.dial_queue.acquire(failures.saturating_sub(1), &mut used).await;
+            let dial_permit = self
+                .path
+                .dial_queue
+                .acquire(failures.saturating_sub(1), &mut used)
+                .await;
             restored.mark_unchanged();
             let mut refusal = None;
             let mut last_error = ChannelError::NoGateway("none is a live member".to_owned());
@@ -105,7 +111,8 @@ impl Dial {
                 let attempt = self.attempt(&channel, &first).await;
                 match &attempt {
                     // Another gateway did answer, so this agent is not the cause.
-                    Err(ChannelError::NoGateway(_)) if !matches!(last_error, ChannelError::NoGateway(_)) => {}
+                    Err(ChannelError::NoGateway(_))
+                        if !matches!(last_error, ChannelError::NoGateway(_)) => {}
                     Err(error) => last_error = error.clone(),
                     Ok(_) => {}
                 }
@@ -114,7 +121,9 @@ impl Dial {
                     Ok(Ok(joined)) => {
                         self.path.set_last_error(None);
                         self.path.broken.store(false, Ordering::Relaxed);
-                        self.path.restored.send_modify(|count| *count = count.wrapping_add(1));
+                        self.path
+                            .restored
+                            .send_modify(|count| *count = count.wrapping_add(1));
                         return Ok(joined);
                     }
                     Ok(Err(ended)) => return Err(ended),
@@ -148,7 +157,8 @@ impl Dial {
         channel: &Channel,
         first: &Frame,
     ) -> Result<Result<ReplacementChannel, Outcome>, ChannelError> {
-        let mut tunnel_stream = TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
+        let mut tunnel_stream =
+            TunnelStream::open(channel, &self.datacenter, &self.target.service, first);
         let answer = async {
             loop {
                 match tunnel_stream.incoming.next().await {
@@ -158,11 +168,18 @@ impl Dial {
             }
         };
         match timeout(ACCEPT_TIMEOUT, answer).await {
-            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel { tunnel_stream, at, announce_as: None })),
+            Ok(Ok(Frame::Accept(at))) => Ok(Ok(ReplacementChannel {
+                tunnel_stream,
+                at,
+                announce_as: None,
+            })),
             Ok(Ok(Frame::Refuse(refusal, text))) => Ok(Err(Outcome::Refused(refusal, text))),
             Ok(Ok(_)) => Err(ChannelError::Broken("an answer out of turn".to_owned())),
             Ok(Err(lost)) => Err(lost),
-            Err(_) => Err(ChannelError::Broken(format!("no answer within {} s", ACCEPT_TIMEOUT.as_secs()))),
+            Err(_) => Err(ChannelError::Broken(format!(
+                "no answer within {} s",
+                ACCEPT_TIMEOUT.as_secs()
+            ))),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Limits the flows that open channels concurrently. The most recently used flow goes first, so that thousands of idle ones do not
-//! delay those that a program waits for.
+//! Limits the flows that open channels concurrently. The most recently used flow goes first, so
+//! that thousands of idle ones do not delay those that a program waits for.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +22,11 @@ pub(super) struct LastUse {
 
 impl LastUse {
     pub(super) fn new(now: Instant) -> Self {
-        Self { at: now, bytes: 0, watched: None }
+        Self {
+            at: now,
+            bytes: 0,
+            watched: None,
+        }
     }
 
     /// Records the bytes that the flow has carried so far.
@@ -60,24 +64,35 @@ pub(super) struct DialPermit<'a> {
 
 impl DialQueue {
     pub(super) fn new(count: usize) -> Self {
-        Self(Mutex::new(State { free: count, arrived: 0, waiting: BTreeMap::new() }))
+        Self(Mutex::new(State {
+            free: count,
+            arrived: 0,
+            waiting: BTreeMap::new(),
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock()
     }
 
-    /// Waits for a turn. A flow that is used meanwhile moves up. `failures`: attempts that failed while those of others succeeded;
-    /// such flows go last, so that a machine that hangs does not take all turns.
-    pub(super) async fn acquire(&self, failures: u32, used: &mut watch::Receiver<Instant>) -> DialPermit<'_> {
+    /// Waits for a turn. A flow that is used meanwhile moves up. `failures`: attempts that failed
+    /// while those of others succeeded; such flows go last, so that a machine that hangs does not
+    /// take all turns.
+    pub(super) async fn acquire(
+        &self,
+        failures: u32,
+        used: &mut watch::Receiver<Instant>,
+    ) -> DialPermit<'_> {
         loop {
             let (wake, woken) = oneshot::channel();
             let last_use = *used.borrow_and_update();
             let permit = {
                 let mut state = self.state();
                 state.arrived += 1;
-                let permit =
-                    DialPermit { queue: self, priority: (Reverse(failures), last_use, Reverse(state.arrived)) };
+                let permit = DialPermit {
+                    queue: self,
+                    priority: (Reverse(failures), last_use, Reverse(state.arrived)),
+                };
                 if state.free > 0 {
                     state.free -= 1;
                     return permit;
@@ -127,14 +142,25 @@ mod tests {
         let permit = queue.acquire(0, &mut first).await;
         let [mut woken, mut idle, mut busy] =
             [&mut woken, &mut idle, &mut busy].map(|used| queue.acquire(0, used).boxed());
-        assert!([&mut woken, &mut idle, &mut busy].into_iter().all(|waits| waits.now_or_never().is_none()));
+        assert!(
+            [&mut woken, &mut idle, &mut busy]
+                .into_iter()
+                .all(|waits| waits.now_or_never().is_none())
+        );
         drop(permit);
         let permit = busy.now_or_never().expect("an idle flow went first");
         flows[1].update(at(4), 1);
         flows[2].update(at(5), 0);
-        assert!((&mut woken).now_or_never().is_none() && (&mut idle).now_or_never().is_none(), "beyond the limit");
+        assert!(
+            (&mut woken).now_or_never().is_none() && (&mut idle).now_or_never().is_none(),
+            "beyond the limit"
+        );
         drop(permit);
-        drop(woken.now_or_never().expect("its program wrote, but it did not move up"));
+        drop(
+            woken
+                .now_or_never()
+                .expect("its program wrote, but it did not move up"),
+        );
         assert!(idle.now_or_never().is_some());
     }
 
@@ -142,7 +168,8 @@ mod tests {
     async fn a_flow_that_keeps_failing_goes_last() {
         let queue = DialQueue::new(1);
         let now = Instant::now();
-        let [mut idle, mut busy] = [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
+        let [mut idle, mut busy] =
+            [now, now + Duration::from_secs(1)].map(|at| watch::channel(at).1);
         let permit = queue.acquire(0, &mut idle).await;
         let mut failing = queue.acquire(1, &mut busy).boxed();
         let mut idle = queue.acquire(0, &mut idle).boxed();

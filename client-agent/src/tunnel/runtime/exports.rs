@@ -44,7 +44,10 @@ pub(super) struct Exports {
 impl Exports {
     /// `servers`: where to read the exports.
     pub(super) fn new(servers: Channel) -> Self {
-        Self { servers, cached: Mutex::default() }
+        Self {
+            servers,
+            cached: Mutex::default(),
+        }
     }
 
     fn cached(&self) -> MutexGuard<'_, BTreeMap<String, CachedGrants>> {
@@ -52,29 +55,60 @@ impl Exports {
     }
 
     /// The services that another datacenter may connect to. `age`: maximum age of a cached entry.
-    pub(super) async fn grants(&self, from: &str, age: Duration) -> Result<Arc<Grants>, ExportsError> {
-        if let Some(cached) = self.cached().get(from).filter(|cached| cached.at.elapsed() < age) {
+    pub(super) async fn grants(
+        &self,
+        from: &str,
+        age: Duration,
+    ) -> Result<Arc<Grants>, ExportsError> {
+        if let Some(cached) = self
+            .cached()
+            .get(from)
+            .filter(|cached| cached.at.elapsed() < age)
+        {
             return Ok(cached.grants.clone());
         }
         let at = Instant::now();
-        let meta = Meta { from: Some(from.to_owned()).filter(|from| !from.is_empty()), ..Meta::default() };
+        let meta = Meta {
+            from: Some(from.to_owned()).filter(|from| !from.is_empty()),
+            ..Meta::default()
+        };
         let mut client = StatusClient::new(self.servers.clone());
-        let response = timeout(REQUEST_TIMEOUT, client.exports(meta.request(ExportsRequest::default()))).await;
-        let reply = response.map_err(|_| ExportsError::Timeout)?.map_err(ExportsError::Failed)?;
+        let response = timeout(
+            REQUEST_TIMEOUT,
+            client.exports(meta.request(ExportsRequest::default())),
+        )
+        .await;
+        let reply = response
+            .map_err(|_| ExportsError::Timeout)?
+            .map_err(ExportsError::Failed)?;
         let grants = Arc::new(Grants::of(reply.get_ref()));
-        self.cached().insert(from.to_owned(), CachedGrants { at, grants: grants.clone() });
+        self.cached().insert(
+            from.to_owned(),
+            CachedGrants {
+                at,
+                grants: grants.clone(),
+            },
+        );
         Ok(grants)
     }
 
-    /// Whether a datacenter may connect to anything. Without an answer from the servers this is assumed, so that allowed flows
-    /// continue.
+    /// Whether a datacenter may connect to anything. Without an answer from the servers this is
+    /// assumed, so that allowed flows continue.
     pub(super) async fn may_connect(&self, from: &str) -> bool {
-        let known = self.cached().get(from).is_some_and(|cached| !cached.grants.is_empty());
-        known || !self.grants(from, EXPORTS_MAX_AGE).await.is_ok_and(|grants| grants.is_empty())
+        let known = self
+            .cached()
+            .get(from)
+            .is_some_and(|cached| !cached.grants.is_empty());
+        known
+            || !self
+                .grants(from, EXPORTS_MAX_AGE)
+                .await
+                .is_ok_and(|grants| grants.is_empty())
     }
 
     /// Evicts entries that were not used lately, except for these datacenters.
     pub(super) fn evict(&self, used: &[String]) {
-        self.cached().retain(|from, cached| used.contains(from) || cached.at.elapsed() < CACHE_IDLE_TIMEOUT);
+        self.cached()
+            .retain(|from, cached| used.contains(from) || cached.at.elapsed() < CACHE_IDLE_TIMEOUT);
     }
 }

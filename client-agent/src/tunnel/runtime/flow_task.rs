@@ -1,8 +1,9 @@
 //! The task of one end of a flow: moves bytes between a program's TCP connection and the channel to
 //! the other end, and replaces that channel when it breaks.
 //!
-//! [`crate::tunnel::flow`] describes the protocol and the timeouts. Both ends run the same task, and
-//! differ in their [`Channels`]: the caller's end dials them, and the service's end waits for them.
+//! [`crate::tunnel::flow`] describes the protocol and the timeouts. Both ends run the same task,
+//! and differ in their [`Channels`]: the caller's end dials them, and the service's end waits for
+//! them.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::Shutdown;
@@ -58,7 +59,8 @@ pub(super) type NextChannel = BoxFuture<'static, Result<ReplacementChannel, Outc
 
 /// Source of new channels.
 pub(super) trait Channels: Send {
-    /// The next channel for a flow at position `at`. `accepted`: whether the other end ever answered.
+    /// The next channel for a flow at position `at`. `accepted`: whether the other end ever
+    /// answered.
     fn next(&mut self, at: Position, accepted: bool, last_use: &mut LastUse) -> NextChannel;
     /// Whether the other end opens the channels, possibly while there is still one.
     fn is_passive(&self) -> bool;
@@ -121,7 +123,10 @@ impl Program {
                 *slice = IoSlice::new(bytes);
                 filled += 1;
             }
-            match self.socket.try_write_vectored(slices.get(..filled).unwrap_or_default()) {
+            match self
+                .socket
+                .try_write_vectored(slices.get(..filled).unwrap_or_default())
+            {
                 Ok(taken) => {
                     flow.consume(taken);
                     metrics.received(taken);
@@ -141,9 +146,14 @@ impl Program {
                 }
                 Ok(taken) => {
                     metrics.sent(taken);
-                    // Copies small reads, so that they do not hold a large buffer until they are acknowledged.
+                    // Copies small reads, so that they do not hold a large buffer until they are
+                    // acknowledged.
                     let small = taken < buffer.capacity() / 2;
-                    flow.push(if small { Bytes::copy_from_slice(&buffer) } else { buffer.freeze() });
+                    flow.push(if small {
+                        Bytes::copy_from_slice(&buffer)
+                    } else {
+                        buffer.freeze()
+                    });
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
@@ -181,7 +191,9 @@ async fn read_close_reason(tunnel_stream: &mut Option<TunnelStream>) -> ChannelE
         }
     };
     let silent = || ChannelError::Broken("the gateway stopped reading".to_owned());
-    tokio::time::timeout(CLOSE_REASON_TIMEOUT, close_reason).await.unwrap_or_else(|_| silent())
+    tokio::time::timeout(CLOSE_REASON_TIMEOUT, close_reason)
+        .await
+        .unwrap_or_else(|_| silent())
 }
 
 async fn sleep_until_some(at: Option<Instant>) {
@@ -213,8 +225,17 @@ pub(super) struct FlowTask<C> {
 
 impl<C: Channels> FlowTask<C> {
     /// Runs until both programs have finished, or the flow fails.
-    pub(super) async fn run(mut self, socket: TcpStream, tunnel_stream: TunnelStream, metrics: &Metrics) -> Outcome {
-        let mut program = Some(Program { socket, finished: false, write_shut_down: false });
+    pub(super) async fn run(
+        mut self,
+        socket: TcpStream,
+        tunnel_stream: TunnelStream,
+        metrics: &Metrics,
+    ) -> Outcome {
+        let mut program = Some(Program {
+            socket,
+            finished: false,
+            write_shut_down: false,
+        });
         let mut tunnel_stream = Some(tunnel_stream);
         let ended = self.relay(&mut program, &mut tunnel_stream, metrics).await;
 
@@ -227,7 +248,10 @@ impl<C: Channels> FlowTask<C> {
         if let Some(TunnelStream { out, mut incoming }) = tunnel_stream {
             // Keeps receiving until the other end closes as well, so that the last frames arrive.
             drop(out);
-            let _ = tokio::time::timeout(LINGER_TIMEOUT, async move { while incoming.next().await.is_ok() {} }).await;
+            let _ = tokio::time::timeout(LINGER_TIMEOUT, async move {
+                while incoming.next().await.is_ok() {}
+            })
+            .await;
         }
         ended
     }
@@ -270,11 +294,16 @@ impl<C: Channels> FlowTask<C> {
             last_use.update(now, self.flow.bytes_carried());
             if next_channel.is_none() && (tunnel_stream.is_none() || self.channels.is_passive()) {
                 // If the other end opens the channels, it is told the position on arrival.
-                let at = if self.channels.is_passive() { Position::default() } else { self.flow.position() };
+                let at = if self.channels.is_passive() {
+                    Position::default()
+                } else {
+                    self.flow.position()
+                };
                 next_channel = Some(self.channels.next(at, self.accepted, &mut last_use));
             }
 
-            self.flow.grow_windows(now - began, |bytes| share.reserve(bytes));
+            self.flow
+                .grow_windows(now - began, |bytes| share.reserve(bytes));
             if !self.flow.owes_acknowledgement() {
                 acknowledge_at = None;
             } else if acknowledge_at.is_none() {
@@ -286,8 +315,8 @@ impl<C: Channels> FlowTask<C> {
                 .filter(|_| self.flow.has_frames())
                 .map(|tunnel_stream| tunnel_stream.out.clone());
             let mut lost = None;
-            // All frames that have arrived go to the program in one write, and one chunk carries all that follows from them. The windows
-            // limit what can precede a later branch.
+            // All frames that have arrived go to the program in one write, and one chunk carries
+            // all that follows from them. The windows limit what can precede a later branch.
             tokio::select! {
                 biased;
                 () = self.withdrawn.cancelled(), if aborted.is_none() => {
@@ -332,7 +361,8 @@ impl<C: Channels> FlowTask<C> {
                     }
                     Ok(Frame::Holder(node)) => self.channels.set_remote_node(node),
                     Ok(Frame::Reset) => {
-                        // What preceded the reset may say why. An error changes nothing: the connection is reset next.
+                        // What preceded the reset may say why. An error changes nothing: the
+                        // connection is reset next.
                         let _ = program.as_mut().map(|program| program.transfer(Ready::WRITABLE, &mut self.flow, metrics));
                         if let Err(error) = self.flow.receive(Frame::Reset) {
                             return Outcome::Lost(error.to_string());
@@ -370,7 +400,9 @@ impl<C: Channels> FlowTask<C> {
             }
 
             match lost {
-                Some(ChannelError::Refused(text)) => return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text)),
+                Some(ChannelError::Refused(text)) => {
+                    return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text));
+                }
                 Some(ChannelError::NoGateway(reason) | ChannelError::Broken(reason)) => {
                     tracing::debug!(why = reason, "flow resumed on another connection");
                     *tunnel_stream = None;
@@ -415,17 +447,26 @@ impl<C: Channels> FlowTask<C> {
     }
 
     fn encode_frames(&mut self, flush_ack: bool) -> Bytes {
-        let mut bytes =
-            BytesMut::with_capacity(self.flow.sendable_bytes().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES);
-        self.flow.write_frames(&mut bytes, MAX_BATCH_BYTES, flush_ack);
+        let mut bytes = BytesMut::with_capacity(
+            self.flow.sendable_bytes().min(MAX_BATCH_BYTES) + CONTROL_FRAME_RESERVE_BYTES,
+        );
+        self.flow
+            .write_frames(&mut bytes, MAX_BATCH_BYTES, flush_ack);
         bytes.freeze()
     }
 
     /// Delivers the remaining data to the program without the other end.
-    async fn drain_to_program(&mut self, program: &mut Option<Program>, metrics: &Metrics) -> Outcome {
+    async fn drain_to_program(
+        &mut self,
+        program: &mut Option<Program>,
+        metrics: &Metrics,
+    ) -> Outcome {
         while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
             let ready = open.socket.ready(open.interest(&self.flow)).await;
-            if ready.and_then(|ready| open.transfer(ready, &mut self.flow, metrics)).is_err() {
+            if ready
+                .and_then(|ready| open.transfer(ready, &mut self.flow, metrics))
+                .is_err()
+            {
                 return Outcome::Reset;
             }
             open.close_half(&self.flow);
@@ -463,9 +504,14 @@ mod tests {
     }
 
     /// Runs an end, and returns its program's connection.
-    async fn start(flow: Flow, tunnel_stream: TunnelStream) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
+    async fn start(
+        flow: Flow,
+        tunnel_stream: TunnelStream,
+    ) -> (TcpStream, tokio::task::JoinHandle<Outcome>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let program = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (socket, _) = listener.accept().await.unwrap();
         let end = FlowTask {
             flow,
@@ -476,7 +522,10 @@ mod tests {
             budget: Budgets::default().for_datacenter("dc2"),
         };
         let metrics = Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"));
-        (program, tokio::spawn(async move { end.run(socket, tunnel_stream, &metrics).await }))
+        (
+            program,
+            tokio::spawn(async move { end.run(socket, tunnel_stream, &metrics).await }),
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -486,7 +535,10 @@ mod tests {
         let mut far = Flow::new(0);
         far.connected(near.open()).unwrap();
         near.receive(Frame::Ack(far.position())).unwrap();
-        let tunnel_stream = |out, body| TunnelStream { out, incoming: Incoming::from_body(body) };
+        let tunnel_stream = |out, body| TunnelStream {
+            out,
+            incoming: Incoming::from_body(body),
+        };
         let (mut program, near) = start(near, tunnel_stream(near_out, far_body)).await;
         let (mut service, far) = start(far, tunnel_stream(far_out, near_body)).await;
         for _ in 0..3 {
@@ -497,7 +549,10 @@ mod tests {
             program.read_exact(&mut [0]).await.unwrap();
         }
         drop((program, service));
-        assert_eq!((near.await.unwrap(), far.await.unwrap()), (Outcome::Regular, Outcome::Regular));
+        assert_eq!(
+            (near.await.unwrap(), far.await.unwrap()),
+            (Outcome::Regular, Outcome::Regular)
+        );
     }
 
     #[tokio::test]
@@ -505,7 +560,14 @@ mod tests {
         let ((out, _sent), (far, body)) = (outgoing(), outgoing());
         let mut flow = Flow::new(0);
         flow.open();
-        let (mut program, end) = start(flow, TunnelStream { out, incoming: Incoming::from_body(body) }).await;
+        let (mut program, end) = start(
+            flow,
+            TunnelStream {
+                out,
+                incoming: Incoming::from_body(body),
+            },
+        )
+        .await;
         for (text, resets) in [("hello", false), ("too many clients", true)] {
             let mut frames = BytesMut::new();
             Frame::Data(text.into()).encode(&mut frames);
@@ -524,30 +586,70 @@ mod tests {
     /// How a flow ends whose gateways are these.
     async fn end_through(gateways: Vec<Channel>) -> Outcome {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let _program = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let _program = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let (socket, _) = listener.accept().await.unwrap();
         let (mut flow, id, target) = (Flow::new(0), FlowId([1; 16]), Target::default());
-        let tunnel_stream =
-            TunnelStream::open(&gateways[0], "dc2", "db", &Frame::Open(id, target.clone(), flow.open()));
+        let tunnel_stream = TunnelStream::open(
+            &gateways[0],
+            "dc2",
+            "db",
+            &Frame::Open(id, target.clone(), flow.open()),
+        );
         let gateways = Arc::new(move || gateways.clone());
         let path = Arc::default();
-        let channels = Dial { gateways, datacenter: "dc2".into(), path, id, target, holder: Arc::default() };
+        let channels = Dial {
+            gateways,
+            datacenter: "dc2".into(),
+            path,
+            id,
+            target,
+            holder: Arc::default(),
+        };
         let withdrawn = CancellationToken::new();
         let is_connected = Arc::default();
         let budget = Budgets::default().for_datacenter("dc2");
-        let end = FlowTask { flow, channels, accepted: false, withdrawn, is_connected, budget };
-        end.run(socket, tunnel_stream, &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db"))).await
+        let end = FlowTask {
+            flow,
+            channels,
+            accepted: false,
+            withdrawn,
+            is_connected,
+            budget,
+        };
+        end.run(
+            socket,
+            tunnel_stream,
+            &Metrics::new(Side::Caller, &Host::new("dc2", Kind::Service, "db")),
+        )
+        .await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_flow_without_a_connection_says_whose_fault_it_is() {
-        let rejecting =
-            || Channel::from_fn(|_| async { Err(TransportError::unsent("the peer may reject our certificate")) });
+        let rejecting = || {
+            Channel::from_fn(|_| async {
+                Err(TransportError::unsent(
+                    "the peer may reject our certificate",
+                ))
+            })
+        };
         let unlinked = || Channel::closed(Reason::Unreachable.status("dc2 is not linked"));
-        let Outcome::NoGateway(text) = end_through(vec![rejecting(), rejecting()]).await else { panic!("not told") };
-        assert!(text.contains("may reject our certificate") && text.contains("auto_encrypt.tls"), "{text}");
+        let Outcome::NoGateway(text) = end_through(vec![rejecting(), rejecting()]).await else {
+            panic!("not told")
+        };
+        assert!(
+            text.contains("may reject our certificate") && text.contains("auto_encrypt.tls"),
+            "{text}"
+        );
         // The gateway that does answer knows more than the one that does not.
-        let Outcome::Lost(text) = end_through(vec![unlinked(), rejecting()]).await else { panic!("not told") };
-        assert!(text.contains("dc2 is not linked") && text.contains("federation doctor"), "{text}");
+        let Outcome::Lost(text) = end_through(vec![unlinked(), rejecting()]).await else {
+            panic!("not told")
+        };
+        assert!(
+            text.contains("dc2 is not linked") && text.contains("federation doctor"),
+            "{text}"
+        );
     }
 }

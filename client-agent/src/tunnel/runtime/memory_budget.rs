@@ -19,7 +19,10 @@ pub(super) struct Budget {
 }
 
 fn try_subtract(left: &AtomicU64, bytes: u64) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+        left.checked_sub(bytes)
+    })
+    .is_ok()
 }
 
 impl Budget {
@@ -47,7 +50,10 @@ pub(super) struct Budgets {
 
 impl Default for Budgets {
     fn default() -> Self {
-        Self { all: Arc::new(AtomicU64::new(TOTAL_BUDGET_BYTES)), each: Mutex::default() }
+        Self {
+            all: Arc::new(AtomicU64::new(TOTAL_BUDGET_BYTES)),
+            each: Mutex::default(),
+        }
     }
 }
 
@@ -58,7 +64,10 @@ impl Budgets {
             return budget;
         }
         each.retain(|_, budget| budget.strong_count() > 0);
-        let budget = Arc::new(Budget { left: AtomicU64::new(DATACENTER_BUDGET_BYTES), all: self.all.clone() });
+        let budget = Arc::new(Budget {
+            left: AtomicU64::new(DATACENTER_BUDGET_BYTES),
+            all: self.all.clone(),
+        });
         each.insert(datacenter.to_owned(), Arc::downgrade(&budget));
         budget
     }
@@ -99,18 +108,32 @@ mod tests {
         let greedy = budgets.for_datacenter("dc2");
         let other = budgets.for_datacenter("dc3");
         assert!(
-            greedy.reserve(DATACENTER_BUDGET_BYTES) && !greedy.reserve(1) && !budgets.for_datacenter("dc2").reserve(1)
+            greedy.reserve(DATACENTER_BUDGET_BYTES)
+                && !greedy.reserve(1)
+                && !budgets.for_datacenter("dc2").reserve(1)
         );
         assert!(other.reserve(DATACENTER_BUDGET_BYTES));
         greedy.release(DATACENTER_BUDGET_BYTES);
-        assert!(budgets.for_datacenter("dc2").reserve(DATACENTER_BUDGET_BYTES));
+        assert!(
+            budgets
+                .for_datacenter("dc2")
+                .reserve(DATACENTER_BUDGET_BYTES)
+        );
         // The sum is limited as well.
-        let more: Vec<_> = ["dc4", "dc5", "dc6"].iter().map(|name| budgets.for_datacenter(name)).collect();
+        let more: Vec<_> = ["dc4", "dc5", "dc6"]
+            .iter()
+            .map(|name| budgets.for_datacenter(name))
+            .collect();
         assert_eq!(
-            more.iter().map(|budget| budget.reserve(DATACENTER_BUDGET_BYTES)).collect::<Vec<_>>(),
+            more.iter()
+                .map(|budget| budget.reserve(DATACENTER_BUDGET_BYTES))
+                .collect::<Vec<_>>(),
             [true, true, false]
         );
-        assert!(!more[2].reserve(1), "what could not be had is not counted either");
+        assert!(
+            !more[2].reserve(1),
+            "what could not be had is not counted either"
+        );
         greedy.release(DATACENTER_BUDGET_BYTES);
         assert!(more[2].reserve(DATACENTER_BUDGET_BYTES));
     }

@@ -51,7 +51,8 @@ pub struct Counts {
 }
 
 impl Metrics {
-    /// `host`: the target service or node; at the service's end, with the datacenter of the callers.
+    /// `host`: the target service or node; at the service's end, with the datacenter of the
+    /// callers.
     pub(super) fn new(side: Side, host: &Host) -> Self {
         let side = match side {
             Side::Caller => "caller",
@@ -90,7 +91,10 @@ impl Metrics {
         let (reason, text) = match ended {
             Outcome::Regular | Outcome::Reset => return,
             Outcome::Refused(refusal, text) => (refusal.as_str(), text.clone()),
-            Outcome::Withdrawn => ("withdrawn", "ended: not exported any more, or this process stops".to_owned()),
+            Outcome::Withdrawn => (
+                "withdrawn",
+                "ended: not exported any more, or this process stops".to_owned(),
+            ),
             Outcome::NoGateway(text) => ("no-gateway", text.clone()),
             Outcome::Lost(text) => ("lost", text.clone()),
         };
@@ -101,7 +105,11 @@ impl Metrics {
     pub(super) fn refuse(&self, reason: &'static str, text: String) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let [side, datacenter, name] = self.labels.clone();
-        counter!("causeway_flows_refused_total", &[side, datacenter, name, ("why", reason.to_owned())]).increment(1);
+        counter!(
+            "causeway_flows_refused_total",
+            &[side, datacenter, name, ("why", reason.to_owned())]
+        )
+        .increment(1);
         *self.error.lock() = Some(text);
     }
 

@@ -1,4 +1,5 @@
-//! File of remote names with listeners. Programs keep their virtual addresses even if the agent restarts.
+//! File of remote names with listeners. Programs keep their virtual addresses even if the agent
+//! restarts.
 
 use std::path::Path;
 
@@ -29,7 +30,9 @@ pub(super) fn read(path: &Path) -> Vec<Host> {
 fn parse(line: &str) -> Option<Host> {
     let (rest, datacenter) = line.rsplit_once('.')?;
     let (name, kind) = rest.rsplit_once('.')?;
-    let kind = [Kind::Service, Kind::Node].into_iter().find(|known| known.as_str() == kind)?;
+    let kind = [Kind::Service, Kind::Node]
+        .into_iter()
+        .find(|known| known.as_str() == kind)?;
     (!name.is_empty() && !datacenter.is_empty()).then(|| Host::new(datacenter, kind, name))
 }
 
@@ -42,7 +45,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data/reach-names");
         assert_eq!(read(&path), []);
-        let hosts = [Host::new("dc2", Kind::Service, "db"), Host::new("dc3", Kind::Node, "n1.rack-2")];
+        let hosts = [
+            Host::new("dc2", Kind::Service, "db"),
+            Host::new("dc3", Kind::Node, "n1.rack-2"),
+        ];
         write(&path, &hosts).unwrap();
         assert_eq!(read(&path), hosts);
         std::fs::write(&path, "\n.service.dc2\ndb.query.dc2\nweb.service.dc2\n").unwrap();

@@ -21,7 +21,8 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    /// The end of a flow that had no channel for too long. `last`: why the last attempt failed, if there was one.
+    /// The end of a flow that had no channel for too long. `last`: why the last attempt failed, if
+    /// there was one.
     pub(super) fn unconnected(last: Option<ChannelError>) -> Self {
         const LOST: &str = "no connection to the other datacenter";
         match last {
@@ -30,9 +31,9 @@ impl Outcome {
                  a certificate of its datacenter (auto_encrypt.tls, or cert_file and key_file)"
             )),
             Some(ChannelError::Refused(reason)) => Self::Refused(Refusal::Other, reason),
-            Some(ChannelError::Broken(reason)) => {
-                Self::Lost(format!("{LOST}: {reason}; `causeway federation doctor` looks for the cause"))
-            }
+            Some(ChannelError::Broken(reason)) => Self::Lost(format!(
+                "{LOST}: {reason}; `causeway federation doctor` looks for the cause"
+            )),
             None => Self::Lost(LOST.to_owned()),
         }
     }

@@ -1,8 +1,8 @@
 //! Permissions of tokens to connect to services of other datacenters.
 //!
-//! A token may connect to a service if it may read it. The service's datacenter is asked, as for any read, so that policies that are
-//! limited to some datacenters have their usual meaning. Flows with the same token and service share the answer, and one task keeps it
-//! current.
+//! A token may connect to a service if it may read it. The service's datacenter is asked, as for
+//! any read, so that policies that are limited to some datacenters have their usual meaning. Flows
+//! with the same token and service share the answer, and one task keeps it current.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which a permission is kept current without a flow, so that the next flow need not wait for the other datacenter.
+/// Time for which a permission is kept current without a flow, so that the next flow need not wait
+/// for the other datacenter.
 const PERMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of permissions that are kept current.
 const MAX_PERMITS: usize = 20_000;
@@ -68,7 +69,11 @@ impl Permit {
     /// The verdict, which is only pending if the first request takes longer than `within`.
     pub(super) async fn verdict(&self, within: Duration) -> Verdict {
         let mut verdicts = self.verdict.subscribe();
-        let _ = timeout(within, verdicts.wait_for(|verdict| !matches!(verdict, Verdict::Pending))).await;
+        let _ = timeout(
+            within,
+            verdicts.wait_for(|verdict| !matches!(verdict, Verdict::Pending)),
+        )
+        .await;
         self.verdict.borrow().clone()
     }
 
@@ -89,7 +94,12 @@ pub(super) struct Permits {
 impl Permits {
     /// `channel` leads to other datacenters, and adds no token of its own.
     pub(super) fn new(channel: Channel, tasks: Tasks, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self { channel, permits: Mutex::default(), tasks, stop })
+        Arc::new(Self {
+            channel,
+            permits: Mutex::default(),
+            tasks,
+            stop,
+        })
     }
 
     /// The permission for a question; `None`: too many are in use.
@@ -110,7 +120,8 @@ impl Permits {
         });
         permits.insert(question.clone(), permit.clone());
         let follow = self.clone().follow(question, permit.clone());
-        self.tasks.spawn(follow.with_cancellation_token_owned(self.stop.clone()));
+        self.tasks
+            .spawn(follow.with_cancellation_token_owned(self.stop.clone()));
         Some(permit)
     }
 
@@ -133,11 +144,16 @@ impl Permits {
                 permit.denied.cancel();
             }
 
-            sleep(if is_allowed { RECHECK_INTERVAL } else { RETRY_DELAY }).await;
+            sleep(if is_allowed {
+                RECHECK_INTERVAL
+            } else {
+                RETRY_DELAY
+            })
+            .await;
             let mut permits = self.permits.lock();
             // The table and this task hold it; every other holder is a flow.
-            let is_unused =
-                Arc::strong_count(&permit) == 2 && (!is_allowed || permit.used.lock().elapsed() > PERMIT_IDLE_TIMEOUT);
+            let is_unused = Arc::strong_count(&permit) == 2
+                && (!is_allowed || permit.used.lock().elapsed() > PERMIT_IDLE_TIMEOUT);
             if is_denied || is_unused {
                 permits.remove(&question);
                 return;
@@ -153,11 +169,17 @@ impl Permits {
             consistency: Consistency::Stale,
             ..Meta::default()
         };
-        let request = meta.request(ExportsRequest { readers_of: question.service.clone(), alone: true });
-        let mut client = StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
+        let request = meta.request(ExportsRequest {
+            readers_of: question.service.clone(),
+            alone: true,
+        });
+        let mut client =
+            StatusClient::new(self.channel.clone()).max_decoding_message_size(MAX_EXPORTS_BYTES);
         match timeout(REQUEST_TIMEOUT, client.exports(request)).await {
             Ok(answer) => answer.map(drop),
-            Err(_) => Err(Reason::Unreachable.status(format!("{} does not answer", question.datacenter))),
+            Err(_) => {
+                Err(Reason::Unreachable.status(format!("{} does not answer", question.datacenter)))
+            }
         }
     }
 }

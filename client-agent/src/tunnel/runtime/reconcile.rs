@@ -19,7 +19,8 @@ use crate::tunnel::listeners::UsedBy;
 use crate::tunnel::{address, instances, listeners};
 use crate::views::Lookup;
 
-/// How long to avoid a port that a local program used on all addresses, since the program may be restarting.
+/// How long to avoid a port that a local program used on all addresses, since the program may be
+/// restarting.
 const PORT_HOLD_OFF_TIME: Duration = Duration::from_secs(60);
 /// Backlog of a listener.
 const LISTEN_BACKLOG: u32 = 1024;
@@ -34,9 +35,19 @@ struct ConnectablePorts {
 }
 
 impl ConnectablePorts {
-    /// Removes the ports that another name with the same address has, and returns them. A service needs all its own ports.
-    fn claim(&mut self, claims: &mut Claims, host: &Host, address: Ipv4Addr) -> BTreeMap<u16, Host> {
-        let taken = claims.claim(address, host, self.ports.keys().chain(self.udp.keys()).copied().collect());
+    /// Removes the ports that another name with the same address has, and returns them. A service
+    /// needs all its own ports.
+    fn claim(
+        &mut self,
+        claims: &mut Claims,
+        host: &Host,
+        address: Ipv4Addr,
+    ) -> BTreeMap<u16, Host> {
+        let taken = claims.claim(
+            address,
+            host,
+            self.ports.keys().chain(self.udp.keys()).copied().collect(),
+        );
         let is_own = |port| self.ports.contains_key(port) && !self.further.contains(port);
         if host.kind == Kind::Service && taken.keys().any(is_own) {
             *self = Self::default();
@@ -49,45 +60,81 @@ impl ConnectablePorts {
 
 impl Inner {
     /// The ports that accept connections; `None`: the datacenter cannot be asked.
-    fn connectable_ports(&self, host: &Host, remote: &RemoteHost, grants: &Grants) -> Option<ConnectablePorts> {
+    fn connectable_ports(
+        &self,
+        host: &Host,
+        remote: &RemoteHost,
+        grants: &Grants,
+    ) -> Option<ConnectablePorts> {
         match host.kind {
             Kind::Service => {
-                let own = match self.parts.views.cached_service(&host.datacenter, &host.name) {
+                let own = match self
+                    .parts
+                    .views
+                    .cached_service(&host.datacenter, &host.name)
+                {
                     Lookup::Warm(live) if live.up => instances::ports(&live.value),
                     Lookup::Warm(_) | Lookup::Failed(_) | Lookup::Cold => return None,
                 };
                 if own.is_empty() || !grants.allow(&host.name) {
                     return Some(ConnectablePorts::default());
                 }
-                let further: BTreeSet<u16> = grants.ports(&host.name).difference(&own).copied().collect();
+                let further: BTreeSet<u16> =
+                    grants.ports(&host.name).difference(&own).copied().collect();
                 let service: Arc<str> = host.name.as_str().into();
-                let with_service =
-                    |ports: BTreeSet<u16>| ports.into_iter().map(|port| (port, service.clone())).collect();
+                let with_service = |ports: BTreeSet<u16>| {
+                    ports
+                        .into_iter()
+                        .map(|port| (port, service.clone()))
+                        .collect()
+                };
                 let ports = with_service(own.union(&further).copied().collect());
-                Some(ConnectablePorts { ports, further, udp: with_service(grants.udp_ports(&host.name)) })
+                Some(ConnectablePorts {
+                    ports,
+                    further,
+                    udp: with_service(grants.udp_ports(&host.name)),
+                })
             }
             Kind::Node => {
-                let exported = remote.registered.as_ref()?.iter().filter(|(service, _)| grants.allow(service));
+                let exported = remote
+                    .registered
+                    .as_ref()?
+                    .iter()
+                    .filter(|(service, _)| grants.allow(service));
                 let mut found = ConnectablePorts::default();
                 for (service, own) in exported {
                     let all = grants.ports(service).into_iter().chain(own.iter().copied());
                     found.ports.extend(all.map(|port| (port, service.clone())));
-                    found.udp.extend(grants.udp_ports(service).into_iter().map(|port| (port, service.clone())));
+                    found.udp.extend(
+                        grants
+                            .udp_ports(service)
+                            .into_iter()
+                            .map(|port| (port, service.clone())),
+                    );
                 }
                 Some(found)
             }
         }
     }
 
-    /// Opens and closes the listeners of a service or node according to its health and the exports. Returns whether its address
-    /// changed.
-    pub(super) fn reconcile(self: &Arc<Self>, state: &mut State, host: &Host, local: &LocalPorts) -> bool {
-        let Some((grants, path)) =
-            state.datacenters.get(&host.datacenter).and_then(|of| Some((of.grants.clone()?, of.path.clone())))
+    /// Opens and closes the listeners of a service or node according to its health and the exports.
+    /// Returns whether its address changed.
+    pub(super) fn reconcile(
+        self: &Arc<Self>,
+        state: &mut State,
+        host: &Host,
+        local: &LocalPorts,
+    ) -> bool {
+        let Some((grants, path)) = state
+            .datacenters
+            .get(&host.datacenter)
+            .and_then(|of| Some((of.grants.clone()?, of.path.clone())))
         else {
             return false;
         };
-        let Some(remote) = state.hosts.get_mut(host) else { return false };
+        let Some(remote) = state.hosts.get_mut(host) else {
+            return false;
+        };
         let found = self.connectable_ports(host, remote, &grants);
         if found.is_none() && remote.addressing.is_none() {
             return false;
@@ -100,29 +147,45 @@ impl Inner {
         let redirected = *self.redirected.borrow();
         // With a firewall rule, a single listener serves all TCP ports.
         let tcp = |found: &ConnectablePorts| if redirected { 0 } else { found.ports.len() };
-        let has_many_ports = found.as_ref().is_some_and(|found| listeners::are_too_many(tcp(found), found.udp.len()));
+        let has_many_ports = found
+            .as_ref()
+            .is_some_and(|found| listeners::are_too_many(tcp(found), found.udp.len()));
         if has_many_ports && !remote.has_many_ports {
             tracing::warn!(%host, limit = listeners::MAX_PORTS, "not listening for a name with too many ports: it keeps its real address");
         }
 
         remote.has_many_ports = has_many_ports;
-        let mut found = if has_many_ports { Some(ConnectablePorts::default()) } else { found };
+        let mut found = if has_many_ports {
+            Some(ConnectablePorts::default())
+        } else {
+            found
+        };
         if let Some(found) = &mut found {
             let taken = found.claim(&mut state.claims, host, remote.address);
-            if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty()) {
+            if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty())
+            {
                 tracing::warn!(%host, %other, port, "two names have the same virtual address and port; rename one of them");
             }
             remote.taken = taken;
         }
 
         let listening: BTreeSet<u16> = remote.listeners.keys().copied().collect();
-        // Without the rule, a listener could block a local program that needs the same port on all addresses.
+        // Without the rule, a listener could block a local program that needs the same port on all
+        // addresses.
         let all = found.iter().flat_map(|found| found.ports.keys().copied());
         let (reserved, free): (BTreeSet<u16>, BTreeSet<u16>) = all.partition(|port| {
-            let by = if redirected { UsedBy::Nobody } else { used_by(local, *port) };
+            let by = if redirected {
+                UsedBy::Nobody
+            } else {
+                used_by(local, *port)
+            };
             listeners::is_reserved(*port, by, listening.contains(port), &mut remote.beside)
         });
-        let change = listeners::change(&listening, exported && !redirected, found.is_some().then_some(&free));
+        let change = listeners::change(
+            &listening,
+            exported && !redirected,
+            found.is_some().then_some(&free),
+        );
         let mut further = BTreeSet::new();
         if let Some(found) = found {
             remote.ports = found.ports;
@@ -135,9 +198,13 @@ impl Inner {
             remote.udp.ports.clear();
         }
         self.reconcile_udp(remote, host, &path);
-        remote.failed.retain(|port, _| !redirected && remote.ports.contains_key(port));
+        remote
+            .failed
+            .retain(|port, _| !redirected && remote.ports.contains_key(port));
         for port in reserved {
-            let text = format!("port {port} is left to a service that is registered on this machine and does not run");
+            let text = format!(
+                "port {port} is left to a service that is registered on this machine and does not run"
+            );
             if remote.failed.insert(port, text).is_none() {
                 tracing::warn!(%host, port, "a service that is registered on this machine may start at this port; run `causeway reach enable`");
             }
@@ -153,8 +220,17 @@ impl Inner {
         for port in change.open {
             let now = Instant::now();
             let opened = match open(remote.address, port) {
-                Ok(_) if state.in_use.get(&port).is_some_and(|seen| now < *seen + PORT_HOLD_OFF_TIME) => {
-                    let text = || format!("port {port} is left to a program of this machine that had it a moment ago");
+                Ok(_)
+                    if state
+                        .in_use
+                        .get(&port)
+                        .is_some_and(|seen| now < *seen + PORT_HOLD_OFF_TIME) =>
+                {
+                    let text = || {
+                        format!(
+                            "port {port} is left to a program of this machine that had it a moment ago"
+                        )
+                    };
                     remote.failed.entry(port).or_insert_with(text);
                     continue;
                 }
@@ -165,15 +241,26 @@ impl Inner {
                     tracing::debug!(%host, address = %remote.address, port, "listening");
                     remote.failed.remove(&port);
                     let stop = self.stop.child_token();
-                    remote.listeners.insert(port, Listener { stop: stop.clone() });
+                    remote
+                        .listeners
+                        .insert(port, Listener { stop: stop.clone() });
                     let inner = self.clone();
                     let path = path.clone();
                     let metrics = remote.metrics.clone();
-                    let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
-                    self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run(socket)).await });
+                    let accepting = AcceptLoop {
+                        inner,
+                        host: Arc::new(host.clone()),
+                        port,
+                        path,
+                        metrics,
+                    };
+                    self.tasks.spawn(async move {
+                        stop.run_until_cancelled(accepting.run(socket)).await
+                    });
                 }
                 Err(error) => {
-                    // A port that is taken only at this address, by another name or agent, does not concern other names.
+                    // A port that is taken only at this address, by another name or agent, does not
+                    // concern other names.
                     if error.kind() == ErrorKind::AddrInUse && is_used_everywhere(port) {
                         state.in_use.insert(port, now);
                     }
@@ -189,16 +276,33 @@ impl Inner {
         }
 
         // A service needs all its own ports. A node is useful with any.
-        let lacks = host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
-        let works = if redirected { !remote.ports.is_empty() } else { !lacks && !remote.listeners.is_empty() };
+        let lacks =
+            host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
+        let works = if redirected {
+            !remote.ports.is_empty()
+        } else {
+            !lacks && !remote.listeners.is_empty()
+        };
         remote.is_advertised |= works;
-        let addressing = Some(if works { Addressing::Virtual(remote.address) } else { Addressing::Direct });
+        let addressing = Some(if works {
+            Addressing::Virtual(remote.address)
+        } else {
+            Addressing::Direct
+        });
         std::mem::replace(&mut remote.addressing, addressing) != addressing
     }
 
-    /// As [`Inner::reconcile`], for UDP. A firewall rule cannot help there, since it would hide the destination of a datagram.
+    /// As [`Inner::reconcile`], for UDP. A firewall rule cannot help there, since it would hide the
+    /// destination of a datagram.
     fn reconcile_udp(self: &Arc<Self>, remote: &mut RemoteHost, host: &Host, path: &Arc<Path>) {
-        let (address, UdpListeners { ports, listeners, failed }) = (remote.address, &mut remote.udp);
+        let (
+            address,
+            UdpListeners {
+                ports,
+                listeners,
+                failed,
+            },
+        ) = (remote.address, &mut remote.udp);
         listeners.retain(|port, listener| {
             let is_exported = ports.contains_key(port);
             if !is_exported {
@@ -208,7 +312,12 @@ impl Inner {
         });
 
         failed.retain(|port, _| ports.contains_key(port));
-        for port in ports.keys().filter(|port| !listeners.contains_key(port)).copied().collect::<Vec<u16>>() {
+        for port in ports
+            .keys()
+            .filter(|port| !listeners.contains_key(port))
+            .copied()
+            .collect::<Vec<u16>>()
+        {
             match bind_udp(address, port) {
                 Ok(socket) => {
                     failed.remove(&port);
@@ -217,8 +326,16 @@ impl Inner {
                     let inner = self.clone();
                     let path = path.clone();
                     let metrics = remote.metrics.clone();
-                    let accepting = AcceptLoop { inner, host: Arc::new(host.clone()), port, path, metrics };
-                    self.tasks.spawn(async move { stop.run_until_cancelled(accepting.run_udp(socket)).await });
+                    let accepting = AcceptLoop {
+                        inner,
+                        host: Arc::new(host.clone()),
+                        port,
+                        path,
+                        metrics,
+                    };
+                    self.tasks.spawn(async move {
+                        stop.run_until_cancelled(accepting.run_udp(socket)).await
+                    });
                 }
                 Err(error) => {
                     let text = format!("cannot listen on {address}:{port}, UDP: {error}");
@@ -237,10 +354,15 @@ fn bind_udp(address: Ipv4Addr, port: u16) -> std::io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// Binds a port without listening yet, so that a program that starts at the same moment can still take it.
+/// Binds a port without listening yet, so that a program that starts at the same moment can still
+/// take it.
 fn open(address: impl Into<IpAddr>, port: u16) -> std::io::Result<TcpSocket> {
     let at = SocketAddr::new(address.into(), port);
-    let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if at.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     // Needed after a restart, while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(at)?;

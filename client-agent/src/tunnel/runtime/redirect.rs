@@ -1,7 +1,8 @@
-//! A single listener for all virtual addresses, if a firewall rule redirects them to it (`causeway reach enable`).
+//! A single listener for all virtual addresses, if a firewall rule redirects them to it
+//! (`causeway reach enable`).
 //!
-//! Creating the rule needs root once; the agent needs no privileges. It detects the rule by connecting to an address without a
-//! service.
+//! Creating the rule needs root once; the agent needs no privileges. It detects the rule by
+//! connecting to an address without a service.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -22,8 +23,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The original destination of a redirected connection.
 #[cfg(target_os = "linux")]
 fn destination(socket: &TcpStream) -> Option<SocketAddrV4> {
-    let original = nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::OriginalDst).ok()?;
-    Some(SocketAddrV4::new(Ipv4Addr::from(u32::from_be(original.sin_addr.s_addr)), u16::from_be(original.sin_port)))
+    let original =
+        nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::OriginalDst).ok()?;
+    Some(SocketAddrV4::new(
+        Ipv4Addr::from(u32::from_be(original.sin_addr.s_addr)),
+        u16::from_be(original.sin_port),
+    ))
 }
 
 /// Such rules exist only on Linux.
@@ -40,31 +45,52 @@ impl Inner {
                 Ok(listener) => {
                     let inner = self.clone();
                     let stop = self.stop.clone();
-                    self.tasks.spawn(async move { stop.run_until_cancelled(inner.take_redirected(listener)).await });
+                    self.tasks.spawn(async move {
+                        stop.run_until_cancelled(inner.take_redirected(listener))
+                            .await
+                    });
                     self.probe().await;
                 }
-                // Another agent on this machine has the port. This one then opens a listener for each service.
-                Err(error) => tracing::debug!(port = REDIRECT_PORT, %error, "cannot listen for redirected connections"),
+                // Another agent on this machine has the port. This one then opens a listener for
+                // each service.
+                Err(error) => {
+                    tracing::debug!(port = REDIRECT_PORT, %error, "cannot listen for redirected connections")
+                }
             }
         };
         self.redirect_rule_detected.get_or_init(detect).await;
     }
 
     async fn probe(&self) {
-        let led_somewhere =
-            timeout(PROBE_TIMEOUT, TcpStream::connect((PROBE_ADDRESS, REDIRECT_PORT))).await.is_ok_and(|c| c.is_ok());
+        let led_somewhere = timeout(
+            PROBE_TIMEOUT,
+            TcpStream::connect((PROBE_ADDRESS, REDIRECT_PORT)),
+        )
+        .await
+        .is_ok_and(|c| c.is_ok());
         if led_somewhere {
             // If the connection reached this listener, `redirected` becomes true.
-            let _ = timeout(PROBE_TIMEOUT, self.redirected.subscribe().wait_for(|redirected| *redirected)).await;
+            let _ = timeout(
+                PROBE_TIMEOUT,
+                self.redirected
+                    .subscribe()
+                    .wait_for(|redirected| *redirected),
+            )
+            .await;
         } else {
             self.set_redirected(false);
         }
     }
 
     fn set_redirected(&self, redirected: bool) {
-        let changed = self.redirected.send_if_modified(|now| std::mem::replace(now, redirected) != redirected);
+        let changed = self
+            .redirected
+            .send_if_modified(|now| std::mem::replace(now, redirected) != redirected);
         if changed {
-            tracing::info!(redirected, "the firewall rule for virtual addresses was added or removed");
+            tracing::info!(
+                redirected,
+                "the firewall rule for virtual addresses was added or removed"
+            );
         }
     }
 
@@ -89,7 +115,9 @@ impl Inner {
 
     /// Passes a connection to the service at its original destination.
     fn route(self: &Arc<Self>, socket: TcpStream) {
-        let Some(destination) = destination(&socket) else { return flow_task::reset(socket) };
+        let Some(destination) = destination(&socket) else {
+            return flow_task::reset(socket);
+        };
         if *destination.ip() == PROBE_ADDRESS {
             return self.set_redirected(true);
         }

@@ -1,5 +1,5 @@
-//! The agent's side of flows that end beside their services: registers with the gateways of its datacenter and fetches the
-//! streams for its node. See [`super::registered_agents`].
+//! The agent's side of flows that end beside their services: registers with the gateways of its
+//! datacenter and fetches the streams for its node. See [`super::registered_agents`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use super::{GatewaysByName, LocalServices};
 
 /// Interval at which the agent looks for gateways to register with.
 const GATEWAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay between attempts after a gateway disconnected. Flows wait for the registration once it has restarted.
+/// Delay between attempts after a gateway disconnected. Flows wait for the registration once it has
+/// restarted.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long these attempts go on.
 const GATEWAY_RESTART_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,16 +36,27 @@ impl TunnelServer {
     /// Registers this node for flows with the gateways of this datacenter.
     pub fn register_with_gateways(&self, local: LocalServices, gateways: GatewaysByName) {
         let server = self.server();
-        server.tasks.spawn(server.clone().register_with_gateways(local, gateways));
+        server
+            .tasks
+            .spawn(server.clone().register_with_gateways(local, gateways));
     }
 }
 
 impl FlowServer {
-    /// Registers with every gateway while a local service is exported with `connect`. Gateways register with each other as well,
-    /// for the flows that end at them.
-    async fn register_with_gateways(self: Arc<Self>, local: LocalServices, gateways: GatewaysByName) {
+    /// Registers with every gateway while a local service is exported with `connect`. Gateways
+    /// register with each other as well, for the flows that end at them.
+    async fn register_with_gateways(
+        self: Arc<Self>,
+        local: LocalServices,
+        gateways: GatewaysByName,
+    ) {
         let mut registrations: HashMap<String, tokio::task::JoinHandle<()>> = HashMap::new();
-        while self.stop.run_until_cancelled(sleep(GATEWAY_POLL_INTERVAL)).await.is_some() {
+        while self
+            .stop
+            .run_until_cancelled(sleep(GATEWAY_POLL_INTERVAL))
+            .await
+            .is_some()
+        {
             registrations.retain(|_, task| !task.is_finished());
             let names = local();
             if !self.exports_any(names.as_deref()).await {
@@ -56,7 +68,9 @@ impl FlowServer {
                 registrations.entry(name).or_insert_with(|| {
                     self.tasks.spawn(async move {
                         let stop = server.stop.clone();
-                        let _ = stop.run_until_cancelled(server.stay_registered(&channel)).await;
+                        let _ = stop
+                            .run_until_cancelled(server.stay_registered(&channel))
+                            .await;
                     })
                 });
             }
@@ -81,10 +95,18 @@ impl FlowServer {
     /// Returns the stream of tickets, if the gateway accepts this node.
     async fn register(&self, channel: &Channel) -> Option<Body> {
         let mut request = post(tunnel::ATTACH, Body::empty());
-        request.headers_mut().insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
-        let response = timeout(REGISTER_TIMEOUT, channel.call(request)).await.ok()?.ok()?;
+        request
+            .headers_mut()
+            .insert(tunnel::NODE, http::HeaderValue::try_from(&self.node).ok()?);
+        let response = timeout(REGISTER_TIMEOUT, channel.call(request))
+            .await
+            .ok()?
+            .ok()?;
         if let Some(status) = refusal(response.headers()) {
-            tracing::debug!(why = status.message(), "a gateway refused to register this agent for flows");
+            tracing::debug!(
+                why = status.message(),
+                "a gateway refused to register this agent for flows"
+            );
             return None;
         }
         Some(response.into_body())
@@ -94,7 +116,9 @@ impl FlowServer {
     async fn serve_tickets(self: &Arc<Self>, channel: &Channel, mut incoming: Body) {
         let mut buffer = BytesMut::new();
         while let Some(Ok(frame)) = incoming.frame().await {
-            let Ok(data) = frame.into_data() else { continue };
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             buffer.extend_from_slice(&data);
             while let Some((ticket, from)) = tickets::read(&mut buffer) {
                 let server = self.clone();
@@ -114,11 +138,22 @@ impl FlowServer {
     async fn fetch(self: Arc<Self>, channel: &Channel, ticket: Ticket, from: String) {
         let (out, body) = outgoing();
         let mut request = post(tunnel::TAKE, body);
-        let Ok(value) = http::HeaderValue::try_from(hex(&ticket)) else { return };
+        let Ok(value) = http::HeaderValue::try_from(hex(&ticket)) else {
+            return;
+        };
         request.headers_mut().insert(tunnel::TICKET, value);
-        let Ok(Ok(response)) = timeout(FETCH_TIMEOUT, channel.call(request)).await else { return };
+        let Ok(Ok(response)) = timeout(FETCH_TIMEOUT, channel.call(request)).await else {
+            return;
+        };
         if refusal(response.headers()).is_none() {
-            self.serve(from, TunnelStream { out, incoming: Incoming::from_body(response.into_body()) }).await;
+            self.serve(
+                from,
+                TunnelStream {
+                    out,
+                    incoming: Incoming::from_body(response.into_body()),
+                },
+            )
+            .await;
         }
     }
 

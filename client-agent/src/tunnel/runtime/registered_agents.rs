@@ -1,9 +1,9 @@
-//! Flows end beside their services: agents register with the gateways of their datacenter, which forward the streams. So a
-//! gateway can restart without losing flows.
+//! Flows end beside their services: agents register with the gateways of their datacenter, which
+//! forward the streams. So a gateway can restart without losing flows.
 //!
-//! An agent registers with each gateway ([`tunnel::ATTACH`]). For each flow to its node it receives a ticket, and fetches the
-//! stream with it ([`tunnel::TAKE`]). The agent always dials, so it needs no port of its own. This is the gateway's side,
-//! [`super::register_with_gateways`] the agent's.
+//! An agent registers with each gateway ([`tunnel::ATTACH`]). For each flow to its node it receives
+//! a ticket, and fetches the stream with it ([`tunnel::TAKE`]). The agent always dials, so it needs
+//! no port of its own. This is the gateway's side, [`super::register_with_gateways`] the agent's.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -64,14 +64,21 @@ impl FlowAgents {
     /// Tells every agent to end the flows of a datacenter that have lost their channel.
     pub(super) async fn end_lost(&self, from: &str) {
         let agents: Vec<_> = self.agents().values().cloned().collect();
-        let notifications = join_all(agents.iter().map(|agent| agent.send(message(tickets::END, from))));
-        // Tickets wait for less time. An agent that takes longer does not respond, and will soon be disconnected.
+        let notifications = join_all(
+            agents
+                .iter()
+                .map(|agent| agent.send(message(tickets::END, from))),
+        );
+        // Tickets wait for less time. An agent that takes longer does not respond, and will soon be
+        // disconnected.
         let _ = timeout(FETCH_TIMEOUT * 2, notifications).await;
     }
 
     /// Whether an agent of this node is registered.
     fn is_registered(&self, node: &str) -> bool {
-        self.agents().get(&node.to_lowercase()).is_some_and(|agent| !agent.is_closed())
+        self.agents()
+            .get(&node.to_lowercase())
+            .is_some_and(|agent| !agent.is_closed())
     }
 
     /// Whether an agent of this node was ever registered.
@@ -79,14 +86,23 @@ impl FlowAgents {
         self.agents().contains_key(&node.to_lowercase())
     }
 
-    /// Registers an agent of this datacenter for flows. Its address must be the one that gossip has for its node.
+    /// Registers an agent of this datacenter for flows. Its address must be the one that gossip has
+    /// for its node.
     pub(super) fn attach(&self, request: &Request, members: &[Member]) -> Response {
-        let node = header_text(request.headers(), tunnel::NODE).unwrap_or_default().to_lowercase();
-        let from = request.extensions().get::<Peer>().and_then(|peer| peer.addr).map(|addr| addr.ip().to_canonical());
-        let is_member =
-            members.iter().any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
+        let node = header_text(request.headers(), tunnel::NODE)
+            .unwrap_or_default()
+            .to_lowercase();
+        let from = request
+            .extensions()
+            .get::<Peer>()
+            .and_then(|peer| peer.addr)
+            .map(|addr| addr.ip().to_canonical());
+        let is_member = members
+            .iter()
+            .any(|m| m.name.eq_ignore_ascii_case(&node) && Some(m.ip().to_canonical()) == from);
         if !is_member {
-            let text = format!("{node:?} is no member of this datacenter with the address that asks");
+            let text =
+                format!("{node:?} is no member of this datacenter with the address that asks");
             return Reason::Denied.status(text).into_http();
         }
         let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
@@ -95,7 +111,8 @@ impl FlowAgents {
         Response::new(body)
     }
 
-    /// Lets the agent of a node fetch a stream. Returns the stream if there is no agent, or if it does not fetch it.
+    /// Lets the agent of a node fetch a stream. Returns the stream if there is no agent, or if it
+    /// does not fetch it.
     pub(super) async fn pass_on(
         &self,
         node: &str,
@@ -108,7 +125,14 @@ impl FlowAgents {
         };
         let ticket: Ticket = rand::random();
         let (_waits, fetched) = oneshot::channel();
-        self.waiting().insert(ticket, PendingStream { tunnel_stream, first, _waits });
+        self.waiting().insert(
+            ticket,
+            PendingStream {
+                tunnel_stream,
+                first,
+                _waits,
+            },
+        );
 
         // After a link broke, more flows arrive at once than the queue holds.
         let offered = async {
@@ -119,15 +143,28 @@ impl FlowAgents {
         // Either way, the table tells whether it was fetched.
         let _ = timeout(FETCH_TIMEOUT, offered).await;
         match self.waiting().remove(&ticket) {
-            Some(PendingStream { tunnel_stream, first, .. }) => Err((tunnel_stream, first)),
+            Some(PendingStream {
+                tunnel_stream,
+                first,
+                ..
+            }) => Err((tunnel_stream, first)),
             None => Ok(()),
         }
     }
 
     /// Hands a stream to the agent that fetches it, and forwards its data.
-    pub(super) fn hand_out(&self, request: Request, tasks: &Tasks, stop: CancellationToken) -> Response {
+    pub(super) fn hand_out(
+        &self,
+        request: Request,
+        tasks: &Tasks,
+        stop: CancellationToken,
+    ) -> Response {
         let ticket = header_text(request.headers(), tunnel::TICKET).and_then(unhex);
-        let Some(PendingStream { tunnel_stream, first, .. }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
+        let Some(PendingStream {
+            tunnel_stream,
+            first,
+            ..
+        }) = ticket.and_then(|ticket| self.waiting().remove(&ticket))
         else {
             return Reason::NotFound.status("unknown flow ticket").into_http();
         };
@@ -149,7 +186,10 @@ impl FlowAgents {
     /// A random registered agent among the nodes of healthy instances.
     pub(super) fn choose_agent(&self, nodes: Vec<String>) -> Option<String> {
         use rand::seq::IndexedRandom;
-        let attached: Vec<String> = nodes.into_iter().filter(|node| self.is_registered(node)).collect();
+        let attached: Vec<String> = nodes
+            .into_iter()
+            .filter(|node| self.is_registered(node))
+            .collect();
         attached.choose(&mut rand::rng()).cloned()
     }
 }
@@ -164,14 +204,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_agent_gets_all_flows_of_a_burst() {
-        let (agents, (queue, mut registration)) = (FlowAgents::default(), outgoing_with_capacity(MAX_UNREAD_TICKETS));
+        let (agents, (queue, mut registration)) = (
+            FlowAgents::default(),
+            outgoing_with_capacity(MAX_UNREAD_TICKETS),
+        );
         agents.agents().insert("db-1".to_owned(), queue);
-        let tunnel_stream = || TunnelStream { out: outgoing().0, incoming: Incoming::from_body(Body::empty()) };
-        let burst =
-            join_all((0..4 * MAX_UNREAD_TICKETS).map(|_| agents.pass_on("db-1", "dc2", tunnel_stream(), Frame::Fin)));
+        let tunnel_stream = || TunnelStream {
+            out: outgoing().0,
+            incoming: Incoming::from_body(Body::empty()),
+        };
+        let burst = join_all(
+            (0..4 * MAX_UNREAD_TICKETS)
+                .map(|_| agents.pass_on("db-1", "dc2", tunnel_stream(), Frame::Fin)),
+        );
         let fetches = async {
             while let Some(Ok(frame)) = registration.frame().await {
-                let (ticket, _) = tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();
+                let (ticket, _) =
+                    tickets::read(&mut BytesMut::from(frame.into_data().unwrap())).unwrap();
                 agents.waiting().remove(&ticket).unwrap();
             }
         };

@@ -62,7 +62,10 @@ impl StatusService for Servers {
             udp_ports: vec![self.udp_port.load(Ordering::SeqCst)],
             ..rule.clone()
         };
-        Ok(Response::new(ExportsReply { rules: vec![rule, mail], ..ExportsReply::default() }))
+        Ok(Response::new(ExportsReply {
+            rules: vec![rule, mail],
+            ..ExportsReply::default()
+        }))
     }
     async fn leader(&self, _: tonic::Request<LeaderRequest>) -> Answer<LeaderReply> {
         Err(Status::unimplemented("test"))
@@ -70,7 +73,10 @@ impl StatusService for Servers {
     async fn peers(&self, _: tonic::Request<PeersRequest>) -> Answer<PeersReply> {
         Err(Status::unimplemented("test"))
     }
-    async fn raft_configuration(&self, _: tonic::Request<RaftConfigurationRequest>) -> Answer<RaftConfigurationReply> {
+    async fn raft_configuration(
+        &self,
+        _: tonic::Request<RaftConfigurationRequest>,
+    ) -> Answer<RaftConfigurationReply> {
         Err(Status::unimplemented("test"))
     }
     async fn stats(&self, _: tonic::Request<StatsRequest>) -> Answer<StatsReply> {
@@ -101,8 +107,15 @@ fn gateways(services: Channel, cut: Arc<watch::Sender<u64>>) -> Gateways {
         let cut = cut.clone();
         async move {
             let mut request = request.map(|body| cuttable(body, &cut));
-            Meta { from: Some("dc1".to_owned()), ..Meta::default() }.write(request.headers_mut());
-            Ok(services.call(request).await?.map(|body| cuttable(body, &cut)))
+            Meta {
+                from: Some("dc1".to_owned()),
+                ..Meta::default()
+            }
+            .write(request.headers_mut());
+            Ok(services
+                .call(request)
+                .await?
+                .map(|body| cuttable(body, &cut)))
         }
     });
     Arc::new(move || vec![channel.clone()])
@@ -111,8 +124,12 @@ fn gateways(services: Channel, cut: Arc<watch::Sender<u64>>) -> Gateways {
 /// The gateway, and the member that has the services. Both run on this machine.
 fn members() -> watch::Receiver<Members> {
     let addr = "127.0.0.1:8301".parse().unwrap();
-    let member =
-        |name: &str| Member { name: name.to_owned(), addr, tags: BTreeMap::new(), status: MemberStatus::Alive };
+    let member = |name: &str| Member {
+        name: name.to_owned(),
+        addr,
+        tags: BTreeMap::new(),
+        status: MemberStatus::Alive,
+    };
     watch::channel(Arc::new(vec![member("db-1"), member("gw-2")])).1
 }
 
@@ -128,7 +145,10 @@ async fn echo(listener: TcpListener) {
 
 /// Waits until the listeners are as `holds` wants them.
 #[track_caller]
-fn until<'a>(tunnel: &'a Tunnel, holds: impl AsyncFn() -> bool + 'a) -> impl Future<Output = ()> + 'a {
+fn until<'a>(
+    tunnel: &'a Tunnel,
+    holds: impl AsyncFn() -> bool + 'a,
+) -> impl Future<Output = ()> + 'a {
     let caller = std::panic::Location::caller();
     let deadline = Instant::now() + TEST_TIMEOUT;
     async move {
@@ -151,20 +171,35 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
 
     let further = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let further_port = further.local_addr().unwrap().port();
-    servers.further_port.store(u32::from(further_port), Ordering::SeqCst);
+    servers
+        .further_port
+        .store(u32::from(further_port), Ordering::SeqCst);
     let mail = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mail_port = mail.local_addr().unwrap().port();
     let log = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let udp_port = log.local_addr().unwrap().port();
-    servers.udp_port.store(u32::from(udp_port), Ordering::SeqCst);
+    servers
+        .udp_port
+        .store(u32::from(udp_port), Ordering::SeqCst);
 
     let status = Channel::new(StatusServer::new(servers.clone()));
     let views_of = |own: &str, of: &str| {
         let fake = Fake::new();
         // The fake serves requests without a datacenter as dc1.
-        fake.put(of, instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
-        fake.put(of, instance("db-1", "127.0.0.1", "mail", "mail", i32::from(mail_port)));
-        Views::start(fake.channel(), own.to_owned(), views::Limits::default(), stop.clone())
+        fake.put(
+            of,
+            instance("db-1", "127.0.0.1", "db", "db", i32::from(port)),
+        );
+        fake.put(
+            of,
+            instance("db-1", "127.0.0.1", "mail", "mail", i32::from(mail_port)),
+        );
+        Views::start(
+            fake.channel(),
+            own.to_owned(),
+            views::Limits::default(),
+            stop.clone(),
+        )
     };
     let there = TunnelServerParts {
         node: "gw-2".to_owned(),
@@ -196,12 +231,24 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     views.live_service("dc2", "db", deadline).await.unwrap();
 
-    let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else { panic!("{:?}", tunnel.list()) };
-    assert_eq!(tunnel.decide(&host("web"), deadline).await, Addressing::Direct, "not exported");
-    assert_eq!(tunnel.cached_addressing("dc9", Kind::Service, "db"), Some(Addressing::Direct), "by a route");
+    let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else {
+        panic!("{:?}", tunnel.list())
+    };
+    assert_eq!(
+        tunnel.decide(&host("web"), deadline).await,
+        Addressing::Direct,
+        "not exported"
+    );
+    assert_eq!(
+        tunnel.cached_addressing("dc9", Kind::Service, "db"),
+        Some(Addressing::Direct),
+        "by a route"
+    );
 
     let mut socket = TcpStream::connect((at, port)).await.unwrap();
-    let sent: Vec<u8> = (0..3_000_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let sent: Vec<u8> = (0..3_000_000_u32)
+        .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
+        .collect();
     let (mut from, mut to) = socket.split();
     let write = async {
         for (n, chunk) in sent.chunks(200_000).enumerate() {
@@ -217,29 +264,52 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         from.read_exact(&mut received).await.unwrap();
         received
     };
-    let ((), received) = timeout(TEST_TIMEOUT, async { tokio::join!(write, read) }).await.unwrap();
+    let ((), received) = timeout(TEST_TIMEOUT, async { tokio::join!(write, read) })
+        .await
+        .unwrap();
     assert!(received == sent, "every byte, once and in order");
 
     // Bytes are counted after they were written to the program, which may have read them by then.
-    until(&tunnel, async || tunnel.list()[0].counts.received >= 3_000_000).await;
+    until(&tunnel, async || {
+        tunnel.list()[0].counts.received >= 3_000_000
+    })
+    .await;
     let counts = tunnel.list().remove(0).counts;
     assert_eq!((counts.open, counts.total, counts.refused), (1, 1, 0));
     assert_eq!((counts.sent, counts.received), (3_000_000, 3_000_000));
 
-    // Members of a cluster are reached by name, on further ports, and can connect back to the caller's address.
+    // Members of a cluster are reached by name, on further ports, and can connect back to the
+    // caller's address.
     let node = Host::new("dc2", Kind::Node, "db-1");
-    let Addressing::Virtual(node_at) = tunnel.decide(&node, deadline).await else { panic!("{:?}", tunnel.list()) };
+    let Addressing::Virtual(node_at) = tunnel.decide(&node, deadline).await else {
+        panic!("{:?}", tunnel.list())
+    };
     assert_ne!(node_at, at);
     let member = TcpStream::connect((node_at, further_port)).await.unwrap();
-    let (_, caller) = timeout(TEST_TIMEOUT, further.accept()).await.unwrap().unwrap();
+    let (_, caller) = timeout(TEST_TIMEOUT, further.accept())
+        .await
+        .unwrap()
+        .unwrap();
     if cfg!(target_os = "linux") {
-        assert_eq!(caller.ip(), address::of(&Host::new("dc1", Kind::Node, "app-1")));
+        assert_eq!(
+            caller.ip(),
+            address::of(&Host::new("dc1", Kind::Node, "app-1"))
+        );
     }
 
     let mut other = TcpStream::connect((node_at, port)).await.unwrap();
     other.write_all(b"!").await.unwrap();
-    assert_eq!(timeout(TEST_TIMEOUT, other.read_u8()).await.unwrap().unwrap(), b'!');
-    assert!(TcpStream::connect((node_at, 1)).await.is_err(), "not exported");
+    assert_eq!(
+        timeout(TEST_TIMEOUT, other.read_u8())
+            .await
+            .unwrap()
+            .unwrap(),
+        b'!'
+    );
+    assert!(
+        TcpStream::connect((node_at, 1)).await.is_err(),
+        "not exported"
+    );
 
     // With the PROXY protocol, the service learns the caller before the program's first byte.
     let Addressing::Virtual(mail_at) = tunnel.decide(&host("mail"), deadline).await else {
@@ -250,21 +320,36 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
 
     let (mut socket_of_mail, _) = timeout(TEST_TIMEOUT, mail.accept()).await.unwrap().unwrap();
     let mut head = [0; 32];
-    timeout(TEST_TIMEOUT, socket_of_mail.read_exact(&mut head)).await.unwrap().unwrap();
+    timeout(TEST_TIMEOUT, socket_of_mail.read_exact(&mut head))
+        .await
+        .unwrap()
+        .unwrap();
     let caller = address::of(&Host::new("dc1", Kind::Node, "app-1")).octets();
     let from_port = letter.local_addr().unwrap().port().to_be_bytes();
-    assert_eq!((&head[16..20], &head[24..26], &head[28..]), (&caller[..], &from_port[..], &b"HELO"[..]));
+    assert_eq!(
+        (&head[16..20], &head[24..26], &head[28..]),
+        (&caller[..], &from_port[..], &b"HELO"[..])
+    );
 
     // Datagrams arrive in both directions, each once.
     let program = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let mut buffer = [0; 2000];
     for sent in [[1; 1200], [2; 1200]] {
         program.send_to(&sent, (mail_at, udp_port)).await.unwrap();
-        let (len, caller) = timeout(TEST_TIMEOUT, log.recv_from(&mut buffer)).await.unwrap().unwrap();
+        let (len, caller) = timeout(TEST_TIMEOUT, log.recv_from(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(buffer[..len], sent);
         log.send_to(&buffer[..7], caller).await.unwrap();
-        let (len, from) = timeout(TEST_TIMEOUT, program.recv_from(&mut buffer)).await.unwrap().unwrap();
-        assert_eq!((&buffer[..len], from), (&sent[..7], (mail_at, udp_port).into()));
+        let (len, from) = timeout(TEST_TIMEOUT, program.recv_from(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            (&buffer[..len], from),
+            (&sent[..7], (mail_at, udp_port).into())
+        );
     }
 
     // Reaches the limit of one node. The next connection is refused with the reason.
@@ -272,24 +357,49 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     let one_more = async { TcpStream::connect((at, port)).await?.read_u8().await };
     let end = timeout(TEST_TIMEOUT, one_more).await.unwrap().unwrap_err();
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
-    let is_limited = |of: &ListenerStatus| of.counts.error.iter().any(|reason| reason.contains("reached its limit"));
+    let is_limited = |of: &ListenerStatus| {
+        of.counts
+            .error
+            .iter()
+            .any(|reason| reason.contains("reached its limit"))
+    };
     until(&tunnel, async || tunnel.list().iter().any(is_limited)).await;
     drop((member, other));
 
     // A local service that is about to start finds its port free.
     drop(further);
-    local.lock().insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
-    let is_left = |of: &ListenerStatus| of.failed.iter().any(|(_, reason)| reason.contains("is left to a service"));
+    local
+        .lock()
+        .insert(further_port, vec![Ipv4Addr::LOCALHOST.into()]);
+    let is_left = |of: &ListenerStatus| {
+        of.failed
+            .iter()
+            .any(|(_, reason)| reason.contains("is left to a service"))
+    };
     until(&tunnel, async || tunnel.list().iter().any(is_left)).await;
-    until(&tunnel, async || TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port)).await.is_ok()).await;
+    until(&tunnel, async || {
+        TcpListener::bind((Ipv4Addr::UNSPECIFIED, further_port))
+            .await
+            .is_ok()
+    })
+    .await;
 
     servers.exported.store(false, Ordering::SeqCst);
-    let end = timeout(TEST_TIMEOUT, socket.read_u8()).await.unwrap().unwrap_err();
+    let end = timeout(TEST_TIMEOUT, socket.read_u8())
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
-    until(&tunnel, async || tunnel.cached_addressing("dc2", Kind::Service, "db") == Some(Addressing::Direct)).await;
+    until(&tunnel, async || {
+        tunnel.cached_addressing("dc2", Kind::Service, "db") == Some(Addressing::Direct)
+    })
+    .await;
     // The listener's own task closes it, which may be after the name has its real address again.
     let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    until(&tunnel, async || TcpStream::connect((at, port)).await.is_err_and(is_refused)).await;
+    until(&tunnel, async || {
+        TcpStream::connect((at, port)).await.is_err_and(is_refused)
+    })
+    .await;
     stop.cancel();
 }
 
@@ -300,7 +410,12 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
     let fake = Fake::new();
     servers.silent.store(true, Ordering::SeqCst);
     let parts = TunnelParts {
-        views: Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone()),
+        views: Views::start(
+            fake.channel(),
+            "dc1".to_owned(),
+            views::Limits::default(),
+            stop.clone(),
+        ),
         channel: Channel::new(StatusServer::new(servers.clone())),
         gateways: Arc::new(Vec::new),
         node: "app-1".to_owned(),
@@ -311,9 +426,17 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
 
     let tunnel = Tunnel::start(parts, stop.clone());
     let host = Host::new("dc2", Kind::Service, "db");
-    let address = async || tunnel.virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT).await;
+    let address = async || {
+        tunnel
+            .virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT)
+            .await
+    };
     assert_eq!(address().await, Err(UnknownTarget));
-    assert_eq!(address().await, Err(UnknownTarget), "the failure is remembered, as one");
+    assert_eq!(
+        address().await,
+        Err(UnknownTarget),
+        "the failure is remembered, as one"
+    );
     servers.silent.store(false, Ordering::SeqCst);
 
     let deadline = Instant::now() + TEST_TIMEOUT;
@@ -336,11 +459,19 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
 
-    let views = Views::start(fake.channel(), "dc1".to_owned(), views::Limits::default(), stop.clone());
+    let views = Views::start(
+        fake.channel(),
+        "dc1".to_owned(),
+        views::Limits::default(),
+        stop.clone(),
+    );
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     let [first, second] = ["db454", "db2729"].map(|name| Host::new("dc2", Kind::Service, name));
     for name in [&first.name, &second.name] {
-        fake.put("dc2", instance("db-1", "192.0.2.1", name, name, i32::from(port)));
+        fake.put(
+            "dc2",
+            instance("db-1", "192.0.2.1", name, name, i32::from(port)),
+        );
         views.live_service("dc2", name, deadline).await.unwrap();
     }
 
@@ -360,15 +491,36 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
     tunnel.0.read_exports("dc2", false).await;
 
     let address = address::of(&second);
-    assert_eq!(tunnel.decide(&first, deadline).await, Addressing::Virtual(address));
+    assert_eq!(
+        tunnel.decide(&first, deadline).await,
+        Addressing::Virtual(address)
+    );
     assert_eq!(tunnel.decide(&second, deadline).await, Addressing::Direct);
-    assert_eq!(*tunnel.0.accepting_at(SocketAddrV4::new(address, port)).unwrap().host, first);
-    let failed = tunnel.list().into_iter().find(|of| of.host == second).unwrap().failed;
-    assert!(failed[0].1.starts_with("db454.service.dc2 has the same address"), "{failed:?}");
+    assert_eq!(
+        *tunnel
+            .0
+            .accepting_at(SocketAddrV4::new(address, port))
+            .unwrap()
+            .host,
+        first
+    );
+    let failed = tunnel
+        .list()
+        .into_iter()
+        .find(|of| of.host == second)
+        .unwrap()
+        .failed;
+    assert!(
+        failed[0]
+            .1
+            .starts_with("db454.service.dc2 has the same address"),
+        "{failed:?}"
+    );
     stop.cancel();
 }
 
-/// A caller without an answer opens its flow again, perhaps while the first attempt still waits for the exports.
+/// A caller without an answer opens its flow again, perhaps while the first attempt still waits for
+/// the exports.
 #[tokio::test]
 async fn a_flow_that_is_opened_twice_connects_once() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -377,18 +529,30 @@ async fn a_flow_that_is_opened_twice_connects_once() {
     let servers = Servers::default();
     let fake = Fake::new();
     servers.exported.store(true, Ordering::SeqCst);
-    fake.put("dc1", instance("db-1", "127.0.0.1", "db", "db", i32::from(port)));
+    fake.put(
+        "dc1",
+        instance("db-1", "127.0.0.1", "db", "db", i32::from(port)),
+    );
 
     let parts = TunnelServerParts {
         node: "gw-2".to_owned(),
-        views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
+        views: Views::start(
+            fake.channel(),
+            "dc2".to_owned(),
+            views::Limits::default(),
+            stop.clone(),
+        ),
         servers: Channel::new(StatusServer::new(servers)),
         members: members(),
         registered: Arc::new(|_| None),
     };
     let services = TunnelServer::start(parts, stop.clone());
     let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
-    let target = Target { service: "db".to_owned(), port: u32::from(port), ..Target::default() };
+    let target = Target {
+        service: "db".to_owned(),
+        port: u32::from(port),
+        ..Target::default()
+    };
     let first = Frame::Open(FlowId([3; 16]), target, Position::default());
     let open = async || {
         let mut tunnel_stream = TunnelStream::open(&channel, "dc2", "db", &first);
@@ -401,9 +565,14 @@ async fn a_flow_that_is_opened_twice_connects_once() {
         }
     };
 
-    let _both = timeout(TEST_TIMEOUT, async { tokio::join!(open(), open()) }).await.unwrap();
+    let _both = timeout(TEST_TIMEOUT, async { tokio::join!(open(), open()) })
+        .await
+        .unwrap();
     listener.accept().await.unwrap();
-    assert!(listener.accept().now_or_never().is_none(), "a second connection to the service");
+    assert!(
+        listener.accept().now_or_never().is_none(),
+        "a second connection to the service"
+    );
     stop.cancel();
 }
 
@@ -421,7 +590,12 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     };
     let parts = TunnelServerParts {
         node: "gw-2".to_owned(),
-        views: Views::start(fake.channel(), "dc2".to_owned(), views::Limits::default(), stop.clone()),
+        views: Views::start(
+            fake.channel(),
+            "dc2".to_owned(),
+            views::Limits::default(),
+            stop.clone(),
+        ),
         servers: Channel::new(StatusServer::new(servers.clone())),
         members: watch::channel(Arc::new(vec![there])).1,
         registered: Arc::new(|_| None),
@@ -438,12 +612,24 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     };
 
     let begin = |service: &str| {
-        let target = Target { service: service.to_owned(), port: 1, ..Target::default() };
+        let target = Target {
+            service: service.to_owned(),
+            port: 1,
+            ..Target::default()
+        };
         Frame::Open(FlowId([1; 16]), target, Position::default())
     };
     let resume = |node: &str| Frame::Resume(FlowId([2; 16]), Position::default(), node.to_owned());
-    let nothing = (Refusal::NotExported, "dc2 exports nothing to dc1 with the operation \"connect\"".to_owned());
-    for first in [begin("db"), begin("made-up"), resume("db-1"), resume("nobody")] {
+    let nothing = (
+        Refusal::NotExported,
+        "dc2 exports nothing to dc1 with the operation \"connect\"".to_owned(),
+    );
+    for first in [
+        begin("db"),
+        begin("made-up"),
+        resume("db-1"),
+        resume("nobody"),
+    ] {
         assert_eq!(refused(first).await, nothing);
     }
 
@@ -453,7 +639,10 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
     for name in ["made-up-1", "made-up-2"] {
         assert_eq!(refused(begin(name)).await.0, Refusal::NotExported);
     }
-    assert_eq!(refused(resume("db-1")).await, refused(resume("nobody")).await);
+    assert_eq!(
+        refused(resume("db-1")).await,
+        refused(resume("nobody")).await
+    );
     assert_eq!(services.counted(), [("dc1".to_owned(), String::new())]);
     stop.cancel();
 }

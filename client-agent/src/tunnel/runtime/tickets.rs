@@ -7,7 +7,8 @@ const TICKET_BYTES: usize = 16;
 /// Identifies a stream.
 pub(super) type Ticket = [u8; TICKET_BYTES];
 
-/// Identifies no stream. Tells the agent to end flows that have lost their channel ([`causeway_proto::tunnel::END`]).
+/// Identifies no stream. Tells the agent to end flows that have lost their channel
+/// ([`causeway_proto::tunnel::END`]).
 pub(super) const END: Ticket = [0; TICKET_BYTES];
 
 /// Encodes a ticket for a header.
@@ -19,7 +20,10 @@ pub(super) fn hex(ticket: &Ticket) -> String {
 pub(super) fn unhex(text: &str) -> Option<Ticket> {
     let byte = |at: usize| u8::from_str_radix(text.get(at * 2..at * 2 + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..TICKET_BYTES).map(byte).collect();
-    bytes?.try_into().ok().filter(|_| text.len() == 2 * TICKET_BYTES)
+    bytes?
+        .try_into()
+        .ok()
+        .filter(|_| text.len() == 2 * TICKET_BYTES)
 }
 
 /// Encodes a message to an agent: the ticket and the calling datacenter.
@@ -34,7 +38,8 @@ pub(super) fn message(ticket: Ticket, from: &str) -> Bytes {
 /// Takes the next message from the buffer, if it is complete.
 pub(super) fn read(buffer: &mut BytesMut) -> Option<(Ticket, String)> {
     let len = usize::from(*buffer.get(TICKET_BYTES)?);
-    let from = String::from_utf8_lossy(buffer.get(TICKET_BYTES + 1..TICKET_BYTES + 1 + len)?).into_owned();
+    let from =
+        String::from_utf8_lossy(buffer.get(TICKET_BYTES + 1..TICKET_BYTES + 1 + len)?).into_owned();
     let ticket = buffer.get(..TICKET_BYTES)?.try_into().ok()?;
     buffer.advance(TICKET_BYTES + 1 + len);
     Some((ticket, from))
@@ -48,7 +53,13 @@ mod tests {
     fn tickets_survive_headers_and_any_cut() {
         let ticket = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 254, 255];
         assert_eq!(unhex(&hex(&ticket)), Some(ticket));
-        for bad in ["", "00", "zz0102030405060708090a0b0c0d0e0f", "000102030405060708090a0b0c0d0e0f00", "é"] {
+        for bad in [
+            "",
+            "00",
+            "zz0102030405060708090a0b0c0d0e0f",
+            "000102030405060708090a0b0c0d0e0f00",
+            "é",
+        ] {
             assert_eq!(unhex(bad), None, "{bad}");
         }
         let bytes = [message(ticket, "dc1"), message(ticket, "a-longer-name")].concat();

@@ -15,14 +15,15 @@ use tonic::body::Body;
 
 use super::super::frame::{Decoder, Frame, Position};
 
-/// Capacity of the send queue, in chunks of up to [`super::flow_task::MAX_BATCH_BYTES`] bytes of data.
+/// Capacity of the send queue, in chunks of up to [`super::flow_task::MAX_BATCH_BYTES`] bytes of
+/// data.
 const SEND_QUEUE_CAPACITY: usize = 2;
 
 /// Why a channel ended.
 #[derive(Debug, Clone)]
 pub(super) enum ChannelError {
-    /// The gateway of this datacenter did not answer: it cannot be reached, or rejects this agent's certificate. The flow may continue
-    /// through another one.
+    /// The gateway of this datacenter did not answer: it cannot be reached, or rejects this agent's
+    /// certificate. The flow may continue through another one.
     NoGateway(String),
     /// A gateway, a connection or the other end failed. The flow may continue over another channel.
     Broken(String),
@@ -45,22 +46,29 @@ pub(super) struct Incoming {
 
 impl Incoming {
     pub(super) fn from_body(body: Body) -> Self {
-        Self { source: Source::Body(body), rest: Bytes::new(), decoder: Decoder::default() }
+        Self {
+            source: Source::Body(body),
+            rest: Bytes::new(),
+            decoder: Decoder::default(),
+        }
     }
 
     /// The remaining frames as a body, preceded by `first`.
     pub(super) fn into_body(self, first: &Frame) -> Body {
-        let Source::Body(body) = self.source else { return Body::empty() };
+        let Source::Body(body) = self.source else {
+            return Body::empty();
+        };
         let mut head = BytesMut::new();
         first.encode(&mut head);
         head.extend_from_slice(&self.rest);
-        let frames = futures::stream::unfold((Some(head.freeze()), body), |(head, mut body)| async move {
-            let frame = match head {
-                Some(head) => Ok(hyper::body::Frame::data(head)),
-                None => body.frame().await?,
-            };
-            Some((frame, (None, body)))
-        });
+        let frames =
+            futures::stream::unfold((Some(head.freeze()), body), |(head, mut body)| async move {
+                let frame = match head {
+                    Some(head) => Ok(hyper::body::Frame::data(head)),
+                    None => body.frame().await?,
+                };
+                Some((frame, (None, body)))
+            });
         Body::new(StreamBody::new(frames))
     }
 
@@ -76,7 +84,9 @@ impl Incoming {
             let body = match &mut self.source {
                 Source::Body(body) => body,
                 Source::Answer(answer) => {
-                    let response = answer.await.map_err(|broken| ChannelError::NoGateway(broken.text))?;
+                    let response = answer
+                        .await
+                        .map_err(|broken| ChannelError::NoGateway(broken.text))?;
                     if let Some(status) = refusal(response.headers()) {
                         return Err(lost(&status));
                     }
@@ -109,10 +119,12 @@ pub(super) fn refusal(headers: &http::HeaderMap) -> Option<Status> {
 fn lost(status: &Status) -> ChannelError {
     let text = status.message().to_owned();
     match Reason::from_status(status) {
-        _ if status.code() == tonic::Code::Unimplemented => {
-            ChannelError::Refused(format!("a gateway on the way is of a release that carries no connections: {text}"))
+        _ if status.code() == tonic::Code::Unimplemented => ChannelError::Refused(format!(
+            "a gateway on the way is of a release that carries no connections: {text}"
+        )),
+        Reason::NoPath | Reason::Denied | Reason::Invalid | Reason::Refused => {
+            ChannelError::Refused(text)
         }
-        Reason::NoPath | Reason::Denied | Reason::Invalid | Reason::Refused => ChannelError::Refused(text),
         _ => ChannelError::Broken(text),
     }
 }
@@ -125,7 +137,8 @@ pub(super) fn outgoing() -> (mpsc::Sender<Bytes>, Body) {
 /// As [`outgoing`], with the given capacity.
 pub(super) fn outgoing_with_capacity(capacity: usize) -> (mpsc::Sender<Bytes>, Body) {
     let (out, queue) = mpsc::channel(capacity);
-    let frames = ReceiverStream::new(queue).map(|bytes| Ok::<_, Status>(hyper::body::Frame::data(bytes)));
+    let frames =
+        ReceiverStream::new(queue).map(|bytes| Ok::<_, Status>(hyper::body::Frame::data(bytes)));
     (out, Body::new(StreamBody::new(frames)))
 }
 
@@ -136,7 +149,8 @@ pub(super) struct TunnelStream {
 }
 
 impl TunnelStream {
-    /// Opens a channel through the gateway behind `channel`. Sending need not wait for the response.
+    /// Opens a channel through the gateway behind `channel`. Sending need not wait for the
+    /// response.
     pub(super) fn open(channel: &Channel, datacenter: &str, service: &str, first: &Frame) -> Self {
         Self::open_with(channel, datacenter, service, first, SEND_QUEUE_CAPACITY)
     }
@@ -153,15 +167,24 @@ impl TunnelStream {
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);
-        let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
+        let meta = Meta {
+            datacenter: Some(datacenter.to_owned()),
+            ..Meta::default()
+        };
         meta.write(request.headers_mut());
 
-        // A name with control characters cannot be a header. Such a flow resumes only with a token for all services.
-        let service = http::HeaderValue::from_bytes(service.as_bytes()).unwrap_or(http::HeaderValue::from_static(""));
+        // A name with control characters cannot be a header. Such a flow resumes only with a token
+        // for all services.
+        let service = http::HeaderValue::from_bytes(service.as_bytes())
+            .unwrap_or(http::HeaderValue::from_static(""));
         request.headers_mut().insert(tunnel::SERVICE, service);
         let channel = channel.clone();
         let answer = Box::pin(async move { channel.call(request).await });
-        let incoming = Incoming { source: Source::Answer(answer), rest: Bytes::new(), decoder: Decoder::default() };
+        let incoming = Incoming {
+            source: Source::Answer(answer),
+            rest: Bytes::new(),
+            decoder: Decoder::default(),
+        };
         let tunnel_stream = Self { out, incoming };
         tunnel_stream.send_now(first);
         tunnel_stream

@@ -51,10 +51,17 @@ impl Reverse {
     ) -> Result<Owners, ViewError> {
         let by_node = cached(&self.nodes, NODES_TTL, read_nodes(catalog)).await?;
         if let Some(nodes) = by_node.get(&ip) {
-            return Ok(Owners { nodes: nodes.clone(), services: Vec::new() });
+            return Ok(Owners {
+                nodes: nodes.clone(),
+                services: Vec::new(),
+            });
         }
-        let by_service = cached(&self.services, SERVICES_TTL, read_services(catalog, names)).await?;
-        Ok(Owners { nodes: Vec::new(), services: by_service.get(&ip).cloned().unwrap_or_default() })
+        let by_service =
+            cached(&self.services, SERVICES_TTL, read_services(catalog, names)).await?;
+        Ok(Owners {
+            nodes: Vec::new(),
+            services: by_service.get(&ip).cloned().unwrap_or_default(),
+        })
     }
 }
 
@@ -75,9 +82,17 @@ async fn cached(
 }
 
 async fn read_nodes(catalog: &Catalog<'_>) -> Result<Index, ViewError> {
-    let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let reply = client.list_nodes(catalog.meta.request(ListNodesRequest::default())).await;
-    Ok(nodes(reply.map_err(|status| ViewError::of(catalog.datacenter, &status))?.into_inner().nodes))
+    let mut client =
+        CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let reply = client
+        .list_nodes(catalog.meta.request(ListNodesRequest::default()))
+        .await;
+    Ok(nodes(
+        reply
+            .map_err(|status| ViewError::of(catalog.datacenter, &status))?
+            .into_inner()
+            .nodes,
+    ))
 }
 
 async fn read_services(
@@ -86,11 +101,20 @@ async fn read_services(
 ) -> Result<Index, ViewError> {
     let names = names.await?;
     let mut index = Index::new();
-    let names: Vec<String> = names.value.iter().take(MAX_SERVICES).map(ToString::to_string).collect();
+    let names: Vec<String> = names
+        .value
+        .iter()
+        .take(MAX_SERVICES)
+        .map(ToString::to_string)
+        .collect();
     let mut replies = futures::stream::iter(names)
         .map(|service| {
-            let mut client = CatalogClient::new(catalog.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            let request = catalog.meta.request(ServiceNodesRequest { service, ..ServiceNodesRequest::default() });
+            let mut client = CatalogClient::new(catalog.channel.clone())
+                .max_decoding_message_size(MAX_MESSAGE_BYTES);
+            let request = catalog.meta.request(ServiceNodesRequest {
+                service,
+                ..ServiceNodesRequest::default()
+            });
             async move { client.service_nodes(request).await }
         })
         .buffer_unordered(MAX_CONCURRENT_CALLS);

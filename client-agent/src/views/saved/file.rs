@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "the clock and the file of saved views")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock and the file of saved views"
+)]
 //! Reads the file of saved views at the agent's start, and writes it while the agent runs.
 
 use std::fs::File;
@@ -41,18 +44,25 @@ struct State {
 }
 
 fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn digest(token: Option<&str>) -> Vec<u8> {
-    ring::digest::digest(&ring::digest::SHA256, token.unwrap_or_default().as_bytes()).as_ref().to_vec()
+    ring::digest::digest(&ring::digest::SHA256, token.unwrap_or_default().as_bytes())
+        .as_ref()
+        .to_vec()
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match File::open(path) {
-        Ok(file) => file.take(2 * MAX_BYTES as u64).read_to_end(&mut bytes).map(|_| bytes),
+        Ok(file) => file
+            .take(2 * MAX_BYTES as u64)
+            .read_to_end(&mut bytes)
+            .map(|_| bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(bytes),
         Err(error) => Err(error),
     }
@@ -71,17 +81,27 @@ impl SavedFile {
             ViewCopies::default()
         };
         let saved = match read(&path) {
-            Ok(bytes) => ViewCopies::decode(&bytes, &token_digest).unwrap_or_else(|error| failed(&error)),
+            Ok(bytes) => {
+                ViewCopies::decode(&bytes, &token_digest).unwrap_or_else(|error| failed(&error))
+            }
             Err(error) => failed(&error),
         };
-        *self.lock() = State { saved, path: Some(path), token_digest, ..State::default() };
+        *self.lock() = State {
+            saved,
+            path: Some(path),
+            token_digest,
+            ..State::default()
+        };
     }
 
     /// Discards the saved views if the token changed, since another one may have other rights.
     pub(in crate::views) fn set_token(&self, token: Option<&str>) {
         let (mut state, token_digest) = (self.lock(), digest(token));
         if state.token_digest != token_digest {
-            state.saved = ViewCopies { changed: true, ..ViewCopies::default() };
+            state.saved = ViewCopies {
+                changed: true,
+                ..ViewCopies::default()
+            };
             state.token_digest = token_digest;
             self.token_version.fetch_add(1, Ordering::AcqRel);
         }
@@ -92,8 +112,8 @@ impl SavedFile {
         self.token_version.load(Ordering::Acquire)
     }
 
-    /// The saved content of a view, when it was last known to be current, by [`boot_clock::now`], and the version of the permissions
-    /// that allow it.
+    /// The saved content of a view, when it was last known to be current, by [`boot_clock::now`],
+    /// and the version of the permissions that allow it.
     pub(in crate::views) fn recall(
         &self,
         kind: TopicKind,
@@ -102,10 +122,15 @@ impl SavedFile {
     ) -> Option<(ViewEvent, Instant, u64)> {
         let state = self.lock();
         let (event, age) = state.saved.recall(kind, key, unix_ms(), max_age)?;
-        Some((event, boot_clock::now().checked_sub(age)?, state.saved.permissions(kind, key)))
+        Some((
+            event,
+            boot_clock::now().checked_sub(age)?,
+            state.saved.permissions(kind, key),
+        ))
     }
 
-    /// Discards the views that the token may no longer read, so that they are gone also after a start without servers.
+    /// Discards the views that the token may no longer read, so that they are gone also after a
+    /// start without servers.
     pub(in crate::views) fn discard_unreadable(&self, token: &TokenState) {
         self.lock().saved.discard_unreadable(token);
     }
@@ -115,7 +140,8 @@ impl SavedFile {
         self.lock().saved.forget(kind, key);
     }
 
-    /// Saves the content of a view, unless the token changed since it was opened. `age`: time since it was known to be current.
+    /// Saves the content of a view, unless the token changed since it was opened. `age`: time since
+    /// it was known to be current.
     pub(in crate::views) fn insert(
         &self,
         kind: TopicKind,
@@ -123,14 +149,30 @@ impl SavedFile {
         index: u64,
         age: Duration,
         content: Change,
-        Reader { token_version, permissions }: Reader,
+        Reader {
+            token_version,
+            permissions,
+        }: Reader,
     ) {
-        let event = ViewEvent { index, reset: true, complete: true, change: Some(content) }.encode_to_vec();
-        let heard_unix_ms = unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let event = ViewEvent {
+            index,
+            reset: true,
+            complete: true,
+            change: Some(content),
+        }
+        .encode_to_vec();
+        let heard_unix_ms =
+            unix_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let mut state = self.lock();
         // Compared under the lock, under which the version changes.
         if token_version == self.token_version() {
-            state.saved.insert(SavedView { kind: kind.into(), key: key.to_owned(), heard_unix_ms, event, permissions });
+            state.saved.insert(SavedView {
+                kind: kind.into(),
+                key: key.to_owned(),
+                heard_unix_ms,
+                event,
+                permissions,
+            });
         }
     }
 
@@ -141,7 +183,9 @@ impl SavedFile {
             let is_old = |at| now.saturating_duration_since(at) >= REWRITE_INTERVAL;
             let old = state.written.is_none_or(is_old) && !state.saved.views.is_empty();
             let due = (state.saved.changed || old) && state.retries.is_due(now);
-            let Some(path) = state.path.clone().filter(|_| due || last) else { return };
+            let Some(path) = state.path.clone().filter(|_| due || last) else {
+                return;
+            };
             state.saved.changed = false;
             state.written = Some(now);
             (path, state.saved.encode(&state.token_digest))
@@ -170,8 +214,20 @@ mod tests {
         let is_saved_after = |token_version| {
             let kind = TopicKind::ServiceHealth;
             let content = ServiceContent::to_snapshot(&ServiceView::default());
-            saved.insert(kind, "dc2/web", 7, Duration::ZERO, content, Reader { token_version, permissions: 0 });
-            saved.recall(kind, "dc2/web", Duration::from_secs(3600)).is_some()
+            saved.insert(
+                kind,
+                "dc2/web",
+                7,
+                Duration::ZERO,
+                content,
+                Reader {
+                    token_version,
+                    permissions: 0,
+                },
+            );
+            saved
+                .recall(kind, "dc2/web", Duration::from_secs(3600))
+                .is_some()
         };
         saved.set_token(Some("old"));
         let old = saved.token_version();
@@ -195,7 +251,10 @@ mod tests {
             7,
             Duration::ZERO,
             content,
-            Reader { token_version: saved.token_version(), permissions: 0 },
+            Reader {
+                token_version: saved.token_version(),
+                permissions: 0,
+            },
         );
 
         // A file where the directory should be.

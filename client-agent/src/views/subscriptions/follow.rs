@@ -25,7 +25,8 @@ use crate::acl::TokenState;
 
 /// How long the absence of a name is cached.
 const ABSENCE_TTL: Duration = Duration::from_secs(1);
-/// How long the failure of a datacenter or view is cached, so that a flood of lookups does not become a flood of calls.
+/// How long the failure of a datacenter or view is cached, so that a flood of lookups does not
+/// become a flood of calls.
 const FAILURE_TTL: Duration = Duration::from_millis(250);
 /// Without a path, a datacenter counts as gone after this silence, and its views are dropped.
 const NO_PATH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,10 +65,18 @@ pub(super) async fn run_view<C: Topic>(
     let mut token = TokenState::Unchecked;
     let mut machine = Machine::<C>::new();
     if is_remote {
-        let resolved = async { drop(token_state.wait_for(|state| *state != TokenState::Pending).await) };
+        let resolved = async {
+            drop(
+                token_state
+                    .wait_for(|state| *state != TokenState::Pending)
+                    .await,
+            )
+        };
         slot.cancel.run_until_cancelled(resolved).await;
         token = token_state.borrow_and_update().clone();
-        if let Some((event, confirmed_at, permissions)) = inner.saved.recall(C::KIND, &key, inner.stale_limit()) {
+        if let Some((event, confirmed_at, permissions)) =
+            inner.saved.recall(C::KIND, &key, inner.stale_limit())
+        {
             machine = Machine::restored(event, confirmed_at);
             slot.set_permissions(permissions);
         }
@@ -94,13 +103,16 @@ pub(super) async fn run_view<C: Topic>(
         }
 
         // Only the first stream belongs to the trace of that lookup.
-        let trace = trace.take().unwrap_or_else(|| Trace::new(rand::random(), rand::random())).child(rand::random());
+        let trace = trace
+            .take()
+            .unwrap_or_else(|| Trace::new(rand::random(), rand::random()))
+            .child(rand::random());
         let id = trace.id();
         let own = trace.span();
-        let span =
-            tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
+        let span = tracing::debug_span!("view", trace = %id, span = %own, kind = ?C::KIND, datacenter = dc, name = spelled);
         let began = boot_clock::now();
-        let age_then = |machine: &Machine<C>| machine.max_replacement_age(began).unwrap_or_default();
+        let age_then =
+            |machine: &Machine<C>| machine.max_replacement_age(began).unwrap_or_default();
         let age_before = age_then(&machine);
         let follow = follow_stream(
             &inner,
@@ -126,14 +138,20 @@ pub(super) async fn run_view<C: Topic>(
                 slot.fail(ViewError::Stopped);
                 return;
             }
-            // It subscribes again, since gateways keep their copies for one version of the permissions.
+            // It subscribes again, since gateways keep their copies for one version of the
+            // permissions.
             _ = token_state.changed(), if is_remote => continue,
             end = follow.instrument(span) => end,
         };
 
         let (error, removed) = match end {
             StreamEnd::Absent => {
-                inner.absences.lock().insert(Instant::now(), &fact_key::<C>(&key), machine.state().index, ABSENCE_TTL);
+                inner.absences.lock().insert(
+                    Instant::now(),
+                    &fact_key::<C>(&key),
+                    machine.state().index,
+                    ABSENCE_TTL,
+                );
                 inner.saved.forget(C::KIND, &key);
                 C::table(&inner).remove(&key, &slot);
                 // Invalidates responses that were cached from this view.
@@ -150,8 +168,10 @@ pub(super) async fn run_view<C: Topic>(
         if error == ViewError::Denied {
             inner.saved.forget(C::KIND, &key);
         }
-        let is_outage = is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
-        // If a gateway had a newer copy of this view, it may have those of the others. The same copy again changes nothing.
+        let is_outage =
+            is_remote && matches!(error.reason(), Reason::Unreachable | Reason::Deadline);
+        // If a gateway had a newer copy of this view, it may have those of the others. The same
+        // copy again changes nothing.
         let is_newer = age_before.saturating_sub(age_then(&machine)) > STALE_THRESHOLD;
         if let Some(outage) = outage.take_if(|_| !is_outage || is_newer) {
             outage.answered();
@@ -166,21 +186,31 @@ pub(super) async fn run_view<C: Topic>(
             ViewError::Denied => true,
             // Without a valid token, content is served only as long as its stream is up.
             _ if !token.may_read_copies() && machine.has_content() => true,
-            ViewError::NoPath(_) => removed || !machine.has_content() || last_event_at.elapsed() > NO_PATH_TIMEOUT,
+            ViewError::NoPath(_) => {
+                removed || !machine.has_content() || last_event_at.elapsed() > NO_PATH_TIMEOUT
+            }
             ViewError::Unreachable(_) => !machine.has_content(),
             _ => !machine.has_content() && started.elapsed() > FIRST_SNAPSHOT_TIMEOUT,
         };
         if is_permanent {
             let whole_dc = matches!(error, ViewError::NoPath(_) | ViewError::Unreachable(_));
-            let name = if whole_dc { dc.clone() } else { fact_key::<C>(&key) };
-            inner.failures.lock().insert(Instant::now(), &name, error.clone(), FAILURE_TTL);
+            let name = if whole_dc {
+                dc.clone()
+            } else {
+                fact_key::<C>(&key)
+            };
+            inner
+                .failures
+                .lock()
+                .insert(Instant::now(), &name, error.clone(), FAILURE_TTL);
             C::table(&inner).remove(&key, &slot);
             slot.fail(error);
             return;
         }
 
         let delay = if outage.is_some() {
-            // The turns limit the cost of these retries: a long delay, now or after the next stream, would only delay the return.
+            // The turns limit the cost of these retries: a long delay, now or after the next
+            // stream, would only delay the return.
             unanswered = unanswered.saturating_add(1);
             backoff(unanswered, rand::random()).min(MAX_RETRY_INTERVAL / 2)
         } else {
@@ -190,7 +220,8 @@ pub(super) async fn run_view<C: Topic>(
         };
 
         // A view without content does not queue, since a lookup waits for it.
-        let queue = (is_outage && machine.has_content()).then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
+        let queue = (is_outage && machine.has_content())
+            .then(|| &*outage.get_or_insert_with(|| inner.outages.of(&dc)));
         let retry = async {
             match queue {
                 Some(outage) => outage.wait(delay, rand::random()).await,
@@ -205,8 +236,12 @@ pub(super) async fn run_view<C: Topic>(
     }
 }
 
-/// Follows one stream to its end. `outage`: the one that this view waited for, which current content ends.
-#[allow(clippy::too_many_arguments, reason = "the state of one stream, which lives in its task")]
+/// Follows one stream to its end. `outage`: the one that this view waited for, which current
+/// content ends.
+#[allow(
+    clippy::too_many_arguments,
+    reason = "the state of one stream, which lives in its task"
+)]
 async fn follow_stream<C: Topic>(
     inner: &Inner,
     dc: &str,
@@ -238,12 +273,19 @@ async fn follow_stream<C: Topic>(
         ..Meta::default()
     };
 
-    let mut client = ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let subscribe = client.subscribe(meta.request(SubscribeRequest { kind: C::KIND.into(), key: spelled.to_owned() }));
+    let mut client =
+        ViewsClient::new(inner.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let subscribe = client.subscribe(meta.request(SubscribeRequest {
+        kind: C::KIND.into(),
+        key: spelled.to_owned(),
+    }));
     let requested_at = boot_clock::now();
     let mut stream = match timeout(SUBSCRIBE_TIMEOUT, subscribe).await {
-        // The process was paused: the response, and the snapshot behind it, may be as old as the request.
-        Ok(Ok(_)) if boot_clock::now().saturating_duration_since(requested_at) >= STREAM_TIMEOUT => {
+        // The process was paused: the response, and the snapshot behind it, may be as old as the
+        // request.
+        Ok(Ok(_))
+            if boot_clock::now().saturating_duration_since(requested_at) >= STREAM_TIMEOUT =>
+        {
             return StreamEnd::Broken(ViewError::Deadline);
         }
         Ok(Ok(response)) => {
@@ -252,7 +294,11 @@ async fn follow_stream<C: Topic>(
             if let Some(outage) = outage.take_if(|_| age.is_zero()) {
                 outage.answered();
             }
-            machine.opened(boot_clock::now(), age, ResponseMeta::from_response(&response).last_contact);
+            machine.opened(
+                boot_clock::now(),
+                age,
+                ResponseMeta::from_response(&response).last_contact,
+            );
             response.into_inner()
         }
         Ok(Err(status)) => {
@@ -272,12 +318,18 @@ async fn follow_stream<C: Topic>(
             if machine.silent() == Effect::Publish {
                 slot.publish(machine.state());
             }
-            event = timeout(STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD), stream.message()).await;
+            event = timeout(
+                STREAM_TIMEOUT.saturating_sub(STALE_THRESHOLD),
+                stream.message(),
+            )
+            .await;
         }
 
         let event = match event {
             Ok(Ok(Some(event))) => event,
-            Ok(Ok(None)) => return StreamEnd::Broken(other(Reason::Draining, "the server ended the stream")),
+            Ok(Ok(None)) => {
+                return StreamEnd::Broken(other(Reason::Draining, "the server ended the stream"));
+            }
             Ok(Err(status)) if rejection::is_removed(&status) => return StreamEnd::Removed,
             Ok(Err(status)) => return StreamEnd::Broken(ViewError::of(dc, &status)),
             Err(_) => return StreamEnd::Broken(unusable(Violation::Late)),
@@ -309,7 +361,10 @@ async fn follow_stream<C: Topic>(
 }
 
 fn other(reason: Reason, text: &str) -> ViewError {
-    ViewError::Other { reason, text: text.to_owned() }
+    ViewError::Other {
+        reason,
+        text: text.to_owned(),
+    }
 }
 
 fn unusable(violation: Violation) -> ViewError {

@@ -1,4 +1,5 @@
-//! Paces the retries of all views of a datacenter that does not answer, so that an outage costs the same for one view as for thousands.
+//! Paces the retries of all views of a datacenter that does not answer, so that an outage costs the
+//! same for one view as for thousands.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Time between two retries, of whichever views: at first, and at the longest. Jitter shortens it by up to a half.
+/// Time between two retries, of whichever views: at first, and at the longest. Jitter shortens it
+/// by up to a half.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(in super::super) const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Mean time between the subscriptions of views that waited, once the datacenter answers.
@@ -28,7 +30,11 @@ impl Outages {
         }
         outages.retain(|_, outage| outage.strong_count() > 0);
         let outage = Arc::new(Outage {
-            turns: Turns { taken: 0, next: Instant::now() }.into(),
+            turns: Turns {
+                taken: 0,
+                next: Instant::now(),
+            }
+            .into(),
             answered: watch::Sender::new(0),
         });
         outages.insert(dc.to_owned(), Arc::downgrade(&outage));
@@ -43,14 +49,16 @@ struct Turns {
 
 /// The views that wait for one datacenter.
 pub(super) struct Outage {
-    /// The lock is fair, so views take turns: one that fails for a reason of its own does not hold up the others.
+    /// The lock is fair, so views take turns: one that fails for a reason of its own does not hold
+    /// up the others.
     turns: tokio::sync::Mutex<Turns>,
     /// Number of views that waited at the last answer.
     answered: watch::Sender<u32>,
 }
 
 impl Outage {
-    /// Waits for a view's own `delay`, and then for its turn or for another view's answer. `jitter` is in 0..=1.
+    /// Waits for a view's own `delay`, and then for its turn or for another view's answer. `jitter`
+    /// is in 0..=1.
     pub(super) async fn wait(&self, delay: Duration, jitter: f64) {
         let mut answered = self.answered.subscribe();
         sleep(delay).await;
@@ -58,7 +66,8 @@ impl Outage {
             let mut turns = self.turns.lock().await;
             sleep_until(turns.next).await;
             turns.taken = turns.taken.saturating_add(1);
-            turns.next = Instant::now() + backoff::delay(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL, turns.taken, jitter);
+            turns.next = Instant::now()
+                + backoff::delay(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL, turns.taken, jitter);
         };
         tokio::select! {
             biased;
@@ -70,9 +79,11 @@ impl Outage {
         sleep((RESUBSCRIBE_SPACING * waiting).mul_f64(jitter)).await;
     }
 
-    /// A retry got newer content, or a refusal that is not about the outage: every view that waits has to ask for itself.
+    /// A retry got newer content, or a refusal that is not about the outage: every view that waits
+    /// has to ask for itself.
     pub(super) fn answered(&self) {
-        self.answered.send_replace(u32::try_from(self.answered.receiver_count()).unwrap_or(u32::MAX));
+        self.answered
+            .send_replace(u32::try_from(self.answered.receiver_count()).unwrap_or(u32::MAX));
     }
 }
 
@@ -83,7 +94,12 @@ mod tests {
     use super::*;
 
     /// When each of 100 views of these datacenters in turn may retry.
-    async fn retries(outages: &Outages, datacenters: &[&str], delay: Duration, jitter: fn(u8) -> f64) -> Vec<Duration> {
+    async fn retries(
+        outages: &Outages,
+        datacenters: &[&str],
+        delay: Duration,
+        jitter: fn(u8) -> f64,
+    ) -> Vec<Duration> {
         // A view holds its outage while it retries.
         let _held: Vec<_> = datacenters.iter().map(|dc| outages.of(dc)).collect();
         let began = Instant::now();
@@ -100,10 +116,23 @@ mod tests {
     async fn each_datacenter_is_asked_at_its_own_pace() {
         let outages = Outages::default();
         let times = retries(&outages, &["dc2", "dc3"], Duration::ZERO, |_| 1.0).await;
-        let of_one = [0, 100, 300, 700].into_iter().chain((1500..).step_by(1000)).map(Duration::from_millis);
-        assert_eq!(times, of_one.flat_map(|time| [time; 2]).take(100).collect::<Vec<_>>());
+        let of_one = [0, 100, 300, 700]
+            .into_iter()
+            .chain((1500..).step_by(1000))
+            .map(Duration::from_millis);
+        assert_eq!(
+            times,
+            of_one
+                .flat_map(|time| [time; 2])
+                .take(100)
+                .collect::<Vec<_>>()
+        );
         let _other = outages.of("dc4");
-        assert_eq!(outages.0.lock().len(), 1, "outages that no view waits for are forgotten");
+        assert_eq!(
+            outages.0.lock().len(),
+            1,
+            "outages that no view waits for are forgotten"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -114,10 +143,17 @@ mod tests {
             sleep(delay / 2).await;
             outages.of("dc2").answered();
         };
-        let (times, ()) = tokio::join!(retries(&outages, &["dc2"], delay, |n| f64::from(n) / 100.0), answer);
+        let (times, ()) = tokio::join!(
+            retries(&outages, &["dc2"], delay, |n| f64::from(n) / 100.0),
+            answer
+        );
         assert_eq!(
             (times[0], times[50], times[98]),
-            (delay, delay + RESUBSCRIBE_SPACING * 50, delay + RESUBSCRIBE_SPACING * 98)
+            (
+                delay,
+                delay + RESUBSCRIBE_SPACING * 50,
+                delay + RESUBSCRIBE_SPACING * 98
+            )
         );
     }
 }

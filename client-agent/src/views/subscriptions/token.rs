@@ -1,4 +1,5 @@
-//! Ties views of other datacenters to the permissions of their token. While a datacenter is reachable, its servers enforce those.
+//! Ties views of other datacenters to the permissions of their token. While a datacenter is
+//! reachable, its servers enforce those.
 
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use crate::views::view::Machine;
 const MAX_CLIENT_VIEWS: usize = 512;
 
 impl Views {
-    /// Follows the permissions of the token at this datacenter's servers, and serves only such copies as they allow. Call it once, before
-    /// the first lookup.
+    /// Follows the permissions of the token at this datacenter's servers, and serves only such
+    /// copies as they allow. Call it once, before the first lookup.
     pub fn check_token_with(&self, acls: Acls) {
         let inner = Arc::clone(&self.0);
         inner.token_state.send_replace(TokenState::Pending);
@@ -30,18 +31,29 @@ impl Views {
         });
     }
 
-    /// Whether the token is known to read every instance of a service, or with `None` of all services, in every datacenter.
+    /// Whether the token is known to read every instance of a service, or with `None` of all
+    /// services, in every datacenter.
     pub fn reads_everywhere(&self, service: Option<&str>) -> bool {
         self.0.token_state.borrow().reads_everywhere(service)
     }
 
-    /// Separate views that are read with a client's token until `stop`. They are neither saved nor checked against that token's
-    /// permissions, so their content must not be served: it is only for decisions about failover.
+    /// Separate views that are read with a client's token until `stop`. They are neither saved nor
+    /// checked against that token's permissions, so their content must not be served: it is only
+    /// for decisions about failover.
     #[must_use]
     pub(crate) fn for_token(&self, token: Option<String>, stop: CancellationToken) -> Self {
         let inner = &*self.0;
-        let limits = Limits { views: inner.limits.views.min(MAX_CLIENT_VIEWS), ..inner.limits.clone() };
-        let views = Self::new(inner.channel.clone(), inner.datacenter.clone(), limits, stop, inner.home.clone());
+        let limits = Limits {
+            views: inner.limits.views.min(MAX_CLIENT_VIEWS),
+            ..inner.limits.clone()
+        };
+        let views = Self::new(
+            inner.channel.clone(),
+            inner.datacenter.clone(),
+            limits,
+            stop,
+            inner.home.clone(),
+        );
         views.set_stale_limit(self.stale_limit());
         views.set_token(token);
         views
@@ -54,10 +66,17 @@ impl Views {
     }
 }
 
-/// Checks the content of a view after its token has changed. `false`: it must not be served any more.
-pub(super) fn recheck<C: Topic>(token: &TokenState, dc: &str, slot: &Slot<C::Value>, machine: &Machine<C>) -> bool {
+/// Checks the content of a view after its token has changed. `false`: it must not be served any
+/// more.
+pub(super) fn recheck<C: Topic>(
+    token: &TokenState,
+    dc: &str,
+    slot: &Slot<C::Value>,
+    machine: &Machine<C>,
+) -> bool {
     let content = || machine.state().value.map(|seen| C::to_snapshot(&seen));
-    let is_allowed = !machine.has_content() || token.may_read_copy(dc, slot.reader().permissions, content);
+    let is_allowed =
+        !machine.has_content() || token.may_read_copy(dc, slot.reader().permissions, content);
     if is_allowed && let Some(version) = token.version() {
         slot.set_permissions(version);
     }

@@ -9,37 +9,81 @@ use super::*;
 
 fn instance(node: &str, id: &str, port: i32) -> ServiceHealth {
     ServiceHealth {
-        node: Some(Node { name: node.into(), ..Node::default() }),
-        service: Some(Service { id: id.into(), port, ..Service::default() }),
+        node: Some(Node {
+            name: node.into(),
+            ..Node::default()
+        }),
+        service: Some(Service {
+            id: id.into(),
+            port,
+            ..Service::default()
+        }),
         checks: Vec::new(),
     }
 }
 fn event(index: u64, reset: bool, complete: bool, change: Change) -> ViewEvent {
-    ViewEvent { index, reset, complete, change: Some(change) }
+    ViewEvent {
+        index,
+        reset,
+        complete,
+        change: Some(change),
+    }
 }
 fn upsert(node: &str, port: i32) -> Change {
-    Change::ServiceHealth(ServiceHealthChange { upsert: vec![instance(node, "w", port)], remove: vec![] })
+    Change::ServiceHealth(ServiceHealthChange {
+        upsert: vec![instance(node, "w", port)],
+        remove: vec![],
+    })
 }
 fn ports(m: &Machine<ServiceContent>) -> Vec<i32> {
     let state = m.state();
-    let Some(view) = state.value else { return vec![] };
-    view.instances.iter().map(|i| i.service.as_ref().unwrap().port).collect()
+    let Some(view) = state.value else {
+        return vec![];
+    };
+    view.instances
+        .iter()
+        .map(|i| i.service.as_ref().unwrap().port)
+        .collect()
 }
 
 #[test]
 fn snapshot_then_deltas() {
     let t = Instant::now();
     let mut m = Machine::<ServiceContent>::new();
-    assert_eq!(m.handle(t, event(5, true, false, upsert("a", 1))), Ok(Effect::Quiet));
+    assert_eq!(
+        m.handle(t, event(5, true, false, upsert("a", 1))),
+        Ok(Effect::Quiet)
+    );
     assert!(!m.has_content());
-    assert_eq!(m.handle(t, event(5, false, true, upsert("b", 2))), Ok(Effect::Publish));
+    assert_eq!(
+        m.handle(t, event(5, false, true, upsert("b", 2))),
+        Ok(Effect::Publish)
+    );
     assert_eq!(ports(&m), [1, 2]);
-    assert_eq!(m.handle(t, event(6, false, false, upsert("a", 3))), Ok(Effect::Publish));
-    let gone = InstanceKey { node: "b".into(), service_id: "w".into() };
-    let remove = Change::ServiceHealth(ServiceHealthChange { upsert: vec![], remove: vec![gone] });
-    assert_eq!(m.handle(t, event(7, false, false, remove)), Ok(Effect::Publish));
+    assert_eq!(
+        m.handle(t, event(6, false, false, upsert("a", 3))),
+        Ok(Effect::Publish)
+    );
+    let gone = InstanceKey {
+        node: "b".into(),
+        service_id: "w".into(),
+    };
+    let remove = Change::ServiceHealth(ServiceHealthChange {
+        upsert: vec![],
+        remove: vec![gone],
+    });
+    assert_eq!(
+        m.handle(t, event(7, false, false, remove)),
+        Ok(Effect::Publish)
+    );
     assert_eq!((ports(&m), m.state().index), (vec![3], 7));
-    assert_eq!(m.handle(t, event(9, false, false, Change::Heartbeat(Heartbeat::default()))), Ok(Effect::Quiet));
+    assert_eq!(
+        m.handle(
+            t,
+            event(9, false, false, Change::Heartbeat(Heartbeat::default()))
+        ),
+        Ok(Effect::Quiet)
+    );
     assert_eq!(m.state().age(t), None);
 }
 
@@ -50,13 +94,22 @@ fn old_content_stays_until_the_new_snapshot_is_whole() {
     m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
     assert_eq!(m.broken(Reason::Unreachable), Effect::Publish);
     assert_eq!(m.broken(Reason::Unreachable), Effect::Quiet);
-    assert_eq!(m.state().age(t + Duration::from_secs(7)), Some(Duration::from_secs(7)));
-    assert_eq!(m.handle(t, event(1, true, false, upsert("b", 2))), Ok(Effect::Quiet));
+    assert_eq!(
+        m.state().age(t + Duration::from_secs(7)),
+        Some(Duration::from_secs(7))
+    );
+    assert_eq!(
+        m.handle(t, event(1, true, false, upsert("b", 2))),
+        Ok(Effect::Quiet)
+    );
     assert_eq!(ports(&m), [1]);
     assert!(!m.state().up);
     m.broken(Reason::Unreachable);
     // A partial snapshot is dropped with its stream.
-    assert_eq!(m.handle(t, event(9, false, true, upsert("c", 3))), Err(Violation::NoSnapshot));
+    assert_eq!(
+        m.handle(t, event(9, false, true, upsert("c", 3))),
+        Err(Violation::NoSnapshot)
+    );
     m.handle(t, event(1, true, true, upsert("d", 4))).unwrap();
     assert_eq!((ports(&m), m.state().index), (vec![4], 1));
 }
@@ -77,15 +130,43 @@ fn the_age_counts_from_the_last_confirmation() {
     assert_eq!((age(&m, 5), m.state().down), (Some(2), None));
 
     // Any event makes the content current again.
-    assert_eq!((m.handle(at(6), beat()), age(&m, 7)), (Ok(Effect::Publish), None));
+    assert_eq!(
+        (m.handle(at(6), beat()), age(&m, 7)),
+        (Ok(Effect::Publish), None)
+    );
     // The server has lost its leader: the content is as old as the server's data.
-    let cut_off = |ms| event(5, false, false, Change::Heartbeat(Heartbeat { last_contact_ms: ms }));
-    assert_eq!((m.handle(at(7), cut_off(60_000)), age(&m, 8)), (Ok(Effect::Publish), Some(61)));
-    assert_eq!((m.handle(at(8), cut_off(61_010)), age(&m, 8)), (Ok(Effect::Quiet), Some(61)));
+    let cut_off = |ms| {
+        event(
+            5,
+            false,
+            false,
+            Change::Heartbeat(Heartbeat {
+                last_contact_ms: ms,
+            }),
+        )
+    };
+    assert_eq!(
+        (m.handle(at(7), cut_off(60_000)), age(&m, 8)),
+        (Ok(Effect::Publish), Some(61))
+    );
+    assert_eq!(
+        (m.handle(at(8), cut_off(61_010)), age(&m, 8)),
+        (Ok(Effect::Quiet), Some(61))
+    );
 
-    // Another server has newer data. A third does not know the age of its data: the known age stays.
-    assert_eq!((m.handle(at(8), cut_off(2000 + 1)), age(&m, 8)), (Ok(Effect::Publish), Some(2)));
-    assert_eq!((m.handle(at(8), cut_off(i64::MAX as u64 / 1_000_000)), age(&m, 8)), (Ok(Effect::Quiet), Some(2)));
+    // Another server has newer data. A third does not know the age of its data: the known age
+    // stays.
+    assert_eq!(
+        (m.handle(at(8), cut_off(2000 + 1)), age(&m, 8)),
+        (Ok(Effect::Publish), Some(2))
+    );
+    assert_eq!(
+        (
+            m.handle(at(8), cut_off(i64::MAX as u64 / 1_000_000)),
+            age(&m, 8)
+        ),
+        (Ok(Effect::Quiet), Some(2))
+    );
     // Broken, long after the last event.
     m.silent();
     m.broken(Reason::Unreachable);
@@ -93,11 +174,13 @@ fn the_age_counts_from_the_last_confirmation() {
 
     // Neither failed attempts to reconnect nor a partial snapshot lower the age.
     m.broken(Reason::Unreachable);
-    m.handle(at(20), event(6, true, false, upsert("b", 2))).unwrap();
+    m.handle(at(20), event(6, true, false, upsert("b", 2)))
+        .unwrap();
     m.handle(at(21), beat()).unwrap();
     assert_eq!(m.broken(Reason::Draining), Effect::Publish);
     assert_eq!(age(&m, 31), Some(25));
-    m.handle(at(40), event(6, true, true, upsert("b", 2))).unwrap();
+    m.handle(at(40), event(6, true, true, upsert("b", 2)))
+        .unwrap();
     assert_eq!(age(&m, 41), None);
 }
 
@@ -108,17 +191,29 @@ fn content_that_is_old_from_the_start_says_so() {
     let old = Duration::from_secs(60);
     let mut m = Machine::<ServiceContent>::new();
     m.opened(t, old, Duration::ZERO);
-    assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
+    assert_eq!(
+        m.handle(t, event(5, true, true, upsert("a", 1))),
+        Ok(Effect::Publish)
+    );
     assert_eq!((ports(&m), m.state().age(t)), (vec![1], Some(old)));
     m.broken(Reason::Unreachable);
-    assert_eq!((m.state().age(t), m.state().down), (Some(old), Some(Reason::Unreachable)));
+    assert_eq!(
+        (m.state().age(t), m.state().down),
+        (Some(old), Some(Reason::Unreachable))
+    );
     // The next stream is current.
     m.opened(t, Duration::ZERO, Duration::ZERO);
     m.handle(t, event(6, true, true, upsert("a", 2))).unwrap();
     assert_eq!((ports(&m), m.state().age(t)), (vec![2], None));
     let mut m = Machine::<NodeContent>::new();
     m.opened(t, old, Duration::ZERO);
-    assert_eq!(m.handle(t, event(5, true, true, Change::Node(NodeChange { node: None }))), Ok(Effect::Quiet));
+    assert_eq!(
+        m.handle(
+            t,
+            event(5, true, true, Change::Node(NodeChange { node: None }))
+        ),
+        Ok(Effect::Quiet)
+    );
     assert!(!m.has_content() && !m.is_absent(), "there may be one now");
 }
 
@@ -127,11 +222,23 @@ fn content_that_is_old_from_the_start_says_so() {
 fn a_snapshot_is_as_old_as_the_data_of_its_server() {
     let t = Instant::now() + Duration::from_secs(3600);
     let seconds = Duration::from_secs;
-    for (age, contact, expected) in [(0, 1, None), (0, 60, Some(60)), (30, 60, Some(90)), (30, u64::MAX, Some(30))] {
+    for (age, contact, expected) in [
+        (0, 1, None),
+        (0, 60, Some(60)),
+        (30, 60, Some(90)),
+        (30, u64::MAX, Some(30)),
+    ] {
         let mut m = Machine::<ServiceContent>::new();
         m.opened(t, seconds(age), seconds(contact));
-        assert_eq!(m.handle(t, event(5, true, true, upsert("a", 1))), Ok(Effect::Publish));
-        assert_eq!(m.state().age(t), expected.map(seconds), "{age} s, {contact} s");
+        assert_eq!(
+            m.handle(t, event(5, true, true, upsert("a", 1))),
+            Ok(Effect::Publish)
+        );
+        assert_eq!(
+            m.state().age(t),
+            expected.map(seconds),
+            "{age} s, {contact} s"
+        );
     }
 }
 
@@ -140,14 +247,27 @@ fn a_snapshot_is_as_old_as_the_data_of_its_server() {
 fn changes_from_a_server_that_catches_up_confirm_nothing() {
     let t = Instant::now() + Duration::from_secs(3600);
     let old = Duration::from_secs(60);
-    let beat = |last_contact_ms| event(5, false, false, Change::Heartbeat(Heartbeat { last_contact_ms }));
+    let beat = |last_contact_ms| {
+        event(
+            5,
+            false,
+            false,
+            Change::Heartbeat(Heartbeat { last_contact_ms }),
+        )
+    };
     let mut m = Machine::<ServiceContent>::new();
     m.handle(t, event(5, true, true, upsert("a", 1))).unwrap();
     m.handle(t, beat(60_000)).unwrap();
-    assert_eq!(m.handle(t, event(6, false, true, upsert("a", 2))), Ok(Effect::Publish));
+    assert_eq!(
+        m.handle(t, event(6, false, true, upsert("a", 2))),
+        Ok(Effect::Publish)
+    );
     assert_eq!((ports(&m), m.state().age(t)), (vec![2], Some(old)));
     // A subscriber that is too slow for the changes gets a snapshot.
-    assert_eq!(m.handle(t, event(7, true, true, upsert("a", 3))), Ok(Effect::Publish));
+    assert_eq!(
+        m.handle(t, event(7, true, true, upsert("a", 3))),
+        Ok(Effect::Publish)
+    );
     assert_eq!((ports(&m), m.state().age(t)), (vec![3], Some(old)));
     assert_eq!(m.handle(t, beat(10)), Ok(Effect::Publish));
     assert_eq!(m.state().age(t), None);
@@ -160,7 +280,10 @@ fn events_that_waited_through_a_pause_confirm_nothing() {
     let woken = t + Duration::from_secs(60);
     let mut m = Machine::<ServiceContent>::new();
     m.opened(t, Duration::ZERO, Duration::ZERO);
-    assert_eq!(m.handle(woken, event(5, true, true, upsert("a", 1))), Err(Violation::Late));
+    assert_eq!(
+        m.handle(woken, event(5, true, true, upsert("a", 1))),
+        Err(Violation::Late)
+    );
     m.broken(Violation::Late.reason());
     assert!(!m.has_content());
     m.opened(t, Duration::ZERO, Duration::ZERO);
@@ -168,10 +291,14 @@ fn events_that_waited_through_a_pause_confirm_nothing() {
     let beat = event(5, false, false, Change::Heartbeat(Heartbeat::default()));
     assert_eq!(m.handle(woken, beat), Err(Violation::Late));
     assert_eq!(m.broken(Violation::Late.reason()), Effect::Publish);
-    assert_eq!((ports(&m), m.state().age(woken)), (vec![1], Some(Duration::from_secs(60))));
+    assert_eq!(
+        (ports(&m), m.state().age(woken)),
+        (vec![1], Some(Duration::from_secs(60)))
+    );
     // The next stream is current.
     m.opened(woken, Duration::ZERO, Duration::ZERO);
-    m.handle(woken, event(6, true, true, upsert("a", 2))).unwrap();
+    m.handle(woken, event(6, true, true, upsert("a", 2)))
+        .unwrap();
     assert_eq!((ports(&m), m.state().age(woken)), (vec![2], None));
 }
 
@@ -179,9 +306,15 @@ fn events_that_waited_through_a_pause_confirm_nothing() {
 fn foreign_changes_and_missing_snapshots_are_refused() {
     let t = Instant::now();
     let mut m = Machine::<ServiceContent>::new();
-    assert_eq!(m.handle(t, event(1, false, false, upsert("a", 1))), Err(Violation::NoSnapshot));
+    assert_eq!(
+        m.handle(t, event(1, false, false, upsert("a", 1))),
+        Err(Violation::NoSnapshot)
+    );
     let names = Change::Names(NamesChange::default());
-    assert_eq!(m.handle(t, event(1, true, true, names)), Err(Violation::Topic));
+    assert_eq!(
+        m.handle(t, event(1, true, true, names)),
+        Err(Violation::Topic)
+    );
 }
 
 #[test]
@@ -194,11 +327,13 @@ fn names_ignore_case() {
             remove: down.iter().map(|s| (*s).into()).collect(),
         })
     };
-    m.handle(t, event(1, true, true, names(&["Web", "db"], &[]))).unwrap();
+    m.handle(t, event(1, true, true, names(&["Web", "db"], &[])))
+        .unwrap();
     let value = m.state().value.unwrap();
     assert_eq!(value.find("web").map(|n| &**n), Some("Web"));
     assert_eq!(value.find("nope"), None);
-    m.handle(t, event(1, false, false, names(&[], &["Web"]))).unwrap();
+    m.handle(t, event(1, false, false, names(&[], &["Web"])))
+        .unwrap();
     assert_eq!(m.state().value.unwrap().find("web"), None);
 }
 
@@ -206,7 +341,11 @@ fn names_ignore_case() {
 fn a_node_that_is_not_there_is_absent() {
     let t = Instant::now();
     let mut m = Machine::<NodeContent>::new();
-    m.handle(t, event(1, true, true, Change::Node(NodeChange { node: None }))).unwrap();
+    m.handle(
+        t,
+        event(1, true, true, Change::Node(NodeChange { node: None })),
+    )
+    .unwrap();
     assert!(m.is_absent());
 }
 
@@ -241,14 +380,19 @@ fn model() {
                         let node = format!("n{}", rng.random_range(0..5));
                         let port = step * 10 + part;
                         new.insert(node.clone(), port);
-                        m.handle(t, event(1, part == 0, part + 1 == parts, upsert(&node, port))).unwrap();
+                        m.handle(
+                            t,
+                            event(1, part == 0, part + 1 == parts, upsert(&node, port)),
+                        )
+                        .unwrap();
                     }
                     model = Some(new);
                     up = true;
                 }
                 _ if up => {
                     let node = format!("n{}", rng.random_range(0..5));
-                    m.handle(t, event(1, false, false, upsert(&node, step))).unwrap();
+                    m.handle(t, event(1, false, false, upsert(&node, step)))
+                        .unwrap();
                     model.as_mut().unwrap().insert(node, step);
                 }
                 _ => {}
@@ -256,7 +400,11 @@ fn model() {
 
             m.check_invariants();
             let want: Vec<i32> = model.iter().flat_map(|m| m.values().copied()).collect();
-            assert_eq!((ports(&m), m.state().up), (want, up), "seed {seed} step {step}");
+            assert_eq!(
+                (ports(&m), m.state().up),
+                (want, up),
+                "seed {seed} step {step}"
+            );
         }
     }
 }

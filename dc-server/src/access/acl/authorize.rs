@@ -1,7 +1,8 @@
 //! Authorises RPC methods by the caller's token, and filters their responses. Pure.
 //!
-//! [`TABLE`] has a row for every method. A method without one is refused at run time, and fails a test. Like Consul, this refuses
-//! with `Permission denied` or filters the response, which a header then says ([`causeway_proto::meta::FILTERED`]).
+//! [`TABLE`] has a row for every method. A method without one is refused at run time, and fails a
+//! test. Like Consul, this refuses with `Permission denied` or filters the response, which a header
+//! then says ([`causeway_proto::meta::FILTERED`]).
 
 use std::collections::BTreeSet;
 
@@ -10,10 +11,12 @@ use causeway_proto::access::{Access, Authorizer, DerivedToken, HIDDEN, Kind, Per
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{ItemReply, ItemsReply};
 use causeway_proto::catalog::{
-    Check, DeregisterRequest, InventoryReply, Node, NodeServicesReply, NodesReply, RegisterRequest, ServiceHealth,
-    ServiceNodesReply, ServicesReply,
+    Check, DeregisterRequest, InventoryReply, Node, NodeServicesReply, NodesReply, RegisterRequest,
+    ServiceHealth, ServiceNodesReply, ServicesReply,
 };
-use causeway_proto::config::{ApplyRequest as ConfigApply, EntriesReply, ListRequest as ConfigList};
+use causeway_proto::config::{
+    ApplyRequest as ConfigApply, EntriesReply, ListRequest as ConfigList,
+};
 use causeway_proto::coordinate::{NodeRequest, NodesReply as CoordinatesReply, UpdateRequest};
 use causeway_proto::event::FireRequest;
 use causeway_proto::health::{ChecksReply, ServiceHealthReply};
@@ -22,8 +25,8 @@ use causeway_proto::journal::change::Change as What;
 use causeway_proto::keyring::{OperateRequest, Verb as KeyVerb};
 use causeway_proto::kv;
 use causeway_proto::query::{
-    ApplyRequest as QueryApply, ExecuteReply, ExecuteRequest, ExplainReply, GetRequest, ListRequest as QueryList,
-    PreparedQuery, QueriesReply,
+    ApplyRequest as QueryApply, ExecuteReply, ExecuteRequest, ExplainReply, GetRequest,
+    ListRequest as QueryList, PreparedQuery, QueriesReply,
 };
 use causeway_proto::rejection::Reason;
 use causeway_proto::session::{self, SessionsReply};
@@ -41,7 +44,8 @@ use crate::store::query::is_template;
 /// The permission that a method needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// None: as in Consul, or since it only concerns the token itself, or since certificates protect it.
+    /// None: as in Consul, or since it only concerns the token itself, or since certificates
+    /// protect it.
     Open,
     /// Write the key.
     KvApply,
@@ -110,7 +114,8 @@ pub enum ReplyFilter {
     Keys,
     /// Queries that were requested by ID or name.
     Queries,
-    /// Queries without a name are only listed for tokens that may write access control, since their ID protects them.
+    /// Queries without a name are only listed for tokens that may write access control, since their
+    /// ID protects them.
     AllQueries,
     Execute,
     Explain,
@@ -131,7 +136,8 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.acl.v1.Acl/Delete", Need::Acl(Access::Write)),
     ("/causeway.acl.v1.Acl/Get", Need::Acl(Access::Read)),
     ("/causeway.acl.v1.Acl/List", Need::Acl(Access::Read)),
-    // Login is authorised by the JWT and the auth method. Logout ends the call's own token, if a login created it.
+    // Login is authorised by the JWT and the auth method. Logout ends the call's own token, if a
+    // login created it.
     ("/causeway.acl.v1.Acl/Login", Need::Open),
     ("/causeway.acl.v1.Acl/Logout", Need::Open),
     ("/causeway.acl.v1.Acl/MovePrimary", Need::Acl(Access::Write)),
@@ -139,52 +145,133 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.acl.v1.Acl/Replication", Need::Open),
     ("/causeway.acl.v1.Acl/Resolve", Need::Open),
     ("/causeway.acl.v1.Acl/Set", Need::Acl(Access::Write)),
-    ("/causeway.catalog.v1.Catalog/Changes", Need::Sees(ReplyFilter::Changes)),
+    (
+        "/causeway.catalog.v1.Catalog/Changes",
+        Need::Sees(ReplyFilter::Changes),
+    ),
     ("/causeway.catalog.v1.Catalog/Datacenters", Need::Open),
     ("/causeway.catalog.v1.Catalog/Deregister", Need::Deregister),
-    ("/causeway.catalog.v1.Catalog/Inventory", Need::Sees(ReplyFilter::Inventory)),
-    ("/causeway.catalog.v1.Catalog/ListNodes", Need::Sees(ReplyFilter::Nodes)),
-    ("/causeway.catalog.v1.Catalog/ListServices", Need::Sees(ReplyFilter::Services)),
-    ("/causeway.catalog.v1.Catalog/NodeServices", Need::Sees(ReplyFilter::NodeServices)),
+    (
+        "/causeway.catalog.v1.Catalog/Inventory",
+        Need::Sees(ReplyFilter::Inventory),
+    ),
+    (
+        "/causeway.catalog.v1.Catalog/ListNodes",
+        Need::Sees(ReplyFilter::Nodes),
+    ),
+    (
+        "/causeway.catalog.v1.Catalog/ListServices",
+        Need::Sees(ReplyFilter::Services),
+    ),
+    (
+        "/causeway.catalog.v1.Catalog/NodeServices",
+        Need::Sees(ReplyFilter::NodeServices),
+    ),
     ("/causeway.catalog.v1.Catalog/Register", Need::Register),
-    ("/causeway.catalog.v1.Catalog/ServiceNodes", Need::Sees(ReplyFilter::ServiceNodes)),
+    (
+        "/causeway.catalog.v1.Catalog/ServiceNodes",
+        Need::Sees(ReplyFilter::ServiceNodes),
+    ),
     // Counts, for this datacenter's gateways, which have no token.
     ("/causeway.catalog.v1.Catalog/Summary", Need::Open),
     ("/causeway.config.v1.Config/Apply", Need::ConfigApply),
     ("/causeway.config.v1.Config/List", Need::ConfigList),
-    ("/causeway.coordinate.v1.Coordinates/Datacenters", Need::Open),
-    ("/causeway.coordinate.v1.Coordinates/ListNodes", Need::Sees(ReplyFilter::Coordinates)),
-    ("/causeway.coordinate.v1.Coordinates/Node", Need::CoordinateOf),
-    ("/causeway.coordinate.v1.Coordinates/Update", Need::CoordinateUpdate),
+    (
+        "/causeway.coordinate.v1.Coordinates/Datacenters",
+        Need::Open,
+    ),
+    (
+        "/causeway.coordinate.v1.Coordinates/ListNodes",
+        Need::Sees(ReplyFilter::Coordinates),
+    ),
+    (
+        "/causeway.coordinate.v1.Coordinates/Node",
+        Need::CoordinateOf,
+    ),
+    (
+        "/causeway.coordinate.v1.Coordinates/Update",
+        Need::CoordinateUpdate,
+    ),
     ("/causeway.event.v1.Events/Fire", Need::Event),
-    ("/causeway.federation.v1.Directory/Examine", Need::Operator(Access::Read)),
+    (
+        "/causeway.federation.v1.Directory/Examine",
+        Need::Operator(Access::Read),
+    ),
     // Authorised by the key of the certificate.
     ("/causeway.federation.v1.Directory/Renew", Need::Open),
     ("/causeway.federation.v1.Directory/Sites", Need::Open),
     ("/causeway.federation.v1.Gossip/Echo", Need::Open),
     ("/causeway.federation.v1.Gossip/Exchange", Need::Open),
-    ("/causeway.health.v1.Health/ChecksInState", Need::Sees(ReplyFilter::Checks)),
-    ("/causeway.health.v1.Health/NodeChecks", Need::Sees(ReplyFilter::Checks)),
-    ("/causeway.health.v1.Health/ServiceChecks", Need::Sees(ReplyFilter::Checks)),
-    ("/causeway.health.v1.Health/ServiceHealth", Need::Sees(ReplyFilter::Health)),
+    (
+        "/causeway.health.v1.Health/ChecksInState",
+        Need::Sees(ReplyFilter::Checks),
+    ),
+    (
+        "/causeway.health.v1.Health/NodeChecks",
+        Need::Sees(ReplyFilter::Checks),
+    ),
+    (
+        "/causeway.health.v1.Health/ServiceChecks",
+        Need::Sees(ReplyFilter::Checks),
+    ),
+    (
+        "/causeway.health.v1.Health/ServiceHealth",
+        Need::Sees(ReplyFilter::Health),
+    ),
     ("/causeway.keyring.v1.Keyrings/Operate", Need::Keyring),
-    ("/causeway.keyring.v1.Keyrings/Replace", Need::Acl(Access::Write)),
-    ("/causeway.keyring.v1.Keyrings/Rotate", Need::Acl(Access::Write)),
+    (
+        "/causeway.keyring.v1.Keyrings/Replace",
+        Need::Acl(Access::Write),
+    ),
+    (
+        "/causeway.keyring.v1.Keyrings/Rotate",
+        Need::Acl(Access::Write),
+    ),
     ("/causeway.kv.v1.Kv/Apply", Need::KvApply),
     ("/causeway.kv.v1.Kv/Get", Need::KvGet),
     ("/causeway.kv.v1.Kv/Keys", Need::KvKeys),
     ("/causeway.kv.v1.Kv/List", Need::KvList),
-    ("/causeway.operator.v1.Operator/GetAutopilot", Need::Operator(Access::Read)),
-    ("/causeway.operator.v1.Operator/Health", Need::Operator(Access::Read)),
-    ("/causeway.operator.v1.Operator/RaiseFeatureLevel", Need::Operator(Access::Write)),
-    ("/causeway.operator.v1.Operator/RemovePeer", Need::Operator(Access::Write)),
-    ("/causeway.operator.v1.Operator/SetAutopilot", Need::Operator(Access::Write)),
-    ("/causeway.operator.v1.Operator/TransferLeader", Need::Operator(Access::Write)),
-    ("/causeway.operator.v1.Operator/Usage", Need::Operator(Access::Read)),
+    (
+        "/causeway.operator.v1.Operator/GetAutopilot",
+        Need::Operator(Access::Read),
+    ),
+    (
+        "/causeway.operator.v1.Operator/Health",
+        Need::Operator(Access::Read),
+    ),
+    (
+        "/causeway.operator.v1.Operator/RaiseFeatureLevel",
+        Need::Operator(Access::Write),
+    ),
+    (
+        "/causeway.operator.v1.Operator/RemovePeer",
+        Need::Operator(Access::Write),
+    ),
+    (
+        "/causeway.operator.v1.Operator/SetAutopilot",
+        Need::Operator(Access::Write),
+    ),
+    (
+        "/causeway.operator.v1.Operator/TransferLeader",
+        Need::Operator(Access::Write),
+    ),
+    (
+        "/causeway.operator.v1.Operator/Usage",
+        Need::Operator(Access::Read),
+    ),
     ("/causeway.query.v1.Queries/Apply", Need::QueryApply),
-    ("/causeway.query.v1.Queries/Execute", Need::Sees(ReplyFilter::Execute)),
-    ("/causeway.query.v1.Queries/ExecuteRemote", Need::Sees(ReplyFilter::Execute)),
-    ("/causeway.query.v1.Queries/Explain", Need::Sees(ReplyFilter::Explain)),
+    (
+        "/causeway.query.v1.Queries/Execute",
+        Need::Sees(ReplyFilter::Execute),
+    ),
+    (
+        "/causeway.query.v1.Queries/ExecuteRemote",
+        Need::Sees(ReplyFilter::Execute),
+    ),
+    (
+        "/causeway.query.v1.Queries/Explain",
+        Need::Sees(ReplyFilter::Explain),
+    ),
     ("/causeway.query.v1.Queries/Get", Need::QueryGet),
     ("/causeway.query.v1.Queries/List", Need::QueryList),
     ("/causeway.raft.v1.Raft/Append", Need::Open),
@@ -193,11 +280,21 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.raft.v1.Raft/Transfer", Need::Open),
     ("/causeway.raft.v1.Raft/Vote", Need::Open),
     ("/causeway.session.v1.Sessions/Create", Need::SessionCreate),
-    ("/causeway.session.v1.Sessions/Destroy", Need::SessionDestroy),
-    ("/causeway.session.v1.Sessions/Get", Need::Sees(ReplyFilter::Sessions)),
-    ("/causeway.session.v1.Sessions/List", Need::Sees(ReplyFilter::Sessions)),
+    (
+        "/causeway.session.v1.Sessions/Destroy",
+        Need::SessionDestroy,
+    ),
+    (
+        "/causeway.session.v1.Sessions/Get",
+        Need::Sees(ReplyFilter::Sessions),
+    ),
+    (
+        "/causeway.session.v1.Sessions/List",
+        Need::Sees(ReplyFilter::Sessions),
+    ),
     ("/causeway.session.v1.Sessions/Renew", Need::SessionRenew),
-    // The port for this method is also open to callers without a certificate: the gossip key authorises them.
+    // The port for this method is also open to callers without a certificate: the gossip key
+    // authorises them.
     ("/causeway.signing.v1.Signing/Sign", Need::Open),
     ("/causeway.snapshot.v1.Snapshots/Restore", Need::Snapshot),
     ("/causeway.snapshot.v1.Snapshots/Save", Need::Snapshot),
@@ -205,25 +302,38 @@ pub const TABLE: &[(&str, Need)] = &[
     ("/causeway.status.v1.Status/Exports", Need::Readers),
     ("/causeway.status.v1.Status/Leader", Need::Open),
     ("/causeway.status.v1.Status/Peers", Need::Open),
-    // Servers call this before there is a leader that could resolve tokens; the HTTP API requires operator:read.
+    // Servers call this before there is a leader that could resolve tokens; the HTTP API requires
+    // operator:read.
     ("/causeway.status.v1.Status/RaftConfiguration", Need::Open),
-    ("/causeway.status.v1.Status/Replication", Need::Operator(Access::Read)),
+    (
+        "/causeway.status.v1.Status/Replication",
+        Need::Operator(Access::Read),
+    ),
     ("/causeway.status.v1.Status/Stats", Need::Open),
     ("/causeway.txn.v1.Txn/Apply", Need::Txn),
     ("/causeway.txn.v1.Txn/Read", Need::Txn),
-    ("/causeway.view.v1.Views/Subscribe", Need::Sees(ReplyFilter::View)),
+    (
+        "/causeway.view.v1.Views/Subscribe",
+        Need::Sees(ReplyFilter::View),
+    ),
 ];
 
 /// The permission that a method needs; `None`: it has no row, and is refused.
 pub fn need(path: &str) -> Option<Need> {
-    TABLE.binary_search_by(|(row, _)| (*row).cmp(path)).ok().map(|at| TABLE[at].1)
+    TABLE
+        .binary_search_by(|(row, _)| (*row).cmp(path))
+        .ok()
+        .map(|at| TABLE[at].1)
 }
 
 /// The permission that a request needs, which may be less than its method's.
 pub fn need_of(path: &str, request: &Bytes) -> Option<Need> {
-    let names_none = || message::<ExportsRequest>(request).is_ok_and(|decoded| decoded.readers_of.is_empty());
-    // Failover rules apply whatever an agent's tokens may read. The handler returns nothing else, and only inside this datacenter.
-    let is_for_failover = || message::<ConfigList>(request).is_ok_and(|decoded| decoded.known.is_some());
+    let names_none =
+        || message::<ExportsRequest>(request).is_ok_and(|decoded| decoded.readers_of.is_empty());
+    // Failover rules apply whatever an agent's tokens may read. The handler returns nothing else,
+    // and only inside this datacenter.
+    let is_for_failover =
+        || message::<ConfigList>(request).is_ok_and(|decoded| decoded.known.is_some());
     need(path).map(|need| match need {
         Need::Readers if names_none() => Need::Open,
         Need::ConfigList if is_for_failover() => Need::Open,
@@ -248,15 +358,27 @@ fn denied(authorizer: &Authorizer, needed: Permission<'_>) -> Status {
 
 /// Refuses a token without this permission.
 fn require(authorizer: &Authorizer, needed: Permission<'_>) -> Result<AccessDecision, Status> {
-    if authorizer.allows(needed) { Ok(AccessDecision::Whole) } else { Err(denied(authorizer, needed)) }
+    if authorizer.allows(needed) {
+        Ok(AccessDecision::Whole)
+    } else {
+        Err(denied(authorizer, needed))
+    }
 }
 
-/// Requires write permission on an object that the request does not name. The refusal names it only if the token may read it.
-fn require_write(authorizer: &Authorizer, kind: Kind, name: &str) -> Result<AccessDecision, Status> {
+/// Requires write permission on an object that the request does not name. The refusal names it only
+/// if the token may read it.
+fn require_write(
+    authorizer: &Authorizer,
+    kind: Kind,
+    name: &str,
+) -> Result<AccessDecision, Status> {
     let seen = authorizer.allows(Permission::Of(kind, name, Access::Read));
     match authorizer.allows(Permission::Of(kind, name, Access::Write)) {
         true => Ok(AccessDecision::Whole),
-        false => Err(denied(authorizer, Permission::Of(kind, if seen { name } else { "" }, Access::Write))),
+        false => Err(denied(
+            authorizer,
+            Permission::Of(kind, if seen { name } else { "" }, Access::Write),
+        )),
     }
 }
 
@@ -285,16 +407,33 @@ pub fn authorize(
         Need::Open => Ok(AccessDecision::Whole),
         Need::Sees(sees) => Ok(AccessDecision::Part(sees)),
         Need::KvApply => require(authorizer, to_apply(&message(request)?)),
-        Need::KvGet => require(authorizer, Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read)),
+        Need::KvGet => require(
+            authorizer,
+            Permission::Of(Kind::Key, &message::<kv::GetRequest>(request)?.key, Read),
+        ),
         Need::KvList => {
             if lists {
-                require(authorizer, Permission::Of(Kind::Key, &message::<kv::ListRequest>(request)?.prefix, List))?;
+                require(
+                    authorizer,
+                    Permission::Of(
+                        Kind::Key,
+                        &message::<kv::ListRequest>(request)?.prefix,
+                        List,
+                    ),
+                )?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Entries))
         }
         Need::KvKeys => {
             if lists {
-                require(authorizer, Permission::Of(Kind::Key, &message::<kv::KeysRequest>(request)?.prefix, List))?;
+                require(
+                    authorizer,
+                    Permission::Of(
+                        Kind::Key,
+                        &message::<kv::KeysRequest>(request)?.prefix,
+                        List,
+                    ),
+                )?;
             }
             Ok(AccessDecision::Part(ReplyFilter::Keys))
         }
@@ -302,18 +441,27 @@ pub fn authorize(
             let decoded: TxnRequest = message(request)?;
             let refused = decoded.ops.iter().enumerate().filter_map(|(at, op)| {
                 let status = authorize_op(authorizer, op, state).err()?;
-                Some(OpError { op_index: u32::try_from(at).unwrap_or(u32::MAX), what: status.message().to_owned() })
+                Some(OpError {
+                    op_index: u32::try_from(at).unwrap_or(u32::MAX),
+                    what: status.message().to_owned(),
+                })
             });
             let errors: Vec<OpError> = refused.collect();
             if errors.is_empty() {
                 return Ok(AccessDecision::Part(ReplyFilter::Txn));
             }
-            Ok(AccessDecision::Answer(body(&TxnReply { errors, ..TxnReply::default() })))
+            Ok(AccessDecision::Answer(body(&TxnReply {
+                errors,
+                ..TxnReply::default()
+            })))
         }
         Need::Register => register(authorizer, &message(request)?, state),
         Need::Deregister => deregister(authorizer, &message(request)?, state),
         Need::CoordinateOf => {
-            require(authorizer, Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read))?;
+            require(
+                authorizer,
+                Permission::Of(Kind::Node, &message::<NodeRequest>(request)?.node, Read),
+            )?;
             Ok(AccessDecision::Part(ReplyFilter::Coordinates))
         }
         Need::CoordinateUpdate => {
@@ -324,11 +472,21 @@ pub fn authorize(
         }
         Need::SessionCreate => {
             let decoded: session::CreateRequest = message(request)?;
-            let create = |of: session::Session| require(authorizer, Permission::Of(Kind::Session, &of.node, Write));
+            let create = |of: session::Session| {
+                require(authorizer, Permission::Of(Kind::Session, &of.node, Write))
+            };
             decoded.session.map_or(Ok(AccessDecision::Whole), create)
         }
-        Need::SessionDestroy => must_session(authorizer, &message::<session::DestroyRequest>(request)?.id, state),
-        Need::SessionRenew => must_session(authorizer, &message::<session::RenewRequest>(request)?.id, state),
+        Need::SessionDestroy => must_session(
+            authorizer,
+            &message::<session::DestroyRequest>(request)?.id,
+            state,
+        ),
+        Need::SessionRenew => must_session(
+            authorizer,
+            &message::<session::RenewRequest>(request)?.id,
+            state,
+        ),
         Need::QueryApply => {
             let decoded: QueryApply = message(request)?;
             let query = decoded.query.unwrap_or_default();
@@ -353,12 +511,17 @@ pub fn authorize(
         Need::QueryList => {
             // A replica must not take filtered queries for deleted ones.
             let copies = message::<QueryList>(request)?.copies && authorizer.acl(Read);
-            Ok(AccessDecision::Part(if copies { ReplyFilter::Queries } else { ReplyFilter::AllQueries }))
+            Ok(AccessDecision::Part(if copies {
+                ReplyFilter::Queries
+            } else {
+                ReplyFilter::AllQueries
+            }))
         }
         Need::ConfigApply => {
             let entry = message::<ConfigApply>(request)?.entry.unwrap_or_default();
-            to_config(&entry.kind, &entry.name, Write)
-                .map_or(Ok(AccessDecision::Whole), |needed| require(authorizer, needed))
+            to_config(&entry.kind, &entry.name, Write).map_or(Ok(AccessDecision::Whole), |needed| {
+                require(authorizer, needed)
+            })
         }
         Need::ConfigList => {
             let decoded: ConfigList = message(request)?;
@@ -384,12 +547,18 @@ pub fn authorize(
             }
         }
         Need::Readers => {
-            // Names from DNS are in lower case, and rules apply to the name in the catalog. The refusal must not reveal that one.
+            // Names from DNS are in lower case, and rules apply to the name in the catalog. The
+            // refusal must not reveal that one.
             let decoded = message::<ExportsRequest>(request)?.readers_of;
-            let name = state.service(&decoded).map_or(decoded.as_str(), |row| &**row.name());
+            let name = state
+                .service(&decoded)
+                .map_or(decoded.as_str(), |row| &**row.name());
             match authorizer.service(name, Read) {
                 true => Ok(AccessDecision::Whole),
-                false => Err(denied(authorizer, Permission::Of(Kind::Service, &decoded, Read))),
+                false => Err(denied(
+                    authorizer,
+                    Permission::Of(Kind::Service, &decoded, Read),
+                )),
             }
         }
         Need::Operator(access) => require(authorizer, Permission::Operator(access)),
@@ -397,7 +566,11 @@ pub fn authorize(
         Need::Acl(access) => {
             require(authorizer, Permission::Acl(access))?;
             // The handler checks the items; this only protects secrets.
-            Ok(if authorizer.acl(Write) { AccessDecision::Whole } else { AccessDecision::Part(ReplyFilter::Tokens) })
+            Ok(if authorizer.acl(Write) {
+                AccessDecision::Whole
+            } else {
+                AccessDecision::Part(ReplyFilter::Tokens)
+            })
         }
     }
 }
@@ -405,14 +578,23 @@ pub fn authorize(
 /// Adapts the filter of `Acl/Get`, whose response differs from that of `Acl/List`.
 pub fn refine(path: &str, entry: AccessDecision) -> AccessDecision {
     match (path.rsplit('/').next(), entry) {
-        (Some("Get"), AccessDecision::Part(ReplyFilter::Tokens)) => AccessDecision::Part(ReplyFilter::Token),
+        (Some("Get"), AccessDecision::Part(ReplyFilter::Tokens)) => {
+            AccessDecision::Part(ReplyFilter::Token)
+        }
         (_, entry) => entry,
     }
 }
 
-/// A node registered with the ID of another one replaces it and everything on it, so both must be writable.
-fn must_write_replaced(authorizer: &Authorizer, node: &Node, state: &State) -> Result<AccessDecision, Status> {
-    let owner = (!node.id.is_empty()).then(|| state.node_or_id(&node.id)).flatten();
+/// A node registered with the ID of another one replaces it and everything on it, so both must be
+/// writable.
+fn must_write_replaced(
+    authorizer: &Authorizer,
+    node: &Node,
+    state: &State,
+) -> Result<AccessDecision, Status> {
+    let owner = (!node.id.is_empty())
+        .then(|| state.node_or_id(&node.id))
+        .flatten();
     match owner.filter(|row| !row.node().name.eq_ignore_ascii_case(&node.name)) {
         Some(row) => require_write(authorizer, Kind::Node, &row.node().name),
         None => Ok(AccessDecision::Whole),
@@ -426,15 +608,21 @@ fn is_of_same(check: &Check, old: &Check, node: &str) -> bool {
             == (&old.id, &old.name, &old.service_id, &old.r#type)
 }
 
-/// Authorises a registration. Without a change to the node itself, no permission to write the node is needed.
-pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &State) -> Result<AccessDecision, Status> {
+/// Authorises a registration. Without a change to the node itself, no permission to write the node
+/// is needed.
+pub fn register(
+    authorizer: &Authorizer,
+    decoded: &RegisterRequest,
+    state: &State,
+) -> Result<AccessDecision, Status> {
     use Access::Write;
     let node = decoded.node.clone().unwrap_or_default();
     let known = state.node(&node.name);
     let same = known.as_ref().is_some_and(|row| {
         let old = row.node();
         decoded.skip_node_update
-            || (&old.address, &old.tagged_addresses, &old.meta) == (&node.address, &node.tagged_addresses, &node.meta)
+            || (&old.address, &old.tagged_addresses, &old.meta)
+                == (&node.address, &node.tagged_addresses, &node.meta)
                 && old.locality == node.locality
                 && (node.id.is_empty() || node.id == old.id)
     });
@@ -444,11 +632,19 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
         require(authorizer, of_node)?;
     }
     must_write_replaced(authorizer, &node, state)?;
-    let registered = |id: &str| known.as_ref().and_then(|row| row.services().find(|s| s.id == id).cloned());
+    let registered = |id: &str| {
+        known
+            .as_ref()
+            .and_then(|row| row.services().find(|s| s.id == id).cloned())
+    };
 
-    // A token that may deregister a check may also set it to critical: so the agent can do so after the service's token was deleted.
-    let known_check =
-        |check: &Check| known.as_ref().is_some_and(|row| row.checks().any(|old| is_of_same(check, old, &node.name)));
+    // A token that may deregister a check may also set it to critical: so the agent can do so after
+    // the service's token was deleted.
+    let known_check = |check: &Check| {
+        known
+            .as_ref()
+            .is_some_and(|row| row.checks().any(|old| is_of_same(check, old, &node.name)))
+    };
     let fails = |check: &Check| check.status == "critical" && known_check(check);
     if decoded.skip_node_update
         && decoded.service.is_none()
@@ -460,9 +656,16 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
 
     let mut own = None;
     if let Some(service) = &decoded.service {
-        let id = if service.id.is_empty() { service.name.as_str() } else { service.id.as_str() };
+        let id = if service.id.is_empty() {
+            service.name.as_str()
+        } else {
+            service.id.as_str()
+        };
         own = Some(id);
-        require(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
+        require(
+            authorizer,
+            Permission::Of(Kind::Service, &service.name, Write),
+        )?;
         if let Some(other) = registered(id) {
             require_write(authorizer, Kind::Service, &other.name)?;
         }
@@ -478,7 +681,10 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
         }
 
         // Nor may a registration take over the ID of another service's check.
-        if let Some(old) = known.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id)) {
+        if let Some(old) = known
+            .as_ref()
+            .and_then(|row| row.checks().find(|c| c.id == check.id))
+        {
             match registered(&old.service_id) {
                 Some(service) => require_write(authorizer, Kind::Service, &service.name)?,
                 None => require(authorizer, of_node)?,
@@ -489,7 +695,10 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
             require(authorizer, of_node)?;
         } else if own != Some(check.service_id.as_str()) {
             let Some(service) = registered(&check.service_id) else {
-                let text = format!("Unknown service '{}' for check '{}'", check.service_id, check.id);
+                let text = format!(
+                    "Unknown service '{}' for check '{}'",
+                    check.service_id, check.id
+                );
                 return Err(Reason::Refused.status(text));
             };
             require_write(authorizer, Kind::Service, &service.name)?;
@@ -498,21 +707,32 @@ pub fn register(authorizer: &Authorizer, decoded: &RegisterRequest, state: &Stat
     Ok(AccessDecision::Whole)
 }
 
-fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &State) -> Result<AccessDecision, Status> {
-    let of_node = require(authorizer, Permission::Of(Kind::Node, &decoded.node, Access::Write));
+fn deregister(
+    authorizer: &Authorizer,
+    decoded: &DeregisterRequest,
+    state: &State,
+) -> Result<AccessDecision, Status> {
+    let of_node = require(
+        authorizer,
+        Permission::Of(Kind::Node, &decoded.node, Access::Write),
+    );
     if of_node.is_ok() {
         return of_node;
     }
     let row = state.node(&decoded.node);
     if !decoded.service_id.is_empty() {
-        let found = row.as_ref().and_then(|row| row.services().find(|s| s.id == decoded.service_id).cloned());
+        let found = row
+            .as_ref()
+            .and_then(|row| row.services().find(|s| s.id == decoded.service_id).cloned());
         let Some(service) = found else {
             return Err(Reason::Refused.status(format!("Unknown service '{}'", decoded.service_id)));
         };
         return require_write(authorizer, Kind::Service, &service.name);
     }
     if !decoded.check_id.is_empty() {
-        let found = row.as_ref().and_then(|row| row.checks().find(|c| c.id == decoded.check_id).cloned());
+        let found = row
+            .as_ref()
+            .and_then(|row| row.checks().find(|c| c.id == decoded.check_id).cloned());
         let Some(check) = found else {
             return Err(Reason::Refused.status(format!("Unknown check '{}'", decoded.check_id)));
         };
@@ -523,7 +743,11 @@ fn deregister(authorizer: &Authorizer, decoded: &DeregisterRequest, state: &Stat
     of_node
 }
 
-fn must_session(authorizer: &Authorizer, id: &str, state: &State) -> Result<AccessDecision, Status> {
+fn must_session(
+    authorizer: &Authorizer,
+    id: &str,
+    state: &State,
+) -> Result<AccessDecision, Status> {
     match state.session(id).0 {
         Some(session) => require_write(authorizer, Kind::Session, &session.node),
         // The handler reports a missing session.
@@ -535,7 +759,10 @@ fn must_session(authorizer: &Authorizer, id: &str, state: &State) -> Result<Acce
 fn must_read_query(authorizer: &Authorizer, name: &str) -> Result<(), Status> {
     match authorizer.query(name, Access::Read) {
         true => Ok(()),
-        false => Err(denied(authorizer, Permission::Of(Kind::Query, "", Access::Read))),
+        false => Err(denied(
+            authorizer,
+            Permission::Of(Kind::Query, "", Access::Read),
+        )),
     }
 }
 
@@ -589,17 +816,27 @@ fn authorize_op(
             }
         }
         Some(op::Op::Node(op)) => {
-            let Some(node) = &op.node else { return Ok(AccessDecision::Whole) };
+            let Some(node) = &op.node else {
+                return Ok(AccessDecision::Whole);
+            };
             require(authorizer, Permission::Of(Kind::Node, &node.name, Write))?;
             must_write_replaced(authorizer, node, state)
         }
         Some(op::Op::Service(op)) => {
             let service = op.service.clone().unwrap_or_default();
-            let id = if service.id.is_empty() { &service.name } else { &service.id };
+            let id = if service.id.is_empty() {
+                &service.name
+            } else {
+                &service.id
+            };
             let row = state.node(&op.node);
-            let old = row.and_then(|row| row.services().find(|s| s.id == *id).map(|s| s.name.clone()));
+            let old =
+                row.and_then(|row| row.services().find(|s| s.id == *id).map(|s| s.name.clone()));
             if !service.name.is_empty() {
-                require(authorizer, Permission::Of(Kind::Service, &service.name, Write))?;
+                require(
+                    authorizer,
+                    Permission::Of(Kind::Service, &service.name, Write),
+                )?;
             }
             match &old {
                 Some(old) => require_write(authorizer, Kind::Service, old),
@@ -611,51 +848,78 @@ fn authorize_op(
         Some(op::Op::Check(op)) => {
             let check = op.check.clone().unwrap_or_default();
             let row = state.node(&check.node);
-            let service =
-                |id: &str| row.as_ref().and_then(|row| row.services().find(|s| s.id == id).map(|s| s.name.clone()));
-            let old = row.as_ref().and_then(|row| row.checks().find(|c| c.id == check.id).cloned());
+            let service = |id: &str| {
+                row.as_ref()
+                    .and_then(|row| row.services().find(|s| s.id == id).map(|s| s.name.clone()))
+            };
+            let old = row
+                .as_ref()
+                .and_then(|row| row.checks().find(|c| c.id == check.id).cloned());
             let may = |check: &Check, service: Option<String>| match service {
                 Some(name) => require_write(authorizer, Kind::Service, &name),
-                None if !check.service_id.is_empty() && !check.service_name.is_empty() => {
-                    require(authorizer, Permission::Of(Kind::Service, &check.service_name, Write))
-                }
+                None if !check.service_id.is_empty() && !check.service_name.is_empty() => require(
+                    authorizer,
+                    Permission::Of(Kind::Service, &check.service_name, Write),
+                ),
                 // A check of the node, whatever service name it states.
                 None => require(authorizer, Permission::Of(Kind::Node, &check.node, Write)),
             };
             may(&check, service(&check.service_id))?;
-            old.map_or(Ok(AccessDecision::Whole), |old| may(&old, service(&old.service_id)))
+            old.map_or(Ok(AccessDecision::Whole), |old| {
+                may(&old, service(&old.service_id))
+            })
         }
         Some(op::Op::Session(op)) => must_session(authorizer, &op.id, state),
         None => Ok(AccessDecision::Whole),
     }
 }
 
-/// Removes the instances whose node or service the token may not read, and returns whether there were any.
+/// Removes the instances whose node or service the token may not read, and returns whether there
+/// were any.
 pub fn filter_instances(authorizer: &Authorizer, instances: &mut Vec<ServiceHealth>) -> bool {
     let sees = |instance: &ServiceHealth| {
-        instance.node.as_ref().is_some_and(|of| authorizer.node(&of.name, Access::Read))
-            && instance.service.as_ref().is_some_and(|of| authorizer.service(&of.name, Access::Read))
+        instance
+            .node
+            .as_ref()
+            .is_some_and(|of| authorizer.node(&of.name, Access::Read))
+            && instance
+                .service
+                .as_ref()
+                .is_some_and(|of| authorizer.service(&of.name, Access::Read))
     };
     !authorizer.allows_everything() && retain(instances, sees)
 }
 
 /// Filters one message of a response (without prefix), and returns whether anything was removed.
-pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -> Result<(Bytes, bool), Status> {
+pub fn filter_reply(
+    sees: ReplyFilter,
+    authorizer: &Authorizer,
+    answer: Bytes,
+) -> Result<(Bytes, bool), Status> {
     use Access::{Read, Write};
     let node = |name: &str| authorizer.node(name, Read);
     let service = |name: &str| authorizer.service(name, Read);
-    let check = |check: &Check| node(&check.node) && (check.service_name.is_empty() || service(&check.service_name));
-    let of_node = |of: &Option<causeway_proto::catalog::Node>| of.as_ref().is_some_and(|of| node(&of.name));
-    let of_service = |of: &Option<causeway_proto::catalog::Service>| of.as_ref().is_some_and(|of| service(&of.name));
+    let check = |check: &Check| {
+        node(&check.node) && (check.service_name.is_empty() || service(&check.service_name))
+    };
+    let of_node =
+        |of: &Option<causeway_proto::catalog::Node>| of.as_ref().is_some_and(|of| node(&of.name));
+    let of_service = |of: &Option<causeway_proto::catalog::Service>| {
+        of.as_ref().is_some_and(|of| service(&of.name))
+    };
     Ok(match sees {
-        ReplyFilter::Nodes => edit(answer, |reply: &mut NodesReply| retain(&mut reply.nodes, |n| node(&n.name)))?,
+        ReplyFilter::Nodes => edit(answer, |reply: &mut NodesReply| {
+            retain(&mut reply.nodes, |n| node(&n.name))
+        })?,
         ReplyFilter::Services => edit(answer, |reply: &mut ServicesReply| {
             let before = reply.services.len();
             reply.services.retain(|name, _| service(name));
             reply.services.len() != before
         })?,
         ReplyFilter::ServiceNodes => edit(answer, |reply: &mut ServiceNodesReply| {
-            retain(&mut reply.instances, |i| of_node(&i.node) && of_service(&i.service))
+            retain(&mut reply.instances, |i| {
+                of_node(&i.node) && of_service(&i.service)
+            })
         })?,
         ReplyFilter::NodeServices => edit(answer, |reply: &mut NodeServicesReply| {
             if reply.node.is_some() && !of_node(&reply.node) {
@@ -672,33 +936,40 @@ pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -
             }
             left
         })?,
-        ReplyFilter::Checks => edit(answer, |reply: &mut ChecksReply| retain(&mut reply.checks, check))?,
-        ReplyFilter::Health => {
-            edit(answer, |reply: &mut ServiceHealthReply| filter_instances(authorizer, &mut reply.instances))?
-        }
-        ReplyFilter::Coordinates => {
-            edit(answer, |reply: &mut CoordinatesReply| retain(&mut reply.nodes, |n| node(&n.node)))?
-        }
+        ReplyFilter::Checks => edit(answer, |reply: &mut ChecksReply| {
+            retain(&mut reply.checks, check)
+        })?,
+        ReplyFilter::Health => edit(answer, |reply: &mut ServiceHealthReply| {
+            filter_instances(authorizer, &mut reply.instances)
+        })?,
+        ReplyFilter::Coordinates => edit(answer, |reply: &mut CoordinatesReply| {
+            retain(&mut reply.nodes, |n| node(&n.node))
+        })?,
         ReplyFilter::Sessions => edit(answer, |reply: &mut SessionsReply| {
             retain(&mut reply.sessions, |s| authorizer.session(&s.node, Read))
         })?,
-        ReplyFilter::Entries => {
-            edit(answer, |reply: &mut kv::ListReply| retain(&mut reply.entries, |e| authorizer.key(&e.key, Read)))?
-        }
-        ReplyFilter::Keys => {
-            edit(answer, |reply: &mut kv::KeysReply| retain(&mut reply.keys, |key| authorizer.key(key, Read)))?
-        }
-        ReplyFilter::Queries | ReplyFilter::AllQueries => edit(answer, |reply: &mut QueriesReply| {
-            let unnamed = sees == ReplyFilter::Queries || authorizer.acl(Write);
-            let mut left =
-                retain(&mut reply.queries, |q| query_name(q).map_or(unnamed, |name| authorizer.query(name, Read)));
-            for query in &mut reply.queries {
-                left |= hide_captured_token(authorizer, query);
-            }
-            left
+        ReplyFilter::Entries => edit(answer, |reply: &mut kv::ListReply| {
+            retain(&mut reply.entries, |e| authorizer.key(&e.key, Read))
         })?,
+        ReplyFilter::Keys => edit(answer, |reply: &mut kv::KeysReply| {
+            retain(&mut reply.keys, |key| authorizer.key(key, Read))
+        })?,
+        ReplyFilter::Queries | ReplyFilter::AllQueries => {
+            edit(answer, |reply: &mut QueriesReply| {
+                let unnamed = sees == ReplyFilter::Queries || authorizer.acl(Write);
+                let mut left = retain(&mut reply.queries, |q| {
+                    query_name(q).map_or(unnamed, |name| authorizer.query(name, Read))
+                });
+                for query in &mut reply.queries {
+                    left |= hide_captured_token(authorizer, query);
+                }
+                left
+            })?
+        }
         ReplyFilter::Execute => edit(answer, |reply: &mut ExecuteReply| {
-            retain(&mut reply.instances, |i| of_node(&i.node) && of_service(&i.service))
+            retain(&mut reply.instances, |i| {
+                of_node(&i.node) && of_service(&i.service)
+            })
         })?,
         ReplyFilter::Explain => {
             let mut reply: ExplainReply = decode(answer)?;
@@ -712,7 +983,9 @@ pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -
             (reply.encode_to_vec().into(), left)
         }
         ReplyFilter::Configs => edit(answer, |reply: &mut EntriesReply| {
-            retain(&mut reply.entries, |e| may_config(authorizer, &e.kind, &e.name, Read))
+            retain(&mut reply.entries, |e| {
+                may_config(authorizer, &e.kind, &e.name, Read)
+            })
         })?,
         ReplyFilter::Txn => edit(answer, |reply: &mut TxnReply| {
             retain(&mut reply.results, |Done { result }| match result {
@@ -725,7 +998,9 @@ pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -
         })?,
         ReplyFilter::Changes => edit(answer, |reply: &mut ChangesReply| {
             retain(&mut reply.changes, |change| match &change.change {
-                Some(What::Health(of)) => node(&of.node) && (of.service_name.is_empty() || service(&of.service_name)),
+                Some(What::Health(of)) => {
+                    node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
+                }
                 Some(What::Registration(of)) => {
                     node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
                 }
@@ -749,8 +1024,8 @@ pub fn filter_reply(sees: ReplyFilter, authorizer: &Authorizer, answer: Bytes) -
     })
 }
 
-/// Hides a token's secret, and returns whether there was one. A copy for another datacenter carries a derived key; whether it
-/// includes the secret was decided before.
+/// Hides a token's secret, and returns whether there was one. A copy for another datacenter carries
+/// a derived key; whether it includes the secret was decided before.
 fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
     match &mut item.item {
         Some(Of::Token(token)) if token.derived.is_empty() && !token.secret_id.is_empty() => {
@@ -761,8 +1036,8 @@ fn hide_secret(item: &mut causeway_proto::acl::Item) -> bool {
     }
 }
 
-/// Hides the token that a query captured, unless the caller may write access control. Returns whether it did: a replica must not
-/// take the placeholder for a token.
+/// Hides the token that a query captured, unless the caller may write access control. Returns
+/// whether it did: a replica must not take the placeholder for a token.
 fn hide_captured_token(authorizer: &Authorizer, query: &mut PreparedQuery) -> bool {
     let derived = || DerivedToken::parse(&query.token).is_some();
     let hidden = !query.token.is_empty() && !authorizer.acl(Access::Write) && !derived();
@@ -772,13 +1047,18 @@ fn hide_captured_token(authorizer: &Authorizer, query: &mut PreparedQuery) -> bo
     hidden
 }
 
-/// Instances that a view has sent to its reader. Removals are reported only for these, since node names and service IDs are information, too.
+/// Instances that a view has sent to its reader. Removals are reported only for these, since node
+/// names and service IDs are information, too.
 #[derive(Debug, Default)]
 pub struct VisibleInstances(BTreeSet<(String, String)>);
 
 impl VisibleInstances {
     /// Filters an event (without prefix), and returns whether anything was removed.
-    pub fn filter(&mut self, authorizer: &Authorizer, event: Bytes) -> Result<(Bytes, bool), Status> {
+    pub fn filter(
+        &mut self,
+        authorizer: &Authorizer,
+        event: Bytes,
+    ) -> Result<(Bytes, bool), Status> {
         let node = |name: &str| authorizer.node(name, Access::Read);
         let service = |name: &str| authorizer.service(name, Access::Read);
         edit(event, |event: &mut ViewEvent| {
@@ -788,7 +1068,9 @@ impl VisibleInstances {
             match &mut event.change {
                 Some(Change::ServiceHealth(change)) => {
                     let mut credential = |of: &ServiceHealth| {
-                        let (Some(on), Some(of)) = (&of.node, &of.service) else { return false };
+                        let (Some(on), Some(of)) = (&of.node, &of.service) else {
+                            return false;
+                        };
                         let key = (on.name.clone(), of.id.clone());
                         let seen = node(&on.name) && service(&of.name);
                         if seen {
@@ -797,14 +1079,18 @@ impl VisibleInstances {
                         seen
                     };
                     let left = retain(&mut change.upsert, &mut credential);
-                    let gone = |key: &InstanceKey| self.0.remove(&(key.node.clone(), key.service_id.clone()));
+                    let gone = |key: &InstanceKey| {
+                        self.0.remove(&(key.node.clone(), key.service_id.clone()))
+                    };
                     retain(&mut change.remove, gone) | left
                 }
                 Some(Change::Names(names)) => {
                     let left = retain(&mut names.upsert, |name| service(name));
                     retain(&mut names.remove, |name| service(name)) | left
                 }
-                Some(Change::Node(change)) if change.node.as_ref().is_some_and(|of| !node(&of.name)) => {
+                Some(Change::Node(change))
+                    if change.node.as_ref().is_some_and(|of| !node(&of.name)) =>
+                {
                     change.node = None;
                     true
                 }
@@ -819,7 +1105,10 @@ fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
 }
 
 /// Edits an encoded message; `change` returns whether anything was removed.
-fn edit<M: Message + Default>(answer: Bytes, change: impl FnOnce(&mut M) -> bool) -> Result<(Bytes, bool), Status> {
+fn edit<M: Message + Default>(
+    answer: Bytes,
+    change: impl FnOnce(&mut M) -> bool,
+) -> Result<(Bytes, bool), Status> {
     let mut reply: M = decode(answer)?;
     let left = change(&mut reply);
     Ok((reply.encode_to_vec().into(), left))
@@ -837,8 +1126,8 @@ pub fn executes_copy(path: &str) -> bool {
     path.ends_with("Queries/ExecuteRemote")
 }
 
-/// The token captured by a prepared query, with which it is executed for every caller. Also returns whether the query is a copy,
-/// whose token was derived by its original's datacenter.
+/// The token captured by a prepared query, with which it is executed for every caller. Also returns
+/// whether the query is a copy, whose token was derived by its original's datacenter.
 pub fn captured(path: &str, request: &Bytes, state: &State) -> Option<(String, bool)> {
     if !path.ends_with("Queries/Execute") {
         return None;

@@ -1,6 +1,7 @@
 //! Monotonic wall clock for the expiry of tokens. Pure.
 //!
-//! Setting the clock back must not revive expired tokens. While the clock is behind, time passes at its normal speed.
+//! Setting the clock back must not revive expired tokens. While the clock is behind, time passes at
+//! its normal speed.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +16,26 @@ pub struct Clock {
 impl Clock {
     /// Starts with the system clock.
     pub fn new(wall_ns: u64, now: Instant) -> Self {
-        Self { reported_ns: wall_ns, at: now }
+        Self {
+            reported_ns: wall_ns,
+            at: now,
+        }
     }
 
     /// Unix time in nanoseconds: the system clock or, if that was set back, the time it would show.
     pub fn unix_ns(&mut self, wall_ns: u64, now: Instant) -> u64 {
         let passed = now.saturating_duration_since(self.at);
-        let projected_ns = self.reported_ns.saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
-        // A difference below one percent means that the clock is being slewed (corrected gradually).
+        let projected_ns = self
+            .reported_ns
+            .saturating_add(u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX));
+        // A difference below one percent means that the clock is being slewed (corrected
+        // gradually).
         let slewed = Duration::from_nanos(projected_ns.saturating_sub(wall_ns)) < passed / 100;
-        self.reported_ns = if slewed { wall_ns.max(self.reported_ns) } else { wall_ns.max(projected_ns) };
+        self.reported_ns = if slewed {
+            wall_ns.max(self.reported_ns)
+        } else {
+            wall_ns.max(projected_ns)
+        };
         self.at = now;
         self.reported_ns
     }
@@ -50,7 +61,11 @@ mod tests {
         // Corrected, and ahead.
         assert_eq!(clock.unix_ns(1030 * S, at(30)), 1030 * S);
         assert_eq!(clock.unix_ns(5000 * S, at(31)), 5000 * S);
-        assert_eq!(clock.unix_ns(1032 * S, at(32)), 5001 * S, "what was told holds");
+        assert_eq!(
+            clock.unix_ns(1032 * S, at(32)),
+            5001 * S,
+            "what was told holds"
+        );
     }
 
     #[test]

@@ -1,9 +1,11 @@
-//! Copies of tokens, policies and roles in secondary datacenters: what the primary sends, and what they store. Pure.
+//! Copies of tokens, policies and roles in secondary datacenters: what the primary sends, and what
+//! they store. Pure.
 //!
-//! A copy of a token contains no secret. The primary derives a key for the requesting datacenter ([`DerivedToken`]), by which
-//! that finds the token when a client presents the secret. Only a datacenter that is to become the primary gets secrets, which it
-//! needs to derive keys for others. If the primary is lost and another datacenter takes over by force, it has no secrets: the
-//! others keep their copies, and ask it about tokens that they do not know.
+//! A copy of a token contains no secret. The primary derives a key for the requesting datacenter
+//! ([`DerivedToken`]), by which that finds the token when a client presents the secret. Only a
+//! datacenter that is to become the primary gets secrets, which it needs to derive keys for others.
+//! If the primary is lost and another datacenter takes over by force, it has no secrets: the others
+//! keep their copies, and ask it about tokens that they do not know.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +21,26 @@ pub fn copy_for_datacenter(token: Token, to: &str, secret: bool) -> Token {
         "" => Vec::new(),
         secret => DerivedToken::new(secret, to).as_bytes().to_vec(),
     };
-    let secret_id = if secret { token.secret_id } else { String::new() };
-    Token { derived, secret_id, ..token }
+    let secret_id = if secret {
+        token.secret_id
+    } else {
+        String::new()
+    };
+    Token {
+        derived,
+        secret_id,
+        ..token
+    }
 }
 
-/// Whether the copies here contain secrets, as made by an earlier release. They are kept until an operator raises the feature
-/// level or the primary stops sending secrets: earlier releases cannot read the new form, which would prevent a downgrade.
+/// Whether the copies here contain secrets, as made by an earlier release. They are kept until an
+/// operator raises the feature level or the primary stops sending secrets: earlier releases cannot
+/// read the new form, which would prevent a downgrade.
 pub fn have_legacy_secrets(state: &State) -> bool {
-    state.is_for_first_release() && state.acl_tokens().any(|token| !token.local && !token.secret_id.is_empty())
+    state.is_for_first_release()
+        && state
+            .acl_tokens()
+            .any(|token| !token.local && !token.secret_id.is_empty())
 }
 
 /// The form in which a token is copied.
@@ -34,11 +48,13 @@ pub fn have_legacy_secrets(state: &State) -> bool {
 pub enum TokenCopy<'a> {
     /// With the key derived for this datacenter.
     Derived(&'a str),
-    /// With the secret: this datacenter is to become the primary, or has servers of a release that knows no other form.
+    /// With the secret: this datacenter is to become the primary, or has servers of a release that
+    /// knows no other form.
     Secret,
 }
 
-/// The copy of a token to store. `ours`: the existing copy. `None`: it has neither secret nor derived key, so it could not be found.
+/// The copy of a token to store. `ours`: the existing copy. `None`: it has neither secret nor
+/// derived key, so it could not be found.
 fn copy_to_store(keep: TokenCopy<'_>, mut token: Token, ours: Option<&Token>) -> Option<Token> {
     match keep {
         TokenCopy::Derived(own) if !token.secret_id.is_empty() => {
@@ -56,15 +72,24 @@ fn copy_to_store(keep: TokenCopy<'_>, mut token: Token, ours: Option<&Token>) ->
     Some(token)
 }
 
-/// Changes that make the copies equal to the primary's items. `ours`: all items here, as written; local tokens stay.
-/// [`super::copy_plan::CopyPlan`] orders them.
-pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item]) -> (Vec<Ref>, Vec<Item>) {
+/// Changes that make the copies equal to the primary's items. `ours`: all items here, as written;
+/// local tokens stay. [`super::copy_plan::CopyPlan`] orders them.
+pub fn changes(
+    primary: &str,
+    keep: TokenCopy<'_>,
+    ours: &[Item],
+    theirs: &[Item],
+) -> (Vec<Ref>, Vec<Item>) {
     let key = |item: &Item| {
         let of = acl_reference(item);
         (of.kind, of.id)
     };
     let local = |item: &Item| matches!(&item.item, Some(Of::Token(token)) if token.local);
-    let ours: BTreeMap<_, _> = ours.iter().filter(|item| !local(item)).map(|i| (key(i), i)).collect();
+    let ours: BTreeMap<_, _> = ours
+        .iter()
+        .filter(|item| !local(item))
+        .map(|i| (key(i), i))
+        .collect();
     let mut desired = BTreeMap::new();
 
     for item in theirs.iter().filter(|item| !local(item)) {
@@ -75,8 +100,13 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
                     Some(Of::Token(old)) => Some(old),
                     _ => None,
                 });
-                let Some(token) = copy_to_store(keep, token, old) else { continue };
-                Of::Token(Token { origin: primary.to_owned(), ..token })
+                let Some(token) = copy_to_store(keep, token, old) else {
+                    continue;
+                };
+                Of::Token(Token {
+                    origin: primary.to_owned(),
+                    ..token
+                })
             }
             Some(Of::Policy(mut policy)) => {
                 primary.clone_into(&mut policy.origin);
@@ -92,9 +122,14 @@ pub fn changes(primary: &str, keep: TokenCopy<'_>, ours: &[Item], theirs: &[Item
         desired.insert(key, Item { item: Some(of) });
     }
 
-    let gone =
-        ours.iter().filter(|(key, _)| !desired.contains_key(*key)).map(|(_, item)| acl_reference(item)).collect();
-    let set = desired.into_iter().filter(|(key, new)| !ours.get(key).is_some_and(|old| same_acl(old, new)));
+    let gone = ours
+        .iter()
+        .filter(|(key, _)| !desired.contains_key(*key))
+        .map(|(_, item)| acl_reference(item))
+        .collect();
+    let set = desired
+        .into_iter()
+        .filter(|(key, new)| !ours.get(key).is_some_and(|old| same_acl(old, new)));
     // Policies first, since the other items refer to them.
     let mut set: Vec<Item> = set.map(|(_, item)| item).collect();
     set.sort_by_key(|item| match &item.item {
@@ -121,37 +156,90 @@ mod tests {
     }
 
     fn apply(store: &Store, set: Vec<Item>) {
-        let change = Change { set, copied: true, ..Change::default() };
-        let applied = store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
+        let change = Change {
+            set,
+            copied: true,
+            ..Change::default()
+        };
+        let applied = store.apply(
+            5,
+            &Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            },
+        );
         assert_eq!(applied.outcome.error, "");
     }
 
     fn token(accessor: &str, secret: &str) -> Token {
-        Token { accessor_id: accessor.into(), secret_id: secret.into(), ..Token::default() }
+        Token {
+            accessor_id: accessor.into(),
+            secret_id: secret.into(),
+            ..Token::default()
+        }
     }
 
     fn item(token: Token) -> Item {
-        Item { item: Some(Of::Token(token)) }
+        Item {
+            item: Some(Of::Token(token)),
+        }
     }
 
     #[test]
     fn copies_follow_the_primary_and_local_tokens_stay() {
         let store = Store::of("dc2");
-        let policy = Policy { id: "p".into(), name: "kv".into(), ..Policy::default() };
-        let local = item(Token { local: true, ..token("l", "local") });
-        apply(&store, vec![Item { item: Some(Of::Policy(policy)) }, local, global_management(), anonymous(1)]);
-        let theirs = vec![global_management(), management("a".into(), "s".into(), "m", 1)];
+        let policy = Policy {
+            id: "p".into(),
+            name: "kv".into(),
+            ..Policy::default()
+        };
+        let local = item(Token {
+            local: true,
+            ..token("l", "local")
+        });
+        apply(
+            &store,
+            vec![
+                Item {
+                    item: Some(Of::Policy(policy)),
+                },
+                local,
+                global_management(),
+                anonymous(1),
+            ],
+        );
+        let theirs = vec![
+            global_management(),
+            management("a".into(), "s".into(), "m", 1),
+        ];
         let (gone, set) = changes("dc1", HERE, &all(&store.state()), &theirs);
         let gone: Vec<_> = gone.iter().map(|of| of.id.as_str()).collect();
-        assert_eq!(gone, [causeway_proto::access::ANONYMOUS, "p"], "not the local token");
+        assert_eq!(
+            gone,
+            [causeway_proto::access::ANONYMOUS, "p"],
+            "not the local token"
+        );
         assert_eq!(set.len(), 2, "the policy has another origin now");
         assert!(matches!(&set[0].item, Some(Of::Policy(policy)) if policy.origin == "dc1"));
         let other = Store::of("dc2");
         apply(&other, set);
-        assert_eq!(changes("dc1", HERE, &all(&other.state()), &theirs), (vec![], vec![]));
+        assert_eq!(
+            changes("dc1", HERE, &all(&other.state()), &theirs),
+            (vec![], vec![])
+        );
         // Local tokens of the primary are never copied.
-        let more = [theirs, vec![item(Token { local: true, ..token("x", "t") })]].concat();
-        assert_eq!(changes("dc1", HERE, &all(&other.state()), &more), (vec![], vec![]));
+        let more = [
+            theirs,
+            vec![item(Token {
+                local: true,
+                ..token("x", "t")
+            })],
+        ]
+        .concat();
+        assert_eq!(
+            changes("dc1", HERE, &all(&other.state()), &more),
+            (vec![], vec![])
+        );
     }
 
     /// Whatever its source is, a copied token is found by its secret but does not contain it.
@@ -163,7 +251,13 @@ mod tests {
         for theirs in [of_this_release.clone(), token("a", secret)] {
             let store = Store::of("dc2");
             // The copy of an earlier release is replaced.
-            apply(&store, vec![item(Token { origin: "dc1".into(), ..token("a", secret) })]);
+            apply(
+                &store,
+                vec![item(Token {
+                    origin: "dc1".into(),
+                    ..token("a", secret)
+                })],
+            );
             assert!(have_legacy_secrets(&store.state()));
             let (gone, set) = changes("dc1", HERE, &all(&store.state()), &[item(theirs.clone())]);
             assert!(gone.is_empty() && set.len() == 1 && !format!("{set:?}").contains(secret));
@@ -172,10 +266,17 @@ mod tests {
             assert!(!have_legacy_secrets(&state));
             assert_eq!(state.acl_by_secret(secret).unwrap().accessor_id, "a");
             assert!(state.acl_by_secret("another").is_none());
-            assert_eq!(changes("dc1", HERE, &all(&state), &[item(theirs)]), (vec![], vec![]));
+            assert_eq!(
+                changes("dc1", HERE, &all(&state), &[item(theirs)]),
+                (vec![], vec![])
+            );
             let mut bytes = Vec::new();
             Store::write_snapshot(&state, &mut bytes).unwrap();
-            assert!(!bytes.windows(secret.len()).any(|window| window == secret.as_bytes()));
+            assert!(
+                !bytes
+                    .windows(secret.len())
+                    .any(|window| window == secret.as_bytes())
+            );
             let restored = Store::of("dc2");
             restored.restore(&mut bytes.as_slice()).unwrap();
             assert!(restored.state().acl_by_secret(secret).is_some());
@@ -192,24 +293,47 @@ mod tests {
     fn a_primary_without_secrets_takes_no_token_away() {
         let ours = copy_for_datacenter(token("a", "s"), "dc3", false);
         let store = Store::of("dc3");
-        apply(&store, vec![item(Token { origin: "dc1".into(), ..ours.clone() })]);
+        apply(
+            &store,
+            vec![item(Token {
+                origin: "dc1".into(),
+                ..ours.clone()
+            })],
+        );
         let copy = copy_for_datacenter(token("a", "s"), "dc2", false);
-        let theirs =
-            [item(copy_for_datacenter(copy, "dc3", false)), item(copy_for_datacenter(token("new", "n"), "dc3", false))];
-        let (gone, set) = changes("dc2", TokenCopy::Derived("dc3"), &all(&store.state()), &theirs);
+        let theirs = [
+            item(copy_for_datacenter(copy, "dc3", false)),
+            item(copy_for_datacenter(token("new", "n"), "dc3", false)),
+        ];
+        let (gone, set) = changes(
+            "dc2",
+            TokenCopy::Derived("dc3"),
+            &all(&store.state()),
+            &theirs,
+        );
         assert!(gone.is_empty());
         apply(&store, set);
         for secret in ["s", "n"] {
             assert_eq!(store.state().acl_by_secret(secret).unwrap().origin, "dc2");
         }
-        // Without an existing copy none can be made: the datacenter asks the primary about the token.
-        assert_eq!(changes("dc2", TokenCopy::Derived("dc4"), &[], &theirs[..1]), (vec![], vec![]));
+        // Without an existing copy none can be made: the datacenter asks the primary about the
+        // token.
+        assert_eq!(
+            changes("dc2", TokenCopy::Derived("dc4"), &[], &theirs[..1]),
+            (vec![], vec![])
+        );
     }
 
     #[test]
     fn the_next_primary_gets_secrets_and_keeps_them() {
         let store = Store::of("dc2");
-        apply(&store, vec![item(Token { origin: "dc1".into(), ..copy_for_datacenter(token("a", "s"), "dc2", false) })]);
+        apply(
+            &store,
+            vec![item(Token {
+                origin: "dc1".into(),
+                ..copy_for_datacenter(token("a", "s"), "dc2", false)
+            })],
+        );
         let theirs = [item(copy_for_datacenter(token("a", "s"), "dc2", true))];
         let (_, set) = changes("dc1", TokenCopy::Secret, &all(&store.state()), &theirs);
         apply(&store, set);

@@ -1,7 +1,8 @@
 //! Orders the writes of ACL replication so that the store accepts each of them. Pure.
 //!
-//! Names of policies and roles, and secrets of tokens, are unique after every single write. The primary datacenter may have passed them
-//! from one item to another in any number of steps, of which a secondary one only sees the result.
+//! Names of policies and roles, and secrets of tokens, are unique after every single write. The
+//! primary datacenter may have passed them from one item to another in any number of steps, of
+//! which a secondary one only sees the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,26 +20,34 @@ const MAX_ITEMS_IN_ERROR: usize = 5;
 #[derive(Debug, Default)]
 pub struct CopyPlan {
     delete: Vec<Ref>,
-    /// Written first: items whose present name another one needs, with their new content and a temporary name. Deleting them instead
-    /// would suspend their rules, including those that deny.
+    /// Written first: items whose present name another one needs, with their new content and a
+    /// temporary name. Deleting them instead would suspend their rules, including those that deny.
     renamed: Vec<Item>,
     set: Vec<Item>,
-    /// Descriptions of the tokens that are not copied, since a local token has their accessor ID or their secret.
+    /// Descriptions of the tokens that are not copied, since a local token has their accessor ID or
+    /// their secret.
     conflicts: Vec<String>,
 }
 
 impl CopyPlan {
     /// Orders the result of [`super::copies::changes`] for this state.
     pub fn new(state: &State, delete: Vec<Ref>, changed: Vec<Item>) -> Self {
-        let mut plan = Self { delete, ..Self::default() };
+        let mut plan = Self {
+            delete,
+            ..Self::default()
+        };
         let mut in_the_way = BTreeSet::new();
         for item in changed {
             if let Some(Of::Token(token)) = &item.item
                 && let Some(local) = conflicting_local_token(state, token)
             {
-                plan.conflicts.push(format!("token {} (local token {local})", token.accessor_id));
+                plan.conflicts
+                    .push(format!("token {} (local token {local})", token.accessor_id));
                 // An earlier copy with another secret must not stay valid.
-                if state.acl_token(&token.accessor_id).is_some_and(|old| !old.local) {
+                if state
+                    .acl_token(&token.accessor_id)
+                    .is_some_and(|old| !old.local)
+                {
                     plan.delete.push(acl_reference(&item));
                 }
                 continue;
@@ -49,7 +58,10 @@ impl CopyPlan {
 
         // Holders that are not among the changed items are deleted anyway.
         let changed: BTreeMap<_, _> = plan.set.iter().map(|item| (key(item), item)).collect();
-        for item in in_the_way.iter().filter_map(|holder| changed.get(holder).copied()) {
+        for item in in_the_way
+            .iter()
+            .filter_map(|holder| changed.get(holder).copied())
+        {
             let mut renamed = item.clone();
             match &mut renamed.item {
                 Some(Of::Policy(policy)) => policy.name = temporary_name(&policy.id),
@@ -62,7 +74,8 @@ impl CopyPlan {
             plan.renamed.push(renamed);
         }
 
-        // The log may refuse these until its feature level is raised, which must not hold up the others.
+        // The log may refuse these until its feature level is raised, which must not hold up the
+        // others.
         plan.set.sort_by_key(feature::needs_feature_level_3);
         plan
     }
@@ -77,11 +90,14 @@ impl CopyPlan {
         self.len() == 0
     }
 
-    /// The log entries, with at most `size` items each. The deletions are part of the first one, so that a plan of that size is atomic.
+    /// The log entries, with at most `size` items each. The deletions are part of the first one, so
+    /// that a plan of that size is atomic.
     pub fn batches(&self, size: usize) -> Vec<Change> {
         let items: Vec<&Item> = self.renamed.iter().chain(&self.set).collect();
-        let mut batches: Vec<Change> =
-            items.chunks(size).map(|items| copied(Vec::new(), items.iter().copied().cloned().collect())).collect();
+        let mut batches: Vec<Change> = items
+            .chunks(size)
+            .map(|items| copied(Vec::new(), items.iter().copied().cloned().collect()))
+            .collect();
         match batches.first_mut() {
             Some(first) => first.delete.clone_from(&self.delete),
             None if self.delete.is_empty() => {}
@@ -90,16 +106,24 @@ impl CopyPlan {
         batches
     }
 
-    /// One log entry for the deletions and one for each item, so that an item that is refused holds up no other.
+    /// One log entry for the deletions and one for each item, so that an item that is refused holds
+    /// up no other.
     pub fn single_writes(&self) -> Vec<Change> {
         let deletions = (!self.delete.is_empty()).then(|| copied(self.delete.clone(), Vec::new()));
-        let items = self.renamed.iter().chain(&self.set).map(|item| copied(Vec::new(), vec![item.clone()]));
+        let items = self
+            .renamed
+            .iter()
+            .chain(&self.set)
+            .map(|item| copied(Vec::new(), vec![item.clone()]));
         deletions.into_iter().chain(items).collect()
     }
 
     /// Names the items that are still to be written or deleted.
     pub fn describe_writes(&self) -> String {
-        let deleted = self.delete.iter().map(|of| format!("the deletion of {} {}", noun(of.kind()), of.id));
+        let deleted = self
+            .delete
+            .iter()
+            .map(|of| format!("the deletion of {} {}", noun(of.kind()), of.id));
         let written = self.set.iter().map(|item| match &item.item {
             Some(Of::Policy(policy)) => format!("policy {:?}", policy.name),
             Some(Of::Role(role)) => format!("role {:?}", role.name),
@@ -115,7 +139,12 @@ impl CopyPlan {
 }
 
 fn copied(delete: Vec<Ref>, set: Vec<Item>) -> Change {
-    Change { delete, set, copied: true, ..Change::default() }
+    Change {
+        delete,
+        set,
+        copied: true,
+        ..Change::default()
+    }
 }
 
 fn key(item: &Item) -> (Kind, String) {
@@ -134,7 +163,9 @@ fn holder(state: &State, item: &Item) -> Option<(Kind, String)> {
     match item.item.as_ref()? {
         Of::Policy(policy) => named(Kind::Policy, &policy.name),
         Of::Role(role) => named(Kind::Role, &role.name),
-        Of::Token(token) => with_same_secret(state, token).map(|other| (Kind::Token, other.accessor_id.clone())),
+        Of::Token(token) => {
+            with_same_secret(state, token).map(|other| (Kind::Token, other.accessor_id.clone()))
+        }
         Of::AuthMethod(_) | Of::BindingRule(_) => None,
     }
 }
@@ -147,11 +178,16 @@ fn with_same_secret<'a>(state: &'a State, token: &Token) -> Option<&'a Token> {
     found.map(|token| &**token)
 }
 
-/// The accessor ID of a local token that has this token's accessor ID or secret. It exists nowhere else, so it is never overwritten.
+/// The accessor ID of a local token that has this token's accessor ID or secret. It exists nowhere
+/// else, so it is never overwritten.
 fn conflicting_local_token<'a>(state: &'a State, token: &Token) -> Option<&'a str> {
     let same_accessor = state.acl_token(&token.accessor_id).map(|token| &**token);
-    let mut others = same_accessor.into_iter().chain(with_same_secret(state, token));
-    others.find(|other| other.local).map(|local| local.accessor_id.as_str())
+    let mut others = same_accessor
+        .into_iter()
+        .chain(with_same_secret(state, token));
+    others
+        .find(|other| other.local)
+        .map(|local| local.accessor_id.as_str())
 }
 
 fn noun(kind: Kind) -> &'static str {

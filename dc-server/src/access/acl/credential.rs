@@ -1,4 +1,5 @@
-//! Credentials of a call: a token's secret, or a key that another datacenter derived from it for this one.
+//! Credentials of a call: a token's secret, or a key that another datacenter derived from it for
+//! this one.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ pub enum Credential<'a> {
 }
 
 impl<'a> Credential<'a> {
-    /// Parses a token. Derived keys are accepted only from other datacenters (`foreign`): otherwise a stolen copy of this
-    /// datacenter's tables would grant access.
+    /// Parses a token. Derived keys are accepted only from other datacenters (`foreign`): otherwise
+    /// a stolen copy of this datacenter's tables would grant access.
     pub fn new(token: Option<&'a str>, foreign: bool) -> Self {
         match token {
             None | Some(ANONYMOUS_SECRET) => Self::Anonymous,
@@ -32,7 +33,8 @@ impl<'a> Credential<'a> {
         }
     }
 
-    /// The credential of a call. The router refuses derived keys in calls that did not arrive through a gateway.
+    /// The credential of a call. The router refuses derived keys in calls that did not arrive
+    /// through a gateway.
     pub fn of(meta: &'a Meta) -> Self {
         Self::new(meta.token.as_deref(), meta.from.is_some())
     }
@@ -55,9 +57,22 @@ mod tests {
     fn derived_tokens_are_for_other_datacenters() {
         let derived = DerivedToken::new("s", "dc1");
         let text = derived.to_text();
-        assert_eq!(Credential::new(Some(&text), true), Credential::Derived(derived));
-        assert_eq!(Credential::new(Some(&text), false), Credential::Secret(&text));
-        assert_eq!(Credential::new(Some("s"), true), Credential::Secret("s"), "an older release shows the secret");
-        assert_eq!([None, Some("anonymous")].map(|none| Credential::new(none, true)), [Credential::Anonymous; 2]);
+        assert_eq!(
+            Credential::new(Some(&text), true),
+            Credential::Derived(derived)
+        );
+        assert_eq!(
+            Credential::new(Some(&text), false),
+            Credential::Secret(&text)
+        );
+        assert_eq!(
+            Credential::new(Some("s"), true),
+            Credential::Secret("s"),
+            "an older release shows the secret"
+        );
+        assert_eq!(
+            [None, Some("anonymous")].map(|none| Credential::new(none, true)),
+            [Credential::Anonymous; 2]
+        );
     }
 }

@@ -11,7 +11,8 @@ use tonic::Status;
 use super::{Acls, Credential};
 
 impl Acls {
-    /// For clients' calls: removes tokens that are valid only in this datacenter, so that the other one sees an anonymous call, as in Consul.
+    /// For clients' calls: removes tokens that are valid only in this datacenter, so that the other
+    /// one sees an anonymous call, as in Consul.
     pub fn for_clients(&self, channel: Channel) -> Channel {
         let acls = self.clone();
         Channel::from_fn(move |mut request: Request| {
@@ -31,15 +32,22 @@ impl Acls {
         })
     }
 
-    /// Refuses to send a token that is valid in this datacenter to another one in the body of a call, which gateways forward unread. The
-    /// primary datacenter knows all tokens but local ones.
+    /// Refuses to send a token that is valid in this datacenter to another one in the body of a
+    /// call, which gateways forward unread. The primary datacenter knows all tokens but local ones.
     pub(crate) async fn check_body(&self, to: &str, path: &str, body: &[u8]) -> Result<(), Status> {
-        let Some(token) = BodyToken::read(path, body)? else { return Ok(()) };
+        let Some(token) = BodyToken::read(path, body)? else {
+            return Ok(());
+        };
         let knows_it = self.is_primary(to) && !self.is_local(&token.secret);
-        if knows_it || !self.may_be_valid(&token.secret).await { Ok(()) } else { Err(token.refusal(to)) }
+        if knows_it || !self.may_be_valid(&token.secret).await {
+            Ok(())
+        } else {
+            Err(token.refusal(to))
+        }
     }
 
-    /// For this server's replications: adds `acl.tokens.replication` to calls to the primary datacenter, and only to those.
+    /// For this server's replications: adds `acl.tokens.replication` to calls to the primary
+    /// datacenter, and only to those.
     pub fn for_replication(&self, channel: Channel) -> Channel {
         let acls = self.clone();
         Channel::from_fn(move |mut request: Request| {
@@ -47,7 +55,9 @@ impl Acls {
             let acls = acls.clone();
             async move {
                 if !request.headers().contains_key(TOKEN)
-                    && Meta::read(request.headers()).datacenter.is_some_and(|to| acls.is_primary(&to))
+                    && Meta::read(request.headers())
+                        .datacenter
+                        .is_some_and(|to| acls.is_primary(&to))
                     && let Some(secret) = acls.settings().tokens.get(TokenKind::Replication)
                     && let Ok(mut value) = HeaderValue::from_str(&secret)
                 {
@@ -109,26 +119,52 @@ mod tests {
 
         let nowhere = Gateways {
             members: watch::Sender::new(Members::default()).subscribe(),
-            dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+            dial: Arc::new(|_| {
+                Channel::from_fn(|_: Request| async {
+                    Ok(Reason::Unreachable.status("").into_http())
+                })
+            }),
             local: None,
         };
-        let acls = Acls::new(settings, "dc2".into(), Some("dc1".into()), Arc::new(Store::new()), nowhere);
+        let acls = Acls::new(
+            settings,
+            "dc2".into(),
+            Some("dc1".into()),
+            Arc::new(Store::new()),
+            nowhere,
+        );
         let arrived = Arc::new(Mutex::new(Vec::new()));
         let record = arrived.clone();
         let channel = acls.for_replication(Channel::from_fn(move |request: Request| {
             let meta = Meta::read(request.headers());
-            record.lock().push((meta.datacenter.unwrap_or_default(), meta.token));
+            record
+                .lock()
+                .push((meta.datacenter.unwrap_or_default(), meta.token));
             async { Ok(Reason::Internal.status("").into_http()) }
         }));
-        for (to, own) in [("dc1", None), ("dc3", None), ("dc3", Some("of dc3")), ("", None)] {
+        for (to, own) in [
+            ("dc1", None),
+            ("dc3", None),
+            ("dc3", Some("of dc3")),
+            ("", None),
+        ] {
             let to = Some(to.to_owned()).filter(|to| !to.is_empty());
-            let meta = Meta { datacenter: to, token: own.map(str::to_owned), ..Meta::default() };
+            let meta = Meta {
+                datacenter: to,
+                token: own.map(str::to_owned),
+                ..Meta::default()
+            };
             let mut request = Request::new(tonic::body::Body::empty());
             meta.write(request.headers_mut());
             channel.call(request).await.unwrap();
         }
 
-        let expected = [("dc1", Some("for-copying")), ("dc3", None), ("dc3", Some("of dc3")), ("", None)];
+        let expected = [
+            ("dc1", Some("for-copying")),
+            ("dc3", None),
+            ("dc3", Some("of dc3")),
+            ("", None),
+        ];
         let expected = expected.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
         assert_eq!(*arrived.lock(), expected);
     }

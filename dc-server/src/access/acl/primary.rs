@@ -1,14 +1,17 @@
-//! The primary datacenter, which has the global tokens, policies and roles, and its move to another datacenter. Pure.
+//! The primary datacenter, which has the global tokens, policies and roles, and its move to another
+//! datacenter. Pure.
 //!
-//! Before any move `primary_datacenter` decides. A move writes a record with a higher term to the log of the current primary,
-//! which accepts no global writes from that entry on. Its successor learns of the record by its normal replication. Only when its
-//! replica is complete does it write the same record to its own log, which makes the copied items its own. So at most one
-//! datacenter accepts global writes at any time, and the new primary has all items. The others learn of it in the same way, and
-//! follow.
+//! Before any move `primary_datacenter` decides. A move writes a record with a higher term to the
+//! log of the current primary, which accepts no global writes from that entry on. Its successor
+//! learns of the record by its normal replication. Only when its replica is complete does it write
+//! the same record to its own log, which makes the copied items its own. So at most one datacenter
+//! accepts global writes at any time, and the new primary has all items. The others learn of it in
+//! the same way, and follow.
 
 use causeway_proto::acl::{PrimaryRecord, ReplicationReply};
 
-/// Upper bound on the replica's last confirmation for a move. Without changes the primary confirms it every two seconds.
+/// Upper bound on the replica's last confirmation for a move. Without changes the primary confirms
+/// it every two seconds.
 pub const MAX_LAG_MS: u64 = 5000;
 
 /// Why the primary was not moved. Nothing was changed.
@@ -51,20 +54,39 @@ pub enum MoveError {
     },
 }
 
-/// The primary datacenter: by the record or, before any move, by the configuration. `None`: this one.
-pub fn primary(primary_record: Option<&PrimaryRecord>, configured: Option<&str>, own: &str) -> Option<String> {
+/// The primary datacenter: by the record or, before any move, by the configuration. `None`: this
+/// one.
+pub fn primary(
+    primary_record: Option<&PrimaryRecord>,
+    configured: Option<&str>,
+    own: &str,
+) -> Option<String> {
     let recorded = primary_record.map(|primary_record| primary_record.datacenter.as_str());
-    recorded.or(configured).filter(|dc| !dc.eq_ignore_ascii_case(own)).map(str::to_owned)
+    recorded
+        .or(configured)
+        .filter(|dc| !dc.eq_ignore_ascii_case(own))
+        .map(str::to_owned)
 }
 
 /// Checks whether a datacenter can become the primary. `says`: its replication state.
 pub fn ready(to: &str, own: &str, says: &ReplicationReply) -> Result<(), MoveError> {
     if !says.enabled || !says.source.eq_ignore_ascii_case(own) {
-        return Err(MoveError::NoCopy { to: to.to_owned(), own: own.to_owned() });
+        return Err(MoveError::NoCopy {
+            to: to.to_owned(),
+            own: own.to_owned(),
+        });
     }
     if !says.running || says.lag_ms > MAX_LAG_MS || !says.error.is_empty() {
-        let reason = if says.error.is_empty() { "it has not caught up" } else { &says.error };
-        return Err(MoveError::Behind { to: to.to_owned(), lag_ms: says.lag_ms, reason: reason.to_owned() });
+        let reason = if says.error.is_empty() {
+            "it has not caught up"
+        } else {
+            &says.error
+        };
+        return Err(MoveError::Behind {
+            to: to.to_owned(),
+            lag_ms: says.lag_ms,
+            reason: reason.to_owned(),
+        });
     }
     Ok(())
 }
@@ -83,8 +105,14 @@ pub enum PrimaryStep {
 }
 
 /// Compares the terms of our record and theirs.
-pub fn next_step(own: &str, ours: Option<&PrimaryRecord>, theirs: Option<&PrimaryRecord>) -> PrimaryStep {
-    let term = |primary_record: Option<&PrimaryRecord>| primary_record.map_or(0, |primary_record| primary_record.term);
+pub fn next_step(
+    own: &str,
+    ours: Option<&PrimaryRecord>,
+    theirs: Option<&PrimaryRecord>,
+) -> PrimaryStep {
+    let term = |primary_record: Option<&PrimaryRecord>| {
+        primary_record.map_or(0, |primary_record| primary_record.term)
+    };
     match theirs {
         Some(theirs) if theirs.term > term(ours) && theirs.datacenter.eq_ignore_ascii_case(own) => {
             PrimaryStep::Take(theirs.clone())
@@ -100,7 +128,10 @@ mod tests {
     use super::*;
 
     fn record_of(term: u64, datacenter: &str) -> PrimaryRecord {
-        PrimaryRecord { term, datacenter: datacenter.into() }
+        PrimaryRecord {
+            term,
+            datacenter: datacenter.into(),
+        }
     }
 
     #[test]
@@ -109,21 +140,46 @@ mod tests {
         assert_eq!(primary(None, None, "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc1"), None);
         assert_eq!(primary(None, Some("dc1"), "dc2"), Some("dc1".into()));
-        assert_eq!(primary(Some(&moved), Some("dc1"), "dc1"), Some("dc2".into()));
+        assert_eq!(
+            primary(Some(&moved), Some("dc1"), "dc1"),
+            Some("dc2".into())
+        );
         assert_eq!(primary(Some(&moved), Some("dc1"), "dc2"), None);
     }
 
     #[test]
     fn nothing_is_moved_to_who_is_behind() {
-        let good =
-            ReplicationReply { enabled: true, running: true, source: "dc1".into(), ..ReplicationReply::default() };
+        let good = ReplicationReply {
+            enabled: true,
+            running: true,
+            source: "dc1".into(),
+            ..ReplicationReply::default()
+        };
         assert_eq!(ready("dc2", "dc1", &good), Ok(()));
         let behind = |says| matches!(ready("dc2", "dc1", &says), Err(MoveError::Behind { .. }));
-        assert!(behind(ReplicationReply { lag_ms: MAX_LAG_MS + 1, ..good.clone() }));
-        assert!(behind(ReplicationReply { running: false, ..good.clone() }));
-        assert!(behind(ReplicationReply { error: "cut off".into(), ..good.clone() }));
-        for other in [ReplicationReply::default(), ReplicationReply { source: "dc3".into(), ..good }] {
-            assert!(matches!(ready("dc2", "dc1", &other), Err(MoveError::NoCopy { .. })));
+        assert!(behind(ReplicationReply {
+            lag_ms: MAX_LAG_MS + 1,
+            ..good.clone()
+        }));
+        assert!(behind(ReplicationReply {
+            running: false,
+            ..good.clone()
+        }));
+        assert!(behind(ReplicationReply {
+            error: "cut off".into(),
+            ..good.clone()
+        }));
+        for other in [
+            ReplicationReply::default(),
+            ReplicationReply {
+                source: "dc3".into(),
+                ..good
+            },
+        ] {
+            assert!(matches!(
+                ready("dc2", "dc1", &other),
+                Err(MoveError::NoCopy { .. })
+            ));
         }
     }
 
@@ -132,12 +188,25 @@ mod tests {
         let one = record_of(1, "dc2");
         let two = record_of(2, "dc1");
         assert_eq!(next_step("dc2", None, None), PrimaryStep::Copy);
-        assert_eq!(next_step("dc2", None, Some(&one)), PrimaryStep::Take(one.clone()));
-        assert_eq!(next_step("dc3", None, Some(&one)), PrimaryStep::Follow(one.clone()));
-        // The old primary waits until the new one has taken over; otherwise it would delete items that the new one has not copied yet.
+        assert_eq!(
+            next_step("dc2", None, Some(&one)),
+            PrimaryStep::Take(one.clone())
+        );
+        assert_eq!(
+            next_step("dc3", None, Some(&one)),
+            PrimaryStep::Follow(one.clone())
+        );
+        // The old primary waits until the new one has taken over; otherwise it would delete items
+        // that the new one has not copied yet.
         assert_eq!(next_step("dc1", Some(&one), None), PrimaryStep::NotYet);
         assert_eq!(next_step("dc1", Some(&one), Some(&one)), PrimaryStep::Copy);
-        assert_eq!(next_step("dc1", Some(&one), Some(&two)), PrimaryStep::Take(two.clone()));
-        assert_eq!(next_step("dc2", Some(&two), Some(&one)), PrimaryStep::NotYet);
+        assert_eq!(
+            next_step("dc1", Some(&one), Some(&two)),
+            PrimaryStep::Take(two.clone())
+        );
+        assert_eq!(
+            next_step("dc2", Some(&two), Some(&one)),
+            PrimaryStep::NotYet
+        );
     }
 }

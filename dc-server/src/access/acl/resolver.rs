@@ -1,5 +1,8 @@
 //! Resolves and caches tokens, and forwards changes of access control to the primary datacenter.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock, and follows the streams of answers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock, and follows the streams of answers"
+)]
 
 pub(crate) mod filter;
 mod replication;
@@ -9,12 +12,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use causeway_proto::access::{ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset};
+use causeway_proto::access::{
+    ANONYMOUS, Authorizer, DerivedToken, GLOBAL_MANAGEMENT_ID, NOT_FOUND, Ruleset,
+};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest, MoveReply,
-    MoveRequest, OwnRequest, PrimaryRecord, ReplicationReply, ReplicationRequest, ResolveRequest, SetRequest, Token,
+    Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest,
+    MoveReply, MoveRequest, OwnRequest, PrimaryRecord, ReplicationReply, ReplicationRequest,
+    ResolveRequest, SetRequest, Token,
 };
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
@@ -37,13 +43,15 @@ const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a write that is forwarded to the primary.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(9);
-/// How long a command waits for another datacenter to become the primary; it succeeds without that, too.
+/// How long a command waits for another datacenter to become the primary; it succeeds without that,
+/// too.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the leader creates missing items and deletes expired ones.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Concurrent lookups at the primary.
 const MAX_LOOKUPS: usize = 64;
-/// Upper bound on the datacenters for which derived keys are cached: those without copies of tokens.
+/// Upper bound on the datacenters for which derived keys are cached: those without copies of
+/// tokens.
 const MAX_DATACENTERS: usize = 16;
 
 /// The clock of this process.
@@ -51,10 +59,15 @@ static CLOCK: Mutex<Option<Clock>> = Mutex::new(None);
 
 /// Unix time in nanoseconds; never decreases.
 pub(crate) fn now_ns() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let wall = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
     let now = Instant::now();
-    CLOCK.lock().get_or_insert_with(|| Clock::new(wall, now)).unix_ns(wall, now)
+    CLOCK
+        .lock()
+        .get_or_insert_with(|| Clock::new(wall, now))
+        .unix_ns(wall, now)
 }
 
 /// Unix time in milliseconds.
@@ -130,7 +143,9 @@ pub struct Acls(Arc<Inner>);
 
 impl std::fmt::Debug for Acls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Acls").field("primary", &self.primary()).finish_non_exhaustive()
+        f.debug_struct("Acls")
+            .field("primary", &self.primary())
+            .finish_non_exhaustive()
     }
 }
 
@@ -178,23 +193,34 @@ impl Acls {
         self.primary_of(&self.0.store.state())
     }
 
-    /// Whether a datacenter is the primary, by its record or by our configuration. Replication of config entries follows the latter.
+    /// Whether a datacenter is the primary, by its record or by our configuration. Replication of
+    /// config entries follows the latter.
     pub(crate) fn is_primary(&self, datacenter: &str) -> bool {
-        self.0.configured.as_deref() == Some(datacenter) || self.primary().as_deref() == Some(datacenter)
+        self.0.configured.as_deref() == Some(datacenter)
+            || self.primary().as_deref() == Some(datacenter)
     }
 
     /// Whether a secret belongs to a token that is valid only in this datacenter.
     pub(super) fn is_local(&self, secret: &str) -> bool {
-        self.0.store.state().acl_by_secret(secret).is_some_and(|token| token.local)
+        self.0
+            .store
+            .state()
+            .acl_by_secret(secret)
+            .is_some_and(|token| token.local)
     }
 
     /// The primary datacenter according to this state, if that is another one.
     pub(crate) fn primary_of(&self, state: &State) -> Option<String> {
         let inner = &*self.0;
-        primary::primary(state.acl_primary().map(AsRef::as_ref), inner.configured.as_deref(), &inner.datacenter)
+        primary::primary(
+            state.acl_primary().map(AsRef::as_ref),
+            inner.configured.as_deref(),
+            &inner.datacenter,
+        )
     }
 
-    /// Prepares a change for the log. Refuses changes to global items unless this datacenter is still the primary.
+    /// Prepares a change for the log. Refuses changes to global items unless this datacenter is
+    /// still the primary.
     pub(crate) fn with_term(&self, change: Change) -> Result<Change, Status> {
         let state = self.0.store.state();
         if !change.copied
@@ -202,32 +228,64 @@ impl Acls {
             && let Some(primary) = self.primary_of(&state)
             && state.acl_is_for_all(&change)
         {
-            return Err(Reason::Refused.status(format!("{primary} is the primary datacenter now; retry")));
+            return Err(
+                Reason::Refused.status(format!("{primary} is the primary datacenter now; retry"))
+            );
         }
-        Ok(Change { term: term(&state), ..change })
+        Ok(Change {
+            term: term(&state),
+            ..change
+        })
     }
 
     /// Asks another datacenter about its replication and its primary, which needs no token.
-    pub(crate) async fn replication_of(&self, datacenter: &str, meta: &Meta) -> Result<ReplicationReply, Status> {
-        let meta = Meta { datacenter: Some(datacenter.to_owned()), hops: meta.hops + 1, ..Meta::default() };
+    pub(crate) async fn replication_of(
+        &self,
+        datacenter: &str,
+        meta: &Meta,
+    ) -> Result<ReplicationReply, Status> {
+        let meta = Meta {
+            datacenter: Some(datacenter.to_owned()),
+            hops: meta.hops + 1,
+            ..Meta::default()
+        };
         let gateways = self.client_gateways();
         gateways
-            .call(&meta, LOOKUP_TIMEOUT, ReplicationRequest {}, client!(AclClient::replication))
+            .call(
+                &meta,
+                LOOKUP_TIMEOUT,
+                ReplicationRequest {},
+                client!(AclClient::replication),
+            )
             .await
             .map(tonic::Response::into_inner)
     }
 
     /// Forwards a move of the primary to the current one.
-    pub(crate) async fn forward_move(&self, meta: &Meta, request: MoveRequest) -> Result<MoveReply, Status> {
+    pub(crate) async fn forward_move(
+        &self,
+        meta: &Meta,
+        request: MoveRequest,
+    ) -> Result<MoveReply, Status> {
         let gateways = self.client_gateways();
         gateways
-            .call(meta, FORWARD_TIMEOUT, request, client!(AclClient::move_primary))
+            .call(
+                meta,
+                FORWARD_TIMEOUT,
+                request,
+                client!(AclClient::move_primary),
+            )
             .await
             .map(tonic::Response::into_inner)
     }
 
-    /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but it still may.
-    pub(crate) async fn wait_for_takeover(&self, primary_record: &PrimaryRecord, meta: &Meta) -> bool {
+    /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but
+    /// it still may.
+    pub(crate) async fn wait_for_takeover(
+        &self,
+        primary_record: &PrimaryRecord,
+        meta: &Meta,
+    ) -> bool {
         let taken = async {
             loop {
                 if let Ok(says) = self.replication_of(&primary_record.datacenter, meta).await
@@ -269,7 +327,8 @@ impl Acls {
         Some(identity)
     }
 
-    /// Whether a secret belongs to a token that is valid here. `true` also if that cannot be found out now.
+    /// Whether a secret belongs to a token that is valid here. `true` also if that cannot be found
+    /// out now.
     pub(super) async fn may_be_valid(&self, secret: &str) -> bool {
         let began = Instant::now();
         match self.resolve(Credential::Secret(secret)).await {
@@ -277,11 +336,20 @@ impl Acls {
             _ => return true,
         }
         let key = DerivedToken::new(secret, &self.0.datacenter);
-        let is_unknown = |answer: &PrimaryAnswer| answer.identity.is_none() && answer.at + UNKNOWN_TOKEN_TTL > began;
-        self.primary().is_some() && !self.0.primary_answers.lock().get(&key).is_some_and(is_unknown)
+        let is_unknown = |answer: &PrimaryAnswer| {
+            answer.identity.is_none() && answer.at + UNKNOWN_TOKEN_TTL > began
+        };
+        self.primary().is_some()
+            && !self
+                .0
+                .primary_answers
+                .lock()
+                .get(&key)
+                .is_some_and(is_unknown)
     }
 
-    /// Resolves a credential. An unknown token is refused, whatever the reason that it cannot be resolved.
+    /// Resolves a credential. An unknown token is refused, whatever the reason that it cannot be
+    /// resolved.
     pub async fn resolve(&self, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
         if let Some(identity) = self.local_identity(credential) {
             return Ok(identity);
@@ -299,17 +367,20 @@ impl Acls {
             Some(primary) => self.resolve_at_primary(&primary, credential, derived).await,
             None if self.awaits_first_token() => {
                 let _ = tokio::time::timeout(LOOKUP_TIMEOUT, self.first_token()).await;
-                self.local_identity(credential).ok_or_else(|| self.unknown_token())
+                self.local_identity(credential)
+                    .ok_or_else(|| self.unknown_token())
             }
             None => Err(self.unknown_token()),
         }
     }
 
-    /// Whether the leader is about to create the first token, which the configuration sets, and others with it. It creates them together
-    /// with the built-in policies: if those exist without the token, the leader's configuration does not set it.
+    /// Whether the leader is about to create the first token, which the configuration sets, and
+    /// others with it. It creates them together with the built-in policies: if those exist without
+    /// the token, the leader's configuration does not set it.
     fn awaits_first_token(&self) -> bool {
         let state = self.0.store.state();
-        let has_begun = state.acl_bootstrap() != 0 || state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some();
+        let has_begun =
+            state.acl_bootstrap() != 0 || state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some();
         !has_begun && self.0.settings.initial_management.get().is_some()
     }
 
@@ -324,24 +395,36 @@ impl Acls {
         }
     }
 
-    /// The refusal of a token that this primary does not know. Before the bootstrap, it says so, unless the leader does that itself.
+    /// The refusal of a token that this primary does not know. Before the bootstrap, it says so,
+    /// unless the leader does that itself.
     pub(crate) fn unknown_token(&self) -> Status {
         if self.awaits_first_token() {
-            let text = "the leader has not created the token acl.tokens.initial_management yet; retry";
+            let text =
+                "the leader has not created the token acl.tokens.initial_management yet; retry";
             return Reason::NoLeader.status(text);
         }
-        if self.0.store.state().acl_bootstrap() == 0 { acl_not_bootstrapped() } else { not_found() }
+        if self.0.store.state().acl_bootstrap() == 0 {
+            acl_not_bootstrapped()
+        } else {
+            not_found()
+        }
     }
 
-    /// Resolves a key that another datacenter derived from a secret, since it has no copy of the token.
-    pub(crate) fn derived_for(&self, datacenter: &str, derived: &DerivedToken) -> Option<Arc<Identity>> {
+    /// Resolves a key that another datacenter derived from a secret, since it has no copy of the
+    /// token.
+    pub(crate) fn derived_for(
+        &self,
+        datacenter: &str,
+        derived: &DerivedToken,
+    ) -> Option<Arc<Identity>> {
         self.find_derived(&self.0.derived, datacenter, derived, |token| {
             let secret = Some(token.secret_id.as_str()).filter(|secret| !secret.is_empty())?;
             Some(DerivedToken::new(secret, datacenter))
         })
     }
 
-    /// Resolves the key that the datacenter `to` presents when it executes its copy of a prepared query here.
+    /// Resolves the key that the datacenter `to` presents when it executes its copy of a prepared
+    /// query here.
     pub(crate) fn lent(&self, to: &str, credential: &DerivedToken) -> Option<Arc<Identity>> {
         let own = &self.0.datacenter;
         self.find_derived(&self.0.lent, to, credential, |token| {
@@ -350,11 +433,15 @@ impl Acls {
                 secret => DerivedToken::new(secret, own),
             };
             // The gateway there derives a key from it again, as from any token.
-            Some(DerivedToken::new(&derived.for_prepared_queries_of(to).to_text(), own))
+            Some(DerivedToken::new(
+                &derived.for_prepared_queries_of(to).to_text(),
+                own,
+            ))
         })
     }
 
-    /// Finds the global token for which `derive` returns this key. `all`: cache of the derived keys, by datacenter.
+    /// Finds the global token for which `derive` returns this key. `all`: cache of the derived
+    /// keys, by datacenter.
     fn find_derived(
         &self,
         all: &Mutex<HashMap<String, Accessors>>,
@@ -371,19 +458,22 @@ impl Acls {
                     all.clear();
                 }
                 let tokens = state.acl_tokens().filter(|token| !token.local);
-                let found = tokens.filter_map(|token| Some((derive(token)?, token.accessor_id.clone())));
+                let found =
+                    tokens.filter_map(|token| Some((derive(token)?, token.accessor_id.clone())));
                 all.insert(datacenter.to_owned(), (index, found.collect()));
             }
             all.get(datacenter)?.1.get(credential)?.clone()
         };
         let token = state.acl_token(&accessor)?;
-        self.identity(&state, token).filter(|identity| !is_expired(identity))
+        self.identity(&state, token)
+            .filter(|identity| !is_expired(identity))
     }
 
     /// The identity of anonymous callers if there is no anonymous token yet.
     fn anonymous(&self) -> Arc<Identity> {
-        let authorizer =
-            Arc::new(Authorizer::new(&Ruleset::default(), self.0.settings.default).with_accessor(ANONYMOUS));
+        let authorizer = Arc::new(
+            Authorizer::new(&Ruleset::default(), self.0.settings.default).with_accessor(ANONYMOUS),
+        );
         Arc::new(Identity {
             accessor: ANONYMOUS.to_owned(),
             local: false,
@@ -403,17 +493,30 @@ impl Acls {
         let inner = &*self.0;
         let (index, copies) = {
             let state = inner.store.state();
-            // Only the primary creates this policy, so its presence shows that the tables are copied.
-            (state.acl_index(Kind::Unspecified), state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some())
+            // Only the primary creates this policy, so its presence shows that the tables are
+            // copied.
+            (
+                state.acl_index(Kind::Unspecified),
+                state.acl_policy(GLOBAL_MANAGEMENT_ID).is_some(),
+            )
         };
         let mut before = None;
         if let Some(answer) = inner.primary_answers.lock().get(&key) {
-            let holds = if answer.identity.is_some() { inner.settings.ttl } else { UNKNOWN_TOKEN_TTL };
+            let holds = if answer.identity.is_some() {
+                inner.settings.ttl
+            } else {
+                UNKNOWN_TOKEN_TTL
+            };
             let same = answer.index == index;
             if answer.at.elapsed() < holds && (same || answer.identity.is_none()) {
-                return answer.identity.clone().filter(|identity| !is_expired(identity)).ok_or_else(not_found);
+                return answer
+                    .identity
+                    .clone()
+                    .filter(|identity| !is_expired(identity))
+                    .ok_or_else(not_found);
             }
-            // The token's copy has come and gone since: it was deleted, so the cached identity must not be used.
+            // The token's copy has come and gone since: it was deleted, so the cached identity must
+            // not be used.
             before = answer.identity.clone().filter(|_| same || !copies);
         }
 
@@ -426,14 +529,33 @@ impl Acls {
         let (token, request) = match credential {
             Credential::Secret(secret) => (secret.to_owned(), ResolveRequest::default()),
             // An older release looks up the call's token, and will not find this one.
-            _ => (key.to_text(), ResolveRequest { derived: key.as_bytes().to_vec(), ..ResolveRequest::default() }),
+            _ => (
+                key.to_text(),
+                ResolveRequest {
+                    derived: key.as_bytes().to_vec(),
+                    ..ResolveRequest::default()
+                },
+            ),
         };
-        let meta = Meta { datacenter: Some(primary.to_owned()), token: Some(token), hops: 1, ..Meta::default() };
+        let meta = Meta {
+            datacenter: Some(primary.to_owned()),
+            token: Some(token),
+            hops: 1,
+            ..Meta::default()
+        };
         let gateways = &inner.gateways;
-        match gateways.call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::resolve)).await {
+        match gateways
+            .call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::resolve))
+            .await
+        {
             Ok(reply) => {
                 let reply = reply.into_inner();
-                let identity = identify_remote(reply.clone(), now_ms(), &inner.datacenter, inner.settings.default);
+                let identity = identify_remote(
+                    reply.clone(),
+                    now_ms(),
+                    &inner.datacenter,
+                    inner.settings.default,
+                );
                 let identity = identity.ok().filter(|_| reply.enabled).map(Arc::new);
                 self.cache(key, index, identity.clone());
                 identity.ok_or_else(not_found)
@@ -447,8 +569,13 @@ impl Acls {
     }
 
     /// The result while the primary is unreachable: only cached identities may continue.
-    fn without_primary(&self, before: Option<Arc<Identity>>, reason: &Status) -> Result<Arc<Identity>, Status> {
-        let known = before.filter(|identity| !is_expired(identity) && self.0.settings.down == DownPolicy::Extend);
+    fn without_primary(
+        &self,
+        before: Option<Arc<Identity>>,
+        reason: &Status,
+    ) -> Result<Arc<Identity>, Status> {
+        let known = before
+            .filter(|identity| !is_expired(identity) && self.0.settings.down == DownPolicy::Extend);
         tracing::debug!(
             error = reason.message(),
             known = known.is_some(),
@@ -467,34 +594,67 @@ impl Acls {
             if identity.is_none() {
                 return;
             }
-            let oldest = answers.iter().min_by_key(|(_, answer)| answer.at).map(|(key, _)| *key);
+            let oldest = answers
+                .iter()
+                .min_by_key(|(_, answer)| answer.at)
+                .map(|(key, _)| *key);
             oldest.and_then(|key| answers.remove(&key));
         }
-        answers.insert(key, PrimaryAnswer { identity, at: Instant::now(), index });
+        answers.insert(
+            key,
+            PrimaryAnswer {
+                identity,
+                at: Instant::now(),
+                index,
+            },
+        );
     }
 
     /// The gateways, wrapped to remove tokens that are valid only in this datacenter.
     fn client_gateways(&self) -> Gateways {
         let acls = self.clone();
-        self.0.gateways.with(move |channel| acls.for_clients(channel))
+        self.0
+            .gateways
+            .with(move |channel| acls.for_clients(channel))
     }
 
     /// Forwards a write to the primary.
-    pub(crate) async fn forward_set(&self, meta: &Meta, request: SetRequest) -> Result<ItemReply, Status> {
+    pub(crate) async fn forward_set(
+        &self,
+        meta: &Meta,
+        request: SetRequest,
+    ) -> Result<ItemReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::set)).await.map(tonic::Response::into_inner)
+        gateways
+            .call(meta, FORWARD_TIMEOUT, request, client!(AclClient::set))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Forwards a deletion to the primary.
-    pub(crate) async fn forward_delete(&self, meta: &Meta, request: DeleteRequest) -> Result<DeleteReply, Status> {
+    pub(crate) async fn forward_delete(
+        &self,
+        meta: &Meta,
+        request: DeleteRequest,
+    ) -> Result<DeleteReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::delete)).await.map(tonic::Response::into_inner)
+        gateways
+            .call(meta, FORWARD_TIMEOUT, request, client!(AclClient::delete))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Forwards a logout to the primary.
-    pub(crate) async fn forward_logout(&self, meta: &Meta, request: LogoutRequest) -> Result<LogoutReply, Status> {
+    pub(crate) async fn forward_logout(
+        &self,
+        meta: &Meta,
+        request: LogoutRequest,
+    ) -> Result<LogoutReply, Status> {
         let gateways = self.client_gateways();
-        gateways.call(meta, FORWARD_TIMEOUT, request, client!(AclClient::logout)).await.map(tonic::Response::into_inner)
+        gateways
+            .call(meta, FORWARD_TIMEOUT, request, client!(AclClient::logout))
+            .await
+            .map(tonic::Response::into_inner)
     }
 
     /// Asks the primary for the secret of a token that was copied without it; `None`: unavailable.
@@ -505,9 +665,17 @@ impl Acls {
             hops: meta.hops + 1,
             ..Meta::default()
         };
-        let request = GetRequest { kind: Kind::Token.into(), id: accessor.to_owned(), name: String::new() };
+        let request = GetRequest {
+            kind: Kind::Token.into(),
+            id: accessor.to_owned(),
+            name: String::new(),
+        };
         let gateways = self.client_gateways();
-        let reply = gateways.call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::get)).await.ok()?.into_inner();
+        let reply = gateways
+            .call(&meta, LOOKUP_TIMEOUT, request, client!(AclClient::get))
+            .await
+            .ok()?
+            .into_inner();
         match reply.item?.item? {
             Of::Token(token) => Some(token.secret_id),
             _ => None,
@@ -518,7 +686,12 @@ impl Acls {
     pub(crate) async fn forward_own(&self, meta: &Meta) -> Result<ItemReply, Status> {
         let gateways = &self.0.gateways;
         gateways
-            .call(meta, FORWARD_TIMEOUT, OwnRequest {}, client!(AclClient::own))
+            .call(
+                meta,
+                FORWARD_TIMEOUT,
+                OwnRequest {},
+                client!(AclClient::own),
+            )
             .await
             .map(tonic::Response::into_inner)
     }
@@ -533,7 +706,9 @@ impl Acls {
             }
             let mut wait = Duration::from_secs(3600);
             if was.expires_ms > 0 {
-                wait = wait.min(Duration::from_millis(was.expires_ms.saturating_sub(now_ms()) + 1));
+                wait = wait.min(Duration::from_millis(
+                    was.expires_ms.saturating_sub(now_ms()) + 1,
+                ));
             }
             if self.local_identity(credential).is_none() {
                 wait = wait.min(self.0.settings.ttl.max(UNKNOWN_TOKEN_TTL));
@@ -545,7 +720,9 @@ impl Acls {
 
 /// Term of the primary, which each move increments.
 fn term(state: &State) -> u64 {
-    state.acl_primary().map_or(0, |primary_record| primary_record.term)
+    state
+        .acl_primary()
+        .map_or(0, |primary_record| primary_record.term)
 }
 
 fn is_expired(identity: &Identity) -> bool {

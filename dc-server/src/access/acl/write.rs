@@ -1,14 +1,16 @@
-//! Validates changes of access control: names, rules, links and expiry. Refusals have Consul's texts. Pure.
+//! Validates changes of access control: names, rules, links and expiry. Refusals have Consul's
+//! texts. Pure.
 
 use std::time::Duration;
 
 use causeway_proto::access::{
-    ANONYMOUS, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, RuleError, Ruleset, Template,
-    TemplateError,
+    ANONYMOUS, GLOBAL_MANAGEMENT, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, RuleError, Ruleset,
+    Template, TemplateError,
 };
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    AuthMethod, BindingRule, Item, Kind, Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token,
+    AuthMethod, BindingRule, Item, Kind, Link, NodeIdentity, Policy, Role, ServiceIdentity,
+    TemplatedPolicy, Token,
 };
 use causeway_util::duration;
 use causeway_util::uuid::is_valid as is_uuid;
@@ -42,7 +44,8 @@ pub enum WriteError {
 }
 
 /// Shortest and longest TTL of a token (Consul's `acl_token_min_expiration_ttl` and `_max_`).
-const TTL: std::ops::RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(86_400);
+const TTL: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(60)..=Duration::from_secs(86_400);
 /// Longest name of a token, bytes.
 const MAX_NAME_BYTES: usize = 256;
 /// Prefix of the UUIDs of built-in items.
@@ -63,8 +66,15 @@ pub struct ItemSeed {
     pub now_ns: u64,
 }
 
-/// Validates and completes an item for the log. `again`: the write is a retry, so an item that it created is no conflict.
-pub fn prepare(state: &State, item: Item, create: bool, drawn: ItemSeed, again: bool) -> Result<Item, WriteError> {
+/// Validates and completes an item for the log. `again`: the write is a retry, so an item that it
+/// created is no conflict.
+pub fn prepare(
+    state: &State,
+    item: Item,
+    create: bool,
+    drawn: ItemSeed,
+    again: bool,
+) -> Result<Item, WriteError> {
     let of = match item.item {
         Some(Of::Token(token)) => Of::Token(prepare_token(state, token, create, drawn, again)?),
         Some(Of::Policy(policy)) => Of::Policy(prepare_policy(state, policy, create, drawn)?),
@@ -76,16 +86,36 @@ pub fn prepare(state: &State, item: Item, create: bool, drawn: ItemSeed, again: 
     Ok(Item { item: Some(of) })
 }
 
-fn existing_item<T>(state: &State, kind: Kind, id: &str, of: impl Fn(Of) -> Option<T>) -> Option<T> {
-    state.acl(kind, id, "").0.and_then(|item| item.item).and_then(of)
+fn existing_item<T>(
+    state: &State,
+    kind: Kind,
+    id: &str,
+    of: impl Fn(Of) -> Option<T>,
+) -> Option<T> {
+    state
+        .acl(kind, id, "")
+        .0
+        .and_then(|item| item.item)
+        .and_then(of)
 }
 
-fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSeed) -> Result<Policy, WriteError> {
+fn prepare_policy(
+    state: &State,
+    mut policy: Policy,
+    create: bool,
+    drawn: ItemSeed,
+) -> Result<Policy, WriteError> {
     policy.origin.clear();
     if create {
         policy.id = drawn.id;
     } else {
-        let of = |item| if let Of::Policy(policy) = item { Some(policy) } else { None };
+        let of = |item| {
+            if let Of::Policy(policy) = item {
+                Some(policy)
+            } else {
+                None
+            }
+        };
         if existing_item(state, Kind::Policy, &policy.id, of).is_none() {
             return refuse(format!("cannot find policy {}", policy.id));
         }
@@ -95,15 +125,21 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
         return refuse("Invalid Policy: no Name is set");
     }
     if !is_policy_name(&policy.name) {
-        return refuse("Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
+        return refuse(
+            "Invalid Policy: invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+        );
     }
 
     if let Some((name, rules)) = built_in(&policy.id) {
         if !policy.datacenters.is_empty() {
-            return refuse(format!("Changing the Datacenters of the builtin {name} policy is not permitted"));
+            return refuse(format!(
+                "Changing the Datacenters of the builtin {name} policy is not permitted"
+            ));
         }
         if policy.rules != rules {
-            return refuse(format!("Changing the Rules for the builtin {name} policy is not permitted"));
+            return refuse(format!(
+                "Changing the Rules for the builtin {name} policy is not permitted"
+            ));
         }
     }
 
@@ -114,12 +150,23 @@ fn prepare_policy(state: &State, mut policy: Policy, create: bool, drawn: ItemSe
     Ok(policy)
 }
 
-fn prepare_role(state: &State, mut role: Role, create: bool, drawn: ItemSeed) -> Result<Role, WriteError> {
+fn prepare_role(
+    state: &State,
+    mut role: Role,
+    create: bool,
+    drawn: ItemSeed,
+) -> Result<Role, WriteError> {
     role.origin.clear();
     if create {
         role.id = drawn.id;
     } else {
-        let of = |item| if let Of::Role(role) = item { Some(role) } else { None };
+        let of = |item| {
+            if let Of::Role(role) = item {
+                Some(role)
+            } else {
+                None
+            }
+        };
         if existing_item(state, Kind::Role, &role.id, of).is_none() {
             return refuse(format!("cannot find role {}", role.id));
         }
@@ -128,10 +175,16 @@ fn prepare_role(state: &State, mut role: Role, create: bool, drawn: ItemSeed) ->
         return refuse("Invalid Role: no Name is set");
     }
     if !is_name(&role.name, 256) {
-        return refuse("Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
+        return refuse(
+            "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+        );
     }
     links(state, Kind::Policy, &mut role.policies)?;
-    identities(&mut role.service_identities, &mut role.node_identities, "role")?;
+    identities(
+        &mut role.service_identities,
+        &mut role.node_identities,
+        "role",
+    )?;
     templated(&mut role.templated_policies)?;
     Ok(role)
 }
@@ -142,7 +195,9 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
         return refuse("Invalid Auth Method: no Name is set");
     }
     if !is_name(&method.name, 128) {
-        return refuse("Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
+        return refuse(
+            "Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed",
+        );
     }
 
     if let Some(old) = state.acl_method(&method.name) {
@@ -163,10 +218,16 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
         let sign = if method.max_token_ttl_ns < 0 { "-" } else { "" };
         let was = format!("{sign}{}", duration::format(ttl));
         if !sign.is_empty() || ttl < *TTL.start() {
-            return refuse(format!("MaxTokenTTL {was} cannot be less than {}", duration::format(*TTL.start())));
+            return refuse(format!(
+                "MaxTokenTTL {was} cannot be less than {}",
+                duration::format(*TTL.start())
+            ));
         }
         if ttl > *TTL.end() {
-            return refuse(format!("MaxTokenTTL {was} cannot be more than {}", duration::format(*TTL.end())));
+            return refuse(format!(
+                "MaxTokenTTL {was} cannot be more than {}",
+                duration::format(*TTL.end())
+            ));
         }
     }
 
@@ -174,8 +235,11 @@ fn prepare_method(state: &State, mut method: AuthMethod) -> Result<AuthMethod, W
         return refuse("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'");
     }
     let config = Config::of(&method)?;
-    bind::token_name(&method, &config, &Claims::default())
-        .map_err(|error| WriteError::Refused(format!("Invalid Auth Method: invalid TokenNameFormat: {error}")))?;
+    bind::token_name(&method, &config, &Claims::default()).map_err(|error| {
+        WriteError::Refused(format!(
+            "Invalid Auth Method: invalid TokenNameFormat: {error}"
+        ))
+    })?;
     Ok(method)
 }
 
@@ -191,7 +255,13 @@ fn prepare_rule(
         if !is_uuid(&rule.id) {
             return refuse("Binding Rule ID invalid UUID");
         }
-        let of = |item| if let Of::BindingRule(rule) = item { Some(rule) } else { None };
+        let of = |item| {
+            if let Of::BindingRule(rule) = item {
+                Some(rule)
+            } else {
+                None
+            }
+        };
         let Some(old) = existing_item(state, Kind::BindingRule, &rule.id, of) else {
             return refuse(format!("cannot find binding rule {}", rule.id));
         };
@@ -206,7 +276,10 @@ fn prepare_rule(
         return refuse("Invalid Binding Rule: no AuthMethod is set");
     }
     let Some(method) = state.acl_method(&rule.auth_method) else {
-        return refuse(format!("cannot find auth method with name {:?}", rule.auth_method));
+        return refuse(format!(
+            "cannot find auth method with name {:?}",
+            rule.auth_method
+        ));
     };
     rule.auth_method.clone_from(&method.name);
     bind::check(&rule, &Config::of(method)?)?;
@@ -216,8 +289,14 @@ fn prepare_rule(
 /// Validates and completes a token that a login created.
 pub fn prepare_login(state: &State, token: Token, drawn: ItemSeed) -> Result<Token, WriteError> {
     let auth_method = token.auth_method.clone();
-    let plain = Token { auth_method: String::new(), ..token };
-    Ok(Token { auth_method, ..prepare_token(state, plain, true, drawn, true)? })
+    let plain = Token {
+        auth_method: String::new(),
+        ..token
+    };
+    Ok(Token {
+        auth_method,
+        ..prepare_token(state, plain, true, drawn, true)?
+    })
 }
 
 /// Whether a new token may have the secret chosen by its creator. `again`: see [`prepare`].
@@ -226,7 +305,9 @@ pub fn may_be_secret(state: &State, secret: &str, again: bool) -> Result<(), Wri
         return refuse("Invalid Token: SecretID is not a valid UUID");
     }
     if secret.starts_with(RESERVED) {
-        return refuse(format!("Invalid Token: UUIDs with the prefix {RESERVED:?} are reserved"));
+        return refuse(format!(
+            "Invalid Token: UUIDs with the prefix {RESERVED:?} are reserved"
+        ));
     }
     if state.acl_by_secret(secret).is_some() && !again {
         return refuse("Invalid Token: SecretID is already in use");
@@ -254,7 +335,9 @@ fn prepare_token(
         if token.accessor_id.is_empty() {
             token.accessor_id = drawn.id;
         } else if token.accessor_id.starts_with(RESERVED) {
-            return refuse(format!("Invalid Token: UUIDs with the prefix {RESERVED:?} are reserved"));
+            return refuse(format!(
+                "Invalid Token: UUIDs with the prefix {RESERVED:?} are reserved"
+            ));
         } else if before(&token.accessor_id).is_some() && !again {
             return refuse("Invalid Token: AccessorID is already in use");
         }
@@ -274,7 +357,9 @@ fn prepare_token(
         };
         let provided_secret = std::mem::take(&mut token.secret_id);
         if !provided_secret.is_empty()
-            && state.acl_by_secret(&provided_secret).is_none_or(|of| of.accessor_id != old.accessor_id)
+            && state
+                .acl_by_secret(&provided_secret)
+                .is_none_or(|of| of.accessor_id != old.accessor_id)
         {
             return refuse("Changing a tokens SecretID is not permitted");
         }
@@ -284,7 +369,10 @@ fn prepare_token(
         if token.expiration_ttl_ns != 0
             || token.expiration_time_ms != 0 && token.expiration_time_ms != old.expiration_time_ms
         {
-            return refuse(format!("Cannot change expiration time of {}", token.accessor_id));
+            return refuse(format!(
+                "Cannot change expiration time of {}",
+                token.accessor_id
+            ));
         }
         if !token.auth_method.is_empty() && token.auth_method != old.auth_method {
             return refuse(format!("Cannot change AuthMethod of {}", token.accessor_id));
@@ -299,8 +387,16 @@ fn prepare_token(
 
     links(state, Kind::Policy, &mut token.policies)?;
     links(state, Kind::Role, &mut token.roles)?;
-    identities(&mut token.service_identities, &mut token.node_identities, "token")?;
-    if let Some(identity) = token.service_identities.iter().find(|i| token.local && !i.datacenters.is_empty()) {
+    identities(
+        &mut token.service_identities,
+        &mut token.node_identities,
+        "token",
+    )?;
+    if let Some(identity) = token
+        .service_identities
+        .iter()
+        .find(|i| token.local && !i.datacenters.is_empty())
+    {
         return refuse(format!(
             "Service identity {:?} cannot specify a list of datacenters on a local token",
             identity.service_name
@@ -308,7 +404,11 @@ fn prepare_token(
     }
 
     templated(&mut token.templated_policies)?;
-    if let Some(of) = token.templated_policies.iter().find(|of| token.local && !of.datacenters.is_empty()) {
+    if let Some(of) = token
+        .templated_policies
+        .iter()
+        .find(|of| token.local && !of.datacenters.is_empty())
+    {
         return refuse(format!(
             "Templated Policy {:?} cannot specify a list of datacenters on a local token",
             of.template
@@ -316,7 +416,9 @@ fn prepare_token(
     }
 
     if token.name.len() > MAX_NAME_BYTES {
-        return refuse(format!("Invalid Token: Name has more than {MAX_NAME_BYTES} bytes"));
+        return refuse(format!(
+            "Invalid Token: Name has more than {MAX_NAME_BYTES} bytes"
+        ));
     }
     Ok(token)
 }
@@ -324,9 +426,13 @@ fn prepare_token(
 /// Replaces template IDs by names, and removes duplicates.
 fn templated(all: &mut Vec<TemplatedPolicy>) -> Result<(), WriteError> {
     for of in all.iter_mut() {
-        Template::find(&of.template)?.name.clone_into(&mut of.template);
+        Template::find(&of.template)?
+            .name
+            .clone_into(&mut of.template);
         of.policy()?;
-        of.datacenters.iter_mut().for_each(|dc| *dc = dc.to_lowercase());
+        of.datacenters
+            .iter_mut()
+            .for_each(|dc| *dc = dc.to_lowercase());
     }
     let mut seen = std::collections::HashSet::new();
     all.retain(|of| seen.insert((of.template.clone(), of.name.clone(), of.datacenters.clone())));
@@ -337,9 +443,12 @@ fn expiry(token: &mut Token, now_ms: u64) -> Result<(), WriteError> {
     let ttl = Duration::from_nanos(std::mem::take(&mut token.expiration_ttl_ns));
     let left = match (ttl.is_zero(), token.expiration_time_ms) {
         (true, 0) => return Ok(()),
-        (false, 1..) => return refuse("Token Expiration TTL and Expiration Time cannot both be set"),
+        (false, 1..) => {
+            return refuse("Token Expiration TTL and Expiration Time cannot both be set");
+        }
         (false, 0) => {
-            token.expiration_time_ms = now_ms.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+            token.expiration_time_ms =
+                now_ms.saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
             ttl
         }
         (true, at) => Duration::from_millis(at.saturating_sub(now_ms)),
@@ -351,11 +460,15 @@ fn expiry(token: &mut Token, now_ms: u64) -> Result<(), WriteError> {
     let was = duration::format(left);
     if left < *TTL.start() {
         let least = duration::format(*TTL.start());
-        return refuse(format!("ExpirationTime cannot be less than {least} in the future (was {was})"));
+        return refuse(format!(
+            "ExpirationTime cannot be less than {least} in the future (was {was})"
+        ));
     }
     if left > *TTL.end() {
         let max_ttl = duration::format(*TTL.end());
-        return refuse(format!("ExpirationTime cannot be more than {max_ttl} in the future (was {was})"));
+        return refuse(format!(
+            "ExpirationTime cannot be more than {max_ttl} in the future (was {was})"
+        ));
     }
     Ok(())
 }
@@ -383,10 +496,16 @@ fn links(state: &State, kind: Kind, links: &mut Vec<Link>) -> Result<(), WriteEr
     Ok(())
 }
 
-fn identities(services: &mut [ServiceIdentity], nodes: &mut [NodeIdentity], of: &str) -> Result<(), WriteError> {
+fn identities(
+    services: &mut [ServiceIdentity],
+    nodes: &mut [NodeIdentity],
+    of: &str,
+) -> Result<(), WriteError> {
     for identity in services {
         if identity.service_name.is_empty() {
-            return refuse(format!("Service identity is missing the service name field on this {of}"));
+            return refuse(format!(
+                "Service identity is missing the service name field on this {of}"
+            ));
         }
         if !is_plain_name(&identity.service_name, 256) {
             return refuse(format!(
@@ -394,15 +513,22 @@ fn identities(services: &mut [ServiceIdentity], nodes: &mut [NodeIdentity], of: 
                 identity.service_name
             ));
         }
-        identity.datacenters.iter_mut().for_each(|dc| *dc = dc.to_lowercase());
+        identity
+            .datacenters
+            .iter_mut()
+            .for_each(|dc| *dc = dc.to_lowercase());
     }
 
     for identity in nodes {
         if identity.node_name.is_empty() {
-            return refuse(format!("Node identity is missing the node name field on this {of}"));
+            return refuse(format!(
+                "Node identity is missing the node name field on this {of}"
+            ));
         }
         if identity.datacenter.is_empty() {
-            return refuse(format!("Node identity is missing the datacenter field on this {of}"));
+            return refuse(format!(
+                "Node identity is missing the datacenter field on this {of}"
+            ));
         }
         if !is_plain_name(&identity.node_name, 256) {
             return refuse(format!(
@@ -418,14 +544,24 @@ fn identities(services: &mut [ServiceIdentity], nodes: &mut [NodeIdentity], of: 
 pub fn may_delete(kind: Kind, id: &str, caller: &str) -> Result<(), WriteError> {
     match kind {
         Kind::Token if !is_uuid(id) => refuse("Accessor ID is missing or an invalid UUID"),
-        Kind::Token if id == ANONYMOUS => refuse("Delete operation not permitted on the anonymous token"),
-        Kind::Token if id == caller => refuse("Deletion of the request's authorization token is not permitted"),
-        Kind::Policy if id.len() != 36 => refuse("failed acl policy lookup: index error: UUID must be 36 characters"),
+        Kind::Token if id == ANONYMOUS => {
+            refuse("Delete operation not permitted on the anonymous token")
+        }
+        Kind::Token if id == caller => {
+            refuse("Deletion of the request's authorization token is not permitted")
+        }
+        Kind::Policy if id.len() != 36 => {
+            refuse("failed acl policy lookup: index error: UUID must be 36 characters")
+        }
         Kind::Policy => match built_in(id) {
-            Some((name, _)) => refuse(format!("Delete operation not permitted on the builtin {name} policy")),
+            Some((name, _)) => refuse(format!(
+                "Delete operation not permitted on the builtin {name} policy"
+            )),
             None => Ok(()),
         },
-        Kind::Role if id.len() != 36 => refuse("failed acl role lookup: index error: UUID must be 36 characters"),
+        Kind::Role if id.len() != 36 => {
+            refuse("failed acl role lookup: index error: UUID must be 36 characters")
+        }
         Kind::BindingRule if id.len() != 36 => {
             refuse("failed acl binding rule lookup: index error: UUID must be 36 characters")
         }
@@ -435,8 +571,8 @@ pub fn may_delete(kind: Kind, id: &str, caller: &str) -> Result<(), WriteError> 
     }
 }
 
-/// Whether a caller may delete its own token: one created by a login or, with `any`, any other except the anonymous token, which
-/// many callers share.
+/// Whether a caller may delete its own token: one created by a login or, with `any`, any other
+/// except the anonymous token, which many callers share.
 pub fn may_log_out(token: &Token, any: bool) -> bool {
     !token.auth_method.is_empty() || any && token.accessor_id != ANONYMOUS
 }
@@ -458,17 +594,31 @@ fn built_in_policy(id: &str, description: &str) -> Item {
     let id = id.to_owned();
     let name = name.to_owned();
     let description = description.to_owned();
-    Item { item: Some(Of::Policy(Policy { id, name, description, rules, ..Policy::default() })) }
+    Item {
+        item: Some(Of::Policy(Policy {
+            id,
+            name,
+            description,
+            rules,
+            ..Policy::default()
+        })),
+    }
 }
 
 /// The built-in policy that grants access to everything.
 pub fn global_management() -> Item {
-    built_in_policy(GLOBAL_MANAGEMENT_ID, "Builtin Policy that grants unlimited access")
+    built_in_policy(
+        GLOBAL_MANAGEMENT_ID,
+        "Builtin Policy that grants unlimited access",
+    )
 }
 
 /// The built-in policy that grants read access to everything.
 pub fn global_read_only() -> Item {
-    built_in_policy(GLOBAL_READ_ONLY_ID, "Builtin Policy that grants unlimited read access")
+    built_in_policy(
+        GLOBAL_READ_ONLY_ID,
+        "Builtin Policy that grants unlimited read access",
+    )
 }
 
 /// The token of callers without one.
@@ -491,7 +641,10 @@ pub fn management(accessor: String, secret: String, description: &str, now_ns: u
             accessor_id: accessor,
             secret_id: secret,
             description: description.to_owned(),
-            policies: vec![Link { id: GLOBAL_MANAGEMENT_ID.to_owned(), name: String::new() }],
+            policies: vec![Link {
+                id: GLOBAL_MANAGEMENT_ID.to_owned(),
+                name: String::new(),
+            }],
             create_time_ns: now_ns,
             ..Token::default()
         })),
@@ -499,8 +652,16 @@ pub fn management(accessor: String, secret: String, description: &str, now_ns: u
 }
 
 /// A token of the configuration and its policy, with these IDs.
-pub fn initial(token: &InitialToken, policy_id: String, accessor: String, now_ns: u64) -> [Item; 2] {
-    let link = Link { id: policy_id.clone(), name: String::new() };
+pub fn initial(
+    token: &InitialToken,
+    policy_id: String,
+    accessor: String,
+    now_ns: u64,
+) -> [Item; 2] {
+    let link = Link {
+        id: policy_id.clone(),
+        name: String::new(),
+    };
     let policy = Policy {
         id: policy_id,
         name: token.name.clone(),
@@ -537,8 +698,11 @@ mod tests {
 
     fn store() -> Store {
         let store = Store::new();
-        let policy =
-            Policy { id: "11111111-1111-1111-1111-111111111111".into(), name: "kv".into(), ..Policy::default() };
+        let policy = Policy {
+            id: "11111111-1111-1111-1111-111111111111".into(),
+            name: "kv".into(),
+            ..Policy::default()
+        };
         let token = Token {
             accessor_id: "22222222-1111-1111-1111-111111111111".into(),
             secret_id: "33333333-1111-1111-1111-111111111111".into(),
@@ -546,19 +710,37 @@ mod tests {
             ..Token::default()
         };
         let set = vec![
-            Item { item: Some(Of::Policy(policy)) },
-            Item { item: Some(Of::Token(token)) },
+            Item {
+                item: Some(Of::Policy(policy)),
+            },
+            Item {
+                item: Some(Of::Token(token)),
+            },
             global_management(),
             anonymous(1),
         ];
-        let change = Change { set, ..Change::default() };
-        store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
+        let change = Change {
+            set,
+            ..Change::default()
+        };
+        store.apply(
+            5,
+            &Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            },
+        );
         store
     }
 
     fn of_token(token: Token, create: bool) -> Result<Token, String> {
-        let item = Item { item: Some(Of::Token(token)) };
-        match prepare(&store().state(), item, create, drawn(), false).map_err(|e| e.to_string())?.item {
+        let item = Item {
+            item: Some(Of::Token(token)),
+        };
+        match prepare(&store().state(), item, create, drawn(), false)
+            .map_err(|e| e.to_string())?
+            .item
+        {
             Some(Of::Token(token)) => Ok(token),
             _ => Err("no token".into()),
         }
@@ -567,47 +749,109 @@ mod tests {
     /// Compared with Consul 1.8.7.
     #[test]
     fn tokens_are_refused_in_consuls_words() {
-        let link = |name: &str| vec![Link { name: name.into(), ..Link::default() }];
+        let link = |name: &str| {
+            vec![Link {
+                name: name.into(),
+                ..Link::default()
+            }]
+        };
         let existing = "22222222-1111-1111-1111-111111111111";
         let t = Token::default;
         for (token, create, text) in [
-            (Token { policies: link("nope"), ..t() }, true, "No such ACL policy with name \"nope\""),
-            (Token { policies: link(""), ..t() }, true, "No such ACL policy with name \"\""),
-            (Token { roles: link("nope"), ..t() }, true, "No such ACL role with name \"nope\""),
             (
-                Token { expiration_ttl_ns: 1_000_000_000, ..t() },
+                Token {
+                    policies: link("nope"),
+                    ..t()
+                },
+                true,
+                "No such ACL policy with name \"nope\"",
+            ),
+            (
+                Token {
+                    policies: link(""),
+                    ..t()
+                },
+                true,
+                "No such ACL policy with name \"\"",
+            ),
+            (
+                Token {
+                    roles: link("nope"),
+                    ..t()
+                },
+                true,
+                "No such ACL role with name \"nope\"",
+            ),
+            (
+                Token {
+                    expiration_ttl_ns: 1_000_000_000,
+                    ..t()
+                },
                 true,
                 "ExpirationTime cannot be less than 1m0s in the future (was 1s)",
             ),
             (
-                Token { expiration_ttl_ns: 3600, ..t() },
+                Token {
+                    expiration_ttl_ns: 3600,
+                    ..t()
+                },
                 true,
                 "ExpirationTime cannot be less than 1m0s in the future (was 3.6µs)",
             ),
             (
-                Token { expiration_ttl_ns: 172_800_000_000_000, ..t() },
+                Token {
+                    expiration_ttl_ns: 172_800_000_000_000,
+                    ..t()
+                },
                 true,
                 "ExpirationTime cannot be more than 24h0m0s in the future (was 48h0m0s)",
             ),
             (
-                Token { expiration_ttl_ns: 3_600_000_000_000, expiration_time_ms: 9, ..t() },
+                Token {
+                    expiration_ttl_ns: 3_600_000_000_000,
+                    expiration_time_ms: 9,
+                    ..t()
+                },
                 true,
                 "Token Expiration TTL and Expiration Time cannot both be set",
             ),
-            (Token { accessor_id: existing.into(), ..t() }, true, "Invalid Token: AccessorID is already in use"),
             (
-                Token { secret_id: "33333333-1111-1111-1111-111111111111".into(), ..t() },
+                Token {
+                    accessor_id: existing.into(),
+                    ..t()
+                },
+                true,
+                "Invalid Token: AccessorID is already in use",
+            ),
+            (
+                Token {
+                    secret_id: "33333333-1111-1111-1111-111111111111".into(),
+                    ..t()
+                },
                 true,
                 "Invalid Token: SecretID is already in use",
             ),
             (
-                Token { secret_id: "00000000-0000-0000-0000-000000000009".into(), ..t() },
+                Token {
+                    secret_id: "00000000-0000-0000-0000-000000000009".into(),
+                    ..t()
+                },
                 true,
                 "Invalid Token: UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved",
             ),
-            (Token { secret_id: "nouuid".into(), ..t() }, true, "Invalid Token: SecretID is not a valid UUID"),
             (
-                Token { accessor_id: existing.into(), ..t() },
+                Token {
+                    secret_id: "nouuid".into(),
+                    ..t()
+                },
+                true,
+                "Invalid Token: SecretID is not a valid UUID",
+            ),
+            (
+                Token {
+                    accessor_id: existing.into(),
+                    ..t()
+                },
                 false,
                 "cannot toggle local mode of 22222222-1111-1111-1111-111111111111",
             ),
@@ -622,12 +866,22 @@ mod tests {
                 "Changing a tokens SecretID is not permitted",
             ),
             (
-                Token { accessor_id: existing.into(), local: true, expiration_time_ms: 7, ..t() },
+                Token {
+                    accessor_id: existing.into(),
+                    local: true,
+                    expiration_time_ms: 7,
+                    ..t()
+                },
                 false,
                 "Cannot change expiration time of 22222222-1111-1111-1111-111111111111",
             ),
             (
-                Token { accessor_id: existing.into(), local: true, auth_method: "x".into(), ..t() },
+                Token {
+                    accessor_id: existing.into(),
+                    local: true,
+                    auth_method: "x".into(),
+                    ..t()
+                },
                 false,
                 "Cannot change AuthMethod of 22222222-1111-1111-1111-111111111111",
             ),
@@ -644,14 +898,40 @@ mod tests {
                 "Service identity \"web\" cannot specify a list of datacenters on a local token",
             ),
         ] {
-            assert_eq!(of_token(token.clone(), create), Err(text.to_owned()), "{token:?}");
+            assert_eq!(
+                of_token(token.clone(), create),
+                Err(text.to_owned()),
+                "{token:?}"
+            );
         }
 
-        let made = of_token(Token { policies: link("KV"), expiration_ttl_ns: 3_600_000_000_000, ..t() }, true).unwrap();
-        assert_eq!((made.accessor_id, made.secret_id), (drawn().id, drawn().secret));
+        let made = of_token(
+            Token {
+                policies: link("KV"),
+                expiration_ttl_ns: 3_600_000_000_000,
+                ..t()
+            },
+            true,
+        )
+        .unwrap();
+        assert_eq!(
+            (made.accessor_id, made.secret_id),
+            (drawn().id, drawn().secret)
+        );
         assert_eq!(made.policies[0].id, "11111111-1111-1111-1111-111111111111");
-        assert_eq!((made.expiration_time_ms, made.expiration_ttl_ns), (1_000_003_600_000, 0));
-        let updated = of_token(Token { accessor_id: existing.into(), local: true, ..t() }, false).unwrap();
+        assert_eq!(
+            (made.expiration_time_ms, made.expiration_ttl_ns),
+            (1_000_003_600_000, 0)
+        );
+        let updated = of_token(
+            Token {
+                accessor_id: existing.into(),
+                local: true,
+                ..t()
+            },
+            false,
+        )
+        .unwrap();
         assert_eq!(updated.secret_id, "33333333-1111-1111-1111-111111111111");
     }
 
@@ -659,10 +939,16 @@ mod tests {
     fn policies_and_roles_are_refused_in_consuls_words() {
         let state = store().state();
         let of = |item, create| {
-            prepare(&state, Item { item: Some(item) }, create, drawn(), false).map_err(|e| e.to_string())
+            prepare(&state, Item { item: Some(item) }, create, drawn(), false)
+                .map_err(|e| e.to_string())
         };
         let policy = |id: &str, name: &str, rules: &str| {
-            Of::Policy(Policy { id: id.into(), name: name.into(), rules: rules.into(), ..Policy::default() })
+            Of::Policy(Policy {
+                id: id.into(),
+                name: name.into(),
+                rules: rules.into(),
+                ..Policy::default()
+            })
         };
 
         for (item, create, text) in [
@@ -682,7 +968,11 @@ mod tests {
                 false,
                 "Changing the Rules for the builtin global-management policy is not permitted",
             ),
-            (Of::Role(Role::default()), true, "Invalid Role: no Name is set"),
+            (
+                Of::Role(Role::default()),
+                true,
+                "Invalid Role: no Name is set",
+            ),
             (
                 Of::Role(Role {
                     name: "r".into(),
@@ -695,7 +985,10 @@ mod tests {
             (
                 Of::Role(Role {
                     name: "r".into(),
-                    service_identities: vec![ServiceIdentity { service_name: "WEB!".into(), datacenters: vec![] }],
+                    service_identities: vec![ServiceIdentity {
+                        service_name: "WEB!".into(),
+                        datacenters: vec![],
+                    }],
                     ..Role::default()
                 }),
                 true,
@@ -704,7 +997,10 @@ mod tests {
             (
                 Of::Role(Role {
                     name: "r".into(),
-                    node_identities: vec![NodeIdentity { node_name: "n1".into(), ..NodeIdentity::default() }],
+                    node_identities: vec![NodeIdentity {
+                        node_name: "n1".into(),
+                        ..NodeIdentity::default()
+                    }],
                     ..Role::default()
                 }),
                 true,
@@ -714,26 +1010,57 @@ mod tests {
             assert_eq!(of(item.clone(), create), Err(text.to_owned()), "{item:?}");
         }
         assert!(of(policy("", "x", "key \"\" { policy = \"reed\" }"), true).is_err());
-        assert!(of(policy(GLOBAL_MANAGEMENT_ID, "all", GLOBAL_MANAGEMENT), false).is_ok());
+        assert!(
+            of(
+                policy(GLOBAL_MANAGEMENT_ID, "all", GLOBAL_MANAGEMENT),
+                false
+            )
+            .is_ok()
+        );
     }
 
     #[test]
     fn deletions() {
-        let text = |kind, id| may_delete(kind, id, "22222222-1111-1111-1111-111111111111").map_err(|e| e.to_string());
-        assert!(text(Kind::Token, ANONYMOUS).is_err() && text(Kind::Policy, GLOBAL_MANAGEMENT_ID).is_err());
-        assert!(text(Kind::Token, "22222222-1111-1111-1111-111111111111").unwrap_err().contains("authorization token"));
+        let text = |kind, id| {
+            may_delete(kind, id, "22222222-1111-1111-1111-111111111111").map_err(|e| e.to_string())
+        };
         assert!(
-            text(Kind::Token, "x").is_err() && text(Kind::Role, "x").is_err() && text(Kind::Unspecified, "x").is_err()
+            text(Kind::Token, ANONYMOUS).is_err()
+                && text(Kind::Policy, GLOBAL_MANAGEMENT_ID).is_err()
         );
-        assert_eq!(text(Kind::Token, "22222222-1111-1111-1111-111111111112"), Ok(()));
+        assert!(
+            text(Kind::Token, "22222222-1111-1111-1111-111111111111")
+                .unwrap_err()
+                .contains("authorization token")
+        );
+        assert!(
+            text(Kind::Token, "x").is_err()
+                && text(Kind::Role, "x").is_err()
+                && text(Kind::Unspecified, "x").is_err()
+        );
+        assert_eq!(
+            text(Kind::Token, "22222222-1111-1111-1111-111111111112"),
+            Ok(())
+        );
     }
 
     #[test]
     fn whoever_shows_no_token_deletes_none() {
-        let Some(Of::Token(anonymous)) = anonymous(1).item else { panic!("no token") };
+        let Some(Of::Token(anonymous)) = anonymous(1).item else {
+            panic!("no token")
+        };
         assert!(!may_log_out(&anonymous, false) && !may_log_out(&anonymous, true));
-        let own = Token { accessor_id: "22222222-1111-1111-1111-111111111111".into(), ..Token::default() };
+        let own = Token {
+            accessor_id: "22222222-1111-1111-1111-111111111111".into(),
+            ..Token::default()
+        };
         assert!(!may_log_out(&own, false) && may_log_out(&own, true));
-        assert!(may_log_out(&Token { auth_method: "jwt".into(), ..own }, false));
+        assert!(may_log_out(
+            &Token {
+                auth_method: "jwt".into(),
+                ..own
+            },
+            false
+        ));
     }
 }

@@ -1,4 +1,5 @@
-//! Resolves the tokens of other datacenters' calls at the primary datacenter, and caches the results.
+//! Resolves the tokens of other datacenters' calls at the primary datacenter, and caches the
+//! results.
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
 
 use std::collections::HashMap;
@@ -27,7 +28,8 @@ const MAX_CACHED_RESULTS: usize = 4096;
 /// The identity of a token; `None`: ACLs are disabled.
 pub(super) type Caller = Option<Arc<Identity>>;
 
-/// Results with the time of their lookup, by the datacenter that was asked first and the token (`None`: anonymous).
+/// Results with the time of their lookup, by the datacenter that was asked first and the token
+/// (`None`: anonymous).
 type Cache = HashMap<(String, Option<DerivedToken>), (Instant, Caller)>;
 
 pub(super) struct Tokens {
@@ -37,27 +39,40 @@ pub(super) struct Tokens {
 
 impl Tokens {
     pub(super) fn new(settings: Settings) -> Self {
-        Self { settings, cache: Mutex::default() }
+        Self {
+            settings,
+            cache: Mutex::default(),
+        }
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
         self.cache.lock()
     }
 
-    /// Resolves the token of a call from another datacenter. While the primary is unreachable, only known tokens may continue.
+    /// Resolves the token of a call from another datacenter. While the primary is unreachable, only
+    /// known tokens may continue.
     pub(super) async fn resolve(&self, call: &Meta) -> Result<Caller, Status> {
         let token = match Credential::of(call) {
             Credential::Anonymous => None,
-            Credential::Secret(secret) => Some(DerivedToken::new(secret, &self.settings.datacenter)),
+            Credential::Secret(secret) => {
+                Some(DerivedToken::new(secret, &self.settings.datacenter))
+            }
             Credential::Derived(derived) => Some(derived),
         };
-        let caller = || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
+        let caller =
+            || direct_caller(call.from.as_deref().unwrap_or_default()).to_ascii_lowercase();
         let key = (self.settings.primary.clone().unwrap_or_else(caller), token);
 
         let is_valid = |caller: &Caller| {
-            caller.as_ref().is_none_or(|identity| identity.expires_ms == 0 || identity.expires_ms > now_ms())
+            caller
+                .as_ref()
+                .is_none_or(|identity| identity.expires_ms == 0 || identity.expires_ms > now_ms())
         };
-        let cached = self.cache().get(&key).cloned().filter(|(_, caller)| is_valid(caller));
+        let cached = self
+            .cache()
+            .get(&key)
+            .cloned()
+            .filter(|(_, caller)| is_valid(caller));
         if let Some((at, caller)) = &cached
             && at.elapsed() < CACHE_TTL
         {
@@ -96,12 +111,17 @@ impl Tokens {
         }
     }
 
-    /// Asks a datacenter, and then the primary that it names, since a secondary lacks the secrets from which keys are derived.
+    /// Asks a datacenter, and then the primary that it names, since a secondary lacks the secrets
+    /// from which keys are derived.
     async fn look_up(&self, first: &str, token: Option<DerivedToken>) -> Result<Caller, Status> {
         let reply = match self.resolve_at(first, token).await {
             Err(unknown) if Reason::from_status(&unknown) == Reason::Denied => {
                 let mut client = AclClient::new(self.settings.gateway.clone());
-                let primary = client.replication(to(first).request(ReplicationRequest {})).await?.into_inner().primary;
+                let primary = client
+                    .replication(to(first).request(ReplicationRequest {}))
+                    .await?
+                    .into_inner()
+                    .primary;
                 if primary.is_empty() || primary == first {
                     return Err(unknown);
                 }
@@ -113,20 +133,46 @@ impl Tokens {
             return Ok(None);
         }
 
-        let default = if reply.default_allow { DefaultPolicy::Allow } else { DefaultPolicy::Deny };
+        let default = if reply.default_allow {
+            DefaultPolicy::Allow
+        } else {
+            DefaultPolicy::Deny
+        };
         let identity = identify_remote(reply, now_ms(), &self.settings.datacenter, default);
-        identity.map(|identity| Some(Arc::new(identity))).map_err(|error| Reason::Denied.status(error.to_string()))
+        identity
+            .map(|identity| Some(Arc::new(identity)))
+            .map_err(|error| Reason::Denied.status(error.to_string()))
     }
 
-    async fn resolve_at(&self, datacenter: &str, token: Option<DerivedToken>) -> Result<ResolveReply, Status> {
-        // Release 0.1.0 ignores `derived`. It then fails to find the call's token, instead of answering for the anonymous one.
-        let meta = Meta { token: token.map(|token| token.to_text()), ..to(datacenter) };
-        let derived = token.map(|token| token.as_bytes().to_vec()).unwrap_or_default();
-        let request = ResolveRequest { derived, ..ResolveRequest::default() };
-        Ok(AclClient::new(self.settings.gateway.clone()).resolve(meta.request(request)).await?.into_inner())
+    async fn resolve_at(
+        &self,
+        datacenter: &str,
+        token: Option<DerivedToken>,
+    ) -> Result<ResolveReply, Status> {
+        // Release 0.1.0 ignores `derived`. It then fails to find the call's token, instead of
+        // answering for the anonymous one.
+        let meta = Meta {
+            token: token.map(|token| token.to_text()),
+            ..to(datacenter)
+        };
+        let derived = token
+            .map(|token| token.as_bytes().to_vec())
+            .unwrap_or_default();
+        let request = ResolveRequest {
+            derived,
+            ..ResolveRequest::default()
+        };
+        Ok(AclClient::new(self.settings.gateway.clone())
+            .resolve(meta.request(request))
+            .await?
+            .into_inner())
     }
 }
 
 fn to(datacenter: &str) -> Meta {
-    Meta { datacenter: Some(datacenter.to_owned()), hops: 1, ..Meta::default() }
+    Meta {
+        datacenter: Some(datacenter.to_owned()),
+        hops: 1,
+        ..Meta::default()
+    }
 }

@@ -1,22 +1,28 @@
 //! Authorises other datacenters' calls by `exports`, and filters the responses. Pure.
 //!
-//! Services, nodes and checks that are not exported appear not to exist, as in Consul with ACLs; for keys, sessions and writes
-//! the response is "Permission denied". Neither reveals whether they exist. A list of keys is returned completely or not at all:
-//! a replica must not take hidden keys for deleted ones.
+//! Services, nodes and checks that are not exported appear not to exist, as in Consul with ACLs;
+//! for keys, sessions and writes the response is "Permission denied". Neither reveals whether they
+//! exist. A list of keys is returned completely or not at all: a replica must not take hidden keys
+//! for deleted ones.
 
 use bytes::Bytes;
 use causeway_proto::catalog::{
-    Check, InventoryReply, InventoryRequest, NodeServicesReply, NodesReply, ServiceNodesRequest, ServicesReply,
+    Check, InventoryReply, InventoryRequest, NodeServicesReply, NodesReply, ServiceNodesRequest,
+    ServicesReply,
 };
 use causeway_proto::config::EntriesReply;
 use causeway_proto::event::FireRequest;
-use causeway_proto::health::{ChecksReply, ServiceChecksRequest, ServiceHealthReply, ServiceHealthRequest};
+use causeway_proto::health::{
+    ChecksReply, ServiceChecksRequest, ServiceHealthReply, ServiceHealthRequest,
+};
 use causeway_proto::journal::ChangesReply;
 use causeway_proto::journal::change::Change as What;
 use causeway_proto::keyring::{OperateRequest, Verb};
 use causeway_proto::kv;
 use causeway_proto::method::{LIST_DATACENTERS, RENEW};
-use causeway_proto::query::{ExecuteRemoteRequest, ExecuteReply, ExplainReply, PreparedQuery, QueriesReply};
+use causeway_proto::query::{
+    ExecuteRemoteRequest, ExecuteReply, ExplainReply, PreparedQuery, QueriesReply,
+};
 use causeway_proto::rejection::{Reason, not_exported as denied};
 use causeway_proto::status::ReplicationReply;
 use causeway_proto::txn::{TxnRequest, op};
@@ -59,13 +65,15 @@ enum Rule {
     Event,
     /// State of the servers; must be granted by its method family.
     Status,
-    /// Control over the datacenter: its whole state, its servers. Must be granted by its method family, whatever else is exported.
+    /// Control over the datacenter: its whole state, its servers. Must be granted by its method
+    /// family, whatever else is exported.
     Ruling(Op),
     /// Control over the gossip keys, depending on the operation.
     Keyring,
     /// Replacement of secrets by new ones. Reveals none, and needs a token with the permission.
     Rotation,
-    /// Tokens and policies: protected by tokens if no exports are configured, else granted by method family.
+    /// Tokens and policies: protected by tokens if no exports are configured, else granted by
+    /// method family.
     Acl(Op),
     Open,
     Txn,
@@ -79,7 +87,8 @@ pub enum Filter {
     Whole,
     /// Removes nodes without an exported service.
     Nodes,
-    /// Removes nodes without an exported service, and on the others unexported services with their checks.
+    /// Removes nodes without an exported service, and on the others unexported services with their
+    /// checks.
     Inventory,
     /// Removes unexported services.
     Services,
@@ -126,9 +135,10 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         (Family::Acl, "Acl/Resolve" | "Acl/Own") => Rule::Open,
         (Family::Acl, "Acl/Get" | "Acl/List" | "Acl/Replication") => Rule::Acl(Op::Read),
         // Tokens are created and deleted where their auth method is.
-        (Family::Acl, "Acl/Delete" | "Acl/Login" | "Acl/Logout" | "Acl/MovePrimary" | "Acl/Set") => {
-            Rule::Acl(Op::Write)
-        }
+        (
+            Family::Acl,
+            "Acl/Delete" | "Acl/Login" | "Acl/Logout" | "Acl/MovePrimary" | "Acl/Set",
+        ) => Rule::Acl(Op::Write),
         (Family::Catalog, "Catalog/Register" | "Catalog/Deregister") => Rule::Catalog(Op::Write),
         (Family::Catalog, "Catalog/Changes") => Rule::Filtered(Filter::Journal),
         (Family::Catalog, "Catalog/Inventory") => Rule::Filtered(Filter::Inventory),
@@ -139,35 +149,48 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         // Config entries apply to the whole federation.
         (Family::Config, "Config/Apply") => Rule::Catalog(Op::Write),
         (Family::Config, "Config/List") => Rule::Configs,
-        (Family::Coordinate, "Coordinates/ListNodes" | "Coordinates/Node") => Rule::Catalog(Op::Read),
+        (Family::Coordinate, "Coordinates/ListNodes" | "Coordinates/Node") => {
+            Rule::Catalog(Op::Read)
+        }
         (Family::Coordinate, "Coordinates/Update") => Rule::Catalog(Op::Write),
         (Family::Event, "Events/Fire") => Rule::Event,
         (Family::Keyring, "Keyrings/Operate") => Rule::Keyring,
         (Family::Keyring, "Keyrings/Replace" | "Keyrings/Rotate") => Rule::Rotation,
-        (Family::Health, "Health/ChecksInState" | "Health/NodeChecks") => Rule::Filtered(Filter::Checks),
+        (Family::Health, "Health/ChecksInState" | "Health/NodeChecks") => {
+            Rule::Filtered(Filter::Checks)
+        }
         (Family::Health, "Health/ServiceHealth") => Rule::ServiceHealth,
         (Family::Health, "Health/ServiceChecks") => Rule::ServiceChecks,
         (Family::Kv, "Kv/Apply") => Rule::KvApply,
         (Family::Kv, "Kv/Get") => Rule::KvGet,
         (Family::Kv, "Kv/List") => Rule::KvList,
         (Family::Kv, "Kv/Keys") => Rule::KvKeys,
-        (Family::Operator, "Operator/GetAutopilot" | "Operator/Health" | "Operator/Usage") => Rule::Status,
+        (Family::Operator, "Operator/GetAutopilot" | "Operator/Health" | "Operator/Usage") => {
+            Rule::Status
+        }
         (
             Family::Operator,
-            "Operator/RaiseFeatureLevel" | "Operator/RemovePeer" | "Operator/SetAutopilot" | "Operator/TransferLeader",
+            "Operator/RaiseFeatureLevel"
+            | "Operator/RemovePeer"
+            | "Operator/SetAutopilot"
+            | "Operator/TransferLeader",
         ) => Rule::Ruling(Op::Write),
         (Family::Query, "Queries/Apply") => Rule::Catalog(Op::Write),
         (Family::Query, "Queries/Execute") => Rule::Filtered(Filter::Execute),
         (Family::Query, "Queries/ExecuteRemote") => Rule::ExecuteRemote,
         (Family::Query, "Queries/Explain") => Rule::Filtered(Filter::Explain),
         (Family::Query, "Queries/Get" | "Queries/List") => Rule::Filtered(Filter::Queries),
-        (Family::Session, "Sessions/Create" | "Sessions/Destroy" | "Sessions/Renew") => Rule::Sessions(Op::Write),
+        (Family::Session, "Sessions/Create" | "Sessions/Destroy" | "Sessions/Renew") => {
+            Rule::Sessions(Op::Write)
+        }
         (Family::Session, "Sessions/Get" | "Sessions/List") => Rule::Sessions(Op::Read),
         (Family::Snapshot, "Snapshots/Save") => Rule::Ruling(Op::Read),
         (Family::Snapshot, "Snapshots/Restore") => Rule::Ruling(Op::Write),
         // The response only contains what concerns the caller.
         (Family::Status, "Status/Exports") => Rule::Open,
-        (Family::Status, "Status/Leader" | "Status/Peers" | "Status/RaftConfiguration") => Rule::Status,
+        (Family::Status, "Status/Leader" | "Status/Peers" | "Status/RaftConfiguration") => {
+            Rule::Status
+        }
         // Needed to detect replication loops.
         (Family::Status, "Status/Replication") => Rule::Filtered(Filter::Copies),
         (Family::Txn, "Txn/Apply" | "Txn/Read") => Rule::Txn,
@@ -193,18 +216,35 @@ pub struct Admission {
 /// Requests the rows of an inventory instead of its counts, which would include hidden items.
 pub(crate) fn itemized(request: &Bytes) -> Result<Bytes, Status> {
     let decoded: InventoryRequest = message(request)?;
-    Ok(if decoded.counts { body(&InventoryRequest { counts: false, ..decoded }) } else { request.clone() })
+    Ok(if decoded.counts {
+        body(&InventoryRequest {
+            counts: false,
+            ..decoded
+        })
+    } else {
+        request.clone()
+    })
 }
 
 /// Whether a node has an exported service.
 pub fn sees_node(state: &State, rights: &Rights, family: Family, name: &str) -> bool {
     rights.services(family, Op::Read)
-        || state.node(name).is_some_and(|row| row.services().any(|s| rights.service(family, Op::Read, &s.name)))
+        || state.node(name).is_some_and(|row| {
+            row.services()
+                .any(|s| rights.service(family, Op::Read, &s.name))
+        })
 }
 
 /// Authorises a request.
-pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) -> Result<Admission, Status> {
-    let Some((family, rule)) = rule(path) else { return Err(denied("this method")) };
+pub fn authorize(
+    path: &str,
+    rights: &Rights,
+    request: &Bytes,
+    state: &State,
+) -> Result<Admission, Status> {
+    let Some((family, rule)) = rule(path) else {
+        return Err(denied("this method"));
+    };
     let mut filter = Filter::Whole;
     let mut changed = None;
     let mut node = None;
@@ -238,30 +278,65 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
             }
             Rule::ServiceNodes => {
                 let decoded: ServiceNodesRequest = message(request)?;
-                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
-                    changed = Some(body(&ServiceNodesRequest { service: ABSENT.to_owned(), ..decoded }));
+                if !decoded.service.is_empty()
+                    && !rights.service(family, Op::Read, &decoded.service)
+                {
+                    changed = Some(body(&ServiceNodesRequest {
+                        service: ABSENT.to_owned(),
+                        ..decoded
+                    }));
                 }
             }
             Rule::ServiceHealth => {
                 let decoded: ServiceHealthRequest = message(request)?;
-                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
-                    changed = Some(body(&ServiceHealthRequest { service: ABSENT.to_owned(), ..decoded }));
+                if !decoded.service.is_empty()
+                    && !rights.service(family, Op::Read, &decoded.service)
+                {
+                    changed = Some(body(&ServiceHealthRequest {
+                        service: ABSENT.to_owned(),
+                        ..decoded
+                    }));
                 } else if !all {
                     filter = Filter::Health;
                 }
             }
             Rule::ServiceChecks => {
                 let decoded: ServiceChecksRequest = message(request)?;
-                if !decoded.service.is_empty() && !rights.service(family, Op::Read, &decoded.service) {
-                    changed = Some(body(&ServiceChecksRequest { service: ABSENT.to_owned(), ..decoded }));
+                if !decoded.service.is_empty()
+                    && !rights.service(family, Op::Read, &decoded.service)
+                {
+                    changed = Some(body(&ServiceChecksRequest {
+                        service: ABSENT.to_owned(),
+                        ..decoded
+                    }));
                 } else if !all {
                     filter = Filter::Checks;
                 }
             }
-            Rule::KvApply => may_key(rights, family, Op::Write, &message::<kv::ApplyRequest>(request)?.key)?,
-            Rule::KvGet => may_key(rights, family, Op::Read, &message::<kv::GetRequest>(request)?.key)?,
-            Rule::KvList => may_key(rights, family, Op::Read, &message::<kv::ListRequest>(request)?.prefix)?,
-            Rule::KvKeys => may_key(rights, family, Op::Read, &message::<kv::KeysRequest>(request)?.prefix)?,
+            Rule::KvApply => may_key(
+                rights,
+                family,
+                Op::Write,
+                &message::<kv::ApplyRequest>(request)?.key,
+            )?,
+            Rule::KvGet => may_key(
+                rights,
+                family,
+                Op::Read,
+                &message::<kv::GetRequest>(request)?.key,
+            )?,
+            Rule::KvList => may_key(
+                rights,
+                family,
+                Op::Read,
+                &message::<kv::ListRequest>(request)?.prefix,
+            )?,
+            Rule::KvKeys => may_key(
+                rights,
+                family,
+                Op::Read,
+                &message::<kv::KeysRequest>(request)?.prefix,
+            )?,
             Rule::ExecuteRemote => {
                 let mut decoded: ExecuteRemoteRequest = message(request)?;
                 if let Some(service) = decoded.query.as_mut().and_then(|q| q.service.as_mut())
@@ -273,7 +348,10 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
                     filter = Filter::Instances;
                 }
             }
-            Rule::Txn => message::<TxnRequest>(request)?.ops.iter().try_for_each(|op| may_op(rights, family, op))?,
+            Rule::Txn => message::<TxnRequest>(request)?
+                .ops
+                .iter()
+                .try_for_each(|op| may_op(rights, family, op))?,
             Rule::View => {
                 let decoded: SubscribeRequest = message(request)?;
                 let seen = match decoded.kind() {
@@ -295,17 +373,27 @@ pub fn authorize(path: &str, rights: &Rights, request: &Bytes, state: &State) ->
                     TopicKind::Unspecified => return Err(denied("this kind of view")),
                 };
                 if !seen && !decoded.key.is_empty() {
-                    changed = Some(body(&SubscribeRequest { key: ABSENT.to_owned(), ..decoded }));
+                    changed = Some(body(&SubscribeRequest {
+                        key: ABSENT.to_owned(),
+                        ..decoded
+                    }));
                 }
             }
         }
     }
-    Ok(Admission { body: changed.unwrap_or_else(|| request.clone()), filter, family, node })
+    Ok(Admission {
+        body: changed.unwrap_or_else(|| request.clone()),
+        filter,
+        family,
+        node,
+    })
 }
 
 /// Refuses a request by its path, before its body has arrived, if no body could be allowed.
 pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
-    let Some((family, rule)) = rule(path) else { return Err(denied("this method")) };
+    let Some((family, rule)) = rule(path) else {
+        return Err(denied("this method"));
+    };
     let (may, what) = match rule {
         Rule::Ruling(op) => (rights.named(family, op), control_of(family)),
         Rule::Keyring | Rule::Rotation => {
@@ -315,21 +403,30 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
         _ if rights.is_open() => return Ok(()),
         Rule::Acl(op) => (rights.named(family, op), "the access control"),
         Rule::Status => (rights.named(family, Op::Read), SERVERS),
-        Rule::Catalog(op) => (rights.services(family, op), "changing the catalog or its queries"),
+        Rule::Catalog(op) => (
+            rights.services(family, op),
+            "changing the catalog or its queries",
+        ),
         Rule::Sessions(op) => (rights.sessions(family, op), "what this does with sessions"),
         Rule::Event => (rights.services(family, Op::Write), "firing events"),
         Rule::KvApply => (rights.any(family, Op::Write), "writing keys"),
         Rule::KvGet | Rule::KvList | Rule::KvKeys => (rights.any(family, Op::Read), "reading keys"),
-        Rule::Txn => (rights.any(family, Op::Read) || rights.any(family, Op::Write), "transactions"),
+        Rule::Txn => (
+            rights.any(family, Op::Read) || rights.any(family, Op::Write),
+            "transactions",
+        ),
         // These respond as if nothing existed.
-        Rule::Filtered(_) | Rule::ServiceNodes | Rule::ServiceHealth | Rule::ServiceChecks => return Ok(()),
+        Rule::Filtered(_) | Rule::ServiceNodes | Rule::ServiceHealth | Rule::ServiceChecks => {
+            return Ok(());
+        }
         Rule::ExecuteRemote | Rule::Open | Rule::View => return Ok(()),
         Rule::Configs => (rights.any(family, Op::Read), CONFIGS),
     };
     if may { Ok(()) } else { Err(denied(what)) }
 }
 
-/// Describes a request for control over the datacenter in its refusal, with the setting that allows it.
+/// Describes a request for control over the datacenter in its refusal, with the setting that allows
+/// it.
 fn control_of(family: Family) -> &'static str {
     match family {
         Family::Operator => "changing the servers (methods = [\"operator\"])",
@@ -337,8 +434,8 @@ fn control_of(family: Family) -> &'static str {
     }
 }
 
-/// Control over the datacenter is never implied by exported data, nor by missing `exports`: a gateway key stolen in another
-/// datacenter must not suffice to take over this one.
+/// Control over the datacenter is never implied by exported data, nor by missing `exports`: a
+/// gateway key stolen in another datacenter must not suffice to take over this one.
 fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Result<(), Status> {
     let (op, what) = match rule {
         Rule::Ruling(op) => (op, control_of(family)),
@@ -354,28 +451,53 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
         Rule::Event if is_exec(&message::<FireRequest>(request)?) => (Op::Write, "exec"),
         _ => return Ok(()),
     };
-    if rights.named(family, op) { Ok(()) } else { Err(denied(what)) }
+    if rights.named(family, op) {
+        Ok(())
+    } else {
+        Err(denied(what))
+    }
 }
 
 fn is_exec(request: &FireRequest) -> bool {
-    request.event.as_ref().is_some_and(|event| event.name == EXEC)
+    request
+        .event
+        .as_ref()
+        .is_some_and(|event| event.name == EXEC)
 }
 
 fn may_key(rights: &Rights, family: Family, op: Op, key: &str) -> Result<(), Status> {
     let verb = if op == Op::Read { "reading" } else { "writing" };
-    if rights.key(family, op, key) { Ok(()) } else { Err(denied(&format!("{verb} {key:?}"))) }
+    if rights.key(family, op, key) {
+        Ok(())
+    } else {
+        Err(denied(&format!("{verb} {key:?}")))
+    }
 }
 
-/// Authorises an operation of a transaction. Operations on the catalog and on sessions do not name a service, so they need all services.
+/// Authorises an operation of a transaction. Operations on the catalog and on sessions do not name
+/// a service, so they need all services.
 fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Result<(), Status> {
-    let of = |verb: &str| if verb.starts_with("get") || verb.starts_with("check-") { Op::Read } else { Op::Write };
+    let of = |verb: &str| {
+        if verb.starts_with("get") || verb.starts_with("check-") {
+            Op::Read
+        } else {
+            Op::Write
+        }
+    };
     let catalog = |verb: &str| {
-        if rights.services(family, of(verb)) { Ok(()) } else { Err(denied("the catalog in transactions")) }
+        if rights.services(family, of(verb)) {
+            Ok(())
+        } else {
+            Err(denied("the catalog in transactions"))
+        }
     };
     match &op.op {
-        Some(op::Op::Kv(op)) => {
-            may_key(rights, family, of(&op.verb), op.entry.as_ref().map_or("", |entry| entry.key.as_str()))
-        }
+        Some(op::Op::Kv(op)) => may_key(
+            rights,
+            family,
+            of(&op.verb),
+            op.entry.as_ref().map_or("", |entry| entry.key.as_str()),
+        ),
         Some(op::Op::Node(op)) => catalog(&op.verb),
         Some(op::Op::Service(op)) => catalog(&op.verb),
         Some(op::Op::Check(op)) => catalog(&op.verb),
@@ -385,8 +507,8 @@ fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Resu
     }
 }
 
-/// Removes details of checks that health does not depend on: their definitions, which may contain credentials, and the output of
-/// node checks, which may reveal anything that runs there.
+/// Removes details of checks that health does not depend on: their definitions, which may contain
+/// credentials, and the output of node checks, which may reveal anything that runs there.
 fn hide_details<'a>(checks: impl IntoIterator<Item = &'a mut Check>) {
     for check in checks {
         check.definition = None;
@@ -397,7 +519,10 @@ fn hide_details<'a>(checks: impl IntoIterator<Item = &'a mut Check>) {
 }
 
 fn query_is_seen(query: &PreparedQuery, rights: &Rights) -> bool {
-    query.service.as_ref().is_some_and(|s| rights.service(Family::Query, Op::Read, &s.service))
+    query
+        .service
+        .as_ref()
+        .is_some_and(|s| rights.service(Family::Query, Op::Read, &s.service))
 }
 
 /// Whether config entries of this kind are named after services.
@@ -406,7 +531,12 @@ fn is_about_service(kind: &str) -> bool {
 }
 
 /// Filters one message of a response (without prefix).
-pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state: &State) -> Result<Bytes, Status> {
+pub fn filter_reply(
+    admitted: &Admission,
+    rights: &Rights,
+    answer: Bytes,
+    state: &State,
+) -> Result<Bytes, Status> {
     let unreadable = |_| Reason::Internal.status("an answer of our own cannot be read");
     let family = admitted.family;
     let sees = |name: &str| rights.service(family, Op::Read, name);
@@ -415,14 +545,17 @@ pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state:
         Filter::Whole => answer,
         Filter::Nodes => {
             let mut reply = NodesReply::decode(answer).map_err(unreadable)?;
-            reply.nodes.retain(|node| sees_node(state, rights, family, &node.name));
+            reply
+                .nodes
+                .retain(|node| sees_node(state, rights, family, &node.name));
             reply.encode_to_vec().into()
         }
         Filter::Inventory => {
             let mut reply = InventoryReply::decode(answer).map_err(unreadable)?;
             for node in &mut reply.nodes {
                 node.services.retain(|service| sees(&service.name));
-                node.checks.retain(|check| check.service_name.is_empty() || sees(&check.service_name));
+                node.checks
+                    .retain(|check| check.service_name.is_empty() || sees(&check.service_name));
                 if !all {
                     hide_details(&mut node.checks);
                 }
@@ -445,10 +578,12 @@ pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state:
         }
         Filter::Checks => {
             let mut reply = ChecksReply::decode(answer).map_err(unreadable)?;
-            reply.checks.retain(|check| match check.service_name.as_str() {
-                "" => sees_node(state, rights, family, &check.node),
-                name => sees(name),
-            });
+            reply
+                .checks
+                .retain(|check| match check.service_name.as_str() {
+                    "" => sees_node(state, rights, family, &check.node),
+                    name => sees(name),
+                });
             if !all {
                 hide_details(&mut reply.checks);
             }
@@ -465,38 +600,52 @@ pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state:
                 return Err(Reason::NotFound.status("Query not found"));
             }
             if !all {
-                reply.instances.iter_mut().for_each(|instance| hide_details(&mut instance.checks));
+                reply
+                    .instances
+                    .iter_mut()
+                    .for_each(|instance| hide_details(&mut instance.checks));
             }
             reply.encode_to_vec().into()
         }
         Filter::Health => {
             let mut reply = ServiceHealthReply::decode(answer).map_err(unreadable)?;
-            reply.instances.iter_mut().for_each(|instance| hide_details(&mut instance.checks));
+            reply
+                .instances
+                .iter_mut()
+                .for_each(|instance| hide_details(&mut instance.checks));
             reply.encode_to_vec().into()
         }
         Filter::Instances => {
             let mut reply = ExecuteReply::decode(answer).map_err(unreadable)?;
-            reply.instances.iter_mut().for_each(|instance| hide_details(&mut instance.checks));
+            reply
+                .instances
+                .iter_mut()
+                .for_each(|instance| hide_details(&mut instance.checks));
             reply.encode_to_vec().into()
         }
         Filter::Changes => {
             let mut event = ViewEvent::decode(answer).map_err(unreadable)?;
             if let Some(Change::ServiceHealth(change)) = &mut event.change {
-                change.upsert.iter_mut().for_each(|instance| hide_details(&mut instance.checks));
+                change
+                    .upsert
+                    .iter_mut()
+                    .for_each(|instance| hide_details(&mut instance.checks));
             }
             event.encode_to_vec().into()
         }
         Filter::Configs => {
             let mut reply = EntriesReply::decode(answer).map_err(unreadable)?;
             // Entries for all services are named "*" or "global", and need `*`.
-            reply
-                .entries
-                .retain(|entry| all || (is_about_service(&entry.kind) && entry.name != "*" && sees(&entry.name)));
+            reply.entries.retain(|entry| {
+                all || (is_about_service(&entry.kind) && entry.name != "*" && sees(&entry.name))
+            });
             reply.encode_to_vec().into()
         }
         Filter::Copies => {
             let mut reply = ReplicationReply::decode(answer).map_err(unreadable)?;
-            reply.copies.retain(|copy| rights.meets_keys(Op::Read, &copy.target));
+            reply
+                .copies
+                .retain(|copy| rights.meets_keys(Op::Read, &copy.target));
             reply.encode_to_vec().into()
         }
         Filter::Journal => {
@@ -519,7 +668,11 @@ pub fn filter_reply(admitted: &Admission, rights: &Rights, answer: Bytes, state:
         }
         Filter::Explain => {
             let reply = ExplainReply::decode(answer.clone()).map_err(unreadable)?;
-            if !reply.query.as_ref().is_some_and(|query| query_is_seen(query, rights)) {
+            if !reply
+                .query
+                .as_ref()
+                .is_some_and(|query| query_is_seen(query, rights))
+            {
                 return Err(Reason::NotFound.status("Query not found"));
             }
             answer

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use causeway_proto::catalog::{
-    self, Check, ListServicesRequest, Node, NodeServicesReply, NodesReply, RegisterRequest, Service,
-    ServiceNodesRequest, ServicesReply,
+    self, Check, ListServicesRequest, Node, NodeServicesReply, NodesReply, RegisterRequest,
+    Service, ServiceNodesRequest, ServicesReply,
 };
 use causeway_proto::command::{Command, command};
 use causeway_proto::health::{self, ChecksReply};
@@ -14,9 +14,12 @@ use causeway_proto::query::{self, ExecuteReply, PreparedQuery, ServiceQuery};
 use causeway_proto::rejection::Reason;
 use causeway_proto::txn::{self, op};
 use causeway_proto::view::view_event::Change;
-use causeway_proto::view::{NamesChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent};
+use causeway_proto::view::{
+    NamesChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent,
+};
 use causeway_proto::{
-    acl, config, coordinate, event, federation, journal, keyring, kv, operator, session, snapshot, status,
+    acl, config, coordinate, event, federation, journal, keyring, kv, operator, session, snapshot,
+    status,
 };
 use prost::Message;
 
@@ -28,13 +31,30 @@ use crate::store::Store;
 /// Node `n1` runs `web` and `db`; node `n2` only `db`.
 fn store() -> Store {
     let store = Store::new();
-    for (index, (node, service)) in [("n1", "web"), ("n1", "db"), ("n2", "db")].into_iter().enumerate() {
+    for (index, (node, service)) in [("n1", "web"), ("n1", "db"), ("n2", "db")]
+        .into_iter()
+        .enumerate()
+    {
         let register = RegisterRequest {
-            node: Some(Node { name: node.into(), address: "10.0.0.1".into(), ..Node::default() }),
-            service: Some(Service { id: service.into(), name: service.into(), ..Service::default() }),
+            node: Some(Node {
+                name: node.into(),
+                address: "10.0.0.1".into(),
+                ..Node::default()
+            }),
+            service: Some(Service {
+                id: service.into(),
+                name: service.into(),
+                ..Service::default()
+            }),
             ..RegisterRequest::default()
         };
-        store.apply(index as u64 + 1, &Command { call: None, command: Some(command::Command::Register(register)) });
+        store.apply(
+            index as u64 + 1,
+            &Command {
+                call: None,
+                command: Some(command::Command::Register(register)),
+            },
+        );
     }
     store
 }
@@ -55,94 +75,297 @@ fn policies() -> Vec<(&'static str, Policy)> {
         methods: methods.to_vec(),
         rate: 0,
     };
-    let of = |rule| Policy { rules: Some(vec![rule]), ..Policy::default() };
+    let of = |rule| Policy {
+        rules: Some(vec![rule]),
+        ..Policy::default()
+    };
     vec![
         ("nothing configured", Policy::default()),
-        ("closed", Policy { rules: Some(Vec::new()), ..Policy::default() }),
+        (
+            "closed",
+            Policy {
+                rules: Some(Vec::new()),
+                ..Policy::default()
+            },
+        ),
         ("web, read", of(rule(&["web"], &[], false, &[]))),
         ("all services, read", of(rule(&["*"], &[], false, &[]))),
         ("all services, write", of(rule(&["*"], &[], true, &[]))),
         ("shared/, read", of(rule(&[], &["shared/"], false, &[]))),
         ("shared/, write", of(rule(&[], &["shared/"], true, &[]))),
-        ("sessions, write", of(Rule { sessions: true, ..rule(&[], &[], true, &[]) })),
-        ("all by health", of(rule(&["*"], &["", "shared/"], true, &[Family::Health]))),
+        (
+            "sessions, write",
+            of(Rule {
+                sessions: true,
+                ..rule(&[], &[], true, &[])
+            }),
+        ),
+        (
+            "all by health",
+            of(rule(&["*"], &["", "shared/"], true, &[Family::Health])),
+        ),
     ]
 }
 
 fn txn_kv(verb: &str, key: &str) -> txn::TxnRequest {
-    let entry = Some(kv::Entry { key: key.into(), ..kv::Entry::default() });
-    txn::TxnRequest { ops: vec![txn::Op { op: Some(op::Op::Kv(txn::KvOp { verb: verb.into(), entry })) }] }
+    let entry = Some(kv::Entry {
+        key: key.into(),
+        ..kv::Entry::default()
+    });
+    txn::TxnRequest {
+        ops: vec![txn::Op {
+            op: Some(op::Op::Kv(txn::KvOp {
+                verb: verb.into(),
+                entry,
+            })),
+        }],
+    }
 }
 
 fn txn_service(verb: &str) -> txn::TxnRequest {
-    let of = txn::ServiceOp { verb: verb.into(), node: "n1".into(), service: Some(Service::default()) };
-    txn::TxnRequest { ops: vec![txn::Op { op: Some(op::Op::Service(of)) }] }
+    let of = txn::ServiceOp {
+        verb: verb.into(),
+        node: "n1".into(),
+        service: Some(Service::default()),
+    };
+    txn::TxnRequest {
+        ops: vec![txn::Op {
+            op: Some(op::Op::Service(of)),
+        }],
+    }
 }
 
 fn remote(service: &str) -> query::ExecuteRemoteRequest {
-    let service = Some(ServiceQuery { service: service.into(), ..ServiceQuery::default() });
-    query::ExecuteRemoteRequest { query: Some(PreparedQuery { service, ..PreparedQuery::default() }), limit: 0 }
+    let service = Some(ServiceQuery {
+        service: service.into(),
+        ..ServiceQuery::default()
+    });
+    query::ExecuteRemoteRequest {
+        query: Some(PreparedQuery {
+            service,
+            ..PreparedQuery::default()
+        }),
+        limit: 0,
+    }
 }
 
 fn view(kind: TopicKind, key: &str) -> SubscribeRequest {
-    SubscribeRequest { kind: kind.into(), key: key.into() }
+    SubscribeRequest {
+        kind: kind.into(),
+        key: key.into(),
+    }
 }
 
-/// Method, request, and result for each policy: `p` passes unchanged, `f` is filtered, `b` has its name replaced by one that does
-/// not exist, `d` is denied.
+/// Method, request, and result for each policy: `p` passes unchanged, `f` is filtered, `b` has its
+/// name replaced by one that does not exist, `d` is denied.
 fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
-    let service_nodes = |s: &str| body(&ServiceNodesRequest { service: s.into(), ..ServiceNodesRequest::default() });
-    let health = |s: &str| body(&health::ServiceHealthRequest { service: s.into(), ..Default::default() });
-    let checks = |s: &str| body(&health::ServiceChecksRequest { service: s.into(), ..Default::default() });
+    let service_nodes = |s: &str| {
+        body(&ServiceNodesRequest {
+            service: s.into(),
+            ..ServiceNodesRequest::default()
+        })
+    };
+    let health = |s: &str| {
+        body(&health::ServiceHealthRequest {
+            service: s.into(),
+            ..Default::default()
+        })
+    };
+    let checks = |s: &str| {
+        body(&health::ServiceChecksRequest {
+            service: s.into(),
+            ..Default::default()
+        })
+    };
     let put = |key: &str, verb: kv::Verb| {
-        body(&kv::ApplyRequest { key: key.into(), verb: verb.into(), ..kv::ApplyRequest::default() })
+        body(&kv::ApplyRequest {
+            key: key.into(),
+            verb: verb.into(),
+            ..kv::ApplyRequest::default()
+        })
     };
     let get = |key: &str| body(&kv::GetRequest { key: key.into() });
     let fire = |name: &str| {
-        let event = Some(event::Event { name: name.into(), ..event::Event::default() });
+        let event = Some(event::Event {
+            name: name.into(),
+            ..event::Event::default()
+        });
         body(&event::FireRequest { event })
     };
-    let list = |prefix: &str| body(&kv::ListRequest { prefix: prefix.into() });
-    let keys = |prefix: &str| body(&kv::KeysRequest { prefix: prefix.into(), separator: "/".into() });
+    let list = |prefix: &str| {
+        body(&kv::ListRequest {
+            prefix: prefix.into(),
+        })
+    };
+    let keys = |prefix: &str| {
+        body(&kv::KeysRequest {
+            prefix: prefix.into(),
+            separator: "/".into(),
+        })
+    };
     vec![
-        ("acl.v1.Acl/Delete", body(&acl::DeleteRequest::default()), "pdddddddd"),
-        ("acl.v1.Acl/Get", body(&acl::GetRequest::default()), "pdddddddd"),
-        ("acl.v1.Acl/List", body(&acl::ListRequest::default()), "pdddddddd"),
-        ("acl.v1.Acl/Login", body(&acl::LoginRequest::default()), "pdddddddd"),
-        ("acl.v1.Acl/Logout", body(&acl::LogoutRequest::default()), "pdddddddd"),
+        (
+            "acl.v1.Acl/Delete",
+            body(&acl::DeleteRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/Get",
+            body(&acl::GetRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/List",
+            body(&acl::ListRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/Login",
+            body(&acl::LoginRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/Logout",
+            body(&acl::LogoutRequest::default()),
+            "pdddddddd",
+        ),
         // A caller that presents a token may learn about that token.
         ("acl.v1.Acl/Own", body(&acl::OwnRequest {}), "ppppppppp"),
-        ("acl.v1.Acl/MovePrimary", body(&acl::MoveRequest::default()), "pdddddddd"),
-        ("acl.v1.Acl/Replication", body(&acl::ReplicationRequest {}), "pdddddddd"),
-        ("acl.v1.Acl/Resolve", body(&acl::ResolveRequest::default()), "ppppppppp"),
-        ("acl.v1.Acl/Set", body(&acl::SetRequest::default()), "pdddddddd"),
-        ("catalog.v1.Catalog/Deregister", body(&catalog::DeregisterRequest::default()), "pdddpdddd"),
-        ("catalog.v1.Catalog/Changes", body(&journal::ChangesRequest::default()), "pffffffff"),
-        ("catalog.v1.Catalog/Inventory", body(&catalog::InventoryRequest::default()), "pffffffff"),
-        ("catalog.v1.Catalog/ListNodes", body(&catalog::ListNodesRequest::default()), "pffffffff"),
-        ("catalog.v1.Catalog/ListServices", body(&ListServicesRequest::default()), "pffffffff"),
-        ("catalog.v1.Catalog/NodeServices", body(&catalog::NodeServicesRequest { node: "n1".into() }), "pffffffff"),
-        ("catalog.v1.Catalog/Register", body(&RegisterRequest::default()), "pdddpdddd"),
-        ("catalog.v1.Catalog/ServiceNodes", service_nodes("web"), "pbpppbbbb"),
-        ("catalog.v1.Catalog/ServiceNodes", service_nodes("db"), "pbbppbbbb"),
-        ("coordinate.v1.Coordinates/ListNodes", body(&coordinate::ListNodesRequest {}), "pddppdddd"),
-        ("coordinate.v1.Coordinates/Node", body(&coordinate::NodeRequest { node: "n1".into() }), "pddppdddd"),
-        ("coordinate.v1.Coordinates/Update", body(&coordinate::UpdateRequest::default()), "pdddpdddd"),
-        ("event.v1.Events/Fire", body(&event::FireRequest::default()), "pdddpdddd"),
+        (
+            "acl.v1.Acl/MovePrimary",
+            body(&acl::MoveRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/Replication",
+            body(&acl::ReplicationRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/Resolve",
+            body(&acl::ResolveRequest::default()),
+            "ppppppppp",
+        ),
+        (
+            "acl.v1.Acl/Set",
+            body(&acl::SetRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "catalog.v1.Catalog/Deregister",
+            body(&catalog::DeregisterRequest::default()),
+            "pdddpdddd",
+        ),
+        (
+            "catalog.v1.Catalog/Changes",
+            body(&journal::ChangesRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "catalog.v1.Catalog/Inventory",
+            body(&catalog::InventoryRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "catalog.v1.Catalog/ListNodes",
+            body(&catalog::ListNodesRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "catalog.v1.Catalog/ListServices",
+            body(&ListServicesRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "catalog.v1.Catalog/NodeServices",
+            body(&catalog::NodeServicesRequest { node: "n1".into() }),
+            "pffffffff",
+        ),
+        (
+            "catalog.v1.Catalog/Register",
+            body(&RegisterRequest::default()),
+            "pdddpdddd",
+        ),
+        (
+            "catalog.v1.Catalog/ServiceNodes",
+            service_nodes("web"),
+            "pbpppbbbb",
+        ),
+        (
+            "catalog.v1.Catalog/ServiceNodes",
+            service_nodes("db"),
+            "pbbppbbbb",
+        ),
+        (
+            "coordinate.v1.Coordinates/ListNodes",
+            body(&coordinate::ListNodesRequest {}),
+            "pddppdddd",
+        ),
+        (
+            "coordinate.v1.Coordinates/Node",
+            body(&coordinate::NodeRequest { node: "n1".into() }),
+            "pddppdddd",
+        ),
+        (
+            "coordinate.v1.Coordinates/Update",
+            body(&coordinate::UpdateRequest::default()),
+            "pdddpdddd",
+        ),
+        (
+            "event.v1.Events/Fire",
+            body(&event::FireRequest::default()),
+            "pdddpdddd",
+        ),
         ("event.v1.Events/Fire", fire("_rexec"), "ddddddddd"),
-        ("health.v1.Health/ChecksInState", body(&health::ChecksInStateRequest::default()), "pffffffff"),
-        ("health.v1.Health/NodeChecks", body(&health::NodeChecksRequest { node: "n1".into() }), "pffffffff"),
+        (
+            "health.v1.Health/ChecksInState",
+            body(&health::ChecksInStateRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "health.v1.Health/NodeChecks",
+            body(&health::NodeChecksRequest { node: "n1".into() }),
+            "pffffffff",
+        ),
         ("health.v1.Health/ServiceChecks", checks("web"), "pbfppbbbp"),
         ("health.v1.Health/ServiceChecks", checks("db"), "pbbppbbbp"),
         ("health.v1.Health/ServiceHealth", health("WEB"), "pbfppbbbp"),
         ("health.v1.Health/ServiceHealth", health("db"), "pbbppbbbp"),
-        ("keyring.v1.Keyrings/Operate", body(&keyring::OperateRequest::default()), "ddddddddd"),
-        ("keyring.v1.Keyrings/Replace", body(&keyring::ReplaceRequest::default()), "ddddddddd"),
-        ("keyring.v1.Keyrings/Rotate", body(&keyring::RotateRequest::default()), "ddddddddd"),
-        ("federation.v1.Directory/Renew", body(&federation::RenewRequest::default()), "ppppppppp"),
-        ("federation.v1.Directory/Sites", body(&federation::DirectoryRequest::default()), "pdddddddd"),
-        ("kv.v1.Kv/Apply", put("shared/a", kv::Verb::Set), "pdddddpdd"),
-        ("kv.v1.Kv/Apply", put("shared/", kv::Verb::DeleteTree), "pdddddpdd"),
+        (
+            "keyring.v1.Keyrings/Operate",
+            body(&keyring::OperateRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "keyring.v1.Keyrings/Replace",
+            body(&keyring::ReplaceRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "keyring.v1.Keyrings/Rotate",
+            body(&keyring::RotateRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "federation.v1.Directory/Renew",
+            body(&federation::RenewRequest::default()),
+            "ppppppppp",
+        ),
+        (
+            "federation.v1.Directory/Sites",
+            body(&federation::DirectoryRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "kv.v1.Kv/Apply",
+            put("shared/a", kv::Verb::Set),
+            "pdddddpdd",
+        ),
+        (
+            "kv.v1.Kv/Apply",
+            put("shared/", kv::Verb::DeleteTree),
+            "pdddddpdd",
+        ),
         ("kv.v1.Kv/Apply", put("", kv::Verb::DeleteTree), "pdddddddd"),
         ("kv.v1.Kv/Apply", put("other", kv::Verb::Lock), "pdddddddd"),
         ("kv.v1.Kv/Get", get("shared/a"), "pddddppdd"),
@@ -152,62 +375,224 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
         ("kv.v1.Kv/List", list("shared/a/"), "pddddppdd"),
         // Partly exported: an incomplete list would be taken for the whole.
         ("kv.v1.Kv/List", list("sh"), "pdddddddd"),
-        ("config.v1.Config/Apply", body(&config::ApplyRequest::default()), "pdddpdddd"),
-        ("config.v1.Config/List", body(&config::ListRequest::default()), "pdfppfffd"),
-        ("operator.v1.Operator/GetAutopilot", body(&operator::GetAutopilotRequest {}), "pdddddddd"),
-        ("operator.v1.Operator/Health", body(&operator::HealthRequest {}), "pdddddddd"),
-        ("operator.v1.Operator/RaiseFeatureLevel", body(&operator::RaiseFeatureLevelRequest::default()), "ddddddddd"),
-        ("operator.v1.Operator/RemovePeer", body(&operator::RemovePeerRequest::default()), "ddddddddd"),
-        ("operator.v1.Operator/SetAutopilot", body(&operator::SetAutopilotRequest::default()), "ddddddddd"),
-        ("operator.v1.Operator/TransferLeader", body(&operator::TransferLeaderRequest::default()), "ddddddddd"),
-        ("operator.v1.Operator/Usage", body(&operator::UsageRequest {}), "pdddddddd"),
-        ("query.v1.Queries/Apply", body(&query::ApplyRequest::default()), "pdddpdddd"),
-        ("query.v1.Queries/Execute", body(&query::ExecuteRequest::default()), "pffffffff"),
-        ("query.v1.Queries/ExecuteRemote", body(&remote("web")), "pbfppbbbb"),
-        ("query.v1.Queries/ExecuteRemote", body(&remote("db")), "pbbppbbbb"),
-        ("query.v1.Queries/Explain", body(&query::ExecuteRequest::default()), "pffffffff"),
-        ("query.v1.Queries/Get", body(&query::GetRequest::default()), "pffffffff"),
-        ("query.v1.Queries/List", body(&query::ListRequest::default()), "pffffffff"),
-        ("session.v1.Sessions/Create", body(&session::CreateRequest::default()), "pddddddpd"),
-        ("session.v1.Sessions/Destroy", body(&session::DestroyRequest::default()), "pddddddpd"),
-        ("session.v1.Sessions/Get", body(&session::GetRequest::default()), "pddddddpd"),
-        ("session.v1.Sessions/List", body(&session::ListRequest::default()), "pddddddpd"),
-        ("session.v1.Sessions/Renew", body(&session::RenewRequest::default()), "pddddddpd"),
-        ("snapshot.v1.Snapshots/Restore", body(&snapshot::RestoreRequest::default()), "ddddddddd"),
-        ("snapshot.v1.Snapshots/Save", body(&snapshot::SaveRequest {}), "ddddddddd"),
+        (
+            "config.v1.Config/Apply",
+            body(&config::ApplyRequest::default()),
+            "pdddpdddd",
+        ),
+        (
+            "config.v1.Config/List",
+            body(&config::ListRequest::default()),
+            "pdfppfffd",
+        ),
+        (
+            "operator.v1.Operator/GetAutopilot",
+            body(&operator::GetAutopilotRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "operator.v1.Operator/Health",
+            body(&operator::HealthRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "operator.v1.Operator/RaiseFeatureLevel",
+            body(&operator::RaiseFeatureLevelRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "operator.v1.Operator/RemovePeer",
+            body(&operator::RemovePeerRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "operator.v1.Operator/SetAutopilot",
+            body(&operator::SetAutopilotRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "operator.v1.Operator/TransferLeader",
+            body(&operator::TransferLeaderRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "operator.v1.Operator/Usage",
+            body(&operator::UsageRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "query.v1.Queries/Apply",
+            body(&query::ApplyRequest::default()),
+            "pdddpdddd",
+        ),
+        (
+            "query.v1.Queries/Execute",
+            body(&query::ExecuteRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "query.v1.Queries/ExecuteRemote",
+            body(&remote("web")),
+            "pbfppbbbb",
+        ),
+        (
+            "query.v1.Queries/ExecuteRemote",
+            body(&remote("db")),
+            "pbbppbbbb",
+        ),
+        (
+            "query.v1.Queries/Explain",
+            body(&query::ExecuteRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "query.v1.Queries/Get",
+            body(&query::GetRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "query.v1.Queries/List",
+            body(&query::ListRequest::default()),
+            "pffffffff",
+        ),
+        (
+            "session.v1.Sessions/Create",
+            body(&session::CreateRequest::default()),
+            "pddddddpd",
+        ),
+        (
+            "session.v1.Sessions/Destroy",
+            body(&session::DestroyRequest::default()),
+            "pddddddpd",
+        ),
+        (
+            "session.v1.Sessions/Get",
+            body(&session::GetRequest::default()),
+            "pddddddpd",
+        ),
+        (
+            "session.v1.Sessions/List",
+            body(&session::ListRequest::default()),
+            "pddddddpd",
+        ),
+        (
+            "session.v1.Sessions/Renew",
+            body(&session::RenewRequest::default()),
+            "pddddddpd",
+        ),
+        (
+            "snapshot.v1.Snapshots/Restore",
+            body(&snapshot::RestoreRequest::default()),
+            "ddddddddd",
+        ),
+        (
+            "snapshot.v1.Snapshots/Save",
+            body(&snapshot::SaveRequest {}),
+            "ddddddddd",
+        ),
         // Every datacenter may know what is exported to it.
-        ("status.v1.Status/Exports", body(&status::ExportsRequest::default()), "ppppppppp"),
-        ("status.v1.Status/Leader", body(&status::LeaderRequest {}), "pdddddddd"),
-        ("status.v1.Status/Peers", body(&status::PeersRequest {}), "pdddddddd"),
-        ("status.v1.Status/RaftConfiguration", body(&status::RaftConfigurationRequest {}), "pdddddddd"),
-        ("status.v1.Status/Replication", body(&status::ReplicationRequest {}), "pffffffff"),
-        ("txn.v1.Txn/Apply", body(&txn_kv("set", "shared/a")), "pdddddpdd"),
-        ("txn.v1.Txn/Apply", body(&txn_kv("get", "shared/a")), "pddddppdd"),
-        ("txn.v1.Txn/Apply", body(&txn_kv("set", "other")), "pdddddddd"),
+        (
+            "status.v1.Status/Exports",
+            body(&status::ExportsRequest::default()),
+            "ppppppppp",
+        ),
+        (
+            "status.v1.Status/Leader",
+            body(&status::LeaderRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "status.v1.Status/Peers",
+            body(&status::PeersRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "status.v1.Status/RaftConfiguration",
+            body(&status::RaftConfigurationRequest {}),
+            "pdddddddd",
+        ),
+        (
+            "status.v1.Status/Replication",
+            body(&status::ReplicationRequest {}),
+            "pffffffff",
+        ),
+        (
+            "txn.v1.Txn/Apply",
+            body(&txn_kv("set", "shared/a")),
+            "pdddddpdd",
+        ),
+        (
+            "txn.v1.Txn/Apply",
+            body(&txn_kv("get", "shared/a")),
+            "pddddppdd",
+        ),
+        (
+            "txn.v1.Txn/Apply",
+            body(&txn_kv("set", "other")),
+            "pdddddddd",
+        ),
         ("txn.v1.Txn/Apply", body(&txn_service("set")), "pdddpdddd"),
-        ("txn.v1.Txn/Read", body(&txn_kv("get-tree", "shared/")), "pddddppdd"),
+        (
+            "txn.v1.Txn/Read",
+            body(&txn_kv("get-tree", "shared/")),
+            "pddddppdd",
+        ),
         ("txn.v1.Txn/Read", body(&txn_service("get")), "pddppdddd"),
-        ("view.v1.Views/Subscribe", body(&view(TopicKind::ServiceHealth, "web")), "pbfppbbbb"),
-        ("view.v1.Views/Subscribe", body(&view(TopicKind::ServiceHealth, "db")), "pbbppbbbb"),
-        ("view.v1.Views/Subscribe", body(&view(TopicKind::ServiceNames, "")), "pffffffff"),
-        ("view.v1.Views/Subscribe", body(&view(TopicKind::Node, "N1")), "pbpppbbbb"),
-        ("view.v1.Views/Subscribe", body(&view(TopicKind::Node, "n2")), "pbbppbbbb"),
+        (
+            "view.v1.Views/Subscribe",
+            body(&view(TopicKind::ServiceHealth, "web")),
+            "pbfppbbbb",
+        ),
+        (
+            "view.v1.Views/Subscribe",
+            body(&view(TopicKind::ServiceHealth, "db")),
+            "pbbppbbbb",
+        ),
+        (
+            "view.v1.Views/Subscribe",
+            body(&view(TopicKind::ServiceNames, "")),
+            "pffffffff",
+        ),
+        (
+            "view.v1.Views/Subscribe",
+            body(&view(TopicKind::Node, "N1")),
+            "pbpppbbbb",
+        ),
+        (
+            "view.v1.Views/Subscribe",
+            body(&view(TopicKind::Node, "n2")),
+            "pbbppbbbb",
+        ),
     ]
 }
 
 fn outcome(path: &str, rights: &Rights, request: &bytes::Bytes, store: &Store) -> char {
     let entered = authorize(path, rights, request, &store.state());
-    assert!(precheck(path, rights).is_ok() || entered.is_err(), "{path} is refused before it is read, and not after");
+    assert!(
+        precheck(path, rights).is_ok() || entered.is_err(),
+        "{path} is refused before it is read, and not after"
+    );
     match entered {
         Ok(Admission { filter, .. }) if filter != Filter::Whole => 'f',
         Ok(Admission { body, .. }) if body == *request => 'p',
         Ok(Admission { body, .. }) => {
-            assert!(String::from_utf8_lossy(&body).contains(ABSENT), "{path}: rewritten, but not to what is absent");
+            assert!(
+                String::from_utf8_lossy(&body).contains(ABSENT),
+                "{path}: rewritten, but not to what is absent"
+            );
             'b'
         }
         Err(status) => {
-            assert_eq!(Reason::from_status(&status), Reason::Denied, "{path}: {status:?}");
-            assert!(status.message().starts_with("Permission denied"), "Consul's words first: {}", status.message());
+            assert_eq!(
+                Reason::from_status(&status),
+                Reason::Denied,
+                "{path}: {status:?}"
+            );
+            assert!(
+                status.message().starts_with("Permission denied"),
+                "Consul's words first: {}",
+                status.message()
+            );
             'd'
         }
     }
@@ -223,7 +608,11 @@ fn every_method_by_every_policy_and_caller() {
         let closed = expected.chars().nth(1).unwrap();
         for ((name, policy), expected) in policies.iter().zip(expected.chars()) {
             // dc9 has no grant. Anywhere in the chain of callers, it reduces the rights to its own.
-            let stranger = if policy.rules.is_some() { closed } else { expected };
+            let stranger = if policy.rules.is_some() {
+                closed
+            } else {
+                expected
+            };
             for (from, expected) in [
                 ("dc2", expected),
                 ("dc1,dc2", expected),
@@ -243,22 +632,47 @@ fn every_method_by_every_policy_and_caller() {
 #[test]
 fn no_method_is_forgotten() {
     let store = store();
-    let covered: Vec<String> = rows().iter().map(|(method, ..)| format!("/causeway.{method}")).collect();
+    let covered: Vec<String> = rows()
+        .iter()
+        .map(|(method, ..)| format!("/causeway.{method}"))
+        .collect();
     let open = Policy::default().rights("dc2", "dc1");
     for row in TABLE {
         if row.is_cross_datacenter {
-            assert!(covered.iter().any(|path| path == row.path), "{} crosses and is in no row", row.path);
+            assert!(
+                covered.iter().any(|path| path == row.path),
+                "{} crosses and is in no row",
+                row.path
+            );
         } else {
             assert!(
-                authorize(row.path, &open, &body(&status::StatsRequest {}), &store.state()).is_err(),
+                authorize(
+                    row.path,
+                    &open,
+                    &body(&status::StatsRequest {}),
+                    &store.state()
+                )
+                .is_err(),
                 "{}",
                 row.path
             );
         }
-        assert!(!row.is_cross_datacenter || !matches!(row.kind, Kind::Servers | Kind::Gateways), "{}", row.path);
+        assert!(
+            !row.is_cross_datacenter || !matches!(row.kind, Kind::Servers | Kind::Gateways),
+            "{}",
+            row.path
+        );
     }
-    for path in ["/causeway.kv.v1.Kv/New", "/other.v1.X/Y", "", "/causeway.v1."] {
-        assert!(authorize(path, &open, &body(&status::StatsRequest {}), &store.state()).is_err(), "{path}");
+    for path in [
+        "/causeway.kv.v1.Kv/New",
+        "/other.v1.X/Y",
+        "",
+        "/causeway.v1.",
+    ] {
+        assert!(
+            authorize(path, &open, &body(&status::StatsRequest {}), &store.state()).is_err(),
+            "{path}"
+        );
     }
 }
 
@@ -281,10 +695,23 @@ fn events_alone_can_be_granted() {
         (rule(&["*"], true, &[Family::Kv]), 'd'),
         (rule(&["web"], true, &[Family::Event]), 'd'),
     ] {
-        let rights = Policy { rules: Some(vec![rule.clone()]), ..Policy::default() }.rights("dc2", "dc1");
-        assert_eq!(outcome("/causeway.event.v1.Events/Fire", &rights, &fire, &store), expected, "{rule:?}");
+        let rights = Policy {
+            rules: Some(vec![rule.clone()]),
+            ..Policy::default()
+        }
+        .rights("dc2", "dc1");
         assert_eq!(
-            outcome("/causeway.catalog.v1.Catalog/Register", &rights, &body(&RegisterRequest::default()), &store),
+            outcome("/causeway.event.v1.Events/Fire", &rights, &fire, &store),
+            expected,
+            "{rule:?}"
+        );
+        assert_eq!(
+            outcome(
+                "/causeway.catalog.v1.Catalog/Register",
+                &rights,
+                &body(&RegisterRequest::default()),
+                &store
+            ),
             'd'
         );
     }
@@ -296,33 +723,99 @@ fn requests_without_any_right_are_refused_before_their_body() {
     for (name, policy) in policies().iter().skip(1) {
         let refused = precheck("/causeway.kv.v1.Kv/Apply", &policy.rights("dc2", "dc1")).is_err();
         assert_eq!(refused, !name.contains("write"), "{name}");
-        assert!(precheck("/causeway.snapshot.v1.Snapshots/Restore", &policy.rights("dc2", "dc1")).is_err(), "{name}");
+        assert!(
+            precheck(
+                "/causeway.snapshot.v1.Snapshots/Restore",
+                &policy.rights("dc2", "dc1")
+            )
+            .is_err(),
+            "{name}"
+        );
     }
 }
 
-/// Control over a datacenter must be granted by name, and then only applies to the named datacenter.
+/// Control over a datacenter must be granted by name, and then only applies to the named
+/// datacenter.
 #[test]
 fn ruling_is_granted_by_name() {
     let store = store();
-    let operate = |verb: keyring::Verb| body(&keyring::OperateRequest { verb: verb.into(), ..Default::default() });
-    let event = Some(event::Event { name: "_rexec".into(), ..event::Event::default() });
+    let operate = |verb: keyring::Verb| {
+        body(&keyring::OperateRequest {
+            verb: verb.into(),
+            ..Default::default()
+        })
+    };
+    let event = Some(event::Event {
+        name: "_rexec".into(),
+        ..event::Event::default()
+    });
     let rows = [
-        ("keyring.v1.Keyrings/Operate", operate(keyring::Verb::List), Family::Keyring, false),
-        ("keyring.v1.Keyrings/Operate", operate(keyring::Verb::Install), Family::Keyring, true),
-        ("keyring.v1.Keyrings/Operate", operate(keyring::Verb::Remove), Family::Keyring, true),
-        ("operator.v1.Operator/RemovePeer", body(&operator::RemovePeerRequest::default()), Family::Operator, true),
-        ("operator.v1.Operator/SetAutopilot", body(&operator::SetAutopilotRequest::default()), Family::Operator, true),
+        (
+            "keyring.v1.Keyrings/Operate",
+            operate(keyring::Verb::List),
+            Family::Keyring,
+            false,
+        ),
+        (
+            "keyring.v1.Keyrings/Operate",
+            operate(keyring::Verb::Install),
+            Family::Keyring,
+            true,
+        ),
+        (
+            "keyring.v1.Keyrings/Operate",
+            operate(keyring::Verb::Remove),
+            Family::Keyring,
+            true,
+        ),
+        (
+            "operator.v1.Operator/RemovePeer",
+            body(&operator::RemovePeerRequest::default()),
+            Family::Operator,
+            true,
+        ),
+        (
+            "operator.v1.Operator/SetAutopilot",
+            body(&operator::SetAutopilotRequest::default()),
+            Family::Operator,
+            true,
+        ),
         (
             "operator.v1.Operator/TransferLeader",
             body(&operator::TransferLeaderRequest::default()),
             Family::Operator,
             true,
         ),
-        ("snapshot.v1.Snapshots/Save", body(&snapshot::SaveRequest {}), Family::Snapshot, false),
-        ("snapshot.v1.Snapshots/Restore", body(&snapshot::RestoreRequest::default()), Family::Snapshot, true),
-        ("acl.v1.Acl/List", body(&acl::ListRequest::default()), Family::Acl, false),
-        ("acl.v1.Acl/Set", body(&acl::SetRequest::default()), Family::Acl, true),
-        ("event.v1.Events/Fire", body(&event::FireRequest { event }), Family::Event, true),
+        (
+            "snapshot.v1.Snapshots/Save",
+            body(&snapshot::SaveRequest {}),
+            Family::Snapshot,
+            false,
+        ),
+        (
+            "snapshot.v1.Snapshots/Restore",
+            body(&snapshot::RestoreRequest::default()),
+            Family::Snapshot,
+            true,
+        ),
+        (
+            "acl.v1.Acl/List",
+            body(&acl::ListRequest::default()),
+            Family::Acl,
+            false,
+        ),
+        (
+            "acl.v1.Acl/Set",
+            body(&acl::SetRequest::default()),
+            Family::Acl,
+            true,
+        ),
+        (
+            "event.v1.Events/Fire",
+            body(&event::FireRequest { event }),
+            Family::Event,
+            true,
+        ),
     ];
 
     for (method, request, family, writes) in rows {
@@ -360,58 +853,139 @@ fn ruling_is_granted_by_name() {
 
 #[test]
 fn what_cannot_be_read_is_refused_and_no_panic() {
-    let rights = Policy { rules: Some(Vec::new()), ..Policy::default() }.rights("dc2", "dc1");
+    let rights = Policy {
+        rules: Some(Vec::new()),
+        ..Policy::default()
+    }
+    .rights("dc2", "dc1");
     let store = store();
-    for bytes in [&b""[..], b"\0", b"\0\0\0\0", b"\x01\0\0\0\0", b"\0\0\0\0\x02\xff\xff"] {
-        for path in ["/causeway.kv.v1.Kv/Get", "/causeway.txn.v1.Txn/Apply", "/causeway.view.v1.Views/Subscribe"] {
-            let refused = authorize(path, &rights, &bytes::Bytes::copy_from_slice(bytes), &store.state());
+    for bytes in [
+        &b""[..],
+        b"\0",
+        b"\0\0\0\0",
+        b"\x01\0\0\0\0",
+        b"\0\0\0\0\x02\xff\xff",
+    ] {
+        for path in [
+            "/causeway.kv.v1.Kv/Get",
+            "/causeway.txn.v1.Txn/Apply",
+            "/causeway.view.v1.Views/Subscribe",
+        ] {
+            let refused = authorize(
+                path,
+                &rights,
+                &bytes::Bytes::copy_from_slice(bytes),
+                &store.state(),
+            );
             assert!(refused.is_err(), "{path} {bytes:?}");
         }
     }
 }
 
 fn web() -> Rights {
-    let rule = Rule { datacenter: "dc2".into(), services: texts(&["web"]), read: true, ..Rule::default() };
-    Policy { rules: Some(vec![rule]), ..Policy::default() }.rights("dc2", "dc1")
+    let rule = Rule {
+        datacenter: "dc2".into(),
+        services: texts(&["web"]),
+        read: true,
+        ..Rule::default()
+    };
+    Policy {
+        rules: Some(vec![rule]),
+        ..Policy::default()
+    }
+    .rights("dc2", "dc1")
 }
 
-fn left<M: Message + Default>(filter: Filter, family: Family, answer: &impl Message) -> Result<M, tonic::Status> {
-    let admitted = Admission { body: bytes::Bytes::new(), filter, family, node: None };
-    let bytes = filter_reply(&admitted, &web(), answer.encode_to_vec().into(), &store().state())?;
+fn left<M: Message + Default>(
+    filter: Filter,
+    family: Family,
+    answer: &impl Message,
+) -> Result<M, tonic::Status> {
+    let admitted = Admission {
+        body: bytes::Bytes::new(),
+        filter,
+        family,
+        node: None,
+    };
+    let bytes = filter_reply(
+        &admitted,
+        &web(),
+        answer.encode_to_vec().into(),
+        &store().state(),
+    )?;
     Ok(M::decode(bytes).unwrap())
 }
 
 #[test]
 fn answers_lose_what_is_not_exported() {
-    let node = |name: &str| Node { name: name.into(), ..Node::default() };
-    let nodes = NodesReply { nodes: vec![node("n1"), node("n2"), node("n3")] };
+    let node = |name: &str| Node {
+        name: name.into(),
+        ..Node::default()
+    };
+    let nodes = NodesReply {
+        nodes: vec![node("n1"), node("n2"), node("n3")],
+    };
     let left_nodes: NodesReply = left(Filter::Nodes, Family::Catalog, &nodes).unwrap();
     assert_eq!(left_nodes.nodes, [node("n1")]);
 
-    let list = BTreeMap::from(["web", "db"].map(|name| (name.to_owned(), catalog::StringList::default())));
-    let services = ServicesReply { services: list.into_iter().collect() };
+    let list =
+        BTreeMap::from(["web", "db"].map(|name| (name.to_owned(), catalog::StringList::default())));
+    let services = ServicesReply {
+        services: list.into_iter().collect(),
+    };
     let services: ServicesReply = left(Filter::Services, Family::Catalog, &services).unwrap();
     assert_eq!(services.services.keys().collect::<Vec<_>>(), ["web"]);
 
     let on = |names: &[&str]| NodeServicesReply {
         node: Some(node("n1")),
-        services: names.iter().map(|n| Service { name: (*n).into(), ..Service::default() }).collect(),
+        services: names
+            .iter()
+            .map(|n| Service {
+                name: (*n).into(),
+                ..Service::default()
+            })
+            .collect(),
     };
-    let of: NodeServicesReply = left(Filter::NodeServices, Family::Catalog, &on(&["db", "web"])).unwrap();
+    let of: NodeServicesReply =
+        left(Filter::NodeServices, Family::Catalog, &on(&["db", "web"])).unwrap();
     assert_eq!((of.node.is_some(), of.services.len()), (true, 1));
     let of: NodeServicesReply = left(Filter::NodeServices, Family::Catalog, &on(&["db"])).unwrap();
-    assert_eq!(of, NodeServicesReply::default(), "as if there were no such node");
+    assert_eq!(
+        of,
+        NodeServicesReply::default(),
+        "as if there were no such node"
+    );
 
-    let check =
-        |node: &str, service: &str| Check { node: node.into(), service_name: service.into(), ..Check::default() };
-    let all = ChecksReply { checks: vec![check("n1", ""), check("n2", ""), check("n1", "web"), check("n1", "db")] };
+    let check = |node: &str, service: &str| Check {
+        node: node.into(),
+        service_name: service.into(),
+        ..Check::default()
+    };
+    let all = ChecksReply {
+        checks: vec![
+            check("n1", ""),
+            check("n2", ""),
+            check("n1", "web"),
+            check("n1", "db"),
+        ],
+    };
     let checks: ChecksReply = left(Filter::Checks, Family::Health, &all).unwrap();
     assert_eq!(checks.checks, [check("n1", ""), check("n1", "web")]);
 
     let on = |name: &str, services: &[&str]| catalog::NodeInventory {
         node: Some(node(name)),
-        services: services.iter().map(|n| Service { name: (*n).into(), ..Service::default() }).collect(),
-        checks: services.iter().chain(&[""]).map(|service| check(name, service)).collect(),
+        services: services
+            .iter()
+            .map(|n| Service {
+                name: (*n).into(),
+                ..Service::default()
+            })
+            .collect(),
+        checks: services
+            .iter()
+            .chain(&[""])
+            .map(|service| check(name, service))
+            .collect(),
     };
     let all = catalog::InventoryReply {
         nodes: vec![on("n1", &["db", "web"]), on("n2", &["db"]), on("n3", &[])],
@@ -420,39 +994,80 @@ fn answers_lose_what_is_not_exported() {
     let all: catalog::InventoryReply = left(Filter::Inventory, Family::Catalog, &all).unwrap();
     assert_eq!(all.nodes, [on("n1", &["web"])]);
 
-    let names = NamesChange { upsert: texts(&["db", "web"]), remove: texts(&["old"]) };
-    let event = ViewEvent { index: 3, reset: true, complete: true, change: Some(Change::Names(names)) };
+    let names = NamesChange {
+        upsert: texts(&["db", "web"]),
+        remove: texts(&["old"]),
+    };
+    let event = ViewEvent {
+        index: 3,
+        reset: true,
+        complete: true,
+        change: Some(Change::Names(names)),
+    };
     let event: ViewEvent = left(Filter::Names, Family::View, &event).unwrap();
-    let want = NamesChange { upsert: texts(&["web"]), remove: Vec::new() };
-    assert_eq!((event.reset, event.change), (true, Some(Change::Names(want))));
+    let want = NamesChange {
+        upsert: texts(&["web"]),
+        remove: Vec::new(),
+    };
+    assert_eq!(
+        (event.reset, event.change),
+        (true, Some(Change::Names(want)))
+    );
 
-    let about = |service: &str| ExecuteReply { service: service.into(), ..ExecuteReply::default() };
+    let about = |service: &str| ExecuteReply {
+        service: service.into(),
+        ..ExecuteReply::default()
+    };
     assert!(left::<ExecuteReply>(Filter::Execute, Family::Query, &about("web")).is_ok());
     let refused = left::<ExecuteReply>(Filter::Execute, Family::Query, &about("db")).unwrap_err();
-    assert_eq!((Reason::from_status(&refused), refused.message()), (Reason::NotFound, "Query not found"));
+    assert_eq!(
+        (Reason::from_status(&refused), refused.message()),
+        (Reason::NotFound, "Query not found")
+    );
 
     let query = |service: &str| PreparedQuery {
         name: service.into(),
-        service: Some(ServiceQuery { service: service.into(), ..ServiceQuery::default() }),
+        service: Some(ServiceQuery {
+            service: service.into(),
+            ..ServiceQuery::default()
+        }),
         ..PreparedQuery::default()
     };
-    let queries = query::QueriesReply { queries: vec![query("db"), query("web")] };
+    let queries = query::QueriesReply {
+        queries: vec![query("db"), query("web")],
+    };
     let queries: query::QueriesReply = left(Filter::Queries, Family::Query, &queries).unwrap();
     assert_eq!(queries.queries, [query("web")]);
-    let explained = query::ExplainReply { query: Some(query("db")) };
+    let explained = query::ExplainReply {
+        query: Some(query("db")),
+    };
     assert!(left::<query::ExplainReply>(Filter::Explain, Family::Query, &explained).is_err());
 
-    let entry =
-        |kind: &str, name: &str| config::Entry { kind: kind.into(), name: name.into(), ..config::Entry::default() };
+    let entry = |kind: &str, name: &str| config::Entry {
+        kind: kind.into(),
+        name: name.into(),
+        ..config::Entry::default()
+    };
     let entries = ["web", "payroll", "*"].map(|name| entry("service-resolver", name));
-    let entries = entries.into_iter().chain([entry("proxy-defaults", "web")]).collect();
-    let entries = config::EntriesReply { entries, ..config::EntriesReply::default() };
+    let entries = entries
+        .into_iter()
+        .chain([entry("proxy-defaults", "web")])
+        .collect();
+    let entries = config::EntriesReply {
+        entries,
+        ..config::EntriesReply::default()
+    };
     let entries: config::EntriesReply = left(Filter::Configs, Family::Config, &entries).unwrap();
     assert_eq!(entries.entries, [entry("service-resolver", "web")]);
 
-    let copy = |target: &str| status::Replication { target: target.into(), ..status::Replication::default() };
-    let copies =
-        status::ReplicationReply { copies: vec![copy("a/"), copy("b/")], ..status::ReplicationReply::default() };
+    let copy = |target: &str| status::Replication {
+        target: target.into(),
+        ..status::Replication::default()
+    };
+    let copies = status::ReplicationReply {
+        copies: vec![copy("a/"), copy("b/")],
+        ..status::ReplicationReply::default()
+    };
     let copies: status::ReplicationReply = left(Filter::Copies, Family::Status, &copies).unwrap();
     assert_eq!(copies.copies, [], "no keys are exported");
 }
@@ -460,21 +1075,38 @@ fn answers_lose_what_is_not_exported() {
 #[test]
 fn journal_tells_of_what_is_exported() {
     use causeway_proto::journal::change::Change as What;
-    use causeway_proto::journal::{ChangesReply, HealthChange, KeyChange, LeaderChange, RegistrationChange};
+    use causeway_proto::journal::{
+        ChangesReply, HealthChange, KeyChange, LeaderChange, RegistrationChange,
+    };
     let health = |node: &str, service: &str, output: &str| {
         let node = node.into();
         let service_name = service.into();
         let output = output.into();
-        What::Health(HealthChange { node, service_name, output, ..HealthChange::default() })
+        What::Health(HealthChange {
+            node,
+            service_name,
+            output,
+            ..HealthChange::default()
+        })
     };
     let registration = |service: &str| {
         let node = "n1".into();
         let service_name = service.into();
-        What::Registration(RegistrationChange { node, service_name, ..RegistrationChange::default() })
+        What::Registration(RegistrationChange {
+            node,
+            service_name,
+            ..RegistrationChange::default()
+        })
     };
     let reply = |all: Vec<What>| {
-        let changes = all.into_iter().map(|what| journal::Change { change: Some(what), ..journal::Change::default() });
-        ChangesReply { changes: changes.collect(), complete_after: 0 }
+        let changes = all.into_iter().map(|what| journal::Change {
+            change: Some(what),
+            ..journal::Change::default()
+        });
+        ChangesReply {
+            changes: changes.collect(),
+            complete_after: 0,
+        }
     };
     let all = vec![
         health("n1", "", "secret"),
@@ -484,14 +1116,25 @@ fn journal_tells_of_what_is_exported() {
         registration(""),
         registration("web"),
         registration("db"),
-        What::Key(KeyChange { key: "k".into(), ..KeyChange::default() }),
+        What::Key(KeyChange {
+            key: "k".into(),
+            ..KeyChange::default()
+        }),
         What::Leader(LeaderChange { node: "n1".into() }),
     ];
     let seen: ChangesReply = left(Filter::Journal, Family::Catalog, &reply(all)).unwrap();
-    assert_eq!(seen, reply(vec![health("n1", "", ""), health("n1", "web", "of web"), registration("web")]));
+    assert_eq!(
+        seen,
+        reply(vec![
+            health("n1", "", ""),
+            health("n1", "web", "of web"),
+            registration("web")
+        ])
+    );
 }
 
-/// Services are exported with the status of their checks, but not with the checks' definitions or the output of node checks.
+/// Services are exported with the status of their checks, but not with the checks' definitions or
+/// the output of node checks.
 #[test]
 fn output_of_node_checks_stays_here() {
     let check = |service: &str, output: &str| Check {
@@ -503,41 +1146,82 @@ fn output_of_node_checks_stays_here() {
     };
 
     // A check over HTTP may send a token of its own.
-    let header = catalog::StringList { values: vec!["Bearer secret".into()] };
+    let header = catalog::StringList {
+        values: vec!["Bearer secret".into()],
+    };
     let definition = catalog::CheckDefinition {
         header: [("Authorization".to_owned(), header)].into(),
         ..catalog::CheckDefinition::default()
     };
-    let defined = |check: Check| Check { definition: Some(Box::new(definition.clone())), ..check };
-    let input = [defined(check("", "secret")), defined(check("web", "of web"))];
+    let defined = |check: Check| Check {
+        definition: Some(Box::new(definition.clone())),
+        ..check
+    };
+    let input = [
+        defined(check("", "secret")),
+        defined(check("web", "of web")),
+    ];
     let expected = [check("", ""), check("web", "of web")];
-    let instance = |checks: &[Check]| catalog::ServiceHealth { checks: checks.to_vec(), ..Default::default() };
+    let instance = |checks: &[Check]| catalog::ServiceHealth {
+        checks: checks.to_vec(),
+        ..Default::default()
+    };
     let family = Family::Health;
-    let checks = ChecksReply { checks: input.to_vec() };
-    assert_eq!(left::<ChecksReply>(Filter::Checks, family, &checks).unwrap().checks, expected);
+    let checks = ChecksReply {
+        checks: input.to_vec(),
+    };
+    assert_eq!(
+        left::<ChecksReply>(Filter::Checks, family, &checks)
+            .unwrap()
+            .checks,
+        expected
+    );
 
-    let health = health::ServiceHealthReply { instances: vec![instance(&input)] };
+    let health = health::ServiceHealthReply {
+        instances: vec![instance(&input)],
+    };
     let health: health::ServiceHealthReply = left(Filter::Health, family, &health).unwrap();
     assert_eq!(health.instances, [instance(&expected)]);
     for filter in [Filter::Execute, Filter::Instances] {
-        let reply = ExecuteReply { service: "web".into(), instances: vec![instance(&input)], ..Default::default() };
+        let reply = ExecuteReply {
+            service: "web".into(),
+            instances: vec![instance(&input)],
+            ..Default::default()
+        };
         let reply: ExecuteReply = left(filter, Family::Query, &reply).unwrap();
         assert_eq!(reply.instances, [instance(&expected)]);
     }
 
     let change = |checks: &[Check]| {
-        let change = ServiceHealthChange { upsert: vec![instance(checks)], ..Default::default() };
+        let change = ServiceHealthChange {
+            upsert: vec![instance(checks)],
+            ..Default::default()
+        };
         Some(Change::ServiceHealth(change))
     };
-    let event = ViewEvent { change: change(&input), ..ViewEvent::default() };
-    assert_eq!(left::<ViewEvent>(Filter::Changes, Family::View, &event).unwrap().change, change(&expected));
+    let event = ViewEvent {
+        change: change(&input),
+        ..ViewEvent::default()
+    };
+    assert_eq!(
+        left::<ViewEvent>(Filter::Changes, Family::View, &event)
+            .unwrap()
+            .change,
+        change(&expected)
+    );
 }
 
-/// Another datacenter can replace secrets if a token is required for that, whatever is exported. It can neither read nor choose them.
+/// Another datacenter can replace secrets if a token is required for that, whatever is exported. It
+/// can neither read nor choose them.
 #[test]
 fn rotating_takes_a_token_and_no_export() {
     let store = store();
-    let operate = |verb: keyring::Verb| body(&keyring::OperateRequest { verb: verb.into(), ..Default::default() });
+    let operate = |verb: keyring::Verb| {
+        body(&keyring::OperateRequest {
+            verb: verb.into(),
+            ..Default::default()
+        })
+    };
     let rows = [
         ("Rotate", body(&keyring::RotateRequest::default()), true),
         ("Operate", operate(keyring::Verb::Authority), true),
@@ -546,12 +1230,20 @@ fn rotating_takes_a_token_and_no_export() {
         ("Operate", operate(keyring::Verb::Install), false),
     ];
     for rules in [None, Some(Vec::new())] {
-        let rights = Policy { rules, ..Policy::default() }.rights("dc2", "dc1");
+        let rights = Policy {
+            rules,
+            ..Policy::default()
+        }
+        .rights("dc2", "dc1");
         for (method, request, rotates) in &rows {
             let path = format!("/causeway.keyring.v1.Keyrings/{method}");
             let with_tokens = rights.clone().behind_tokens(true);
             assert_eq!(outcome(&path, &rights, request, &store), 'd', "{method}");
-            assert_eq!(outcome(&path, &with_tokens, request, &store), if *rotates { 'p' } else { 'd' }, "{method}");
+            assert_eq!(
+                outcome(&path, &with_tokens, request, &store),
+                if *rotates { 'p' } else { 'd' },
+                "{method}"
+            );
         }
     }
 }

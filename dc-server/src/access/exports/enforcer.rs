@@ -1,5 +1,9 @@
-//! Applies `exports` to calls: filters responses, ends views whose rights changed, and limits the rate of each datacenter.
-#![allow(clippy::disallowed_methods, reason = "follows the streams of answers, and reads the clock")]
+//! Applies `exports` to calls: filters responses, ends views whose rights changed, and limits the
+//! rate of each datacenter.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "follows the streams of answers, and reads the clock"
+)]
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,7 +38,8 @@ const MAX_DATACENTERS: usize = 4096;
 #[derive(Debug, Clone)]
 pub struct Exports {
     policy: Arc<watch::Sender<Arc<Policy>>>,
-    /// What this datacenter accepts from others. Stored here since it is configured and reloaded with the policy.
+    /// What this datacenter accepts from others. Stored here since it is configured and reloaded
+    /// with the policy.
     imports: Arc<watch::Sender<Option<Imports>>>,
     /// Rate limits of the datacenters that have one.
     calls: Arc<Mutex<HashMap<String, Bucket>>>,
@@ -97,14 +102,28 @@ impl Exports {
         self.imports.subscribe()
     }
 
-    /// Registers a reader of a service; `None`: the request is not about a service. `from`: the chain of
-    /// [`causeway_proto::meta::FROM`], which begins with the original caller.
-    pub(crate) fn register_reader(&self, from: &str, path: &str, request: &Bytes) -> Option<ReaderGuard> {
+    /// Registers a reader of a service; `None`: the request is not about a service. `from`: the
+    /// chain of [`causeway_proto::meta::FROM`], which begins with the original caller.
+    pub(crate) fn register_reader(
+        &self,
+        from: &str,
+        path: &str,
+        request: &Bytes,
+    ) -> Option<ReaderGuard> {
         let service = readers::service(path, request)?;
-        let datacenter = from.split(',').next().unwrap_or_default().trim().to_ascii_lowercase();
+        let datacenter = from
+            .split(',')
+            .next()
+            .unwrap_or_default()
+            .trim()
+            .to_ascii_lowercase();
         let mut readers = self.readers.lock();
         readers.begin(Instant::now(), &service, &datacenter);
-        Some(ReaderGuard { readers: Arc::clone(&self.readers), service, datacenter })
+        Some(ReaderGuard {
+            readers: Arc::clone(&self.readers),
+            service,
+            datacenter,
+        })
     }
 
     /// Datacenters that read a service from this server now, or did in the last minutes.
@@ -112,23 +131,29 @@ impl Exports {
         self.readers.lock().of(Instant::now(), service)
     }
 
-    /// Applies the rate limit to another datacenter's call. `from`: the chain of [`causeway_proto::meta::FROM`], which ends with
-    /// our neighbour.
+    /// Applies the rate limit to another datacenter's call. `from`: the chain of
+    /// [`causeway_proto::meta::FROM`], which ends with our neighbour.
     pub fn count(&self, from: &str) -> Result<(), Status> {
         let datacenter = direct_caller(from).to_ascii_lowercase();
-        let Some(rate) = self.policy.borrow().rate(&datacenter) else { return Ok(()) };
+        let Some(rate) = self.policy.borrow().rate(&datacenter) else {
+            return Ok(());
+        };
         let mut calls = self.calls.lock();
         if calls.len() >= MAX_DATACENTERS {
             calls.clear();
         }
         let configured = Rate::new(f64::from(rate), rate);
-        let bucket = calls.entry(datacenter).or_insert_with(|| Bucket::new(configured));
+        let bucket = calls
+            .entry(datacenter)
+            .or_insert_with(|| Bucket::new(configured));
         bucket.set_rate(configured);
         if bucket.try_acquire(Instant::now()) {
             return Ok(());
         }
         metrics::counter!("causeway_exports_over_rate_total", "from" => direct_caller(from).to_owned()).increment(1);
-        Err(Reason::Overloaded.status(format!("{from} exceeds {rate} calls a second (exports.rate); try again later")))
+        Err(Reason::Overloaded.status(format!(
+            "{from} exceeds {rate} calls a second (exports.rate); try again later"
+        )))
     }
 }
 
@@ -153,7 +178,9 @@ pub async fn filtered(
         let seen = authorize::filter_reply(admitted, rights, message, &state)?;
         // A replica of config entries must not take hidden ones for deleted.
         if admitted.filter == Filter::Configs && seen.len() < before {
-            parts.headers.insert(FILTERED, HeaderValue::from_static("true"));
+            parts
+                .headers
+                .insert(FILTERED, HeaderValue::from_static("true"));
         }
         put(&mut out, &seen);
     }
@@ -184,16 +211,31 @@ pub fn follow(
     response.map(|body| {
         let saw = is_visible(&admitted, &rights, &store);
         let buffer = BytesMut::new();
-        let following = FilteredStream { body, buffer, admitted, rights, changes, store, saw, over: false };
-        Body::new(StreamBody::new(futures::stream::unfold(following, |mut following| async move {
-            let frame = following.next().await?;
-            Some((frame, following))
-        })))
+        let following = FilteredStream {
+            body,
+            buffer,
+            admitted,
+            rights,
+            changes,
+            store,
+            saw,
+            over: false,
+        };
+        Body::new(StreamBody::new(futures::stream::unfold(
+            following,
+            |mut following| async move {
+                let frame = following.next().await?;
+                Some((frame, following))
+            },
+        )))
     })
 }
 
 fn is_visible(admitted: &Admission, rights: &Rights, store: &Store) -> bool {
-    admitted.node.as_ref().is_none_or(|node| authorize::sees_node(&store.state(), rights, Family::View, node))
+    admitted
+        .node
+        .as_ref()
+        .is_none_or(|node| authorize::sees_node(&store.state(), rights, Family::View, node))
 }
 
 impl FilteredStream {
@@ -230,7 +272,10 @@ impl FilteredStream {
         let mut out = BytesMut::new();
         let state = self.store.state();
         while let Some(message) = take(&mut self.buffer)? {
-            put(&mut out, &authorize::filter_reply(&self.admitted, &self.rights, message, &state)?);
+            put(
+                &mut out,
+                &authorize::filter_reply(&self.admitted, &self.rights, message, &state)?,
+            );
         }
         Ok(out.freeze())
     }

@@ -143,7 +143,9 @@ impl Rule {
     }
 
     fn names_key(&self, key: &str) -> bool {
-        self.kv.iter().any(|prefix| key.starts_with(prefix.as_str()))
+        self.kv
+            .iter()
+            .any(|prefix| key.starts_with(prefix.as_str()))
     }
 
     fn shown(&self) -> ExportRule {
@@ -153,7 +155,11 @@ impl Rule {
             services: self.services.clone(),
             kv: self.kv.clone(),
             sessions: self.sessions,
-            operations: operations.iter().filter(|(on, _)| *on).map(|(_, name)| (*name).to_owned()).collect(),
+            operations: operations
+                .iter()
+                .filter(|(on, _)| *on)
+                .map(|(_, name)| (*name).to_owned())
+                .collect(),
             methods: self.methods.iter().map(|f| f.as_str().to_owned()).collect(),
             rate: self.rate,
             ..ExportRule::default()
@@ -174,18 +180,21 @@ pub struct Connect {
     pub udp_ports: Vec<u16>,
     /// Networks in which instances may be, although no agent confirms their address.
     pub networks: Vec<Network>,
-    /// Concurrent connections from one such datacenter to one service, at each node that terminates them; 0: the default.
+    /// Concurrent connections from one such datacenter to one service, at each node that terminates
+    /// them; 0: the default.
     pub flows: u32,
     /// Concurrent connections from one node of such a datacenter; 0: unlimited.
     pub flows_per_client: u32,
-    /// New connections a second from one such datacenter to one service, at each node that terminates them; 0: unlimited.
+    /// New connections a second from one such datacenter to one service, at each node that
+    /// terminates them; 0: unlimited.
     pub rate: u32,
     /// Whether services receive the client's address by the PROXY protocol.
     pub proxy_protocol: bool,
 }
 
 impl Connect {
-    /// Read access to these services, without which the other datacenter's agents could not find them.
+    /// Read access to these services, without which the other datacenter's agents could not find
+    /// them.
     fn visibility(&self) -> Rule {
         let methods = vec![Family::Catalog, Family::Health, Family::View];
         Rule {
@@ -221,11 +230,12 @@ fn is_for(granted: &str, datacenter: &str) -> bool {
 /// Everything that this datacenter exports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Policy {
-    /// `None`: not configured. Then every linked datacenter may read and write all data, as in Consul, but has no control over
-    /// this one: gossip keys, servers, snapshots and `exec` must be granted by name ([`Rights::named`]).
+    /// `None`: not configured. Then every linked datacenter may read and write all data, as in
+    /// Consul, but has no control over this one: gossip keys, servers, snapshots and `exec` must be
+    /// granted by name ([`Rights::named`]).
     pub rules: Option<Vec<Rule>>,
-    /// Never implied by [`Policy::rules`]. While those are not configured, other datacenters cannot write these services
-    /// ([`Rights::is_protected`]).
+    /// Never implied by [`Policy::rules`]. While those are not configured, other datacenters cannot
+    /// write these services ([`Rights::is_protected`]).
     pub connect: Vec<Connect>,
 }
 
@@ -233,24 +243,48 @@ impl Policy {
     /// The grants of a datacenter; `None`: not configured.
     fn matching(&self, datacenter: &str) -> Option<Vec<Rule>> {
         let rules = self.rules.as_ref()?;
-        Some(rules.iter().filter(|r| r.is_for(datacenter)).cloned().collect())
+        Some(
+            rules
+                .iter()
+                .filter(|r| r.is_for(datacenter))
+                .cloned()
+                .collect(),
+        )
     }
 
-    /// The rights of a call. `from`: the chain of callers, from [`causeway_proto::meta::FROM`]. `own`: this datacenter, which is
-    /// in the chain if a query returns to its origin.
+    /// The rights of a call. `from`: the chain of callers, from [`causeway_proto::meta::FROM`].
+    /// `own`: this datacenter, which is in the chain if a query returns to its origin.
     pub fn rights(&self, from: &str, own: &str) -> Rights {
         let rights = |datacenter: &str| {
             let mut rules = self.matching(datacenter)?;
-            rules.extend(self.connect.iter().filter(|c| is_for(&c.datacenter, datacenter)).map(Connect::visibility));
+            rules.extend(
+                self.connect
+                    .iter()
+                    .filter(|c| is_for(&c.datacenter, datacenter))
+                    .map(Connect::visibility),
+            );
             Some(rules)
         };
-        let datacenters: Vec<_> =
-            from.split(',').map(str::trim).filter(|datacenter| *datacenter != own).map(rights).collect();
+        let datacenters: Vec<_> = from
+            .split(',')
+            .map(str::trim)
+            .filter(|datacenter| *datacenter != own)
+            .map(rights)
+            .collect();
         let protected = match self.rules.is_none() && !datacenters.is_empty() {
-            true => self.connect.iter().flat_map(|connect| &connect.services).cloned().collect(),
+            true => self
+                .connect
+                .iter()
+                .flat_map(|connect| &connect.services)
+                .cloned()
+                .collect(),
             false => Vec::new(),
         };
-        Rights { datacenters, protected, tokens: false }
+        Rights {
+            datacenters,
+            protected,
+            tokens: false,
+        }
     }
 
     /// Calls a second that a datacenter may make: the lowest rate in its grants; `None`: unlimited.
@@ -262,24 +296,38 @@ impl Policy {
     /// Whether every datacenter may read the whole catalog, and thus its published summary.
     pub fn shows_catalog(&self) -> bool {
         let all = |r: &Rule| {
-            r.datacenter == "*" && r.grants(Family::Catalog, Op::Read) && r.services.iter().any(|s| s == "*")
+            r.datacenter == "*"
+                && r.grants(Family::Catalog, Op::Read)
+                && r.services.iter().any(|s| s == "*")
         };
-        self.rules.as_ref().is_none_or(|rules| rules.iter().any(all))
+        self.rules
+            .as_ref()
+            .is_none_or(|rules| rules.iter().any(all))
     }
 
     /// The policy as shown to the datacenter `from`; `None`: to a caller of this datacenter.
     pub fn to_reply(&self, datacenter: &str, from: Option<&str>) -> ExportsReply {
-        let caller = from.and_then(|chain| chain.rsplit(',').next()).map(str::trim);
+        let caller = from
+            .and_then(|chain| chain.rsplit(',').next())
+            .map(str::trim);
         let rules = match caller {
             None => self.rules.clone(),
             Some(caller) => self.matching(caller),
         };
-        let connect = self.connect.iter().filter(|c| caller.is_none_or(|caller| is_for(&c.datacenter, caller)));
+        let connect = self
+            .connect
+            .iter()
+            .filter(|c| caller.is_none_or(|caller| is_for(&c.datacenter, caller)));
         ExportsReply {
             readers: Vec::new(),
             datacenter: datacenter.to_owned(),
             open: rules.is_none(),
-            rules: rules.into_iter().flatten().map(|rule| rule.shown()).chain(connect.map(Connect::shown)).collect(),
+            rules: rules
+                .into_iter()
+                .flatten()
+                .map(|rule| rule.shown())
+                .chain(connect.map(Connect::shown))
+                .collect(),
         }
     }
 }
@@ -311,8 +359,9 @@ impl Rights {
         self.datacenters.iter().all(Option::is_none)
     }
 
-    /// Whether a service must not be written although calls are open, since some datacenter may connect to it. Whoever writes the
-    /// service decides where those connections lead, so only a block with `write` allows it.
+    /// Whether a service must not be written although calls are open, since some datacenter may
+    /// connect to it. Whoever writes the service decides where those connections lead, so only a
+    /// block with `write` allows it.
     pub fn is_protected(&self, service: &str) -> bool {
         causeway_proto::imports::matches_any(&self.protected, service)
     }
@@ -323,13 +372,23 @@ impl Rights {
     }
 
     fn every(&self, granted: impl Fn(&Rule) -> bool) -> bool {
-        self.datacenters.iter().all(|rules| rules.as_ref().is_none_or(|rules| rules.iter().any(&granted)))
+        self.datacenters.iter().all(|rules| {
+            rules
+                .as_ref()
+                .is_none_or(|rules| rules.iter().any(&granted))
+        })
     }
 
     /// Whether the family is granted by name (`methods`), which control over a datacenter requires.
     pub fn named(&self, family: Family, op: Op) -> bool {
-        let granted = |rules: &Vec<Rule>| rules.iter().any(|r| r.methods.contains(&family) && r.grants(family, op));
-        self.datacenters.iter().all(|rules| rules.as_ref().is_some_and(granted))
+        let granted = |rules: &Vec<Rule>| {
+            rules
+                .iter()
+                .any(|r| r.methods.contains(&family) && r.grants(family, op))
+        };
+        self.datacenters
+            .iter()
+            .all(|rules| rules.as_ref().is_some_and(granted))
     }
 
     /// Whether the family may be used for anything at all.
@@ -354,7 +413,10 @@ impl Rights {
 
     /// Whether any keys with this prefix are exported, by any method.
     pub fn meets_keys(&self, op: Op, tree: &str) -> bool {
-        let meets = |r: &Rule| r.kv.iter().any(|prefix| prefix.starts_with(tree) || tree.starts_with(prefix.as_str()));
+        let meets = |r: &Rule| {
+            r.kv.iter()
+                .any(|prefix| prefix.starts_with(tree) || tree.starts_with(prefix.as_str()))
+        };
         self.every(|r| r.grants(Family::Kv, op) && meets(r))
     }
 
@@ -369,14 +431,33 @@ mod tests {
     use super::*;
 
     fn rule(datacenter: &str) -> Rule {
-        Rule { datacenter: datacenter.into(), read: true, ..Rule::default() }
+        Rule {
+            datacenter: datacenter.into(),
+            read: true,
+            ..Rule::default()
+        }
     }
 
     fn policy() -> Policy {
-        let web = Rule { services: vec!["Web".into(), "api-*".into()], kv: vec!["shared/".into()], ..rule("dc2") };
-        let inbox = Rule { kv: vec!["inbox/".into()], write: true, ..rule("dc2") };
-        let all = Rule { services: vec!["public".into()], methods: vec![Family::Health], ..rule("*") };
-        Policy { rules: Some(vec![web, inbox, all]), ..Policy::default() }
+        let web = Rule {
+            services: vec!["Web".into(), "api-*".into()],
+            kv: vec!["shared/".into()],
+            ..rule("dc2")
+        };
+        let inbox = Rule {
+            kv: vec!["inbox/".into()],
+            write: true,
+            ..rule("dc2")
+        };
+        let all = Rule {
+            services: vec!["public".into()],
+            methods: vec![Family::Health],
+            ..rule("*")
+        };
+        Policy {
+            rules: Some(vec![web, inbox, all]),
+            ..Policy::default()
+        }
     }
 
     #[test]
@@ -385,36 +466,65 @@ mod tests {
         let read = |name| rights.service(Family::Health, Op::Read, name);
         assert!(read("web") && read("WEB") && read("api-x") && read("public"));
         assert!(!read("api") && !read("webx") && !read(""));
-        assert!(!rights.service(Family::View, Op::Read, "public"), "by health alone");
+        assert!(
+            !rights.service(Family::View, Op::Read, "public"),
+            "by health alone"
+        );
         assert!(!rights.service(Family::Health, Op::Write, "web"));
         let key = |op, key| rights.key(Family::Kv, op, key);
         assert!(key(Op::Read, "shared/a") && key(Op::Write, "inbox/a") && key(Op::Read, "inbox/a"));
         assert!(!key(Op::Write, "shared/a") && !key(Op::Read, "share") && !key(Op::Read, ""));
-        assert!(!rights.sessions(Family::Session, Op::Read) && !rights.services(Family::Catalog, Op::Read));
+        assert!(
+            !rights.sessions(Family::Session, Op::Read)
+                && !rights.services(Family::Catalog, Op::Read)
+        );
     }
 
     #[test]
     fn the_least_rate_of_a_site_holds() {
-        let of = |datacenter, rate| Rule { rate, ..rule(datacenter) };
+        let of = |datacenter, rate| Rule {
+            rate,
+            ..rule(datacenter)
+        };
         let rules = vec![of("*", 9), of("dc2", 0), of("DC2", 5), of("dc3", 20)];
-        let policy = Policy { rules: Some(rules), ..Policy::default() };
-        assert_eq!(["dc2", "dc3", "dc4"].map(|datacenter| policy.rate(datacenter)), [Some(5), Some(9), Some(9)]);
-        let unlimited = Policy { rules: Some(vec![of("*", 0)]), ..Policy::default() };
-        assert_eq!((Policy::default().rate("dc2"), unlimited.rate("dc2")), (None, None));
+        let policy = Policy {
+            rules: Some(rules),
+            ..Policy::default()
+        };
+        assert_eq!(
+            ["dc2", "dc3", "dc4"].map(|datacenter| policy.rate(datacenter)),
+            [Some(5), Some(9), Some(9)]
+        );
+        let unlimited = Policy {
+            rules: Some(vec![of("*", 0)]),
+            ..Policy::default()
+        };
+        assert_eq!(
+            (Policy::default().rate("dc2"), unlimited.rate("dc2")),
+            (None, None)
+        );
     }
 
     #[test]
     fn nobody_gains_by_a_name() {
         let policy = policy();
-        let read = |from: &str, name| policy.rights(from, "dc1").service(Family::Health, Op::Read, name);
+        let read = |from: &str, name| {
+            policy
+                .rights(from, "dc1")
+                .service(Family::Health, Op::Read, name)
+        };
         assert!(read("dc9", "public") && !read("dc9", "web") && !read("", "web"));
-        // dc9 claims to call for dc2, or for us: its own rights remain the limit. dc2 calls for dc9: dc9's rights are the limit.
+        // dc9 claims to call for dc2, or for us: its own rights remain the limit. dc2 calls for
+        // dc9: dc9's rights are the limit.
         for chain in ["dc2,dc9", "dc1,dc9", "dc9,dc2", "?,dc2", ",dc9"] {
             assert!(!read(chain, "web") && read(chain, "public"), "{chain}");
         }
         assert!(read("dc1,dc2", "web"));
         assert!(Policy::default().rights("dc9", "dc1").is_open());
-        let closed = Policy { rules: Some(Vec::new()), ..Policy::default() };
+        let closed = Policy {
+            rules: Some(Vec::new()),
+            ..Policy::default()
+        };
         assert!(!closed.rights("dc9", "dc1").is_open());
     }
 
@@ -423,10 +533,21 @@ mod tests {
         let keys = |policy: &Policy, from: &str| {
             [Op::Read, Op::Write].map(|op| policy.rights(from, "dc1").named(Family::Keyring, op))
         };
-        let all =
-            Rule { services: vec!["*".into()], kv: vec![String::new()], sessions: true, write: true, ..rule("*") };
-        let reads = Rule { methods: vec![Family::Keyring], ..rule("dc2") };
-        let writes = Rule { write: true, ..reads.clone() };
+        let all = Rule {
+            services: vec!["*".into()],
+            kv: vec![String::new()],
+            sessions: true,
+            write: true,
+            ..rule("*")
+        };
+        let reads = Rule {
+            methods: vec![Family::Keyring],
+            ..rule("dc2")
+        };
+        let writes = Rule {
+            write: true,
+            ..reads.clone()
+        };
         for (rules, dc2) in [
             (None, [false; 2]),
             (Some(vec![]), [false; 2]),
@@ -434,7 +555,10 @@ mod tests {
             (Some(vec![all.clone(), reads]), [true, false]),
             (Some(vec![writes]), [true; 2]),
         ] {
-            let policy = Policy { rules, ..Policy::default() };
+            let policy = Policy {
+                rules,
+                ..Policy::default()
+            };
             assert_eq!(keys(&policy, "dc2"), dc2, "{policy:?}");
             assert_eq!(keys(&policy, "dc9"), [false; 2], "{policy:?}");
             assert_eq!(keys(&policy, "dc9,dc2"), [false; 2], "{policy:?}");
@@ -444,27 +568,67 @@ mod tests {
 
     #[test]
     fn connecting_is_granted_by_itself_and_brings_no_more_than_sight() {
-        let connect = vec![Connect { datacenter: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
-        let open = Policy { rules: None, connect: connect.clone() };
-        assert!(open.rights("dc2", "dc1").is_open() && open.rights("dc3", "dc1").is_open(), "nothing is closed by it");
+        let connect = vec![Connect {
+            datacenter: "dc2".into(),
+            services: vec!["db".into()],
+            ..Connect::default()
+        }];
+        let open = Policy {
+            rules: None,
+            connect: connect.clone(),
+        };
+        assert!(
+            open.rights("dc2", "dc1").is_open() && open.rights("dc3", "dc1").is_open(),
+            "nothing is closed by it"
+        );
         let shown = |policy: &Policy, from| {
             let reply = policy.to_reply("dc1", from);
-            (reply.open, reply.rules.into_iter().flat_map(|rule| rule.operations).collect::<Vec<_>>())
+            (
+                reply.open,
+                reply
+                    .rules
+                    .into_iter()
+                    .flat_map(|rule| rule.operations)
+                    .collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(shown(&open, Some("dc2")), (true, vec!["connect".to_owned()]));
+        assert_eq!(
+            shown(&open, Some("dc2")),
+            (true, vec!["connect".to_owned()])
+        );
         assert_eq!(shown(&open, Some("dc3")), (true, vec![]));
-        let closed = Policy { rules: Some(Vec::new()), connect };
+        let closed = Policy {
+            rules: Some(Vec::new()),
+            connect,
+        };
         let rights = closed.rights("dc2", "dc1");
-        assert!(rights.service(Family::View, Op::Read, "db") && rights.service(Family::Health, Op::Read, "db"));
-        assert!(!rights.service(Family::View, Op::Read, "web") && !rights.services(Family::Catalog, Op::Read));
+        assert!(
+            rights.service(Family::View, Op::Read, "db")
+                && rights.service(Family::Health, Op::Read, "db")
+        );
+        assert!(
+            !rights.service(Family::View, Op::Read, "web")
+                && !rights.services(Family::Catalog, Op::Read)
+        );
         assert!(!rights.service(Family::Health, Op::Write, "db"));
-        assert!(!closed.rights("dc3", "dc1").service(Family::View, Op::Read, "db"));
+        assert!(
+            !closed
+                .rights("dc3", "dc1")
+                .service(Family::View, Op::Read, "db")
+        );
     }
 
     #[test]
     fn what_is_shown_is_what_concerns_the_asker() {
         let shown = policy().to_reply("dc1", Some("dc9"));
-        assert_eq!((shown.open, shown.rules.len(), shown.rules[0].datacenter.as_str()), (false, 1, "*"));
+        assert_eq!(
+            (
+                shown.open,
+                shown.rules.len(),
+                shown.rules[0].datacenter.as_str()
+            ),
+            (false, 1, "*")
+        );
         assert_eq!(policy().to_reply("dc1", None).rules.len(), 3);
         assert!(Policy::default().to_reply("dc1", Some("dc9")).open);
     }

@@ -28,10 +28,18 @@ pub(super) fn service(path: &str, body: &Bytes) -> Option<String> {
         "catalog.v1.Catalog/ServiceNodes" => message::<ServiceNodesRequest>(body).ok()?.service,
         "health.v1.Health/ServiceHealth" => message::<ServiceHealthRequest>(body).ok()?.service,
         "health.v1.Health/ServiceChecks" => message::<ServiceChecksRequest>(body).ok()?.service,
-        "query.v1.Queries/ExecuteRemote" => message::<ExecuteRemoteRequest>(body).ok()?.query?.service?.service,
+        "query.v1.Queries/ExecuteRemote" => {
+            message::<ExecuteRemoteRequest>(body)
+                .ok()?
+                .query?
+                .service?
+                .service
+        }
         "view.v1.Views/Subscribe" => {
             let decoded = message::<SubscribeRequest>(body).ok()?;
-            Some(decoded).filter(|decoded| decoded.kind() == TopicKind::ServiceHealth)?.key
+            Some(decoded)
+                .filter(|decoded| decoded.kind() == TopicKind::ServiceHealth)?
+                .key
         }
         _ => return None,
     };
@@ -66,7 +74,10 @@ impl Readers {
         }
         let key = (service.to_owned(), datacenter.to_owned());
         if self.reads.len() < MAX_READERS || self.reads.contains_key(&key) {
-            let reads = self.reads.entry(key).or_insert(Reads { open: 0, last: now });
+            let reads = self
+                .reads
+                .entry(key)
+                .or_insert(Reads { open: 0, last: now });
             reads.open += 1;
             reads.last = now;
         }
@@ -74,7 +85,10 @@ impl Readers {
 
     /// Records the end of a response.
     pub(super) fn end(&mut self, now: Instant, service: &str, datacenter: &str) {
-        if let Some(reads) = self.reads.get_mut(&(service.to_owned(), datacenter.to_owned())) {
+        if let Some(reads) = self
+            .reads
+            .get_mut(&(service.to_owned(), datacenter.to_owned()))
+        {
             reads.open = reads.open.saturating_sub(1);
             reads.last = now;
         }
@@ -83,11 +97,15 @@ impl Readers {
     /// Datacenters that read a service now, or did recently.
     pub(super) fn of(&self, now: Instant, service: &str) -> Vec<Reader> {
         let service = service.to_lowercase();
-        let found = self.reads.iter().filter(|((name, _), reads)| *name == service && reads.is_recent(now));
+        let found = self
+            .reads
+            .iter()
+            .filter(|((name, _), reads)| *name == service && reads.is_recent(now));
         let reader = |((_, datacenter), reads): (&(String, String), &Reads)| Reader {
             datacenter: datacenter.clone(),
             follows: reads.open > 0,
-            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis()).unwrap_or(u64::MAX),
+            ago_ms: u64::try_from(now.saturating_duration_since(reads.last).as_millis())
+                .unwrap_or(u64::MAX),
         };
         merged(found.map(reader))
     }
@@ -103,7 +121,10 @@ impl Reads {
 pub(crate) fn merged(all: impl IntoIterator<Item = Reader>) -> Vec<Reader> {
     let mut found: Vec<Reader> = Vec::new();
     for reader in all {
-        match found.iter_mut().find(|known| known.datacenter == reader.datacenter) {
+        match found
+            .iter_mut()
+            .find(|known| known.datacenter == reader.datacenter)
+        {
             Some(known) => {
                 known.follows |= reader.follows;
                 known.ago_ms = known.ago_ms.min(reader.ago_ms);
@@ -131,9 +152,16 @@ mod tests {
         readers.end(at(2), "web", "dc3");
         readers.begin(at(3), "db", "dc2");
         let listed = |readers: &Readers, now| -> Vec<(String, bool, u64)> {
-            readers.of(now, "Web").into_iter().map(|r| (r.datacenter, r.follows, r.ago_ms)).collect()
+            readers
+                .of(now, "Web")
+                .into_iter()
+                .map(|r| (r.datacenter, r.follows, r.ago_ms))
+                .collect()
         };
-        assert_eq!(listed(&readers, at(4)), [("dc2".into(), true, 4000), ("dc3".into(), false, 2000)]);
+        assert_eq!(
+            listed(&readers, at(4)),
+            [("dc2".into(), true, 4000), ("dc3".into(), false, 2000)]
+        );
         assert_eq!(listed(&readers, at(603)), [("dc2".into(), true, 603_000)]);
         readers.end(at(604), "web", "dc2");
         assert_eq!(listed(&readers, at(1300)), []);
@@ -158,11 +186,25 @@ mod tests {
 
     #[test]
     fn requests_name_their_service() {
-        let view = |kind: TopicKind| body(&SubscribeRequest { kind: kind.into(), key: "Web".into() });
+        let view = |kind: TopicKind| {
+            body(&SubscribeRequest {
+                kind: kind.into(),
+                key: "Web".into(),
+            })
+        };
         let path = "/causeway.view.v1.Views/Subscribe";
-        assert_eq!(service(path, &view(TopicKind::ServiceHealth)).as_deref(), Some("web"));
+        assert_eq!(
+            service(path, &view(TopicKind::ServiceHealth)).as_deref(),
+            Some("web")
+        );
         assert_eq!(service(path, &view(TopicKind::Node)), None);
-        let hidden = ServiceHealthRequest { service: ABSENT.into(), ..ServiceHealthRequest::default() };
-        assert_eq!(service("/causeway.health.v1.Health/ServiceHealth", &body(&hidden)), None);
+        let hidden = ServiceHealthRequest {
+            service: ABSENT.into(),
+            ..ServiceHealthRequest::default()
+        };
+        assert_eq!(
+            service("/causeway.health.v1.Health/ServiceHealth", &body(&hidden)),
+            None
+        );
     }
 }

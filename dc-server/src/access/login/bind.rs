@@ -1,10 +1,12 @@
-//! Binding rules: a selector (in the filter language) chooses logins, and a template such as `web-${value.x}` names what they are
-//! granted. Pure.
+//! Binding rules: a selector (in the filter language) chooses logins, and a template such as
+//! `web-${value.x}` names what they are granted. Pure.
 
 use std::collections::BTreeSet;
 
 use causeway_proto::access::{Template, TemplateError as TemplatedError};
-use causeway_proto::acl::{AuthMethod, BindingRule, NodeIdentity, ServiceIdentity, TemplatedPolicy};
+use causeway_proto::acl::{
+    AuthMethod, BindingRule, NodeIdentity, ServiceIdentity, TemplatedPolicy,
+};
 use causeway_util::filter::{Filter, FilterError};
 use serde_json::json;
 
@@ -71,15 +73,24 @@ fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String
         let end = inner.find('}').ok_or(TemplateError::Syntax)?;
         let at = template.len() - inner.len() + 1;
         let expression = inner[..end].trim();
-        let name_end = expression.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')));
+        let name_end =
+            expression.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')));
         match name_end {
             None if expression.is_empty() => return Err(TemplateError::Syntax),
             None => {
-                let unknown = || TemplateError::Variable { at, name: expression.to_owned() };
+                let unknown = || TemplateError::Variable {
+                    at,
+                    name: expression.to_owned(),
+                };
                 out.push_str(&value(expression).ok_or_else(unknown)?);
             }
-            Some(end) if end > 0 && expression[end..].starts_with('(') && expression.ends_with(')') => {
-                return Err(TemplateError::Function { at, name: expression[..end].to_owned() });
+            Some(end)
+                if end > 0 && expression[end..].starts_with('(') && expression.ends_with(')') =>
+            {
+                return Err(TemplateError::Function {
+                    at,
+                    name: expression[..end].to_owned(),
+                });
             }
             Some(_) => return Err(TemplateError::Syntax),
         }
@@ -90,7 +101,11 @@ fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String
 }
 
 fn is_valid_name(kind: &str, name: &str) -> bool {
-    if matches!(kind, "role" | "policy") { is_name(name, 256) } else { is_plain_name(name, 256) }
+    if matches!(kind, "role" | "policy") {
+        is_name(name, 256)
+    } else {
+        is_plain_name(name, 256)
+    }
 }
 
 fn selector(rule: &BindingRule, subject: Subject) -> Result<Option<Filter>, FilterError> {
@@ -127,7 +142,11 @@ pub fn check(rule: &BindingRule, config: &Config) -> Result<(), BindError> {
         return Err(BindError::Variable);
     }
     let name = fill(&rule.bind_name, known).map_err(BindError::Template)?;
-    if is_valid_name(&rule.bind_type, &name) { Ok(()) } else { Err(BindError::Name) }
+    if is_valid_name(&rule.bind_type, &name) {
+        Ok(())
+    } else {
+        Err(BindError::Name)
+    }
 }
 
 /// Everything that a login is granted.
@@ -146,7 +165,11 @@ pub struct LoginGrants {
 }
 
 /// The name of the token that an auth method creates for these claims.
-pub fn token_name(method: &AuthMethod, config: &Config, claims: &Claims) -> Result<String, TemplateError> {
+pub fn token_name(
+    method: &AuthMethod,
+    config: &Config,
+    claims: &Claims,
+) -> Result<String, TemplateError> {
     fill(&method.token_name_format, |name| match name {
         "auth_method_type" => Some(method.r#type.clone()),
         "auth_method_name" => Some(method.name.clone()),
@@ -170,7 +193,9 @@ pub fn bind<'a>(
 
     for rule in rules {
         // A rule that is no longer valid matches nothing.
-        let Ok(filter) = selector(rule, config.subject) else { continue };
+        let Ok(filter) = selector(rule, config.subject) else {
+            continue;
+        };
         if !filter.is_none_or(|filter| filter.matches(&seen)) {
             continue;
         }
@@ -179,7 +204,11 @@ pub fn bind<'a>(
         let value = |name: &str| claims.variable(config, name).map(str::to_lowercase);
         if rule.bind_type == TEMPLATED {
             let name = fill(&rule.bind_variable, value).map_err(BindError::Template)?;
-            let of = TemplatedPolicy { template: rule.bind_name.clone(), name, datacenters: Vec::new() };
+            let of = TemplatedPolicy {
+                template: rule.bind_name.clone(),
+                name,
+                datacenters: Vec::new(),
+            };
             of.policy()?;
             if !bound.templated.contains(&of) {
                 bound.templated.push(of);
@@ -189,14 +218,23 @@ pub fn bind<'a>(
 
         let name = fill(&rule.bind_name, value).map_err(BindError::Template)?;
         if !is_valid_name(&rule.bind_type, &name) {
-            return Err(BindError::Computed { kind: rule.bind_type.clone(), name });
+            return Err(BindError::Computed {
+                kind: rule.bind_type.clone(),
+                name,
+            });
         }
         if !unique_bindings.insert((rule.bind_type.as_str(), name.clone())) {
             continue;
         }
         match rule.bind_type.as_str() {
-            "service" => bound.services.push(ServiceIdentity { service_name: name, datacenters: Vec::new() }),
-            "node" => bound.nodes.push(NodeIdentity { node_name: name, datacenter: datacenter.to_owned() }),
+            "service" => bound.services.push(ServiceIdentity {
+                service_name: name,
+                datacenters: Vec::new(),
+            }),
+            "node" => bound.nodes.push(NodeIdentity {
+                node_name: name,
+                datacenter: datacenter.to_owned(),
+            }),
             "policy" => bound.policies.push(name),
             _ => bound.roles.push(name),
         }

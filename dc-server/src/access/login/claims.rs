@@ -58,11 +58,20 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// The value of a variable in binding rules, such as `value.name`. Empty if the token lacks it; `None`: the method maps no such name.
+    /// The value of a variable in binding rules, such as `value.name`. Empty if the token lacks it;
+    /// `None`: the method maps no such name.
     pub fn variable(&self, config: &Config, name: &str) -> Option<&str> {
-        let name = name.strip_prefix(config.subject.prefix())?.strip_prefix('.')?;
+        let name = name
+            .strip_prefix(config.subject.prefix())?
+            .strip_prefix('.')?;
         let found = self.values.get(name).map(String::as_str);
-        found.or_else(|| config.claim_mappings.values().any(|known| known == name).then_some(""))
+        found.or_else(|| {
+            config
+                .claim_mappings
+                .values()
+                .any(|known| known == name)
+                .then_some("")
+        })
     }
 }
 
@@ -73,8 +82,15 @@ fn seconds(claims: &Map<String, Value>, name: &'static str) -> Result<i64, Claim
         Some(Value::Number(at)) => at.as_f64().ok_or_else(wrong)?,
         Some(_) => return Err(wrong()),
     };
-    #[allow(clippy::cast_possible_truncation, reason = "within the years that there are")]
-    if at.abs() <= MAX_UNIX_SECONDS as f64 { Ok(at as i64) } else { Err(wrong()) }
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "within the years that there are"
+    )]
+    if at.abs() <= MAX_UNIX_SECONDS as f64 {
+        Ok(at as i64)
+    } else {
+        Err(wrong())
+    }
 }
 
 fn text<'a>(claims: &'a Map<String, Value>, name: &'static str) -> Result<&'a str, ClaimError> {
@@ -90,7 +106,10 @@ fn audience(claims: &Map<String, Value>) -> Result<Vec<&str>, ClaimError> {
     match claims.get("aud") {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one]),
-        Some(Value::Array(all)) => all.iter().map(|one| one.as_str().ok_or_else(|| wrong.clone())).collect(),
+        Some(Value::Array(all)) => all
+            .iter()
+            .map(|one| one.as_str().ok_or_else(|| wrong.clone()))
+            .collect(),
         Some(_) => Err(wrong),
     }
 }
@@ -112,14 +131,20 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
         if ends == 0 || ends <= now {
             return Err(ClaimError::Expired);
         }
-        return if begins > now.saturating_add(PROVIDER_SKEW_SECONDS) { Err(ClaimError::NotYet) } else { Ok(()) };
+        return if begins > now.saturating_add(PROVIDER_SKEW_SECONDS) {
+            Err(ClaimError::NotYet)
+        } else {
+            Ok(())
+        };
     }
 
     if (issued, begins, ends) == (0, 0, 0) {
         return Err(ClaimError::NoTimes);
     }
     if ends == 0 {
-        ends = issued.max(begins).saturating_add(leeway(config.expiration_leeway_ns, LEEWAY_SECONDS));
+        ends = issued
+            .max(begins)
+            .saturating_add(leeway(config.expiration_leeway_ns, LEEWAY_SECONDS));
     }
     if begins == 0 {
         begins = match issued {
@@ -137,7 +162,11 @@ fn in_time(config: &Config, claims: &Map<String, Value>, now: i64) -> Result<(),
     if late > ends {
         return Err(ClaimError::Expired);
     }
-    if early < issued { Err(ClaimError::FromTheFuture) } else { Ok(()) }
+    if early < issued {
+        Err(ClaimError::FromTheFuture)
+    } else {
+        Ok(())
+    }
 }
 
 /// Validates the claims of a signed token. `now`: Unix time in seconds.
@@ -145,7 +174,11 @@ pub fn check(config: &Config, payload: &[u8], now: i64) -> Result<Map<String, Va
     let claims = json::object(payload).ok_or(ClaimError::Unreadable)?;
     let issuer = text(&claims, "iss")?;
     let from = |expected: &str| expected.is_empty() || expected == issuer;
-    let provider = if let Source::Discovery { url, .. } = &config.source { url } else { "" };
+    let provider = if let Source::Discovery { url, .. } = &config.source {
+        url
+    } else {
+        ""
+    };
     let audience = audience(&claims)?;
     if !from(&config.bound_issuer) || !from(provider) {
         return Err(ClaimError::Issuer);
@@ -153,9 +186,17 @@ pub fn check(config: &Config, payload: &[u8], now: i64) -> Result<Map<String, Va
     in_time(config, &claims, now)?;
     if config.bound_audiences.is_empty() {
         // The token has an audience, and this method is not configured as one.
-        return if audience.is_empty() { Ok(claims) } else { Err(ClaimError::NoAudience) };
+        return if audience.is_empty() {
+            Ok(claims)
+        } else {
+            Err(ClaimError::NoAudience)
+        };
     }
-    if !config.bound_audiences.iter().any(|bound| audience.contains(&bound.as_str())) {
+    if !config
+        .bound_audiences
+        .iter()
+        .any(|bound| audience.contains(&bound.as_str()))
+    {
         return Err(ClaimError::Audience);
     }
     Ok(claims)
@@ -164,7 +205,9 @@ pub fn check(config: &Config, payload: &[u8], now: i64) -> Result<Map<String, Va
 /// Finds a claim by name or, if that begins with a slash, by JSON Pointer (RFC 6901).
 fn find<'a>(claims: &'a Map<String, Value>, place: &str) -> Option<&'a Value> {
     let found = if let Some(rest) = place.strip_prefix('/') {
-        let (first, below) = rest.split_once('/').map_or((rest, None), |(first, below)| (first, Some(below)));
+        let (first, below) = rest
+            .split_once('/')
+            .map_or((rest, None), |(first, below)| (first, Some(below)));
         let first = claims.get(&first.replace("~1", "/").replace("~0", "~"))?;
         match below {
             None => Some(first),
@@ -184,8 +227,12 @@ fn value_to_text(value: &Value, place: &str) -> Result<String, ClaimError> {
         Value::Bool(on) => Ok(on.to_string()),
         Value::Number(number) => {
             #[allow(clippy::cast_possible_truncation, reason = "only what fits")]
-            let whole = number.as_i64().or_else(|| number.as_f64().filter(|n| n.abs() < 9e15).map(|n| n as i64));
-            whole.map(|n| n.to_string()).ok_or_else(|| ClaimError::TooLarge(place.to_owned()))
+            let whole = number
+                .as_i64()
+                .or_else(|| number.as_f64().filter(|n| n.abs() < 9e15).map(|n| n as i64));
+            whole
+                .map(|n| n.to_string())
+                .ok_or_else(|| ClaimError::TooLarge(place.to_owned()))
         }
         Value::Array(_) => unknown("[]interface {}"),
         Value::Object(_) => unknown("map[string]interface {}"),
@@ -198,17 +245,26 @@ pub fn mapped(config: &Config, claims: &Map<String, Value>) -> Result<Claims, Cl
     let mut out = Claims::default();
     for (place, name) in &config.claim_mappings {
         if let Some(value) = find(claims, place) {
-            out.values.insert(name.clone(), value_to_text(value, place)?);
+            out.values
+                .insert(name.clone(), value_to_text(value, place)?);
         }
     }
     for (place, name) in &config.list_claim_mappings {
-        let Some(value) = find(claims, place) else { continue };
+        let Some(value) = find(claims, place) else {
+            continue;
+        };
         let list = match value {
-            Value::Array(all) => all.iter().map(|one| value_to_text(one, place)).collect::<Result<_, _>>(),
+            Value::Array(all) => all
+                .iter()
+                .map(|one| value_to_text(one, place))
+                .collect::<Result<_, _>>(),
             Value::Object(_) => return Err(ClaimError::NoList(place.clone())),
             one => value_to_text(one, place).map(|one| vec![one]),
         };
-        out.lists.insert(name.clone(), list.map_err(|_| ClaimError::NoListOfTexts(place.clone()))?);
+        out.lists.insert(
+            name.clone(),
+            list.map_err(|_| ClaimError::NoListOfTexts(place.clone()))?,
+        );
     }
     Ok(out)
 }

@@ -33,8 +33,17 @@ const KEYS: &[&str] = &[
     "OIDCDiscoveryURL",
 ];
 /// All supported algorithms.
-const ALL: &[Alg] =
-    &[Alg::RS256, Alg::RS384, Alg::RS512, Alg::PS256, Alg::PS384, Alg::PS512, Alg::ES256, Alg::ES384, Alg::EdDSA];
+const ALL: &[Alg] = &[
+    Alg::RS256,
+    Alg::RS384,
+    Alg::RS512,
+    Alg::PS256,
+    Alg::PS384,
+    Alg::PS512,
+    Alg::ES256,
+    Alg::ES384,
+    Alg::EdDSA,
+];
 
 /// Why a configuration is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +55,9 @@ pub enum ConfigError {
     Unknown(String),
     #[error("error decoding config: 1 error(s) decoding:\n\n* cannot parse '{0}' as {1}")]
     Mistyped(&'static str, &'static str),
-    #[error("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"")]
+    #[error(
+        "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\""
+    )]
     Source,
     #[error("Config.{0} is required")]
     Missing(&'static str),
@@ -56,7 +67,8 @@ pub enum ConfigError {
     Without(&'static str, &'static str),
     #[error("error checking {0}: could not parse CA PEM value successfully")]
     Authority(&'static str),
-    // Not Consul's "error checking", which Nomad replaces with the claim that the URL is unreachable.
+    // Not Consul's "error checking", which Nomad replaces with the claim that the URL is
+    // unreachable.
     #[error("{0} is not accepted: {1}")]
     Url(&'static str, UrlError),
     #[error("error parsing public key JWTValidationPubKeys[{0}]: {1}")]
@@ -169,7 +181,11 @@ struct JsonFields<'a>(&'a Map<String, Value>);
 
 impl JsonFields<'_> {
     fn get(&self, name: &str) -> Option<&Value> {
-        self.0.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, v)| v).filter(|v| !v.is_null())
+        self.0
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, v)| v)
+            .filter(|v| !v.is_null())
     }
 
     fn text(&self, name: &'static str) -> Result<String, ConfigError> {
@@ -186,9 +202,10 @@ impl JsonFields<'_> {
         match self.get(name) {
             None => Ok(Vec::new()),
             Some(Value::String(text)) => Ok(vec![text.clone()]),
-            Some(Value::Array(all)) => {
-                all.iter().map(|one| one.as_str().map(str::to_owned).ok_or_else(wrong)).collect()
-            }
+            Some(Value::Array(all)) => all
+                .iter()
+                .map(|one| one.as_str().map(str::to_owned).ok_or_else(wrong))
+                .collect(),
             Some(_) => Err(wrong()),
         }
     }
@@ -220,26 +237,41 @@ impl JsonFields<'_> {
             Some(Value::String(text)) => duration(text),
             Some(_) => None,
         };
-        found.ok_or(ConfigError::Mistyped(name, "duration: use \"90s\", or whole nanoseconds"))
+        found.ok_or(ConfigError::Mistyped(
+            name,
+            "duration: use \"90s\", or whole nanoseconds",
+        ))
     }
 }
 
 /// Parses `"1m30s"` or a number of nanoseconds.
 fn duration(text: &str) -> Option<i64> {
-    text.parse().ok().or_else(|| duration::parse_nanos(text).ok())
+    text.parse()
+        .ok()
+        .or_else(|| duration::parse_nanos(text).ok())
 }
 
-/// Checks that keys may be fetched from a URL: only from an authenticated host, or from this machine.
+/// Checks that keys may be fetched from a URL: only from an authenticated host, or from this
+/// machine.
 pub fn fetchable(url: &str) -> Result<(), UrlError> {
     let unreadable = || UrlError::Unreadable(url.to_owned());
     let uri: http::Uri = url.parse().map_err(|_| unreadable())?;
-    let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(unreadable)?;
+    let host = uri
+        .host()
+        .filter(|host| !host.is_empty())
+        .ok_or_else(unreadable)?;
     // Credentials in a URL would be shown to everyone who may read auth methods.
-    if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+    if uri
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'))
+    {
         return Err(unreadable());
     }
     let own = host == "localhost"
-        || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback());
+        || host
+            .trim_matches(['[', ']'])
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback());
     match uri.scheme_str() {
         Some("https") => Ok(()),
         Some("http") if own => Ok(()),
@@ -250,7 +282,9 @@ pub fn fetchable(url: &str) -> Result<(), UrlError> {
 
 /// Parses an object that may only have these keys, each once.
 fn fields(text: &str, known: &'static [&'static str]) -> Result<Map<String, Value>, ConfigError> {
-    let Ok(Value::Object(fields)) = serde_json::from_str(text) else { return Err(ConfigError::NoObject) };
+    let Ok(Value::Object(fields)) = serde_json::from_str(text) else {
+        return Err(ConfigError::NoObject);
+    };
     let mut seen = Vec::new();
     let mut unknown = Vec::new();
     for key in fields.keys() {
@@ -269,7 +303,11 @@ fn fields(text: &str, known: &'static [&'static str]) -> Result<Map<String, Valu
 impl Config {
     /// The configuration of an auth method, by its type.
     pub fn of(method: &AuthMethod) -> Result<Self, ConfigError> {
-        if method.r#type == "kubernetes" { Self::of_cluster(&method.config) } else { Self::parse(&method.config) }
+        if method.r#type == "kubernetes" {
+            Self::of_cluster(&method.config)
+        } else {
+            Self::parse(&method.config)
+        }
     }
 
     fn of_cluster(text: &str) -> Result<Self, ConfigError> {
@@ -285,9 +323,17 @@ impl Config {
 
         let token = required("ServiceAccountJWT")?;
         Jws::parse(&token).map_err(ConfigError::ServiceAccount)?;
-        let url = if host.contains("://") { host } else { format!("https://{host}") };
+        let url = if host.contains("://") {
+            host
+        } else {
+            format!("https://{host}")
+        };
         fetchable(&url).map_err(|error| ConfigError::Url("Host", error))?;
-        let cluster = Cluster { url: url.trim_end_matches('/').to_owned(), authorities, token: Secret::from(token) };
+        let cluster = Cluster {
+            url: url.trim_end_matches('/').to_owned(),
+            authorities,
+            token: Secret::from(token),
+        };
         let names = ["namespace", "name", "uid"].map(|name| (name.to_owned(), name.to_owned()));
         Ok(Self {
             source: Source::Cluster(cluster),
@@ -341,25 +387,41 @@ impl Config {
 fn check_authorities(key: &'static str, pem: &str) -> Result<(), ConfigError> {
     let readable = |one: Result<CertificateDer<'static>, _>| one.is_ok();
     let mut all = CertificateDer::pem_slice_iter(pem.as_bytes()).peekable();
-    if all.peek().is_none() || !all.all(readable) { Err(ConfigError::Authority(key)) } else { Ok(()) }
+    if all.peek().is_none() || !all.all(readable) {
+        Err(ConfigError::Authority(key))
+    } else {
+        Ok(())
+    }
 }
 
 fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
     let pems = json_fields.texts("JWTValidationPubKeys")?;
     let set = json_fields.text("JWKSURL")?;
     let provider = json_fields.text("OIDCDiscoveryURL")?;
-    let place = |url: &str, of: &'static str, key: &'static str| -> Result<Option<KeySource>, ConfigError> {
+    let place = |url: &str,
+                 of: &'static str,
+                 key: &'static str|
+     -> Result<Option<KeySource>, ConfigError> {
         let authorities = json_fields.text(key)?;
         if url.is_empty() {
-            return if authorities.is_empty() { Ok(None) } else { Err(ConfigError::Without(key, of)) };
+            return if authorities.is_empty() {
+                Ok(None)
+            } else {
+                Err(ConfigError::Without(key, of))
+            };
         }
         if !authorities.is_empty() {
             check_authorities(key, &authorities)?;
         }
-        Ok(Some(KeySource { url: url.to_owned(), authorities }))
+        Ok(Some(KeySource {
+            url: url.to_owned(),
+            authorities,
+        }))
     };
 
-    let count = usize::from(!pems.is_empty()) + usize::from(!set.is_empty()) + usize::from(!provider.is_empty());
+    let count = usize::from(!pems.is_empty())
+        + usize::from(!set.is_empty())
+        + usize::from(!provider.is_empty());
     if count != 1 {
         return Err(ConfigError::Source);
     }
@@ -374,8 +436,14 @@ fn source(json_fields: &JsonFields<'_>) -> Result<Source, ConfigError> {
         return checked(place, "JWKSURL").map(Source::Set);
     }
     if let Some(mut place) = discovery {
-        place.url = format!("{}/.well-known/openid-configuration", provider.trim_end_matches('/'));
-        return checked(place, "OIDCDiscoveryURL").map(|place| Source::Discovery { url: provider, place });
+        place.url = format!(
+            "{}/.well-known/openid-configuration",
+            provider.trim_end_matches('/')
+        );
+        return checked(place, "OIDCDiscoveryURL").map(|place| Source::Discovery {
+            url: provider,
+            place,
+        });
     }
 
     let mut keys = Vec::new();

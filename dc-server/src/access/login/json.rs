@@ -1,10 +1,12 @@
-//! Parses untrusted JSON. Objects with duplicate names are refused, since parsers disagree about their value.
+//! Parses untrusted JSON. Objects with duplicate names are refused, since parsers disagree about
+//! their value.
 
 use std::fmt;
 
 use serde_json::{Map, Value};
 
-/// Parses an object. `None`: it is not an object, has duplicate names, or exceeds the parser's depth limit (128).
+/// Parses an object. `None`: it is not an object, has duplicate names, or exceeds the parser's
+/// depth limit (128).
 pub(super) fn object(bytes: &[u8]) -> Option<Map<String, Value>> {
     match serde_json::from_slice::<UniqueKeys>(bytes).ok()?.0 {
         Value::Object(fields) => Some(fields),

@@ -20,9 +20,13 @@ pub enum JwsError {
     TooLong(usize),
     #[error("error parsing token: compact JWS format must have three parts")]
     Parts,
-    #[error("error parsing token: its {0} is no base64url, or no JSON object that names everything once")]
+    #[error(
+        "error parsing token: its {0} is no base64url, or no JSON object that names everything once"
+    )]
     Unreadable(&'static str),
-    #[error("error parsing token: its header says `crit` or `b64`, which nobody here knows how to honour")]
+    #[error(
+        "error parsing token: its header says `crit` or `b64`, which nobody here knows how to honour"
+    )]
     Critical,
     #[error("the token is signed with {0:?}, which this auth method does not take")]
     Alg(String),
@@ -58,15 +62,30 @@ impl<'a> Jws<'a> {
             return Err(JwsError::Parts);
         }
         // Strict decoding: otherwise one token would have several valid encodings.
-        let decode = |part: &str, what| URL_SAFE_NO_PAD.decode(part).map_err(|_| JwsError::Unreadable(what));
-        let header = json::object(&decode(header, "header")?).ok_or(JwsError::Unreadable("header"))?;
+        let decode = |part: &str, what| {
+            URL_SAFE_NO_PAD
+                .decode(part)
+                .map_err(|_| JwsError::Unreadable(what))
+        };
+        let header =
+            json::object(&decode(header, "header")?).ok_or(JwsError::Unreadable("header"))?;
         if header.contains_key("crit") || header.contains_key("b64") {
             return Err(JwsError::Critical);
         }
         // Keys in the header (`jwk`, `jku`, `x5c`) are chosen by the sender, and are ignored.
-        let alg = header.get("alg").and_then(Value::as_str).ok_or(JwsError::Unreadable("header"))?.to_owned();
+        let alg = header
+            .get("alg")
+            .and_then(Value::as_str)
+            .ok_or(JwsError::Unreadable("header"))?
+            .to_owned();
         let kid = header.get("kid").and_then(Value::as_str).map(str::to_owned);
-        Ok(Self { signed, alg, kid, payload: decode(payload, "payload")?, signature: decode(signature, "signature")? })
+        Ok(Self {
+            signed,
+            alg,
+            kid,
+            payload: decode(payload, "payload")?,
+            signature: decode(signature, "signature")?,
+        })
     }
 
     /// Returns the payload if one of these keys signed it with an allowed algorithm.
@@ -74,8 +93,12 @@ impl<'a> Jws<'a> {
         let alg = Alg::parse(&self.alg).filter(|alg| allowed.contains(alg));
         let alg = alg.ok_or_else(|| JwsError::Alg(self.alg.chars().take(32).collect()))?;
         let signed = |key: &&Key| {
-            key.is_meant(self.kid.as_deref()) && key.verifies(alg, self.signed.as_bytes(), &self.signature)
+            key.is_meant(self.kid.as_deref())
+                && key.verifies(alg, self.signed.as_bytes(), &self.signature)
         };
-        keys.iter().find(signed).map(|_| self.payload.as_slice()).ok_or(JwsError::NoKey)
+        keys.iter()
+            .find(signed)
+            .map(|_| self.payload.as_slice())
+            .ok_or(JwsError::NoKey)
     }
 }

@@ -1,8 +1,9 @@
 //! Public keys, and verification of signatures. Pure.
 //!
-//! A key has one type, and each algorithm requires a type. So a public key can never be used as an HMAC secret, and `none` and
-//! `HS256` are not supported at all. The cryptography is ring's, which our TLS uses anyway; a JOSE library would add a second key
-//! parser and a second list of algorithms for little benefit.
+//! A key has one type, and each algorithm requires a type. So a public key can never be used as an
+//! HMAC secret, and `none` and `HS256` are not supported at all. The cryptography is ring's, which
+//! our TLS uses anyway; a JOSE library would add a second key parser and a second list of
+//! algorithms for little benefit.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -10,7 +11,9 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use serde_json::{Map, Value};
-use x509_parser::oid_registry::{OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ED25519};
+use x509_parser::oid_registry::{
+    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_SIG_ED25519,
+};
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
@@ -36,7 +39,8 @@ pub enum Alg {
 }
 
 impl Alg {
-    /// Parses a registered, case-sensitive name. All others, including `none` and `HS256`, are unsupported.
+    /// Parses a registered, case-sensitive name. All others, including `none` and `HS256`, are
+    /// unsupported.
     pub fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "RS256" => Self::RS256,
@@ -92,7 +96,11 @@ pub enum KeyError {
 
 /// Removes leading zeros.
 fn trim_leading_zeros(number: &[u8]) -> Vec<u8> {
-    number.iter().copied().skip_while(|byte| *byte == 0).collect()
+    number
+        .iter()
+        .copied()
+        .skip_while(|byte| *byte == 0)
+        .collect()
 }
 
 fn rsa(n: &[u8], e: &[u8]) -> Result<Public, KeyError> {
@@ -121,10 +129,19 @@ fn from_spki(der: &[u8]) -> Result<Public, KeyError> {
     }
     let data = spki.subject_public_key.data.as_ref();
     if spki.algorithm.algorithm == OID_SIG_ED25519 {
-        return if data.len() == 32 { Ok(Public::Ed25519(data.to_vec())) } else { Err(KeyError::Unreadable) };
+        return if data.len() == 32 {
+            Ok(Public::Ed25519(data.to_vec()))
+        } else {
+            Err(KeyError::Unreadable)
+        };
     }
     if spki.algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY {
-        let curve = spki.algorithm.parameters.as_ref().and_then(|of| of.as_oid().ok()).ok_or(KeyError::Curve)?;
+        let curve = spki
+            .algorithm
+            .parameters
+            .as_ref()
+            .and_then(|of| of.as_oid().ok())
+            .ok_or(KeyError::Curve)?;
         let found = match &curve {
             curve if *curve == OID_EC_P256 => point(data, 32).map(Public::P256),
             curve if *curve == OID_NIST_EC_P384 => point(data, 48).map(Public::P384),
@@ -140,31 +157,50 @@ fn from_spki(der: &[u8]) -> Result<Public, KeyError> {
 
 /// Parses public keys and certificates in PEM.
 pub fn from_pem(pem: &str) -> Result<Vec<Key>, KeyError> {
-    let key = |der: &[u8]| from_spki(der).map(|public| Key { public, id: None, only: None });
+    let key = |der: &[u8]| {
+        from_spki(der).map(|public| Key {
+            public,
+            id: None,
+            only: None,
+        })
+    };
     let mut keys = Vec::new();
     for spki in SubjectPublicKeyInfoDer::pem_slice_iter(pem.as_bytes()) {
         keys.push(key(&spki.map_err(|_| KeyError::Unreadable)?)?);
     }
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
         let certificate = certificate.map_err(|_| KeyError::Unreadable)?;
-        let (_, certificate) =
-            x509_parser::certificate::X509Certificate::from_der(&certificate).map_err(|_| KeyError::Unreadable)?;
+        let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(&certificate)
+            .map_err(|_| KeyError::Unreadable)?;
         keys.push(key(certificate.tbs_certificate.subject_pki.raw)?);
     }
-    if keys.is_empty() { Err(KeyError::Unreadable) } else { Ok(keys) }
+    if keys.is_empty() {
+        Err(KeyError::Unreadable)
+    } else {
+        Ok(keys)
+    }
 }
 
-/// The usable signing keys of a JSON Web Key Set (RFC 7517). Others are ignored, since a set may contain unsupported types.
-/// `None`: not a key set.
+/// The usable signing keys of a JSON Web Key Set (RFC 7517). Others are ignored, since a set may
+/// contain unsupported types. `None`: not a key set.
 pub fn from_jwks(set: &[u8]) -> Option<Vec<Key>> {
     let set = json::object(set)?;
     let keys = set.get("keys")?.as_array()?;
-    Some(keys.iter().take(MAX_KEYS).filter_map(|key| from_jwk(key.as_object()?)).collect())
+    Some(
+        keys.iter()
+            .take(MAX_KEYS)
+            .filter_map(|key| from_jwk(key.as_object()?))
+            .collect(),
+    )
 }
 
 fn from_jwk(key: &Map<String, Value>) -> Option<Key> {
     let text = |name: &str| key.get(name).and_then(Value::as_str);
-    let bytes = |name: &str| URL_SAFE_NO_PAD.decode(text(name)?.trim_end_matches('=')).ok();
+    let bytes = |name: &str| {
+        URL_SAFE_NO_PAD
+            .decode(text(name)?.trim_end_matches('='))
+            .ok()
+    };
     if text("use").is_some_and(|of| of != "sig") {
         return None;
     }
@@ -180,7 +216,11 @@ fn from_jwk(key: &Map<String, Value>) -> Option<Key> {
         None => None,
         Some(alg) => Some(Alg::parse(alg)?),
     };
-    Some(Key { public, id: text("kid").map(str::to_owned), only })
+    Some(Key {
+        public,
+        id: text("kid").map(str::to_owned),
+        only,
+    })
 }
 
 fn coordinates(x: &[u8], y: &[u8], bytes: usize) -> Option<Vec<u8>> {
@@ -209,21 +249,33 @@ impl Key {
             Alg::PS384 => &signature::RSA_PSS_2048_8192_SHA384,
             Alg::PS512 => &signature::RSA_PSS_2048_8192_SHA512,
             Alg::ES256 => {
-                let Public::P256(point) = &self.public else { return false };
+                let Public::P256(point) = &self.public else {
+                    return false;
+                };
                 let key = UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point);
                 return key.verify(signed, signature).is_ok();
             }
             Alg::ES384 => {
-                let Public::P384(point) = &self.public else { return false };
+                let Public::P384(point) = &self.public else {
+                    return false;
+                };
                 let key = UnparsedPublicKey::new(&signature::ECDSA_P384_SHA384_FIXED, point);
                 return key.verify(signed, signature).is_ok();
             }
             Alg::EdDSA => {
-                let Public::Ed25519(key) = &self.public else { return false };
-                return UnparsedPublicKey::new(&signature::ED25519, key).verify(signed, signature).is_ok();
+                let Public::Ed25519(key) = &self.public else {
+                    return false;
+                };
+                return UnparsedPublicKey::new(&signature::ED25519, key)
+                    .verify(signed, signature)
+                    .is_ok();
             }
         };
-        let Public::Rsa { n, e } = &self.public else { return false };
-        RsaPublicKeyComponents { n, e }.verify(rsa, signed, signature).is_ok()
+        let Public::Rsa { n, e } = &self.public else {
+            return false;
+        };
+        RsaPublicKeyComponents { n, e }
+            .verify(rsa, signed, signature)
+            .is_ok()
     }
 }

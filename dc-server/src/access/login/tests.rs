@@ -38,7 +38,10 @@ fn rsa() -> Signer {
 fn ec(which: &'static signature::EcdsaSigningAlgorithm) -> Signer {
     let rng = SystemRandom::new();
     let key = EcdsaKeyPair::generate_pkcs8(which, &rng).unwrap();
-    Signer::Ec(EcdsaKeyPair::from_pkcs8(which, key.as_ref(), &rng).unwrap(), rng)
+    Signer::Ec(
+        EcdsaKeyPair::from_pkcs8(which, key.as_ref(), &rng).unwrap(),
+        rng,
+    )
 }
 
 fn p256() -> Signer {
@@ -65,22 +68,32 @@ impl Signer {
     /// Its public key as PEM.
     fn pem(&self) -> String {
         let (algorithm, data): (Vec<u8>, &[u8]) = match self {
-            Self::Rsa(key) => {
-                (vec![0x06, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0], key.public_key().as_ref())
-            }
+            Self::Rsa(key) => (
+                vec![0x06, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0],
+                key.public_key().as_ref(),
+            ),
             Self::Ec(key, _) => {
                 let data = key.public_key().as_ref();
                 let curve: &[u8] = match data.len() {
                     65 => &[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7],
                     _ => &[0x06, 5, 0x2b, 0x81, 0x04, 0, 0x22],
                 };
-                ([&[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1], curve].concat(), data)
+                (
+                    [&[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1], curve].concat(),
+                    data,
+                )
             }
             Self::Ed(key) => (vec![0x06, 3, 0x2b, 0x65, 0x70], key.public_key().as_ref()),
             Self::Mac(_) | Self::Nobody => unreachable!("has no public key"),
         };
-        let spki = der(0x30, &[der(0x30, &algorithm), der(0x03, &[&[0], data].concat())].concat());
-        format!("-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n", STANDARD.encode(spki))
+        let spki = der(
+            0x30,
+            &[der(0x30, &algorithm), der(0x03, &[&[0], data].concat())].concat(),
+        );
+        format!(
+            "-----BEGIN PUBLIC KEY-----\n{}\n-----END PUBLIC KEY-----\n",
+            STANDARD.encode(spki)
+        )
     }
 
     fn sign(&self, alg: &str, signed: &[u8]) -> Vec<u8> {
@@ -95,7 +108,8 @@ impl Signer {
                     _ => &signature::RSA_PKCS1_SHA256,
                 };
                 let mut out = vec![0; key.public().modulus_len()];
-                key.sign(padding, &SystemRandom::new(), signed, &mut out).unwrap();
+                key.sign(padding, &SystemRandom::new(), signed, &mut out)
+                    .unwrap();
                 out
             }
             Self::Ec(key, rng) => key.sign(rng, signed).unwrap().as_ref().to_vec(),
@@ -109,13 +123,21 @@ impl Signer {
     }
 
     fn jwt_of(&self, header: &str, payload: &str, alg: &str) -> String {
-        let signed = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(payload));
+        let signed = format!(
+            "{}.{}",
+            URL_SAFE_NO_PAD.encode(header),
+            URL_SAFE_NO_PAD.encode(payload)
+        );
         let signature = URL_SAFE_NO_PAD.encode(self.sign(alg, signed.as_bytes()));
         format!("{signed}.{signature}")
     }
 
     fn jwt(&self, alg: &str, claims: &Value) -> String {
-        self.jwt_of(&json!({ "alg": alg, "typ": "JWT" }).to_string(), &claims.to_string(), alg)
+        self.jwt_of(
+            &json!({ "alg": alg, "typ": "JWT" }).to_string(),
+            &claims.to_string(),
+            alg,
+        )
     }
 }
 
@@ -127,7 +149,10 @@ fn claims(changed: Value) -> Value {
     for (key, value) in changed.as_object().unwrap() {
         claims[key] = value.clone();
     }
-    claims.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+    claims
+        .as_object_mut()
+        .unwrap()
+        .retain(|_, value| !value.is_null());
     claims
 }
 
@@ -143,7 +168,9 @@ fn config_of(more: Value, pem: &str) -> Config {
 }
 
 fn logged_in(config: &Config, token: &str) -> Result<Claims, String> {
-    let config::Source::Static(keys) = &config.source else { panic!("keys are given here") };
+    let config::Source::Static(keys) = &config.source else {
+        panic!("keys are given here")
+    };
     let jws = Jws::parse(token).map_err(|e| e.to_string())?;
     verify(config, &jws, keys, NOW).map_err(|e| e.to_string())
 }
@@ -151,7 +178,10 @@ fn logged_in(config: &Config, token: &str) -> Result<Claims, String> {
 #[test]
 fn each_algorithm_verifies_with_its_own_sort_of_key_and_no_other() {
     let signers = [
-        (rsa(), &["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"][..]),
+        (
+            rsa(),
+            &["RS256", "RS384", "RS512", "PS256", "PS384", "PS512"][..],
+        ),
         (p256(), &["ES256"]),
         (ec(&signature::ECDSA_P384_SHA384_FIXED_SIGNING), &["ES384"]),
         (ed(1), &["EdDSA"]),
@@ -160,18 +190,33 @@ fn each_algorithm_verifies_with_its_own_sort_of_key_and_no_other() {
         let config = config_of(json!({}), &signer.pem());
         for alg in *algs {
             let token = signer.jwt(alg, &claims(json!({})));
-            assert_eq!(logged_in(&config, &token).unwrap().values["name"], "Bob", "{alg}");
+            assert_eq!(
+                logged_in(&config, &token).unwrap().values["name"],
+                "Bob",
+                "{alg}"
+            );
             for (other, theirs) in &signers {
                 if theirs != algs {
                     let config = config_of(json!({}), &other.pem());
-                    assert_eq!(logged_in(&config, &token), Err(JwsError::NoKey.to_string()), "{alg} with {theirs:?}");
+                    assert_eq!(
+                        logged_in(&config, &token),
+                        Err(JwsError::NoKey.to_string()),
+                        "{alg} with {theirs:?}"
+                    );
                 }
             }
             // Correctly signed, but the header states another algorithm.
-            for text in ["RS256", "PS256", "ES256", "ES384", "EdDSA", "RS512"].iter().filter(|text| *text != alg) {
+            for text in ["RS256", "PS256", "ES256", "ES384", "EdDSA", "RS512"]
+                .iter()
+                .filter(|text| *text != alg)
+            {
                 let header = json!({ "alg": text }).to_string();
                 let token = signer.jwt_of(&header, &claims(json!({})).to_string(), alg);
-                assert_eq!(logged_in(&config, &token), Err(JwsError::NoKey.to_string()), "{alg} said to be {text}");
+                assert_eq!(
+                    logged_in(&config, &token),
+                    Err(JwsError::NoKey.to_string()),
+                    "{alg} said to be {text}"
+                );
             }
         }
     }
@@ -182,15 +227,27 @@ fn a_public_key_is_nobodys_secret_and_nobody_signs_with_nothing() {
     let signer = rsa();
     let config = config_of(json!({}), &signer.pem());
     let pem = signer.pem();
-    for alg in
-        ["HS256", "HS384", "HS512", "none", "None", "NONE", "nOnE", "", "rs256", "RS256 ", "ES512", "ES256K", "dir"]
-    {
-        for signer in [&Signer::Mac(pem.clone().into_bytes()), &Signer::Nobody, &signer] {
+    for alg in [
+        "HS256", "HS384", "HS512", "none", "None", "NONE", "nOnE", "", "rs256", "RS256 ", "ES512",
+        "ES256K", "dir",
+    ] {
+        for signer in [
+            &Signer::Mac(pem.clone().into_bytes()),
+            &Signer::Nobody,
+            &signer,
+        ] {
             let error = logged_in(&config, &signer.jwt(alg, &claims(json!({})))).unwrap_err();
-            assert_eq!(error, format!("the token is signed with {alg:?}, which this auth method does not take"));
+            assert_eq!(
+                error,
+                format!("the token is signed with {alg:?}, which this auth method does not take")
+            );
         }
-        let method = json!({ "JWTSupportedAlgs": [alg], "JWTValidationPubKeys": [pem] }).to_string();
-        assert_eq!(Config::parse(&method), Err(ConfigError::Alg(alg.to_owned())));
+        let method =
+            json!({ "JWTSupportedAlgs": [alg], "JWTValidationPubKeys": [pem] }).to_string();
+        assert_eq!(
+            Config::parse(&method),
+            Err(ConfigError::Alg(alg.to_owned()))
+        );
     }
     // A supported algorithm's name with no signature, or with that of an HMAC.
     for signer in [Signer::Mac(pem.into_bytes()), Signer::Nobody] {
@@ -205,7 +262,10 @@ fn only_the_algorithms_that_the_method_names() {
     let config = config_of(json!({ "JWTSupportedAlgs": ["RS256"] }), &signer.pem());
     assert!(logged_in(&config, &signer.jwt("RS256", &claims(json!({})))).is_ok());
     let error = logged_in(&config, &signer.jwt("RS512", &claims(json!({})))).unwrap_err();
-    assert_eq!(error, "the token is signed with \"RS512\", which this auth method does not take");
+    assert_eq!(
+        error,
+        "the token is signed with \"RS512\", which this auth method does not take"
+    );
 }
 
 #[test]
@@ -218,13 +278,20 @@ fn whatever_is_altered_is_refused() {
         for other in ['A', 'B', '.', '=', '\0'] {
             let mut altered = token.clone();
             altered.replace_range(at..=at, &other.to_string());
-            assert!(altered == token || logged_in(&config, &altered).is_err(), "{at} {other}");
+            assert!(
+                altered == token || logged_in(&config, &altered).is_err(),
+                "{at} {other}"
+            );
         }
         assert!(logged_in(&config, &token[..at]).is_err(), "cut at {at}");
     }
-    for altered in
-        [format!("{token}A"), format!("{token}="), format!("{token}."), format!(" {token}"), format!("{token}.{token}")]
-    {
+    for altered in [
+        format!("{token}A"),
+        format!("{token}="),
+        format!("{token}."),
+        format!(" {token}"),
+        format!("{token}.{token}"),
+    ] {
         assert!(logged_in(&config, &altered).is_err());
     }
 }
@@ -235,31 +302,69 @@ fn what_cannot_be_read_is_refused_before_any_key_is_looked_at() {
     let config = config_of(json!({}), &signer.pem());
     let header = r#"{"alg":"EdDSA"}"#;
     let payload = claims(json!({})).to_string();
-    let of = |header: &str, payload: &str| logged_in(&config, &signer.jwt_of(header, payload, "EdDSA"));
+    let of =
+        |header: &str, payload: &str| logged_in(&config, &signer.jwt_of(header, payload, "EdDSA"));
     assert!(of(header, &payload).is_ok());
     for (bad, text) in [
         ("", "missing jwt"),
-        ("x", "error parsing token: compact JWS format must have three parts"),
-        ("a.b", "error parsing token: compact JWS format must have three parts"),
-        ("a.b.c.d", "error parsing token: compact JWS format must have three parts"),
-        ("a.b.c", "error parsing token: its header is no base64url, or no JSON object that names everything once"),
+        (
+            "x",
+            "error parsing token: compact JWS format must have three parts",
+        ),
+        (
+            "a.b",
+            "error parsing token: compact JWS format must have three parts",
+        ),
+        (
+            "a.b.c.d",
+            "error parsing token: compact JWS format must have three parts",
+        ),
+        (
+            "a.b.c",
+            "error parsing token: its header is no base64url, or no JSON object that names everything once",
+        ),
     ] {
         assert_eq!(logged_in(&config, bad), Err(text.to_owned()));
     }
 
-    for header in ["[]", "{", "{}", r#"{"alg":5}"#, r#"{"alg":"EdDSA","alg":"EdDSA"}"#] {
-        assert!(of(header, &payload).unwrap_err().contains("its header"), "{header}");
+    for header in [
+        "[]",
+        "{",
+        "{}",
+        r#"{"alg":5}"#,
+        r#"{"alg":"EdDSA","alg":"EdDSA"}"#,
+    ] {
+        assert!(
+            of(header, &payload).unwrap_err().contains("its header"),
+            "{header}"
+        );
     }
-    for header in [r#"{"alg":"EdDSA","crit":["exp"]}"#, r#"{"alg":"EdDSA","b64":false}"#] {
+    for header in [
+        r#"{"alg":"EdDSA","crit":["exp"]}"#,
+        r#"{"alg":"EdDSA","b64":false}"#,
+    ] {
         assert_eq!(of(header, &payload), Err(JwsError::Critical.to_string()));
     }
     for payload in ["[]", "nojson", r#"{"aud":"us","aud":"us"}"#, "5"] {
-        assert_eq!(of(header, payload), Err(ClaimError::Unreadable.to_string()), "{payload}");
+        assert_eq!(
+            of(header, payload),
+            Err(ClaimError::Unreadable.to_string()),
+            "{payload}"
+        );
     }
 
-    let long = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES) })));
-    assert_eq!(Jws::parse(&long).unwrap_err(), JwsError::TooLong(long.len()));
-    let just = signer.jwt("EdDSA", &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES / 2) })));
+    let long = signer.jwt(
+        "EdDSA",
+        &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES) })),
+    );
+    assert_eq!(
+        Jws::parse(&long).unwrap_err(),
+        JwsError::TooLong(long.len())
+    );
+    let just = signer.jwt(
+        "EdDSA",
+        &claims(json!({ "x": "y".repeat(jws::MAX_TOKEN_BYTES / 2) })),
+    );
     assert!(logged_in(&config, &just).is_ok());
 }
 
@@ -282,26 +387,81 @@ fn times_count_as_in_consul() {
     let no = |text: &String| Err(text.clone());
 
     for (changed, by_default, by_strict, by_wide) in [
-        (json!({ "exp": NOW - 1000 }), no(&expired), no(&expired), Ok(())),
-        (json!({ "exp": NOW - 61 }), no(&expired), no(&expired), Ok(())),
+        (
+            json!({ "exp": NOW - 1000 }),
+            no(&expired),
+            no(&expired),
+            Ok(()),
+        ),
+        (
+            json!({ "exp": NOW - 61 }),
+            no(&expired),
+            no(&expired),
+            Ok(()),
+        ),
         (json!({ "exp": NOW - 60 }), Ok(()), no(&expired), Ok(())),
         (json!({ "exp": NOW }), Ok(()), Ok(()), Ok(())),
-        (json!({ "exp": NOW - 5000 }), no(&expired), no(&expired), no(&expired)),
+        (
+            json!({ "exp": NOW - 5000 }),
+            no(&expired),
+            no(&expired),
+            no(&expired),
+        ),
         (json!({ "nbf": NOW + 61 }), no(&early), no(&early), Ok(())),
         (json!({ "nbf": NOW + 60 }), Ok(()), no(&early), Ok(())),
         (json!({ "iat": NOW + 61 }), no(&future), no(&future), Ok(())),
-        (json!({ "iat": NOW + 61, "nbf": null }), no(&early), no(&early), Ok(())),
-        (json!({ "iat": null, "nbf": null, "exp": null }), no(&none), no(&none), no(&none)),
-        (json!({ "iat": 0, "nbf": 0, "exp": 0 }), no(&none), no(&none), no(&none)),
+        (
+            json!({ "iat": NOW + 61, "nbf": null }),
+            no(&early),
+            no(&early),
+            Ok(()),
+        ),
+        (
+            json!({ "iat": null, "nbf": null, "exp": null }),
+            no(&none),
+            no(&none),
+            no(&none),
+        ),
+        (
+            json!({ "iat": 0, "nbf": 0, "exp": 0 }),
+            no(&none),
+            no(&none),
+            no(&none),
+        ),
         // A missing `exp` is derived from the latest start, plus 150 s by default.
         (json!({ "exp": null }), Ok(()), no(&expired), Ok(())),
-        (json!({ "exp": null, "iat": NOW - 211, "nbf": NOW - 300 }), no(&expired), no(&expired), Ok(())),
-        (json!({ "exp": null, "iat": NOW - 210, "nbf": NOW - 300 }), Ok(()), no(&expired), Ok(())),
+        (
+            json!({ "exp": null, "iat": NOW - 211, "nbf": NOW - 300 }),
+            no(&expired),
+            no(&expired),
+            Ok(()),
+        ),
+        (
+            json!({ "exp": null, "iat": NOW - 210, "nbf": NOW - 300 }),
+            Ok(()),
+            no(&expired),
+            Ok(()),
+        ),
         // A missing start is derived from `exp`.
-        (json!({ "iat": null, "nbf": null, "exp": NOW + 600 }), no(&early), no(&early), Ok(())),
-        (json!({ "iat": null, "nbf": null, "exp": NOW + 210 }), Ok(()), no(&early), Ok(())),
+        (
+            json!({ "iat": null, "nbf": null, "exp": NOW + 600 }),
+            no(&early),
+            no(&early),
+            Ok(()),
+        ),
+        (
+            json!({ "iat": null, "nbf": null, "exp": NOW + 210 }),
+            Ok(()),
+            no(&early),
+            Ok(()),
+        ),
         (json!({ "exp": NOW as f64 + 600.5 }), Ok(()), Ok(()), Ok(())),
-        (json!({ "exp": -5 }), no(&expired), no(&expired), no(&expired)),
+        (
+            json!({ "exp": -5 }),
+            no(&expired),
+            no(&expired),
+            no(&expired),
+        ),
     ] {
         let token = signer.jwt("EdDSA", &claims(changed.clone()));
         for (config, expected) in [(&plain, by_default), (&strict, by_strict), (&wide, by_wide)] {
@@ -309,10 +469,21 @@ fn times_count_as_in_consul() {
         }
     }
 
-    for bad in [json!("1"), json!(1e300), json!(-1e300), json!([1]), json!(true), json!(253_402_300_800_i64)] {
+    for bad in [
+        json!("1"),
+        json!(1e300),
+        json!(-1e300),
+        json!([1]),
+        json!(true),
+        json!(253_402_300_800_i64),
+    ] {
         for name in ["exp", "nbf", "iat"] {
-            let error = logged_in(&wide, &signer.jwt("EdDSA", &claims(json!({ name: bad })))).unwrap_err();
-            assert_eq!(error, format!("failed to unmarshal claims: {name:?} is no time"));
+            let error =
+                logged_in(&wide, &signer.jwt("EdDSA", &claims(json!({ name: bad })))).unwrap_err();
+            assert_eq!(
+                error,
+                format!("failed to unmarshal claims: {name:?} is no time")
+            );
         }
     }
 }
@@ -321,24 +492,63 @@ fn times_count_as_in_consul() {
 fn it_must_be_for_us_and_from_whom_we_trust() {
     let signer = ed(1);
     let bound = config_of(json!({}), &signer.pem());
-    let unbound = config_of(json!({ "BoundAudiences": [], "BoundIssuer": "" }), &signer.pem());
+    let unbound = config_of(
+        json!({ "BoundAudiences": [], "BoundIssuer": "" }),
+        &signer.pem(),
+    );
     let aud = ClaimError::Audience.to_string();
     for (changed, by_bound, by_unbound) in [
         (json!({}), Ok(()), Err(ClaimError::NoAudience.to_string())),
-        (json!({ "aud": ["x", "us"] }), Ok(()), Err(ClaimError::NoAudience.to_string())),
+        (
+            json!({ "aud": ["x", "us"] }),
+            Ok(()),
+            Err(ClaimError::NoAudience.to_string()),
+        ),
         (json!({ "aud": null }), Err(aud.clone()), Ok(())),
-        (json!({ "aud": "US" }), Err(aud.clone()), Err(ClaimError::NoAudience.to_string())),
-        (json!({ "aud": ["x"] }), Err(aud.clone()), Err(ClaimError::NoAudience.to_string())),
-        (json!({ "aud": "" }), Err(aud.clone()), Err(ClaimError::NoAudience.to_string())),
-        (json!({ "aud": null, "iss": "x" }), Err(ClaimError::Issuer.to_string()), Ok(())),
-        (json!({ "aud": null, "iss": null }), Err(ClaimError::Issuer.to_string()), Ok(())),
+        (
+            json!({ "aud": "US" }),
+            Err(aud.clone()),
+            Err(ClaimError::NoAudience.to_string()),
+        ),
+        (
+            json!({ "aud": ["x"] }),
+            Err(aud.clone()),
+            Err(ClaimError::NoAudience.to_string()),
+        ),
+        (
+            json!({ "aud": "" }),
+            Err(aud.clone()),
+            Err(ClaimError::NoAudience.to_string()),
+        ),
+        (
+            json!({ "aud": null, "iss": "x" }),
+            Err(ClaimError::Issuer.to_string()),
+            Ok(()),
+        ),
+        (
+            json!({ "aud": null, "iss": null }),
+            Err(ClaimError::Issuer.to_string()),
+            Ok(()),
+        ),
     ] {
         let token = signer.jwt("EdDSA", &claims(changed.clone()));
         assert_eq!(logged_in(&bound, &token).map(|_| ()), by_bound, "{changed}");
-        assert_eq!(logged_in(&unbound, &token).map(|_| ()), by_unbound, "{changed}");
+        assert_eq!(
+            logged_in(&unbound, &token).map(|_| ()),
+            by_unbound,
+            "{changed}"
+        );
     }
-    for changed in [json!({ "aud": 5 }), json!({ "aud": ["us", 5] }), json!({ "iss": 5 })] {
-        assert!(logged_in(&bound, &signer.jwt("EdDSA", &claims(changed))).unwrap_err().contains("unmarshal"));
+    for changed in [
+        json!({ "aud": 5 }),
+        json!({ "aud": ["us", 5] }),
+        json!({ "iss": 5 }),
+    ] {
+        assert!(
+            logged_in(&bound, &signer.jwt("EdDSA", &claims(changed)))
+                .unwrap_err()
+                .contains("unmarshal")
+        );
     }
 }
 
@@ -349,23 +559,52 @@ fn claims_become_texts_and_lists() {
     let of = |changed: Value| logged_in(&config, &signer.jwt("EdDSA", &claims(changed)));
     let found = of(json!({ "deep": { "x": true }, "n": 1.5 })).unwrap();
     let texts = [("deep", "true"), ("n", "1"), ("name", "Bob")];
-    assert_eq!(found.values, texts.map(|(a, b)| (a.to_owned(), b.to_owned())).into());
+    assert_eq!(
+        found.values,
+        texts.map(|(a, b)| (a.to_owned(), b.to_owned())).into()
+    );
     assert_eq!(found.lists["groups"], ["g1", "g2"]);
-    assert_eq!(of(json!({ "groups": "one" })).unwrap().lists["groups"], ["one"]);
-    assert_eq!(of(json!({ "groups": ["a", 1, false] })).unwrap().lists["groups"], ["a", "1", "false"]);
-    assert!(of(json!({ "groups": null, "deep": 5 })).unwrap().lists.is_empty());
+    assert_eq!(
+        of(json!({ "groups": "one" })).unwrap().lists["groups"],
+        ["one"]
+    );
+    assert_eq!(
+        of(json!({ "groups": ["a", 1, false] })).unwrap().lists["groups"],
+        ["a", "1", "false"]
+    );
+    assert!(
+        of(json!({ "groups": null, "deep": 5 }))
+            .unwrap()
+            .lists
+            .is_empty()
+    );
     assert_eq!(of(json!({ "n": -0.1 })).unwrap().values["n"], "0");
 
     for (changed, text) in [
-        (json!({ "name": ["a"] }), "error converting claim 'name' to string from unknown type []interface {}"),
-        (json!({ "name": {} }), "error converting claim 'name' to string from unknown type map[string]interface {}"),
+        (
+            json!({ "name": ["a"] }),
+            "error converting claim 'name' to string from unknown type []interface {}",
+        ),
+        (
+            json!({ "name": {} }),
+            "error converting claim 'name' to string from unknown type map[string]interface {}",
+        ),
         (
             json!({ "n": 12_345_678_901_234_567_890_u64 }),
             "error converting claim 'n' to string: the number is too large",
         ),
-        (json!({ "n": 1e21 }), "error converting claim 'n' to string: the number is too large"),
-        (json!({ "groups": { "a": 1 } }), "\"groups\" list claim could not be converted to string list"),
-        (json!({ "groups": ["a", ["b"]] }), "a value in \"groups\" list claim could not be parsed as string"),
+        (
+            json!({ "n": 1e21 }),
+            "error converting claim 'n' to string: the number is too large",
+        ),
+        (
+            json!({ "groups": { "a": 1 } }),
+            "\"groups\" list claim could not be converted to string list",
+        ),
+        (
+            json!({ "groups": ["a", ["b"]] }),
+            "a value in \"groups\" list claim could not be parsed as string",
+        ),
     ] {
         assert_eq!(of(changed), Err(text.to_owned()));
     }
@@ -381,8 +620,14 @@ fn configurations_are_refused_in_consuls_words() {
             json!({}),
             "exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"",
         ),
-        (json!({ "JWTValidationPubKeys": [pem], "JWKSURL": "https://x" }), "exactly one of"),
-        (json!({ "JWTValidationPubKeys": [pem], "Foo": 1, "Bar": 1 }), "* '' has invalid keys: Bar, Foo"),
+        (
+            json!({ "JWTValidationPubKeys": [pem], "JWKSURL": "https://x" }),
+            "exactly one of",
+        ),
+        (
+            json!({ "JWTValidationPubKeys": [pem], "Foo": 1, "Bar": 1 }),
+            "* '' has invalid keys: Bar, Foo",
+        ),
         (
             json!({ "JWTValidationPubKeys": [pem], "ClaimMappings": {}, "claimmappings": {} }),
             "invalid keys: claimmappings",
@@ -391,7 +636,10 @@ fn configurations_are_refused_in_consuls_words() {
             json!({ "JWTValidationPubKeys": ["bad"] }),
             "error parsing public key JWTValidationPubKeys[0]: data does not contain any valid RSA, ECDSA, or ED25519 public keys",
         ),
-        (json!({ "JWTValidationPubKeys": "bad" }), "error parsing public key JWTValidationPubKeys[0]"),
+        (
+            json!({ "JWTValidationPubKeys": "bad" }),
+            "error parsing public key JWTValidationPubKeys[0]",
+        ),
         (
             json!({ "JWTValidationPubKeys": [pem], "JWKSCACert": "x" }),
             "'JWKSCACert' should not be set unless 'JWKSURL' is set",
@@ -404,7 +652,10 @@ fn configurations_are_refused_in_consuls_words() {
             json!({ "JWKSURL": "https://x/", "JWKSCACert": "bad" }),
             "error checking JWKSCACert: could not parse CA PEM value successfully",
         ),
-        (json!({ "JWTValidationPubKeys": [pem], "JWTSupportedAlgs": ["HS256"] }), "Invalid supported algorithm: HS256"),
+        (
+            json!({ "JWTValidationPubKeys": [pem], "JWTSupportedAlgs": ["HS256"] }),
+            "Invalid supported algorithm: HS256",
+        ),
         (
             json!({ "JWTValidationPubKeys": [pem], "ClaimMappings": { "a": "b", "c": "b" } }),
             "ClaimMappings contains multiple mappings for key \"b\"",
@@ -415,8 +666,14 @@ fn configurations_are_refused_in_consuls_words() {
         ),
         (json!({ "JWKSURL": "http://example.com/x" }), place),
         (json!({ "OIDCDiscoveryURL": "http://10.0.0.1" }), place),
-        (json!({ "JWKSURL": "http://localhost.example.com/x" }), place),
-        (json!({ "JWKSURL": "http://127.0.0.1@example.com/x" }), "is no URL"),
+        (
+            json!({ "JWKSURL": "http://localhost.example.com/x" }),
+            place,
+        ),
+        (
+            json!({ "JWKSURL": "http://127.0.0.1@example.com/x" }),
+            "is no URL",
+        ),
         (json!({ "JWKSURL": "file:///etc/passwd" }), "is no URL"),
         (json!({ "JWKSURL": "nourl" }), "is no URL"),
     ] {
@@ -424,10 +681,19 @@ fn configurations_are_refused_in_consuls_words() {
         assert!(error.contains(text), "{config}: {error}");
     }
 
-    for url in ["https://example.com/x", "http://127.0.0.1:80/x", "http://[::1]/x", "http://localhost/"] {
-        assert!(Config::parse(&json!({ "jwksurl": url }).to_string()).is_ok(), "{url}");
+    for url in [
+        "https://example.com/x",
+        "http://127.0.0.1:80/x",
+        "http://[::1]/x",
+        "http://localhost/",
+    ] {
+        assert!(
+            Config::parse(&json!({ "jwksurl": url }).to_string()).is_ok(),
+            "{url}"
+        );
     }
-    let provider = Config::parse(&json!({ "OIDCDiscoveryURL": "https://x/y" }).to_string()).unwrap();
+    let provider =
+        Config::parse(&json!({ "OIDCDiscoveryURL": "https://x/y" }).to_string()).unwrap();
     assert_eq!(provider.algs, [Alg::RS256]);
     assert_eq!(Config::parse("[]"), Err(ConfigError::NoObject));
 }
@@ -442,19 +708,24 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
     let Signer::Ed(flat) = &two else { panic!() };
     let part = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let first = json!({ "kty": "EC", "crv": "P-256", "x": part(&point[1..33]), "y": part(&point[33..]), "kid": "k1" });
-    let second =
-        json!({ "kty": "OKP", "crv": "Ed25519", "x": part(flat.public_key().as_ref()), "kid": "k2", "alg": "EdDSA" });
+    let second = json!({ "kty": "OKP", "crv": "Ed25519", "x": part(flat.public_key().as_ref()), "kid": "k2", "alg": "EdDSA" });
     let strange = json!({ "kty": "AKP", "kid": "k3" });
     let secret = json!({ "kty": "oct", "k": part(b"secret"), "kid": "k4" });
     let keys = json!({ "keys": [first, second, strange, secret, 5] }).to_string();
     let keys = key::from_jwks(keys.as_bytes()).unwrap();
-    assert_eq!(keys.len(), 2, "what is not known, and secrets, are left out");
+    assert_eq!(
+        keys.len(),
+        2,
+        "what is not known, and secrets, are left out"
+    );
 
     let config = config_of(json!({}), &two.pem());
     let of = |signer: &Signer, alg: &str, kid: Option<&str>, keys: &[Key]| {
         let header = json!({ "alg": alg, "kid": kid }).to_string();
         let token = signer.jwt_of(&header, &claims(json!({})).to_string(), alg);
-        verify(&config, &Jws::parse(&token).unwrap(), keys, NOW).map(|_| ()).map_err(|e| e.to_string())
+        verify(&config, &Jws::parse(&token).unwrap(), keys, NOW)
+            .map(|_| ())
+            .map_err(|e| e.to_string())
     };
     let no_key = Err(JwsError::NoKey.to_string());
     for (signer, alg, own, other) in [(&one, "ES256", "k1", "k2"), (&two, "EdDSA", "k2", "k1")] {
@@ -464,9 +735,18 @@ fn a_key_of_a_set_is_the_one_that_is_named() {
         assert_eq!(of(signer, alg, Some("k9"), &keys), no_key);
     }
 
-    for wrong in [json!({ "use": "enc" }), json!({ "alg": "ES384" }), json!({ "alg": "HS256" }), json!({ "x": "AA" })] {
+    for wrong in [
+        json!({ "use": "enc" }),
+        json!({ "alg": "ES384" }),
+        json!({ "alg": "HS256" }),
+        json!({ "x": "AA" }),
+    ] {
         let mut key = first.clone();
-        wrong.as_object().unwrap().iter().for_each(|(name, value)| key[name] = value.clone());
+        wrong
+            .as_object()
+            .unwrap()
+            .iter()
+            .for_each(|(name, value)| key[name] = value.clone());
         let keys = key::from_jwks(json!({ "keys": [key] }).to_string().as_bytes()).unwrap();
         assert_eq!(of(&one, "ES256", Some("k1"), &keys), no_key, "{wrong}");
     }
@@ -488,7 +768,10 @@ fn rule(kind: &str, name: &str, selector: &str) -> BindingRule {
 }
 
 fn names() -> Config {
-    config_of(json!({ "ClaimMappings": { "name": "name", "/deep/x": "deep" } }), &p256().pem())
+    config_of(
+        json!({ "ClaimMappings": { "name": "name", "/deep/x": "deep" } }),
+        &p256().pem(),
+    )
 }
 
 /// Compared with Consul 1.8.7.
@@ -506,7 +789,11 @@ fn rules_are_refused_in_consuls_words() {
         ("policy", "MixedCase", ""),
         ("service", "x-${value.name}", ""),
         ("service", "${ value.name }${value.deep}", "value.nope==a"),
-        ("service", "web", "a in list.groups and list.groups is not empty or value.name matches \"^a\""),
+        (
+            "service",
+            "web",
+            "a in list.groups and list.groups is not empty or value.name matches \"^a\"",
+        ),
         ("service", "web", "value is empty"),
     ] {
         assert_eq!(of(kind, name, selector), Ok(()), "{kind} {name} {selector}");
@@ -514,32 +801,97 @@ fn rules_are_refused_in_consuls_words() {
 
     for (kind, name, selector, text) in [
         ("", "web", "", "Invalid Binding Rule: no BindType is set"),
-        ("nope", "web", "", "Invalid Binding Rule: unknown BindType \"nope\""),
-        ("service", "", "", "Invalid Binding Rule: no BindName is set"),
+        (
+            "nope",
+            "web",
+            "",
+            "Invalid Binding Rule: unknown BindType \"nope\"",
+        ),
+        (
+            "service",
+            "",
+            "",
+            "Invalid Binding Rule: no BindName is set",
+        ),
         (
             "service",
             "${value.nope}",
             "",
             "Invalid Binding Rule: invalid BindName: 1:3: unknown variable accessed: value.nope",
         ),
-        ("service", "${name}", "", "Invalid Binding Rule: invalid BindName: 1:3: unknown variable accessed: name"),
-        ("service", "${list.g}", "", "Invalid Binding Rule: invalid BindName: 1:3: unknown variable accessed: list.g"),
-        ("service", "${value.name", "", "Invalid Binding Rule: invalid BindName: parse error: syntax error"),
-        ("service", "${", "", "Invalid Binding Rule: invalid BindName: parse error: syntax error"),
-        ("service", "${if true}a", "", "Invalid Binding Rule: invalid BindName: parse error: syntax error"),
+        (
+            "service",
+            "${name}",
+            "",
+            "Invalid Binding Rule: invalid BindName: 1:3: unknown variable accessed: name",
+        ),
+        (
+            "service",
+            "${list.g}",
+            "",
+            "Invalid Binding Rule: invalid BindName: 1:3: unknown variable accessed: list.g",
+        ),
+        (
+            "service",
+            "${value.name",
+            "",
+            "Invalid Binding Rule: invalid BindName: parse error: syntax error",
+        ),
+        (
+            "service",
+            "${",
+            "",
+            "Invalid Binding Rule: invalid BindName: parse error: syntax error",
+        ),
+        (
+            "service",
+            "${if true}a",
+            "",
+            "Invalid Binding Rule: invalid BindName: parse error: syntax error",
+        ),
         (
             "service",
             "${upper(value.name)}",
             "",
             "Invalid Binding Rule: invalid BindName: 1:3: unknown function called: upper",
         ),
-        ("service", "$${value.name}", "", "Invalid Binding Rule: invalid BindName"),
-        ("service", "UP!", "", "Invalid Binding Rule: invalid BindName"),
-        ("service", "Upper", "", "Invalid Binding Rule: invalid BindName"),
-        ("service", "-a", "", "Invalid Binding Rule: invalid BindName"),
+        (
+            "service",
+            "$${value.name}",
+            "",
+            "Invalid Binding Rule: invalid BindName",
+        ),
+        (
+            "service",
+            "UP!",
+            "",
+            "Invalid Binding Rule: invalid BindName",
+        ),
+        (
+            "service",
+            "Upper",
+            "",
+            "Invalid Binding Rule: invalid BindName",
+        ),
+        (
+            "service",
+            "-a",
+            "",
+            "Invalid Binding Rule: invalid BindName",
+        ),
         ("role", "a b", "", "Invalid Binding Rule: invalid BindName"),
-        ("service", "$value", "", "Invalid Binding Rule: invalid BindName"),
-        ("service", "w", "foo.bar==x", "invalid Binding Rule: Selector is invalid: Selector \"foo\" is not valid"),
+        (
+            "service",
+            "$value",
+            "",
+            "Invalid Binding Rule: invalid BindName",
+        ),
+        (
+            "service",
+            "w",
+            "foo.bar==x",
+            "invalid Binding Rule: Selector is invalid: Selector \"foo\" is not valid",
+        ),
         (
             "service",
             "w",
@@ -553,14 +905,24 @@ fn rules_are_refused_in_consuls_words() {
             "invalid Binding Rule: Selector is invalid: 1:13 (12): no match found, expected: \"-\", \"0\", \"\\\"\", \"`\", [ \\t\\r\\n], [1-9] or [a-zA-Z]",
         ),
     ] {
-        assert_eq!(of(kind, name, selector), Err(text.to_owned()), "{kind} {name} {selector}");
+        assert_eq!(
+            of(kind, name, selector),
+            Err(text.to_owned()),
+            "{kind} {name} {selector}"
+        );
     }
 
     assert_eq!(
         bind::check(&rule("service", "x-${value.no}", ""), &names()),
-        Err(BindError::Template(TemplateError::Variable { at: 5, name: "value.no".into() }))
+        Err(BindError::Template(TemplateError::Variable {
+            at: 5,
+            name: "value.no".into()
+        }))
     );
-    assert_eq!(of("service", &"${value.name}".repeat(700), ""), Err("Invalid Binding Rule: invalid BindName".into()));
+    assert_eq!(
+        of("service", &"${value.name}".repeat(700), ""),
+        Err("Invalid Binding Rule: invalid BindName".into())
+    );
 }
 
 #[test]
@@ -572,12 +934,32 @@ fn rules_give_what_they_say_and_nothing_else() {
     let config = names();
     let bound = |rules: &[BindingRule]| bind::bind(rules.iter(), &claims, &config, "dc1");
     let services = |rules: &[BindingRule]| -> Vec<String> {
-        bound(rules).unwrap().services.into_iter().map(|s| s.service_name).collect()
+        bound(rules)
+            .unwrap()
+            .services
+            .into_iter()
+            .map(|s| s.service_name)
+            .collect()
     };
-    assert_eq!(services(&[rule("service", "x-${value.name}", "value.name==Bob and g1 in list.groups")]), ["x-bob"]);
-    assert_eq!(services(&[rule("service", "a${value.deep}", "")]), ["a"], "a claim that is not there is empty");
     assert_eq!(
-        services(&[rule("service", "a", ""), rule("service", "a", "list.no is empty"), rule("service", "b", "")]),
+        services(&[rule(
+            "service",
+            "x-${value.name}",
+            "value.name==Bob and g1 in list.groups"
+        )]),
+        ["x-bob"]
+    );
+    assert_eq!(
+        services(&[rule("service", "a${value.deep}", "")]),
+        ["a"],
+        "a claim that is not there is empty"
+    );
+    assert_eq!(
+        services(&[
+            rule("service", "a", ""),
+            rule("service", "a", "list.no is empty"),
+            rule("service", "b", "")
+        ]),
         ["a", "b"]
     );
     for nobodys in [
@@ -588,38 +970,101 @@ fn rules_give_what_they_say_and_nothing_else() {
         "value.name ==",
         "value.name is empty",
     ] {
-        assert_eq!(services(&[rule("service", "a", nobodys)]), [""; 0], "{nobodys}");
+        assert_eq!(
+            services(&[rule("service", "a", nobodys)]),
+            [""; 0],
+            "{nobodys}"
+        );
     }
 
-    let all = bound(&[rule("node", "${value.name}", ""), rule("role", "${value.name}", "")]).unwrap();
-    assert_eq!((all.nodes[0].node_name.as_str(), all.nodes[0].datacenter.as_str()), ("bob", "dc1"));
+    let all = bound(&[
+        rule("node", "${value.name}", ""),
+        rule("role", "${value.name}", ""),
+    ])
+    .unwrap();
+    assert_eq!(
+        (
+            all.nodes[0].node_name.as_str(),
+            all.nodes[0].datacenter.as_str()
+        ),
+        ("bob", "dc1")
+    );
     assert_eq!(all.roles, ["bob"]);
     let variable = "x-${value.name}".to_owned();
-    let templated = BindingRule { bind_variable: variable.clone(), ..rule("templated-policy", "builtin/service", "") };
+    let templated = BindingRule {
+        bind_variable: variable.clone(),
+        ..rule("templated-policy", "builtin/service", "")
+    };
     assert_eq!(bind::check(&templated, &names()), Ok(()));
     assert_eq!(
-        bound(&[templated.clone(), templated]).unwrap().templated.iter().map(|of| &of.name).collect::<Vec<_>>(),
+        bound(&[templated.clone(), templated])
+            .unwrap()
+            .templated
+            .iter()
+            .map(|of| &of.name)
+            .collect::<Vec<_>>(),
         ["x-bob"]
     );
     for (kind, name, text) in [
-        ("templated-policy", "builtin/dns", "builtin/dns has no variables"),
-        ("templated-policy", "builtin/x", "no such ACL templated policy"),
+        (
+            "templated-policy",
+            "builtin/dns",
+            "builtin/dns has no variables",
+        ),
+        (
+            "templated-policy",
+            "builtin/x",
+            "no such ACL templated policy",
+        ),
         ("service", "web", "BindVars cannot be set"),
     ] {
-        let rule = BindingRule { bind_variable: variable.clone(), ..rule(kind, name, "") };
-        assert!(bind::check(&rule, &names()).unwrap_err().to_string().contains(text), "{kind} {name}");
+        let rule = BindingRule {
+            bind_variable: variable.clone(),
+            ..rule(kind, name, "")
+        };
+        assert!(
+            bind::check(&rule, &names())
+                .unwrap_err()
+                .to_string()
+                .contains(text),
+            "{kind} {name}"
+        );
     }
 
     let token_name_format = "${auth_method_type}-${auth_method_name}-${value.name}".to_owned();
-    let method = AuthMethod { token_name_format, ..method("CI") };
-    assert_eq!(bind::token_name(&method, &names(), &claims), Ok("jwt-CI-Bob".to_owned()));
+    let method = AuthMethod {
+        token_name_format,
+        ..method("CI")
+    };
+    assert_eq!(
+        bind::token_name(&method, &names(), &claims),
+        Ok("jwt-CI-Bob".to_owned())
+    );
     // A claim's value is never expanded as a template, and must be a valid name.
-    for name in ["a/../b", "${value.deep}", "a b", "", "*", "a\"b", &"x".repeat(300)] {
-        let claims = Claims { values: BTreeMap::from([("name".to_owned(), name.to_owned())]), ..Claims::default() };
+    for name in [
+        "a/../b",
+        "${value.deep}",
+        "a b",
+        "",
+        "*",
+        "a\"b",
+        &"x".repeat(300),
+    ] {
+        let claims = Claims {
+            values: BTreeMap::from([("name".to_owned(), name.to_owned())]),
+            ..Claims::default()
+        };
         for kind in ["service", "node", "role"] {
             let rules = [rule(kind, "${value.name}", "")];
-            let error = bind::bind(rules.iter(), &claims, &names(), "dc1").unwrap_err().to_string();
-            assert!(error.starts_with(&format!("computed {kind:?} bind name for bind target is invalid")), "{error}");
+            let error = bind::bind(rules.iter(), &claims, &names(), "dc1")
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.starts_with(&format!(
+                    "computed {kind:?} bind name for bind target is invalid"
+                )),
+                "{error}"
+            );
         }
     }
 }
@@ -631,16 +1076,36 @@ fn rules_of_clusters_are_about_service_accounts() {
         "Host": "192.0.2.1:6443", "CACert": certificate, "ServiceAccountJWT": p256().jwt("ES256", &claims(json!({}))),
     });
     let of = |config: &Value| {
-        Config::of(&AuthMethod { r#type: "kubernetes".into(), config: config.to_string(), ..method("k8s") })
+        Config::of(&AuthMethod {
+            r#type: "kubernetes".into(),
+            config: config.to_string(),
+            ..method("k8s")
+        })
     };
 
     for (key, value, reason) in [
         ("Host", Value::Null, "Config.Host is required"),
         ("CACert", Value::Null, "Config.CACert is required"),
-        ("CACert", json!("x"), "error checking CACert: could not parse CA PEM value successfully"),
-        ("ServiceAccountJWT", Value::Null, "Config.ServiceAccountJWT is required"),
-        ("ServiceAccountJWT", json!("x"), "Config.ServiceAccountJWT is not a valid JWT"),
-        ("Host", json!("http://192.0.2.1"), "must begin with https://"),
+        (
+            "CACert",
+            json!("x"),
+            "error checking CACert: could not parse CA PEM value successfully",
+        ),
+        (
+            "ServiceAccountJWT",
+            Value::Null,
+            "Config.ServiceAccountJWT is required",
+        ),
+        (
+            "ServiceAccountJWT",
+            json!("x"),
+            "Config.ServiceAccountJWT is not a valid JWT",
+        ),
+        (
+            "Host",
+            json!("http://192.0.2.1"),
+            "must begin with https://",
+        ),
     ] {
         let mut bad = whole.clone();
         bad[key] = value;
@@ -649,12 +1114,20 @@ fn rules_of_clusters_are_about_service_accounts() {
     }
 
     let config = of(&whole).unwrap();
-    let web = rule("service", "${serviceaccount.name}", "serviceaccount.namespace==shop");
+    let web = rule(
+        "service",
+        "${serviceaccount.name}",
+        "serviceaccount.namespace==shop",
+    );
     assert_eq!(bind::check(&web, &config), Ok(()));
     assert!(bind::check(&rule("service", "${value.name}", ""), &config).is_err());
     assert!(bind::check(&rule("service", "x", "value.name==a"), &config).is_err());
-    let values = [("namespace", "shop"), ("name", "web")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let claims = Claims { values: values.into(), ..Claims::default() };
+    let values = [("namespace", "shop"), ("name", "web")]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let claims = Claims {
+        values: values.into(),
+        ..Claims::default()
+    };
     let bound = bind::bind(std::iter::once(&web), &claims, &config, "dc1").unwrap();
     assert_eq!(bound.services[0].service_name, "web");
 }
@@ -664,42 +1137,103 @@ fn item(of: Of) -> Item {
 }
 
 fn set(store: &Store, index: u64, items: Vec<Of>) -> String {
-    let change = Change { set: items.into_iter().map(item).collect(), ..Change::default() };
-    store.apply(index, &Command { call: None, command: Some(command::Command::Acl(change)) }).outcome.error
+    let change = Change {
+        set: items.into_iter().map(item).collect(),
+        ..Change::default()
+    };
+    store
+        .apply(
+            index,
+            &Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            },
+        )
+        .outcome
+        .error
 }
 
 fn method(name: &str) -> AuthMethod {
-    AuthMethod { name: name.into(), r#type: "jwt".into(), config: "{}".into(), ..AuthMethod::default() }
+    AuthMethod {
+        name: name.into(),
+        r#type: "jwt".into(),
+        config: "{}".into(),
+        ..AuthMethod::default()
+    }
 }
 
 #[test]
 fn a_login_gives_what_the_rules_of_its_method_give() {
     let store = Store::new();
-    let role = Role { id: "r1".into(), name: "Ops".into(), ..Role::default() };
-    let other = BindingRule { auth_method: "other".into(), ..rule("service", "other", "") };
+    let role = Role {
+        id: "r1".into(),
+        name: "Ops".into(),
+        ..Role::default()
+    };
+    let other = BindingRule {
+        auth_method: "other".into(),
+        ..rule("service", "other", "")
+    };
     let rules = vec![
         Of::BindingRule(rule("role", "ops", "")),
         Of::BindingRule(rule("role", "gone", "")),
         Of::BindingRule(other),
     ];
-    set(&store, 5, vec![Of::AuthMethod(method("m")), Of::AuthMethod(method("other")), Of::Role(role)]);
+    set(
+        &store,
+        5,
+        vec![
+            Of::AuthMethod(method("m")),
+            Of::AuthMethod(method("other")),
+            Of::Role(role),
+        ],
+    );
     assert_eq!(set(&store, 6, rules), "");
 
     let config = config_of(json!({}), &ed(1).pem());
     let of = |method: &AuthMethod, meta: &BTreeMap<String, String>| {
-        token(&store.state(), method, &config, &Claims::default(), meta, "dc1")
+        token(
+            &store.state(),
+            method,
+            &config,
+            &Claims::default(),
+            meta,
+            "dc1",
+        )
     };
     let made = of(&method("m"), &BTreeMap::new()).unwrap();
-    assert_eq!((made.roles[0].id.as_str(), made.roles.len(), made.local), ("r1", 1, true));
-    assert!(made.service_identities.is_empty() && made.policies.is_empty(), "nothing of another method's rules");
-    assert_eq!((made.auth_method.as_str(), made.expiration_ttl_ns), ("m", 0));
+    assert_eq!(
+        (made.roles[0].id.as_str(), made.roles.len(), made.local),
+        ("r1", 1, true)
+    );
+    assert!(
+        made.service_identities.is_empty() && made.policies.is_empty(),
+        "nothing of another method's rules"
+    );
+    assert_eq!(
+        (made.auth_method.as_str(), made.expiration_ttl_ns),
+        ("m", 0)
+    );
     assert_eq!(made.description, "token created via login");
 
-    let global = AuthMethod { token_locality: "global".into(), max_token_ttl_ns: 300_000_000_000, ..method("m") };
-    let meta = BTreeMap::from([("b".to_owned(), "<2>".to_owned()), ("a".to_owned(), "1".to_owned())]);
+    let global = AuthMethod {
+        token_locality: "global".into(),
+        max_token_ttl_ns: 300_000_000_000,
+        ..method("m")
+    };
+    let meta = BTreeMap::from([
+        ("b".to_owned(), "<2>".to_owned()),
+        ("a".to_owned(), "1".to_owned()),
+    ]);
     let made = of(&global, &meta).unwrap();
-    assert_eq!((made.local, made.expiration_ttl_ns), (false, 300_000_000_000));
-    assert_eq!(made.description, r#"token created via login: {"a":"1","b":"\u003c2\u003e"}"#);
+    assert_eq!(
+        (made.local, made.expiration_ttl_ns),
+        (false, 300_000_000_000)
+    );
+    assert_eq!(
+        made.description,
+        r#"token created via login: {"a":"1","b":"\u003c2\u003e"}"#
+    );
     let long = BTreeMap::from([("a".to_owned(), "x".repeat(5000))]);
     assert_eq!(of(&global, &long), Err(LoginError::Meta));
     assert_eq!(of(&method("none"), &meta), Err(LoginError::Nothing));
@@ -720,27 +1254,83 @@ fn what_a_method_made_goes_with_it() {
         })
     };
 
-    set(&store, 5, vec![Of::AuthMethod(method("Mine")), Of::AuthMethod(method("other"))]);
-    let mine = BindingRule { auth_method: "Mine".into(), ..rule("service", "a", "") };
-    let others = BindingRule { auth_method: "other".into(), ..rule("service", "b", "") };
-    set(&store, 6, vec![Of::BindingRule(mine), Of::BindingRule(others)]);
-    let tokens = vec![token("1", "Mine", ""), token("2", "other", ""), token("3", "", ""), token("4", "Mine", "dc1")];
+    set(
+        &store,
+        5,
+        vec![
+            Of::AuthMethod(method("Mine")),
+            Of::AuthMethod(method("other")),
+        ],
+    );
+    let mine = BindingRule {
+        auth_method: "Mine".into(),
+        ..rule("service", "a", "")
+    };
+    let others = BindingRule {
+        auth_method: "other".into(),
+        ..rule("service", "b", "")
+    };
+    set(
+        &store,
+        6,
+        vec![Of::BindingRule(mine), Of::BindingRule(others)],
+    );
+    let tokens = vec![
+        token("1", "Mine", ""),
+        token("2", "other", ""),
+        token("3", "", ""),
+        token("4", "Mine", "dc1"),
+    ];
     assert_eq!(set(&store, 7, tokens), "");
 
-    let of = Ref { kind: Kind::AuthMethod.into(), id: "mine".into() };
-    let change = Change { delete: vec![of], ..Change::default() };
-    store.apply(8, &Command { call: None, command: Some(command::Command::Acl(change)) });
+    let of = Ref {
+        kind: Kind::AuthMethod.into(),
+        id: "mine".into(),
+    };
+    let change = Change {
+        delete: vec![of],
+        ..Change::default()
+    };
+    store.apply(
+        8,
+        &Command {
+            call: None,
+            command: Some(command::Command::Acl(change)),
+        },
+    );
     let state = store.state();
     let has = |id: &str| state.acl_by_secret(&format!("secret {id}")).is_some();
-    assert_eq!(["1", "2", "3", "4"].map(has), [false, true, true, true], "nor what was copied from elsewhere");
-    assert_eq!((state.acls(Kind::BindingRule).0.len(), state.acls(Kind::AuthMethod).0.len()), (1, 1));
-    assert_eq!([Kind::Token, Kind::BindingRule, Kind::AuthMethod].map(|kind| state.acl_index(kind)), [8, 8, 8]);
+    assert_eq!(
+        ["1", "2", "3", "4"].map(has),
+        [false, true, true, true],
+        "nor what was copied from elsewhere"
+    );
+    assert_eq!(
+        (
+            state.acls(Kind::BindingRule).0.len(),
+            state.acls(Kind::AuthMethod).0.len()
+        ),
+        (1, 1)
+    );
+    assert_eq!(
+        [Kind::Token, Kind::BindingRule, Kind::AuthMethod].map(|kind| state.acl_index(kind)),
+        [8, 8, 8]
+    );
     drop(state);
 
     // A login in progress, and a rule.
-    assert_eq!(set(&store, 9, vec![token("5", "mine", "")]), "auth method \"mine\" was deleted");
-    let late = BindingRule { auth_method: "Mine".into(), ..rule("service", "c", "") };
-    assert_eq!(set(&store, 10, vec![Of::BindingRule(late)]), "cannot find auth method with name \"Mine\"");
+    assert_eq!(
+        set(&store, 9, vec![token("5", "mine", "")]),
+        "auth method \"mine\" was deleted"
+    );
+    let late = BindingRule {
+        auth_method: "Mine".into(),
+        ..rule("service", "c", "")
+    };
+    assert_eq!(
+        set(&store, 10, vec![Of::BindingRule(late)]),
+        "cannot find auth method with name \"Mine\""
+    );
 }
 
 #[test]
@@ -780,10 +1370,30 @@ fn rubbish_never_panics() {
             }
         }
         let text = String::from_utf8_lossy(&bytes);
-        assert!(text == good || logged_in(&config, &text).is_err(), "seed {seed}: {text}");
-        let _ = (key::from_pem(&text), key::from_jwks(&bytes), Config::parse(&text));
-        let words = ["${", "}", "value.name", "a", "(", "$", " ", "é", "-", "${value."];
-        let name: String = (0..rng.random_range(0..8)).map(|_| words[rng.random_range(0..words.len())]).collect();
+        assert!(
+            text == good || logged_in(&config, &text).is_err(),
+            "seed {seed}: {text}"
+        );
+        let _ = (
+            key::from_pem(&text),
+            key::from_jwks(&bytes),
+            Config::parse(&text),
+        );
+        let words = [
+            "${",
+            "}",
+            "value.name",
+            "a",
+            "(",
+            "$",
+            " ",
+            "é",
+            "-",
+            "${value.",
+        ];
+        let name: String = (0..rng.random_range(0..8))
+            .map(|_| words[rng.random_range(0..words.len())])
+            .collect();
         let _ = bind::check(&rule("service", &name, ""), &config);
     }
 }

@@ -1,5 +1,8 @@
 //! Signs agents' certificates, and creates the authority for them.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock for certificates and their rate limit")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock for certificates and their rate limit"
+)]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -45,27 +48,39 @@ impl Service for SigningService {
 
         // After the proof: otherwise callers without the key could use up the agents' rate.
         if !self.rate_limit.lock().try_acquire(Instant::now()) {
-            return Err(Reason::Overloaded.status("too many agents request certificates; retry in a moment"));
+            return Err(Reason::Overloaded
+                .status("too many agents request certificates; retry in a moment"));
         }
 
         let state = self.store.state();
         let Some(stored) = state.authority() else {
-            return Err(Reason::NoLeader.status("the CA for agent certificates does not exist yet; retry in a moment"));
+            return Err(Reason::NoLeader
+                .status("the CA for agent certificates does not exist yet; retry in a moment"));
         };
         let invalid = |e: IssueError| Reason::Invalid.status(e.to_string());
-        let subject = agents::subject(&self.datacenter, &self.domain, &request.dns_names, &request.ips);
+        let subject = agents::subject(
+            &self.datacenter,
+            &self.domain,
+            &request.dns_names,
+            &request.ips,
+        );
         let subject = subject.map_err(invalid)?;
         let authority = Authority::from_pem(stored.certificate.as_bytes(), stored.key.as_bytes())
             .map_err(|e| Reason::Internal.status(e.to_string()))?;
-        let certificate =
-            authority.sign_for(&request.csr, &subject, self.lifetime, SystemTime::now()).map_err(invalid)?;
+        let certificate = authority
+            .sign_for(&request.csr, &subject, self.lifetime, SystemTime::now())
+            .map_err(invalid)?;
         metrics::counter!("causeway_agent_certificates_total").increment(1);
         tracing::info!(node = request.node, "issued a certificate to an agent");
-        Ok(Response::new(SignReply { certificate, authority: stored.certificate.clone() }))
+        Ok(Response::new(SignReply {
+            certificate,
+            authority: stored.certificate.clone(),
+        }))
     }
 }
 
-/// The signing service, for connections with [`causeway_certs::agents::SIGN_ALPN`]; serves nothing else.
+/// The signing service, for connections with [`causeway_certs::agents::SIGN_ALPN`]; serves nothing
+/// else.
 pub(crate) fn channel(
     store: Arc<Store>,
     datacenter: &str,
@@ -75,8 +90,14 @@ pub(crate) fn channel(
 ) -> Channel {
     let datacenter = datacenter.to_owned();
     let domain = domain.to_owned();
-    let service =
-        SigningService { store, datacenter, domain, lifetime, proven, rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)) };
+    let service = SigningService {
+        store,
+        datacenter,
+        domain,
+        lifetime,
+        proven,
+        rate_limit: Mutex::new(Bucket::new(ISSUE_RATE)),
+    };
     Channel::new(SigningServer::new(service).max_decoding_message_size(MAX_REQUEST_BYTES))
 }
 
@@ -86,7 +107,11 @@ pub(crate) fn agents(store: Arc<Store>) -> Agents {
     Arc::new(move || {
         let state = store.state();
         let stored = state.authority()?;
-        if let Some(last) = last.load().as_ref().filter(|last| Arc::ptr_eq(&last.0, stored)) {
+        if let Some(last) = last
+            .load()
+            .as_ref()
+            .filter(|last| Arc::ptr_eq(&last.0, stored))
+        {
             return Some(last.1.clone());
         }
         match AgentRoots::from_pem(&stored.certificate) {
@@ -114,9 +139,15 @@ pub(crate) fn replacement_ca(state: &State) -> Result<Option<SetAuthority>, Issu
         return Ok(None);
     }
     let made = Authority::create(CA_VALIDITY_DAYS, &[], now)?;
-    let authority =
-        StoredAuthority { certificate: made.cert_pem().to_owned(), key: made.key_pem().to_owned(), index: 0 };
-    Ok(Some(SetAuthority { authority: Some(authority), replaces: stored.map_or(0, |stored| stored.index) }))
+    let authority = StoredAuthority {
+        certificate: made.cert_pem().to_owned(),
+        key: made.key_pem().to_owned(),
+        index: 0,
+    };
+    Ok(Some(SetAuthority {
+        authority: Some(authority),
+        replaces: stored.map_or(0, |stored| stored.index),
+    }))
 }
 
 #[cfg(test)]
@@ -130,8 +161,22 @@ mod tests {
     fn with_authority() -> Arc<Store> {
         let store = Arc::new(Store::new());
         let set = replacement_ca(&store.state()).unwrap().unwrap();
-        assert!(store.apply(1, &Command { call: None, command: Some(command::Command::Authority(set)) }).outcome.done);
-        assert!(replacement_ca(&store.state()).unwrap().is_none(), "it is there");
+        assert!(
+            store
+                .apply(
+                    1,
+                    &Command {
+                        call: None,
+                        command: Some(command::Command::Authority(set))
+                    }
+                )
+                .outcome
+                .done
+        );
+        assert!(
+            replacement_ca(&store.state()).unwrap().is_none(),
+            "it is there"
+        );
         store
     }
 
@@ -141,19 +186,50 @@ mod tests {
         let proven: ProofCheck = Arc::new(|_, proof| proof == b"right");
         let lifetime = Duration::from_secs(3600);
         let sign_with = |store: &Arc<Store>, request: SignRequest| {
-            let mut client = SigningClient::new(channel(store.clone(), "dc1", "consul", lifetime, proven.clone()));
+            let mut client = SigningClient::new(channel(
+                store.clone(),
+                "dc1",
+                "consul",
+                lifetime,
+                proven.clone(),
+            ));
             async move { client.sign(request).await.map(Response::into_inner) }
         };
         let store = with_authority();
-        let good = SignRequest { csr: csr.clone(), proof: b"right".to_vec(), ..SignRequest::default() };
+        let good = SignRequest {
+            csr: csr.clone(),
+            proof: b"right".to_vec(),
+            ..SignRequest::default()
+        };
         let reply = sign_with(&store, good.clone()).await.unwrap();
-        assert_eq!(reply.authority, store.state().authority().unwrap().certificate);
-        let wrong = SignRequest { proof: b"wrong".to_vec(), ..good.clone() };
-        assert_eq!(Reason::from_status(&sign_with(&store, wrong).await.unwrap_err()), Reason::Denied);
-        let named = SignRequest { dns_names: vec!["server.dc1.consul".into()], ..good.clone() };
-        assert_eq!(Reason::from_status(&sign_with(&store, named).await.unwrap_err()), Reason::Invalid);
-        let broken = SignRequest { csr: b"x".to_vec(), ..good.clone() };
-        assert_eq!(Reason::from_status(&sign_with(&store, broken).await.unwrap_err()), Reason::Invalid);
+        assert_eq!(
+            reply.authority,
+            store.state().authority().unwrap().certificate
+        );
+        let wrong = SignRequest {
+            proof: b"wrong".to_vec(),
+            ..good.clone()
+        };
+        assert_eq!(
+            Reason::from_status(&sign_with(&store, wrong).await.unwrap_err()),
+            Reason::Denied
+        );
+        let named = SignRequest {
+            dns_names: vec!["server.dc1.consul".into()],
+            ..good.clone()
+        };
+        assert_eq!(
+            Reason::from_status(&sign_with(&store, named).await.unwrap_err()),
+            Reason::Invalid
+        );
+        let broken = SignRequest {
+            csr: b"x".to_vec(),
+            ..good.clone()
+        };
+        assert_eq!(
+            Reason::from_status(&sign_with(&store, broken).await.unwrap_err()),
+            Reason::Invalid
+        );
         let early = sign_with(&Arc::new(Store::new()), good).await.unwrap_err();
         assert_eq!(Reason::from_status(&early), Reason::NoLeader);
     }
@@ -162,11 +238,27 @@ mod tests {
     async fn requests_without_proof_leave_the_rate_to_agents() {
         let csr = KeyRequest::new(None).unwrap().csr;
         let proven: ProofCheck = Arc::new(|_, proof| proof == b"right");
-        let channel = channel(with_authority(), "dc1", "consul", Duration::from_secs(3600), proven);
+        let channel = channel(
+            with_authority(),
+            "dc1",
+            "consul",
+            Duration::from_secs(3600),
+            proven,
+        );
         let mut client = SigningClient::new(channel);
-        let good = SignRequest { csr, proof: b"right".to_vec(), ..SignRequest::default() };
+        let good = SignRequest {
+            csr,
+            proof: b"right".to_vec(),
+            ..SignRequest::default()
+        };
         for _ in 0..1000 {
-            let refused = client.sign(SignRequest { proof: Vec::new(), ..good.clone() }).await.unwrap_err();
+            let refused = client
+                .sign(SignRequest {
+                    proof: Vec::new(),
+                    ..good.clone()
+                })
+                .await
+                .unwrap_err();
             assert_eq!(Reason::from_status(&refused), Reason::Denied);
         }
         client.sign(good).await.unwrap();
@@ -175,9 +267,18 @@ mod tests {
     /// The channel serves only this method.
     #[tokio::test]
     async fn nothing_else_is_answered() {
-        let channel = channel(with_authority(), "dc1", "consul", Duration::from_secs(60), Arc::new(|_, _| true));
+        let channel = channel(
+            with_authority(),
+            "dc1",
+            "consul",
+            Duration::from_secs(60),
+            Arc::new(|_, _| true),
+        );
         let mut kv = causeway_proto::kv::kv_client::KvClient::new(channel);
-        let refused = kv.get(causeway_proto::kv::GetRequest { key: "a".into() }).await.unwrap_err();
+        let refused = kv
+            .get(causeway_proto::kv::GetRequest { key: "a".into() })
+            .await
+            .unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Unimplemented, "{refused:?}");
     }
 }

@@ -7,12 +7,14 @@
 //! record:  length u32 | batch u32 | kind u8 | 0 | check u16 | crc32 u32 | payload | 0xA5
 //! ```
 //!
-//! Numbers are little endian. The header has 24 bytes, and a record has 16 bytes before its payload and one after it.
+//! Numbers are little endian. The header has 24 bytes, and a record has 16 bytes before its payload
+//! and one after it.
 //!
-//! `check` is the low half of the CRC-32 of the sequence number and the record's first 10 bytes, so that the length is verified
-//! before it is used; `crc32` covers the payload. `batch` counts writes to the disk. A batch is written in one piece and synced
-//! before the next one begins, so a crash can tear only the last batch. The last byte of a record is never zero, so that a record
-//! whose end was not written is recognised as torn, not damaged.
+//! `check` is the low half of the CRC-32 of the sequence number and the record's first 10 bytes, so
+//! that the length is verified before it is used; `crc32` covers the payload. `batch` counts writes
+//! to the disk. A batch is written in one piece and synced before the next one begins, so a crash
+//! can tear only the last batch. The last byte of a record is never zero, so that a record whose
+//! end was not written is recognised as torn, not damaged.
 
 /// First bytes of a segment.
 pub const MAGIC: [u8; 8] = *b"CWAYWAL\n";
@@ -107,13 +109,19 @@ pub enum Header {
 /// Whether all bytes are zero. Compares blocks, since the unused end of a segment has megabytes.
 fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
-    bytes.chunks(ZEROS.len()).all(|block| ZEROS.starts_with(block))
+    bytes
+        .chunks(ZEROS.len())
+        .all(|block| ZEROS.starts_with(block))
 }
 
 /// Reads a segment's header.
 pub fn read_header(bytes: &[u8]) -> Header {
     let Some(head) = bytes.get(..HEADER_BYTES) else {
-        return if is_zero(bytes) || header(0).starts_with(bytes) { Header::Blank } else { Header::Alien };
+        return if is_zero(bytes) || header(0).starts_with(bytes) {
+            Header::Blank
+        } else {
+            Header::Alien
+        };
     };
     if is_zero(head) {
         return Header::Blank;
@@ -122,7 +130,9 @@ pub fn read_header(bytes: &[u8]) -> Header {
         return Header::Alien;
     }
     match u32_at(head, 8) {
-        VERSION => Header::Segment(u64::from(u32_at(head, 12)) | (u64::from(u32_at(head, 16)) << 32)),
+        VERSION => {
+            Header::Segment(u64::from(u32_at(head, 12)) | (u64::from(u32_at(head, 16)) << 32))
+        }
         other => Header::Version(other),
     }
 }
@@ -131,7 +141,11 @@ pub fn read_header(bytes: &[u8]) -> Header {
 pub fn put(out: &mut Vec<u8>, sequence: u64, batch: u32, kind: Kind, payload: &[u8]) {
     let start = out.len();
     // Callers limit payloads to MAX_PAYLOAD_BYTES, which fits.
-    out.extend_from_slice(&u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
+    out.extend_from_slice(
+        &u32::try_from(payload.len())
+            .unwrap_or(u32::MAX)
+            .to_le_bytes(),
+    );
     out.extend_from_slice(&batch.to_le_bytes());
     out.push(kind.code());
     out.push(0);
@@ -170,24 +184,39 @@ pub enum RecordScan<'a> {
 pub fn read(segment: &[u8], at: usize, sequence: u64) -> RecordScan<'_> {
     let rest = segment.get(at..).unwrap_or_default();
     let Some(head) = rest.get(..RECORD_HEAD_BYTES) else {
-        return if is_zero(rest) { RecordScan::End } else { RecordScan::Bad(None) };
+        return if is_zero(rest) {
+            RecordScan::End
+        } else {
+            RecordScan::Bad(None)
+        };
     };
     if is_zero(head) {
-        return if is_zero(rest) { RecordScan::End } else { RecordScan::Bad(None) };
+        return if is_zero(rest) {
+            RecordScan::End
+        } else {
+            RecordScan::Bad(None)
+        };
     }
     match record(rest, sequence) {
         Ok((kind, batch, len)) => {
             let next = at + RECORD_HEAD_BYTES + len + 1;
-            RecordScan::Record(Record { kind, batch, payload: &rest[RECORD_HEAD_BYTES..RECORD_HEAD_BYTES + len], next })
+            RecordScan::Record(Record {
+                kind,
+                batch,
+                payload: &rest[RECORD_HEAD_BYTES..RECORD_HEAD_BYTES + len],
+                next,
+            })
         }
         Err(end) => RecordScan::Bad(end.map(|end| at + end)),
     }
 }
 
-/// Kind, batch and payload length of the first record in these bytes; else its end, if its head is sound.
+/// Kind, batch and payload length of the first record in these bytes; else its end, if its head is
+/// sound.
 fn record(rest: &[u8], sequence: u64) -> Result<(Kind, u32, usize), Option<usize>> {
     let head = rest.get(..RECORD_HEAD_BYTES).ok_or(None)?;
-    if u16::from_le_bytes([head[10], head[11]]) != head_check(sequence, &head[..10]) || head[9] != 0 {
+    if u16::from_le_bytes([head[10], head[11]]) != head_check(sequence, &head[..10]) || head[9] != 0
+    {
         return Err(None);
     }
     let len = u32_at(head, 0) as usize;
@@ -212,15 +241,23 @@ pub enum TailState {
     Damaged,
 }
 
-/// Classifies an unreadable record at `at` of the last segment. `batch`: batch of the sound record before it. `end`: where the
-/// unreadable record ends, if its head is sound.
+/// Classifies an unreadable record at `at` of the last segment. `batch`: batch of the sound record
+/// before it. `end`: where the unreadable record ends, if its head is sound.
 ///
-/// It is torn only if no sound record of a later write follows, more than one bit is wrong, and part of it was never written: the
-/// file ends early, the zeros begin before the record's end, or a whole sector outside of sound records is zero.
-pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, batch: u32) -> TailState {
+/// It is torn only if no sound record of a later write follows, more than one bit is wrong, and
+/// part of it was never written: the file ends early, the zeros begin before the record's end, or a
+/// whole sector outside of sound records is zero.
+pub fn classify(
+    segment: &[u8],
+    at: usize,
+    end: Option<usize>,
+    sequence: u64,
+    batch: u32,
+) -> TailState {
     let written = segment.iter().rposition(|b| *b != 0).map_or(0, |i| i + 1);
-    // A record with a damaged head belongs to the same write as the record before it, or to the next one. A sound record of a
-    // later write proves that this place was synced. Counters are compared by distance, since they wrap.
+    // A record with a damaged head belongs to the same write as the record before it, or to the
+    // next one. A sound record of a later write proves that this place was synced. Counters are
+    // compared by distance, since they wrap.
     let newest = match end {
         Some(_) => u32_at(segment, at + 4),
         None => batch.wrapping_add(1),
@@ -230,7 +267,9 @@ pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, ba
     let mut start = end.unwrap_or(at + 1);
     while start < written {
         match record(&segment[start..], sequence) {
-            Ok((_, found, _)) if found.wrapping_sub(newest) as i32 > 0 => return TailState::Damaged,
+            Ok((_, found, _)) if found.wrapping_sub(newest) as i32 > 0 => {
+                return TailState::Damaged;
+            }
             Ok((_, _, len)) => {
                 sound.push(start..start + len + RECORD_OVERHEAD_BYTES);
                 start += len + RECORD_OVERHEAD_BYTES;
@@ -239,24 +278,32 @@ pub fn classify(segment: &[u8], at: usize, end: Option<usize>, sequence: u64, ba
         }
     }
 
-    if end.is_some_and(|end| end > segment.len()) || written < end.unwrap_or(at + RECORD_HEAD_BYTES) {
+    if end.is_some_and(|end| end > segment.len()) || written < end.unwrap_or(at + RECORD_HEAD_BYTES)
+    {
         return TailState::Torn;
     }
 
-    let is_sound = |from: usize, to: usize| sound.iter().any(|record| record.start <= from && to <= record.end);
+    let is_sound = |from: usize, to: usize| {
+        sound
+            .iter()
+            .any(|record| record.start <= from && to <= record.end)
+    };
     let hole = (at.div_ceil(SECTOR_BYTES)..written / SECTOR_BYTES)
         .map(|sector| (sector * SECTOR_BYTES, (sector + 1) * SECTOR_BYTES))
         .any(|(from, to)| is_zero(&segment[from..to]) && !is_sound(from, to));
     // The start of the write may be missing: its first sector is zero from `at` on.
     let lost_start = is_zero(&segment[at..written.min((at / SECTOR_BYTES + 1) * SECTOR_BYTES)]);
-    if (hole || lost_start) && !has_single_bit_error(&segment[at..], end.map(|end| end - at), sequence) {
+    if (hole || lost_start)
+        && !has_single_bit_error(&segment[at..], end.map(|end| end - at), sequence)
+    {
         TailState::Torn
     } else {
         TailState::Damaged
     }
 }
 
-/// Whether exactly one flipped bit keeps these bytes from beginning with a sound record. `end`: its end, if its head is sound.
+/// Whether exactly one flipped bit keeps these bytes from beginning with a sound record. `end`: its
+/// end, if its head is sound.
 fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool {
     let Some(end) = end else {
         let mut head = rest.to_vec();
@@ -268,8 +315,9 @@ fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool 
         });
     };
 
-    let Some((payload, trailer)) =
-        rest.get(RECORD_HEAD_BYTES..end).and_then(|body| body.split_at_checked(end - RECORD_HEAD_BYTES - 1))
+    let Some((payload, trailer)) = rest
+        .get(RECORD_HEAD_BYTES..end)
+        .and_then(|body| body.split_at_checked(end - RECORD_HEAD_BYTES - 1))
     else {
         return false;
     };
@@ -281,7 +329,8 @@ fn has_single_bit_error(rest: &[u8], end: Option<usize>, sequence: u64) -> bool 
         _ => {}
     }
 
-    // The effect of a flipped bit on a CRC depends only on the number of bits after it: tried from the last to the first.
+    // The effect of a flipped bit on a CRC depends only on the number of bits after it: tried from
+    // the last to the first.
     let mut effect: u32 = 1;
     (0..payload.len() * 8).any(|_| {
         effect = (effect >> 1) ^ if effect & 1 == 1 { CRC32_POLYNOMIAL } else { 0 };
@@ -318,8 +367,8 @@ mod tests {
         (out, starts)
     }
 
-    /// Reads all records. Returns their payloads, the offset behind them, the last batch, whether the end is clean, and the
-    /// unreadable record's end.
+    /// Reads all records. Returns their payloads, the offset behind them, the last batch, whether
+    /// the end is clean, and the unreadable record's end.
     fn scan(segment: &[u8]) -> (Vec<Vec<u8>>, usize, u32, bool, Option<usize>) {
         let mut at = HEADER_BYTES;
         let mut batch = 0;
@@ -362,7 +411,10 @@ mod tests {
 
     #[test]
     fn a_cut_at_every_point_is_torn() {
-        let (bytes, starts) = segment(&[(1, b"one"), (2, b"two with more text"), (3, &[9; 1500])], 4096);
+        let (bytes, starts) = segment(
+            &[(1, b"one"), (2, b"two with more text"), (3, &[9; 1500])],
+            4096,
+        );
         let last = starts[2];
         for cut in last + 1..starts[3] {
             for zeroed in [false, true] {
@@ -375,7 +427,11 @@ mod tests {
                 assert_eq!((found.len(), at), (2, last), "cut {cut} zeroed {zeroed}");
                 // A cut within the length field of a small number leaves only zeros: a clean end.
                 if !clean {
-                    assert_eq!(classify(&torn, at, end, 7, batch), TailState::Torn, "cut {cut} zeroed {zeroed}");
+                    assert_eq!(
+                        classify(&torn, at, end, 7, batch),
+                        TailState::Torn,
+                        "cut {cut} zeroed {zeroed}"
+                    );
                 }
             }
         }
@@ -389,7 +445,11 @@ mod tests {
             torn[sector * 512..(sector + 1) * 512].fill(0);
             let (found, at, batch, clean, end) = scan(&torn);
             assert!(!clean && found.len() == 1, "sector {sector}");
-            assert_eq!(classify(&torn, at, end, 7, batch), TailState::Torn, "sector {sector}");
+            assert_eq!(
+                classify(&torn, at, end, 7, batch),
+                TailState::Torn,
+                "sector {sector}"
+            );
         }
         // The first sector of the batch is missing, the rest is there.
         let mut torn = bytes;
@@ -401,13 +461,20 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_is_damage_wherever_it_is() {
-        let (bytes, starts) = segment(&[(1, b"one"), (2, b"two"), (3, &[7; 700]), (4, b"four")], 4096);
+        let (bytes, starts) = segment(
+            &[(1, b"one"), (2, b"two"), (3, &[7; 700]), (4, b"four")],
+            4096,
+        );
         for bit in starts[0] * 8..starts[4] * 8 {
             let mut bad = bytes.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             let (_, at, batch, clean, end) = scan(&bad);
             assert!(!clean, "bit {bit} went unseen");
-            assert_eq!(classify(&bad, at, end, 7, batch), TailState::Damaged, "bit {bit}");
+            assert_eq!(
+                classify(&bad, at, end, 7, batch),
+                TailState::Damaged,
+                "bit {bit}"
+            );
         }
     }
 
@@ -416,14 +483,21 @@ mod tests {
     fn a_flipped_bit_is_damage_in_a_write_with_zeros_of_its_own() {
         let zeros = vec![0; 1500];
         let mixed = [&[7; 600][..], &zeros, &[9; 5]].concat();
-        for last in [vec![(2, &zeros[..])], vec![(2, &b"x"[..]), (2, &mixed), (2, &zeros)]] {
+        for last in [
+            vec![(2, &zeros[..])],
+            vec![(2, &b"x"[..]), (2, &mixed), (2, &zeros)],
+        ] {
             let (bytes, starts) = segment(&[vec![(1, &b"one"[..])], last].concat(), 8192);
             for bit in (starts[1] * 8..starts[starts.len() - 1] * 8).step_by(13) {
                 let mut bad = bytes.clone();
                 bad[bit / 8] ^= 1 << (bit % 8);
                 let (_, at, batch, clean, end) = scan(&bad);
                 assert!(!clean, "bit {bit} went unseen");
-                assert_eq!(classify(&bad, at, end, 7, batch), TailState::Damaged, "bit {bit}");
+                assert_eq!(
+                    classify(&bad, at, end, 7, batch),
+                    TailState::Damaged,
+                    "bit {bit}"
+                );
             }
         }
     }
@@ -436,23 +510,33 @@ mod tests {
             let mut bad = bytes.clone();
             bad[wrong..wrong + 2].fill(0xFF);
             let (_, at, batch, _, end) = scan(&bad);
-            assert_eq!((at, classify(&bad, at, end, 7, batch)), (starts[1], TailState::Damaged));
+            assert_eq!(
+                (at, classify(&bad, at, end, 7, batch)),
+                (starts[1], TailState::Damaged)
+            );
         }
     }
 
-    /// The unreadable record's head says which write it belongs to: here to the one before the last.
+    /// The unreadable record's head says which write it belongs to: here to the one before the
+    /// last.
     #[test]
     fn a_sound_record_of_the_next_write_proves_that_one_was_synced() {
         let (bytes, starts) = segment(&[(1, b"one"), (1, &[5; 2000]), (2, b"two")], 4096);
         let mut bad = bytes;
         bad[1024..1536].fill(0);
         let (_, at, batch, _, end) = scan(&bad);
-        assert_eq!((at, classify(&bad, at, end, 7, batch)), (starts[1], TailState::Damaged));
+        assert_eq!(
+            (at, classify(&bad, at, end, 7, batch)),
+            (starts[1], TailState::Damaged)
+        );
     }
 
     #[test]
     fn a_lost_sector_in_the_middle_is_damage() {
-        let (bytes, starts) = segment(&[(1, &[5; 2000]), (2, b"two"), (3, b"three"), (4, b"four")], 4096);
+        let (bytes, starts) = segment(
+            &[(1, &[5; 2000]), (2, b"two"), (3, b"three"), (4, b"four")],
+            4096,
+        );
         let mut bad = bytes;
         bad[512..1024].fill(0);
         let (_, at, batch, _, end) = scan(&bad);
@@ -463,6 +547,9 @@ mod tests {
     #[test]
     fn records_of_another_segment_are_not_taken() {
         let (bytes, _) = segment(&[(1, b"one")], 512);
-        assert!(matches!(read(&bytes, HEADER_BYTES, 8), RecordScan::Bad(None)));
+        assert!(matches!(
+            read(&bytes, HEADER_BYTES, 8),
+            RecordScan::Bad(None)
+        ));
     }
 }

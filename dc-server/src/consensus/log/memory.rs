@@ -74,13 +74,20 @@ impl LogPositions {
         match kind {
             Kind::State => {
                 let state = wire::LogState::decode(payload).map_err(invalid_record)?;
-                self.vote = state.vote.as_ref().map(|v| vote_in(Some(v))).transpose().map_err(invalid_record)?;
+                self.vote = state
+                    .vote
+                    .as_ref()
+                    .map(|v| vote_in(Some(v)))
+                    .transpose()
+                    .map_err(invalid_record)?;
                 self.committed = log_id_opt(state.committed.as_ref()).map_err(invalid_record)?;
                 self.purged = log_id_opt(state.purged.as_ref()).map_err(invalid_record)?;
             }
             Kind::Vote => {
-                self.vote =
-                    Some(vote_in(Some(&wire::Vote::decode(payload).map_err(invalid_record)?)).map_err(invalid_record)?)
+                self.vote = Some(
+                    vote_in(Some(&wire::Vote::decode(payload).map_err(invalid_record)?))
+                        .map_err(invalid_record)?,
+                )
             }
             Kind::Committed => self.committed = decode_position(payload)?,
             Kind::Purge => self.purged = decode_position(payload)?,
@@ -89,7 +96,8 @@ impl LogPositions {
         Ok(())
     }
 
-    /// Encodes the payload of a [`Kind::State`] record. `size`: the size with which the segment is created.
+    /// Encodes the payload of a [`Kind::State`] record. `size`: the size with which the segment is
+    /// created.
     pub fn encode(&self, size: u64) -> Vec<u8> {
         wire::LogState {
             vote: self.vote.as_ref().map(vote_out),
@@ -101,18 +109,28 @@ impl LogPositions {
     }
 }
 
-/// The size with which the segment was created, from the payload of its [`Kind::State`] record; 0: not recorded.
+/// The size with which the segment was created, from the payload of its [`Kind::State`] record; 0:
+/// not recorded.
 pub fn created_size(state: &[u8]) -> u64 {
     wire::LogState::decode(state).map_or(0, |state| state.size)
 }
 
 /// Encodes the payload of a record that holds one position, or none.
 pub fn encode_position(id: Option<&LogId>) -> Vec<u8> {
-    wire::LogCut { at: id.map(log_id_out) }.encode_to_vec()
+    wire::LogCut {
+        at: id.map(log_id_out),
+    }
+    .encode_to_vec()
 }
 
 fn decode_position(payload: &[u8]) -> Result<Option<LogId>, RecordError> {
-    log_id_opt(wire::LogCut::decode(payload).map_err(invalid_record)?.at.as_ref()).map_err(invalid_record)
+    log_id_opt(
+        wire::LogCut::decode(payload)
+            .map_err(invalid_record)?
+            .at
+            .as_ref(),
+    )
+    .map_err(invalid_record)
 }
 
 /// Decodes an entry's payload.
@@ -136,7 +154,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// An empty index. `budget`: upper bound on the bytes of cached entries, apart from those that are not on disk yet.
+    /// An empty index. `budget`: upper bound on the bytes of cached entries, apart from those that
+    /// are not on disk yet.
     pub fn new(budget: usize) -> Self {
         Self {
             positions: LogPositions::default(),
@@ -159,7 +178,10 @@ impl Memory {
     /// Position of the last entry, or of the last purged one.
     pub fn last(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId { leader_id: slot.leader, index: self.first + self.slots.len() as u64 - 1 }),
+            Some(slot) => Some(LogId {
+                leader_id: slot.leader,
+                index: self.first + self.slots.len() as u64 - 1,
+            }),
             None => self.positions.purged,
         }
     }
@@ -170,11 +192,17 @@ impl Memory {
     }
 
     /// Appends an entry.
-    pub fn push(&mut self, entry: Entry, location: Option<EntryLocation>) -> Result<(), RecordError> {
+    pub fn push(
+        &mut self,
+        entry: Entry,
+        location: Option<EntryLocation>,
+    ) -> Result<(), RecordError> {
         let index = entry.log_id.index;
         match self.next() {
             Some(next) if next != index => {
-                return Err(RecordError(format!("entry {index} follows where {next} was expected")));
+                return Err(RecordError(format!(
+                    "entry {index} follows where {next} was expected"
+                )));
             }
             _ => {}
         }
@@ -184,7 +212,11 @@ impl Memory {
             self.first_cached = 0;
         }
         self.cached_bytes += entry_size(&entry);
-        self.slots.push_back(Slot { leader: entry.log_id.leader_id, location, entry: Some(entry) });
+        self.slots.push_back(Slot {
+            leader: entry.log_id.leader_id,
+            location,
+            entry: Some(entry),
+        });
         self.evict();
         Ok(())
     }
@@ -266,12 +298,22 @@ impl Memory {
     }
 
     /// Applies a record while the log is read at the start.
-    pub fn replay(&mut self, kind: Kind, payload: &[u8], location: EntryLocation) -> Result<(), RecordError> {
+    pub fn replay(
+        &mut self,
+        kind: Kind,
+        payload: &[u8],
+        location: EntryLocation,
+    ) -> Result<(), RecordError> {
         match kind {
             Kind::Entry => {
                 let entry = decode_entry(payload)?;
                 // Earlier segments were deleted, and the record of their purge comes later.
-                if self.slots.is_empty() && self.positions.purged.is_none_or(|p| entry.log_id.index > p.index) {
+                if self.slots.is_empty()
+                    && self
+                        .positions
+                        .purged
+                        .is_none_or(|p| entry.log_id.index > p.index)
+                {
                     let purged = self.positions.purged.take();
                     self.push(entry, Some(location))?;
                     self.positions.purged = purged;
@@ -308,10 +350,13 @@ impl Memory {
     /// Checks that no entries are missing.
     pub fn check_complete(&self) -> Result<(), RecordError> {
         match (self.first(), self.positions.purged) {
-            (Some(first), Some(purged)) if first != purged.index + 1 => {
-                Err(RecordError(format!("entries {} to {first} are missing", purged.index + 1)))
+            (Some(first), Some(purged)) if first != purged.index + 1 => Err(RecordError(format!(
+                "entries {} to {first} are missing",
+                purged.index + 1
+            ))),
+            (Some(first), None) if first != 0 => {
+                Err(RecordError(format!("entries 0 to {first} are missing")))
             }
-            (Some(first), None) if first != 0 => Err(RecordError(format!("entries 0 to {first} are missing"))),
             _ => Ok(()),
         }
     }
@@ -319,26 +364,55 @@ impl Memory {
     /// Panics if the index contradicts itself. It holds after every change, also during a replay.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn check_invariants(&self) {
-        assert!(self.first_cached <= self.slots.len(), "the cache begins after the last slot");
+        assert!(
+            self.first_cached <= self.slots.len(),
+            "the cache begins after the last slot"
+        );
         if let (Some(first), Some(purged)) = (self.first(), self.positions.purged) {
-            assert!(first > purged.index, "entry {first} remains after the purge up to {}", purged.index);
+            assert!(
+                first > purged.index,
+                "entry {first} remains after the purge up to {}",
+                purged.index
+            );
         }
 
         let mut cached_bytes = 0;
         for (offset, slot) in self.slots.iter().enumerate() {
             let index = self.first + offset as u64;
             if let Some(entry) = &slot.entry {
-                assert!(offset >= self.first_cached, "entry {index} is cached before the start of the cache");
-                assert_eq!(entry.log_id, LogId { leader_id: slot.leader, index }, "an entry is in another's slot");
+                assert!(
+                    offset >= self.first_cached,
+                    "entry {index} is cached before the start of the cache"
+                );
+                assert_eq!(
+                    entry.log_id,
+                    LogId {
+                        leader_id: slot.leader,
+                        index
+                    },
+                    "an entry is in another's slot"
+                );
                 cached_bytes += entry_size(entry);
             } else {
-                assert!(offset < self.first_cached, "entry {index} was evicted before an older one");
-                assert!(slot.location.is_some(), "entry {index} is neither in memory nor on disk");
+                assert!(
+                    offset < self.first_cached,
+                    "entry {index} was evicted before an older one"
+                );
+                assert!(
+                    slot.location.is_some(),
+                    "entry {index} is neither in memory nor on disk"
+                );
             }
         }
 
-        assert_eq!(self.cached_bytes, cached_bytes, "the size of the cache is not the sum of its entries");
-        let can_evict = self.slots.get(self.first_cached).is_some_and(|slot| slot.location.is_some());
+        assert_eq!(
+            self.cached_bytes, cached_bytes,
+            "the size of the cache is not the sum of its entries"
+        );
+        let can_evict = self
+            .slots
+            .get(self.first_cached)
+            .is_some_and(|slot| slot.location.is_some());
         assert!(
             cached_bytes <= self.budget || !can_evict,
             "the cache exceeds its budget with an entry that is on disk"
@@ -360,14 +434,24 @@ mod tests {
     use crate::consensus::types::entry_out;
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId { leader_id: LeaderId::new(term, 1), index }
+        LogId {
+            leader_id: LeaderId::new(term, 1),
+            index,
+        }
     }
 
     fn entry(term: u64, index: u64) -> Entry {
-        Entry { log_id: id(term, index), payload: openraft::EntryPayload::Blank }
+        Entry {
+            log_id: id(term, index),
+            payload: openraft::EntryPayload::Blank,
+        }
     }
 
-    const LOCATION: EntryLocation = EntryLocation { segment: 1, offset: 24, len: 10 };
+    const LOCATION: EntryLocation = EntryLocation {
+        segment: 1,
+        offset: 24,
+        len: 10,
+    };
 
     fn filled(from: u64, to: u64) -> Memory {
         let mut memory = Memory::new(1 << 20);
@@ -490,11 +574,23 @@ mod tests {
         }
         assert_eq!(memory.cached_bytes, 10 * 256);
         for i in 0..10 {
-            memory.set_location(&id(1, i), EntryLocation { offset: i, ..LOCATION });
+            memory.set_location(
+                &id(1, i),
+                EntryLocation {
+                    offset: i,
+                    ..LOCATION
+                },
+            );
         }
         assert_eq!(memory.cached_bytes, 3 * 256);
-        assert!(matches!(memory.range(0, 1, 0).as_slice(), [StoredEntry::OnDisk(_)]));
-        assert!(matches!(memory.range(9, 10, 0).as_slice(), [StoredEntry::Cached(_)]));
+        assert!(matches!(
+            memory.range(0, 1, 0).as_slice(),
+            [StoredEntry::OnDisk(_)]
+        ));
+        assert!(matches!(
+            memory.range(9, 10, 0).as_slice(),
+            [StoredEntry::Cached(_)]
+        ));
         assert_eq!(indexes(&memory, 0, 10), (0..10).collect::<Vec<_>>());
         memory.truncate(Some(4));
         memory.push(entry(2, 5), Some(LOCATION)).unwrap();
@@ -523,13 +619,27 @@ mod tests {
     #[test]
     fn replay_behind_segments_that_are_gone() {
         let mut memory = Memory::new(1 << 20);
-        let positions = LogPositions { vote: Some(Vote::new(3, 1)), committed: Some(id(1, 4)), purged: Some(id(1, 2)) };
-        memory.replay(Kind::State, &positions.encode(0), LOCATION).unwrap();
+        let positions = LogPositions {
+            vote: Some(Vote::new(3, 1)),
+            committed: Some(id(1, 4)),
+            purged: Some(id(1, 2)),
+        };
+        memory
+            .replay(Kind::State, &positions.encode(0), LOCATION)
+            .unwrap();
         for i in 9..15 {
-            memory.replay(Kind::Entry, &entry_out(&entry(1, i)).encode_to_vec(), LOCATION).unwrap();
+            memory
+                .replay(
+                    Kind::Entry,
+                    &entry_out(&entry(1, i)).encode_to_vec(),
+                    LOCATION,
+                )
+                .unwrap();
         }
         assert!(memory.check_complete().is_err());
-        memory.replay(Kind::Purge, &encode_position(Some(&id(1, 10))), LOCATION).unwrap();
+        memory
+            .replay(Kind::Purge, &encode_position(Some(&id(1, 10))), LOCATION)
+            .unwrap();
         memory.check_complete().unwrap();
         assert_eq!(memory.first(), Some(11));
         assert_eq!(memory.positions.vote, Some(Vote::new(3, 1)));

@@ -1,5 +1,8 @@
 //! Writes the log's files on a thread of their own, and implements openraft's log storage.
-#![allow(clippy::disallowed_methods, reason = "this file owns the log's files and the thread that writes them")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file owns the log's files and the thread that writes them"
+)]
 
 mod open;
 
@@ -22,7 +25,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::LogError;
 use super::format::{self, Kind, RecordScan};
-use super::memory::{EntryLocation, LogPositions, Memory, StoredEntry, decode_entry, encode_position};
+use super::memory::{
+    EntryLocation, LogPositions, Memory, StoredEntry, decode_entry, encode_position,
+};
 use crate::consensus::types::{Entry, LogId, Types, Vote, entry_out, vote_out};
 
 /// Append jobs that may wait for the disk.
@@ -47,7 +52,10 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, memory_bytes: 8 << 20 }
+        Self {
+            segment_bytes: 16 << 20,
+            memory_bytes: 8 << 20,
+        }
     }
 }
 
@@ -66,7 +74,8 @@ enum Job {
     },
     /// Wakes an idle writer for a new commit index.
     Committed,
-    /// Entries up to here are purged: writes a record, then deletes the files that contain nothing else.
+    /// Entries up to here are purged: writes a record, then deletes the files that contain nothing
+    /// else.
     Purge(LogId),
     Stop,
 }
@@ -103,7 +112,8 @@ impl Debug for Log {
 }
 
 impl Log {
-    /// Opens the log in this directory, or creates it. Reads every segment, so call it off the async threads.
+    /// Opens the log in this directory, or creates it. Reads every segment, so call it off the
+    /// async threads.
     pub fn open(dir: &Path, options: Options) -> Result<Self, LogError> {
         std::fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let mut reader = Reader {
@@ -114,7 +124,12 @@ impl Log {
             unsynced: Vec::new(),
         };
         let tail = reader.read_all()?;
-        let Reader { memory, batch, segments, .. } = reader;
+        let Reader {
+            memory,
+            batch,
+            segments,
+            ..
+        } = reader;
 
         let (jobs, queue) = mpsc::channel();
         let mut writer = Writer {
@@ -136,7 +151,9 @@ impl Log {
         });
 
         if writer.tail.is_none() {
-            let (segment, tail) = writer.create_segment(batch).map_err(io_error("prepare a segment in", dir))?;
+            let (segment, tail) = writer
+                .create_segment(batch)
+                .map_err(io_error("prepare a segment in", dir))?;
             writer.tail = Some(tail);
             writer.batch = batch.wrapping_add(1);
             shared.files.lock().push(segment);
@@ -164,7 +181,8 @@ impl Log {
         self.0.memory.lock().positions.purged
     }
 
-    /// Whether every entry known to be committed is in the log or was applied. Otherwise the log has lost acknowledged writes.
+    /// Whether every entry known to be committed is in the log or was applied. Otherwise the log
+    /// has lost acknowledged writes.
     pub fn has_committed(&self, applied: Option<LogId>) -> bool {
         let memory = self.0.memory.lock();
         memory.positions.committed <= memory.last().max(applied)
@@ -181,7 +199,11 @@ impl Log {
 
     async fn record(&self, kind: Kind, payload: Vec<u8>) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
-        self.send(Job::Record { kind, payload, done: Some(done) })?;
+        self.send(Job::Record {
+            kind,
+            payload,
+            done: Some(done),
+        })?;
         finished.await.map_err(|_| closed())?
     }
 
@@ -195,21 +217,30 @@ impl Log {
         if found.files.is_empty() {
             return found.read();
         }
-        tokio::task::spawn_blocking(move || found.read()).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(move || found.read())
+            .await
+            .map_err(io::Error::other)?
     }
 
-    /// Finds entries, and opens the files of those that are not cached. A purge comes before or after both, never between them: it would
-    /// delete the files.
+    /// Finds entries, and opens the files of those that are not cached. A purge comes before or
+    /// after both, never between them: it would delete the files.
     fn find(&self, from: u64, to: u64, limit: usize) -> FoundEntries {
         let memory = self.0.memory.lock();
         let entries = memory.range(from, to, limit);
-        let is_cached = entries.iter().all(|entry| matches!(entry, StoredEntry::Cached(_)));
-        let files = if is_cached { Vec::new() } else { self.0.files.lock().clone() };
+        let is_cached = entries
+            .iter()
+            .all(|entry| matches!(entry, StoredEntry::Cached(_)));
+        let files = if is_cached {
+            Vec::new()
+        } else {
+            self.0.files.lock().clone()
+        };
         FoundEntries { entries, files }
     }
 }
 
-/// Entries of the log, and the open files that contain those on disk. They can be read even if the log is purged meanwhile.
+/// Entries of the log, and the open files that contain those on disk. They can be read even if the
+/// log is purged meanwhile.
 struct FoundEntries {
     entries: Vec<StoredEntry>,
     files: Vec<Segment>,
@@ -221,11 +252,17 @@ impl FoundEntries {
         let read = |entry| match entry {
             StoredEntry::Cached(entry) => Ok(entry),
             StoredEntry::OnDisk(location) => {
-                let segment =
-                    self.files.iter().find(|segment| segment.sequence == location.segment).ok_or_else(|| {
+                let segment = self
+                    .files
+                    .iter()
+                    .find(|segment| segment.sequence == location.segment)
+                    .ok_or_else(|| {
                         io::Error::new(
                             io::ErrorKind::NotFound,
-                            format!("the Raft log has no segment {:016x}; restart this server", location.segment),
+                            format!(
+                                "the Raft log has no segment {:016x}; restart this server",
+                                location.segment
+                            ),
                         )
                     })?;
                 read_entry(segment, location)
@@ -235,7 +272,8 @@ impl FoundEntries {
     }
 }
 
-/// Reads an entry from disk, with the same checks as at the start, since the disk may have been damaged meanwhile.
+/// Reads an entry from disk, with the same checks as at the start, since the disk may have been
+/// damaged meanwhile.
 fn read_entry(segment: &Segment, location: EntryLocation) -> io::Result<Entry> {
     const HEAD_BYTES: u64 = format::RECORD_OVERHEAD_BYTES as u64 - 1;
     let mut bytes = vec![0; location.len as usize + format::RECORD_OVERHEAD_BYTES];
@@ -270,8 +308,18 @@ impl RaftLogReader<Types> for Log {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.entries(start, end, MAX_READ_BYTES).await?;
-        // A deposed leader purges its log while it may still be sending it. What remains would leave a gap in the follower's log.
-        Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
+        // A deposed leader purges its log while it may still be sending it. What remains would
+        // leave a gap in the follower's log.
+        Ok(
+            if entries
+                .first()
+                .is_some_and(|first| first.log_id.index == start)
+            {
+                entries
+            } else {
+                Vec::new()
+            },
+        )
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -284,7 +332,10 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let memory = self.0.memory.lock();
-        Ok(LogState { last_purged_log_id: memory.positions.purged, last_log_id: memory.last() })
+        Ok(LogState {
+            last_purged_log_id: memory.positions.purged,
+            last_log_id: memory.last(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -293,13 +344,19 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.0.memory.lock().positions.vote = Some(*vote);
-        self.record(Kind::Vote, vote_out(vote).encode_to_vec()).await
+        self.record(Kind::Vote, vote_out(vote).encode_to_vec())
+            .await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.0.memory.lock().positions.committed = committed;
-        // Written with the next job; waking the thread each time would cost more than the rest of a write.
-        if self.0.is_idle.swap(false, Ordering::SeqCst) { self.send(Job::Committed) } else { Ok(()) }
+        // Written with the next job; waking the thread each time would cost more than the rest of a
+        // write.
+        if self.0.is_idle.swap(false, Ordering::SeqCst) {
+            self.send(Job::Committed)
+        } else {
+            Ok(())
+        }
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -312,24 +369,44 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let encoded: Vec<_> = entries.iter().map(|e| (e.log_id, entry_out(e).encode_to_vec())).collect();
-        if let Some((id, _)) = encoded.iter().find(|(_, bytes)| bytes.len() > format::MAX_PAYLOAD_BYTES) {
-            return Err(io::Error::other(format!("entry {} is larger than the log can hold", id.index)));
+        let encoded: Vec<_> = entries
+            .iter()
+            .map(|e| (e.log_id, entry_out(e).encode_to_vec()))
+            .collect();
+        if let Some((id, _)) = encoded
+            .iter()
+            .find(|(_, bytes)| bytes.len() > format::MAX_PAYLOAD_BYTES)
+        {
+            return Err(io::Error::other(format!(
+                "entry {} is larger than the log can hold",
+                id.index
+            )));
         }
 
-        let permit = self.0.append_slots.clone().acquire_owned().await.map_err(|_| closed())?;
+        let permit = self
+            .0
+            .append_slots
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(|_| closed())?;
         {
             let mut memory = self.0.memory.lock();
             for entry in entries {
                 memory.push(entry, None).map_err(io::Error::other)?;
             }
         }
-        self.send(Job::Append { entries: encoded, done: callback, _permit: permit })
+        self.send(Job::Append {
+            entries: encoded,
+            done: callback,
+            _permit: permit,
+        })
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.0.memory.lock().truncate(last.map(|id| id.index));
-        self.record(Kind::Truncate, encode_position(last.as_ref())).await
+        self.record(Kind::Truncate, encode_position(last.as_ref()))
+            .await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {
@@ -385,14 +462,22 @@ impl Batch {
 
     fn add(&mut self, job: Job) {
         match job {
-            Job::Append { entries, done, _permit } => {
+            Job::Append {
+                entries,
+                done,
+                _permit,
+            } => {
                 for (id, payload) in entries {
                     self.push(Kind::Entry, Some(id), payload);
                 }
                 self.done.push(Completion::Appended(done));
                 self.permits.push(_permit);
             }
-            Job::Record { kind, payload, done } => {
+            Job::Record {
+                kind,
+                payload,
+                done,
+            } => {
                 self.push(kind, None, payload);
                 self.done.extend(done.map(Completion::Synced));
             }
@@ -413,7 +498,11 @@ impl Writer {
         let mut idle = false;
         loop {
             let mut batch = Batch::default();
-            match queue.recv_timeout(if idle { IDLE_WAKE_INTERVAL } else { COMMIT_SYNC_DELAY }) {
+            match queue.recv_timeout(if idle {
+                IDLE_WAKE_INTERVAL
+            } else {
+                COMMIT_SYNC_DELAY
+            }) {
                 Ok(job) => batch.add(job),
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => batch.stop = true,
@@ -425,8 +514,9 @@ impl Writer {
                 shared.is_idle.store(idle, Ordering::SeqCst);
             }
 
-            // Read after `is_idle` is set, so that a later commit wakes the writer, and before the queue is emptied: an entry is
-            // queued before it is committed, so all entries up to this index are written by then.
+            // Read after `is_idle` is set, so that a later commit wakes the writer, and before the
+            // queue is emptied: an entry is queued before it is committed, so all entries up to
+            // this index are written by then.
             let mut commit_index = committed();
             let mut drained = false;
             while batch.bytes < MAX_BATCH_BYTES && !batch.stop && !drained {
@@ -441,10 +531,15 @@ impl Writer {
                 commit_index = committed();
             }
             if (drained || batch.stop) && commit_index > self.positions.committed {
-                batch.push(Kind::Committed, None, encode_position(commit_index.as_ref()));
+                batch.push(
+                    Kind::Committed,
+                    None,
+                    encode_position(commit_index.as_ref()),
+                );
             }
 
-            // After a failed sync the disk's content is unknown, so nothing more is written until a restart.
+            // After a failed sync the disk's content is unknown, so nothing more is written until a
+            // restart.
             let result = match &failed {
                 Some(reason) => Err(io::Error::other(reason.clone())),
                 None => self.write(&batch.records, shared().as_deref()),
@@ -457,7 +552,10 @@ impl Writer {
             }
 
             for done in batch.done {
-                let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
+                let result = result
+                    .as_ref()
+                    .copied()
+                    .map_err(|e| io::Error::new(e.kind(), e.to_string()));
                 match done {
                     Completion::Appended(done) => done.io_completed(result),
                     Completion::Synced(done) => drop(done.send(result)),
@@ -481,7 +579,11 @@ impl Writer {
     }
 
     /// Writes records with as few writes and syncs as the segments allow, usually one.
-    fn write(&mut self, records: &[(Kind, Option<LogId>, Vec<u8>)], shared: Option<&Shared>) -> io::Result<()> {
+    fn write(
+        &mut self,
+        records: &[(Kind, Option<LogId>, Vec<u8>)],
+        shared: Option<&Shared>,
+    ) -> io::Result<()> {
         if records.is_empty() {
             return Ok(());
         }
@@ -490,12 +592,18 @@ impl Writer {
         let mut locations: Vec<(LogId, EntryLocation)> = Vec::new();
         for (kind, id, payload) in records {
             let need = (payload.len() + 2 * format::RECORD_OVERHEAD_BYTES) as u64;
-            let full = self.tail.as_ref().is_none_or(|t| t.at + buffer.len() as u64 + need > t.size);
+            let full = self
+                .tail
+                .as_ref()
+                .is_none_or(|t| t.at + buffer.len() as u64 + need > t.size);
             // A record larger than any segment gets its own, which grows.
-            let fresh =
-                self.tail.as_ref().is_some_and(|t| buffer.is_empty() && t.at <= (format::HEADER_BYTES + 256) as u64);
+            let fresh = self
+                .tail
+                .as_ref()
+                .is_some_and(|t| buffer.is_empty() && t.at <= (format::HEADER_BYTES + 256) as u64);
             if full && !fresh {
-                // The next segment exists before this one is sealed. So a sealed segment without a successor means that one was lost.
+                // The next segment exists before this one is sealed. So a sealed segment without a
+                // successor means that one was lost.
                 let (segment, next) = self.create_segment(self.batch.wrapping_add(1))?;
                 self.flush(&mut buffer, true, &mut locations, shared)?;
                 self.tail = Some(next);
@@ -505,20 +613,32 @@ impl Writer {
                 }
             }
 
-            let Some(tail) = &self.tail else { return Err(closed()) };
+            let Some(tail) = &self.tail else {
+                return Err(closed());
+            };
             let offset = tail.at + buffer.len() as u64 + format::RECORD_OVERHEAD_BYTES as u64 - 1;
             format::put(&mut buffer, tail.sequence, self.batch, *kind, payload);
             if let Some(id) = id {
                 let len = u32::try_from(payload.len()).map_err(io::Error::other)?;
-                locations.push((*id, EntryLocation { segment: tail.sequence, offset, len }));
+                locations.push((
+                    *id,
+                    EntryLocation {
+                        segment: tail.sequence,
+                        offset,
+                        len,
+                    },
+                ));
             }
-            self.positions.apply_record(*kind, payload).map_err(io::Error::other)?;
+            self.positions
+                .apply_record(*kind, payload)
+                .map_err(io::Error::other)?;
         }
 
         self.flush(&mut buffer, false, &mut locations, shared)
     }
 
-    /// Writes and syncs the buffer, then tells the index where its entries are. `seal`: the segment ends with this write.
+    /// Writes and syncs the buffer, then tells the index where its entries are. `seal`: the segment
+    /// ends with this write.
     fn flush(
         &mut self,
         buffer: &mut Vec<u8>,
@@ -526,7 +646,9 @@ impl Writer {
         locations: &mut Vec<(LogId, EntryLocation)>,
         shared: Option<&Shared>,
     ) -> io::Result<()> {
-        let Some(tail) = &mut self.tail else { return Ok(()) };
+        let Some(tail) = &mut self.tail else {
+            return Ok(());
+        };
         if seal {
             format::put(buffer, tail.sequence, self.batch, Kind::Seal, &[]);
         }
@@ -534,7 +656,8 @@ impl Writer {
         let started = Instant::now();
         write_at(&tail.file, buffer, tail.at)?;
         tail.file.sync_data()?;
-        metrics::histogram!("causeway_raft_log_sync_seconds").record(started.elapsed().as_secs_f64());
+        metrics::histogram!("causeway_raft_log_sync_seconds")
+            .record(started.elapsed().as_secs_f64());
 
         tail.at += buffer.len() as u64;
         buffer.clear();
@@ -542,7 +665,11 @@ impl Writer {
 
         if let Some(shared) = shared {
             if let Some(last) = locations.iter().map(|(id, _)| id.index).max()
-                && let Some(segment) = shared.files.lock().iter_mut().find(|s| s.sequence == tail.sequence)
+                && let Some(segment) = shared
+                    .files
+                    .lock()
+                    .iter_mut()
+                    .find(|s| s.sequence == tail.sequence)
             {
                 segment.last = segment.last.max(Some(last));
             }
@@ -558,7 +685,10 @@ impl Writer {
     /// Creates the next segment, as part of the write with this batch number.
     fn create_segment(&mut self, batch: u32) -> io::Result<(Segment, Tail)> {
         let spare = self.dir.join("spare.tmp");
-        let ready = self.spare.take().is_some_and(|made| matches!(made.join(), Ok(Ok(()))));
+        let ready = self
+            .spare
+            .take()
+            .is_some_and(|made| matches!(made.join(), Ok(Ok(()))));
         if !ready {
             preallocate(&spare, self.segment_bytes)?;
         }
@@ -567,20 +697,41 @@ impl Writer {
         let path = segment_path(&self.dir, sequence);
         let file = Arc::new(OpenOptions::new().read(true).write(true).open(&spare)?);
         let mut head = format::header(sequence).to_vec();
-        format::put(&mut head, sequence, batch, Kind::State, &self.positions.encode(self.segment_bytes));
+        format::put(
+            &mut head,
+            sequence,
+            batch,
+            Kind::State,
+            &self.positions.encode(self.segment_bytes),
+        );
         write_at(&file, &head, 0)?;
         file.sync_all()?;
         std::fs::rename(&spare, &path)?;
         sync_dir(&self.dir)?;
 
         self.next_sequence += 1;
-        let tail = Tail { sequence, file: file.clone(), at: head.len() as u64, size: self.segment_bytes };
+        let tail = Tail {
+            sequence,
+            file: file.clone(),
+            at: head.len() as u64,
+            size: self.segment_bytes,
+        };
 
         // Prepared while this segment fills, so that no write waits for it.
         let size = self.segment_bytes;
-        self.spare =
-            std::thread::Builder::new().name("raft-log-spare".into()).spawn(move || preallocate(&spare, size)).ok();
-        Ok((Segment { sequence, path, file, last: None }, tail))
+        self.spare = std::thread::Builder::new()
+            .name("raft-log-spare".into())
+            .spawn(move || preallocate(&spare, size))
+            .ok();
+        Ok((
+            Segment {
+                sequence,
+                path,
+                file,
+                last: None,
+            },
+            tail,
+        ))
     }
 
     /// Deletes the oldest segments if all their entries are purged; never the one being written.
@@ -588,7 +739,11 @@ impl Writer {
         let mut purged_segments = Vec::new();
         {
             let mut files = shared.files.lock();
-            while files.len() > 1 && files.first().is_some_and(|s| s.last.is_none_or(|last| last <= purged.index)) {
+            while files.len() > 1
+                && files
+                    .first()
+                    .is_some_and(|s| s.last.is_none_or(|last| last <= purged.index))
+            {
                 purged_segments.push(files.remove(0));
             }
         }
@@ -604,13 +759,16 @@ fn segment_path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.wal"))
 }
 
-/// Creates a file of zeros. They are written, not only reserved: otherwise each sync would also have to update the file's block map.
+/// Creates a file of zeros. They are written, not only reserved: otherwise each sync would also
+/// have to update the file's block map.
 fn preallocate(path: &Path, size: u64) -> io::Result<()> {
     let file = File::create(path)?;
     let zeros = vec![0; 1 << 20];
     let mut at = 0;
     while at < size {
-        let len = zeros.len().min(usize::try_from(size - at).unwrap_or(usize::MAX));
+        let len = zeros
+            .len()
+            .min(usize::try_from(size - at).unwrap_or(usize::MAX));
         write_at(&file, &zeros[..len], at)?;
         at += len as u64;
     }
@@ -619,7 +777,11 @@ fn preallocate(path: &Path, size: u64) -> io::Result<()> {
 
 /// Makes created, renamed and deleted files of a directory durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
+    if cfg!(unix) {
+        File::open(dir)?.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(unix)]
@@ -672,7 +834,10 @@ mod tests {
     use crate::consensus::types::{Command, LeaderId};
 
     fn id(index: u64) -> LogId {
-        LogId { leader_id: LeaderId::new(1, 1), index }
+        LogId {
+            leader_id: LeaderId::new(1, 1),
+            index,
+        }
     }
 
     /// A deposed leader may do both at once.
@@ -680,20 +845,42 @@ mod tests {
     async fn entries_that_were_found_can_be_read_after_a_purge() {
         let dir = TempDir::new().unwrap();
         // Every entry on disk is evicted from memory.
-        let mut log = Log::open(dir.path(), Options { segment_bytes: 4096, memory_bytes: 0 }).unwrap();
-        let entry =
-            |index| Entry { log_id: id(index), payload: EntryPayload::Normal(Command(vec![7_u8; 1000].into())) };
+        let mut log = Log::open(
+            dir.path(),
+            Options {
+                segment_bytes: 4096,
+                memory_bytes: 0,
+            },
+        )
+        .unwrap();
+        let entry = |index| Entry {
+            log_id: id(index),
+            payload: EntryPayload::Normal(Command(vec![7_u8; 1000].into())),
+        };
         let (sender, done) = <Types as TypeConfigExt>::oneshot();
-        log.append((0..20).map(entry), IOFlushed::<Types>::signal(sender)).await.unwrap();
+        log.append((0..20).map(entry), IOFlushed::<Types>::signal(sender))
+            .await
+            .unwrap();
         done.await.unwrap().unwrap();
         let found = log.find(0, 20, usize::MAX);
         log.purge(id(15)).await.unwrap();
         // The writer deletes the files before it ends.
         log.close().await;
         assert!(!segment_path(dir.path(), 1).exists());
-        assert_eq!(found.read().unwrap(), (0..20).map(entry).collect::<Vec<_>>());
+        assert_eq!(
+            found.read().unwrap(),
+            (0..20).map(entry).collect::<Vec<_>>()
+        );
         // Without the purged ones, the rest would leave a gap.
-        assert!(log.limited_get_log_entries(10, 20).await.unwrap().is_empty());
-        assert_eq!(log.limited_get_log_entries(16, 20).await.unwrap(), (16..20).map(entry).collect::<Vec<_>>());
+        assert!(
+            log.limited_get_log_entries(10, 20)
+                .await
+                .unwrap()
+                .is_empty()
+        );
+        assert_eq!(
+            log.limited_get_log_entries(16, 20).await.unwrap(),
+            (16..20).map(entry).collect::<Vec<_>>()
+        );
     }
 }

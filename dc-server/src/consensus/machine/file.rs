@@ -10,8 +10,8 @@ use causeway_proto::raft as wire;
 use prost::Message as _;
 
 use crate::consensus::types::{
-    LogId, MessageError, SnapshotMeta, StoredMembership, Vote, log_id_opt, log_id_out, membership_in, membership_out,
-    vote_out,
+    LogId, MessageError, SnapshotMeta, StoredMembership, Vote, log_id_opt, log_id_out,
+    membership_in, membership_out, vote_out,
 };
 
 /// First bytes of a snapshot.
@@ -61,7 +61,10 @@ pub fn head(meta: &SnapshotMeta, vote: Option<&Vote>, size: u64) -> wire::Snapsh
 
 /// Decodes a snapshot's metadata.
 pub fn meta(head: &wire::SnapshotHead) -> Result<SnapshotMeta, MessageError> {
-    let configuration = head.configuration.as_ref().ok_or(MessageError("a snapshot without a configuration"))?;
+    let configuration = head
+        .configuration
+        .as_ref()
+        .ok_or(MessageError("a snapshot without a configuration"))?;
     Ok(SnapshotMeta {
         last_log_id: log_id_opt(head.last_log.as_ref())?,
         last_membership: StoredMembership::new(
@@ -84,7 +87,9 @@ pub fn encode(meta: &SnapshotMeta) -> Vec<u8> {
 
 /// Decodes the prefix into the length and checksum of the head.
 pub fn read_prefix(prefix: &[u8; PREFIX_BYTES]) -> Result<(usize, u32), HeadError> {
-    let word = |at: usize| u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
+    let word = |at: usize| {
+        u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]])
+    };
     if prefix[..8] != MAGIC {
         return Err(HeadError::NotSnapshot);
     }
@@ -110,7 +115,10 @@ pub fn read_head(bytes: &[u8], crc: u32) -> Result<SnapshotMeta, HeadError> {
 /// A snapshot's file name, without extension. Names sort in the order of the log.
 pub fn name(last: Option<&LogId>) -> String {
     match last {
-        Some(id) => format!("{:016x}-{:016x}-{:016x}", id.index, id.leader_id.term, id.leader_id.node_id),
+        Some(id) => format!(
+            "{:016x}-{:016x}-{:016x}",
+            id.index, id.leader_id.term, id.leader_id.node_id
+        ),
         None => format!("{:016x}-{:016x}-{:016x}", 0, 0, 0),
     }
 }
@@ -125,21 +133,37 @@ mod tests {
     use crate::consensus::types::{LeaderId, Membership, Peer};
 
     fn sample() -> SnapshotMeta {
-        let id = |index| LogId { leader_id: LeaderId::new(3, 7), index };
-        let members = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, Peer::default())])).unwrap();
-        SnapshotMeta { last_log_id: Some(id(20)), last_membership: StoredMembership::new(Some(id(4)), members) }
+        let id = |index| LogId {
+            leader_id: LeaderId::new(3, 7),
+            index,
+        };
+        let members = Membership::new(
+            vec![BTreeSet::from([1])],
+            BTreeMap::from([(1, Peer::default())]),
+        )
+        .unwrap();
+        SnapshotMeta {
+            last_log_id: Some(id(20)),
+            last_membership: StoredMembership::new(Some(id(4)), members),
+        }
     }
 
     fn read(bytes: &[u8]) -> Result<SnapshotMeta, Box<dyn std::error::Error>> {
         let prefix = bytes.first_chunk::<PREFIX_BYTES>().ok_or("short")?;
         let (len, crc) = read_prefix(prefix)?;
-        Ok(read_head(bytes.get(PREFIX_BYTES..PREFIX_BYTES + len).ok_or("short")?, crc)?)
+        Ok(read_head(
+            bytes.get(PREFIX_BYTES..PREFIX_BYTES + len).ok_or("short")?,
+            crc,
+        )?)
     }
 
     #[test]
     fn heads_come_back() {
         assert_eq!(read(&encode(&sample())).unwrap(), sample());
-        assert_eq!(meta(&head(&sample(), Some(&Vote::new(1, 2)), 9)).unwrap(), sample());
+        assert_eq!(
+            meta(&head(&sample(), Some(&Vote::new(1, 2)), 9)).unwrap(),
+            sample()
+        );
     }
 
     #[test]
@@ -157,7 +181,10 @@ mod tests {
 
     #[test]
     fn names_sort() {
-        let id = |term, index| LogId { leader_id: LeaderId::new(term, 7), index };
+        let id = |term, index| LogId {
+            leader_id: LeaderId::new(term, 7),
+            index,
+        };
         assert!(name(None) < name(Some(&id(1, 9))));
         assert!(name(Some(&id(1, 9))) < name(Some(&id(1, 10))));
         assert!(name(Some(&id(1, 255))) < name(Some(&id(2, 256))));

@@ -1,5 +1,8 @@
 //! Implements openraft's state machine on the store, and owns the snapshot files.
-#![allow(clippy::disallowed_methods, reason = "this file owns the snapshot files")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file owns the snapshot files"
+)]
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -21,14 +24,18 @@ use crate::consensus::types::{LogId, Reply, SnapshotMeta, StoredMembership, Type
 use crate::store::{Entry, Event, RestoreError, State, Store};
 
 /// Name and description of the background job that writes snapshots.
-const SNAPSHOT_JOB: (&str, &str) = ("raft-snapshots", "writes the store to disk, so that the log can be cut");
+const SNAPSHOT_JOB: (&str, &str) = (
+    "raft-snapshots",
+    "writes the store to disk, so that the log can be cut",
+);
 /// First and longest delay before a snapshot that could not be written is tried again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Snapshots kept on disk.
 const RETAINED_SNAPSHOTS: usize = 2;
 /// Upper bound on the entries that are applied and published together.
 const MAX_APPLY_ENTRIES: usize = 1024;
-/// Bytes of commands that justify a new snapshot before the interval ends: a start reads the log at about 100 MB a second.
+/// Bytes of commands that justify a new snapshot before the interval ends: a start reads the log at
+/// about 100 MB a second.
 const EARLY_SNAPSHOT_BYTES: u64 = 64 << 20;
 
 /// Receives the events of applied entries. The state machine calls it, so it must not block.
@@ -105,10 +112,11 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Opens the snapshots in this directory and restores the newest sound one into the store. Reads much, so call it off the async threads.
+    /// Opens the snapshots in this directory and restores the newest sound one into the store.
+    /// Reads much, so call it off the async threads.
     ///
-    /// `purged`: the last entry that the log lacks, so that a snapshot must include it. `interval`: minimum time between
-    /// snapshots, since each writes the whole state.
+    /// `purged`: the last entry that the log lacks, so that a snapshot must include it. `interval`:
+    /// minimum time between snapshots, since each writes the whole state.
     pub fn open(
         dir: &Path,
         purged: Option<LogId>,
@@ -169,7 +177,11 @@ impl Machine {
             return Ok(machine);
         }
         let reason = newest_error.unwrap_or_else(|| "the newest is missing".to_owned());
-        Err(SnapshotError::Damaged { dir: dir.to_owned(), reason, data: dir.parent().unwrap_or(dir).to_owned() })
+        Err(SnapshotError::Damaged {
+            dir: dir.to_owned(),
+            reason,
+            data: dir.parent().unwrap_or(dir).to_owned(),
+        })
     }
 
     /// Position of the last applied entry.
@@ -184,14 +196,21 @@ impl Machine {
 
     fn set_applied(&mut self, applied: Option<LogId>) {
         self.applied = applied;
-        self.last.term.store(applied.map_or(0, |id| id.leader_id.term), Ordering::Release);
-        self.last.index.store(applied.map_or(0, |id| id.index), Ordering::Release);
+        self.last
+            .term
+            .store(applied.map_or(0, |id| id.leader_id.term), Ordering::Release);
+        self.last
+            .index
+            .store(applied.map_or(0, |id| id.index), Ordering::Release);
     }
 
     fn builder(&self) -> Builder {
         Builder {
             state: self.store.state(),
-            meta: SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() },
+            meta: SnapshotMeta {
+                last_log_id: self.applied,
+                last_membership: self.membership.clone(),
+            },
             dir: self.dir.clone(),
             current: self.current.clone(),
         }
@@ -224,7 +243,8 @@ impl RaftStateMachine<Types> for Machine {
                 match entry.payload {
                     // A new leader's first entry is blank.
                     EntryPayload::Blank => {
-                        let servers: &StoredMembership = membership.as_ref().unwrap_or(&self.membership);
+                        let servers: &StoredMembership =
+                            membership.as_ref().unwrap_or(&self.membership);
                         if let Some(leader) = servers.get_node(&id.leader_id.node_id) {
                             entries.push((id.index, Entry::Leader(leader.node.clone())));
                         }
@@ -236,7 +256,8 @@ impl RaftStateMachine<Types> for Machine {
                     }
                     EntryPayload::Normal(command) => {
                         self.bytes += command.0.len() as u64;
-                        // All servers must apply the same, so one that does not understand an entry must stop.
+                        // All servers must apply the same, so one that does not understand an entry
+                        // must stop.
                         let (command, time_ms) = command.decode().map_err(|e| {
                             io::Error::other(format!(
                                 "entry {} is of a newer version of Causeway ({e}); upgrade this server",
@@ -253,7 +274,12 @@ impl RaftStateMachine<Types> for Machine {
             // Published first: lock delays must be known before clients learn that a lock is free.
             let is_delay = |event: &Event| matches!(event, Event::LockDelay { .. });
             let delays = |applied: &[crate::store::Applied]| {
-                let delays: Vec<_> = applied.iter().flat_map(|a| &a.events).filter(|e| is_delay(e)).cloned().collect();
+                let delays: Vec<_> = applied
+                    .iter()
+                    .flat_map(|a| &a.events)
+                    .filter(|e| is_delay(e))
+                    .cloned()
+                    .collect();
                 if !delays.is_empty() {
                     (self.hook)(delays);
                 }
@@ -293,7 +319,11 @@ impl RaftStateMachine<Types> for Machine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let early = self.begun.is_some_and(|at| at.elapsed() < self.interval);
         // A snapshot larger than the bytes written since the last one costs more than it saves.
-        let size = self.current.lock().as_ref().map_or(0, |(_, snapshot)| snapshot.size);
+        let size = self
+            .current
+            .lock()
+            .as_ref()
+            .map_or(0, |(_, snapshot)| snapshot.size);
         if !force && early && self.bytes < size.max(EARLY_SNAPSHOT_BYTES) {
             return None;
         }
@@ -305,7 +335,11 @@ impl RaftStateMachine<Types> for Machine {
         self.builder()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotFile,
+    ) -> io::Result<()> {
         let store = self.store.clone();
         let dir = self.dir.clone();
         let meta2 = meta.clone();
@@ -321,7 +355,11 @@ impl RaftStateMachine<Types> for Machine {
                 std::fs::rename(&snapshot.path, &name)?;
                 sync_dir(&dir)?;
                 prune(&dir);
-                return Ok(SnapshotFile { path: name, _received: None, ..snapshot });
+                return Ok(SnapshotFile {
+                    path: name,
+                    _received: None,
+                    ..snapshot
+                });
             }
             write(&dir, &meta2, |out| io::copy(&mut snapshot.open()?, out))
         })
@@ -333,8 +371,14 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, SnapshotFile>>> {
-        Ok(self.current.lock().clone().map(|(meta, snapshot)| SnapshotOf::<Types, _> { meta, snapshot }))
+    async fn get_current_snapshot(
+        &mut self,
+    ) -> io::Result<Option<SnapshotOf<Types, SnapshotFile>>> {
+        Ok(self
+            .current
+            .lock()
+            .clone()
+            .map(|(meta, snapshot)| SnapshotOf::<Types, _> { meta, snapshot }))
     }
 }
 
@@ -349,8 +393,9 @@ pub struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotFile;
 
-    /// Retries until the snapshot is written, since openraft ends the server at any error here. Meanwhile the log keeps every entry, and
-    /// servers with equal disks would all run out of space at the same snapshot.
+    /// Retries until the snapshot is written, since openraft ends the server at any error here.
+    /// Meanwhile the log keeps every entry, and servers with equal disks would all run out of space
+    /// at the same snapshot.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, SnapshotFile>> {
         let job = jobs::job(SNAPSHOT_JOB.0, SNAPSHOT_JOB.1, 0);
         let mut delay = RETRY_DELAYS.0;
@@ -358,7 +403,12 @@ impl RaftSnapshotBuilder<Types> for Builder {
             let state = self.state.clone();
             let dir = self.dir.clone();
             let meta = self.meta.clone();
-            match job.run(blocking(move || write(&dir, &meta, |out| Store::write_snapshot(&state, out)))).await {
+            match job
+                .run(blocking(move || {
+                    write(&dir, &meta, |out| Store::write_snapshot(&state, out))
+                }))
+                .await
+            {
                 Ok(snapshot) => break snapshot,
                 Err(error) => {
                     job.record_failure(Instant::now(), &error.to_string());
@@ -378,10 +428,16 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
         let mut current = self.current.lock();
         // A newer snapshot may have been installed meanwhile.
-        if current.as_ref().is_none_or(|(have, _)| have.last_log_id <= self.meta.last_log_id) {
+        if current
+            .as_ref()
+            .is_none_or(|(have, _)| have.last_log_id <= self.meta.last_log_id)
+        {
             *current = Some((self.meta.clone(), snapshot.clone()));
         }
-        Ok(SnapshotOf::<Types, _> { meta: self.meta.clone(), snapshot })
+        Ok(SnapshotOf::<Types, _> {
+            meta: self.meta.clone(),
+            snapshot,
+        })
     }
 }
 
@@ -419,12 +475,21 @@ impl Incoming {
     pub async fn begin(dir: Arc<PathBuf>, meta: SnapshotMeta, size: u64) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         blocking(move || {
-            let path = dir.join(format!("incoming-{}.tmp", NEXT.fetch_add(1, Ordering::Relaxed)));
+            let path = dir.join(format!(
+                "incoming-{}.tmp",
+                NEXT.fetch_add(1, Ordering::Relaxed)
+            ));
             let mut out = BufWriter::with_capacity(256 << 10, File::create(&path)?);
             let file = TemporaryFile(path);
             let head = file::encode(&meta);
             out.write_all(&head)?;
-            Ok(Self { file, out, offset: head.len() as u64, size: 0, expect: size })
+            Ok(Self {
+                file,
+                out,
+                offset: head.len() as u64,
+                size: 0,
+                expect: size,
+            })
         })
         .await
     }
@@ -441,14 +506,22 @@ impl Incoming {
     /// Checks the size and syncs the file.
     pub async fn finish(mut self) -> io::Result<SnapshotFile> {
         if self.size != self.expect {
-            return Err(io::Error::other(format!("{} of the snapshot's {} bytes came", self.size, self.expect)));
+            return Err(io::Error::other(format!(
+                "{} of the snapshot's {} bytes came",
+                self.size, self.expect
+            )));
         }
         blocking(move || {
             self.out.flush()?;
             self.out.get_ref().sync_all()?;
             let path = self.file.0.clone();
             let received = Some(Arc::new(self.file));
-            Ok(SnapshotFile { path, offset: self.offset, size: self.size, _received: received })
+            Ok(SnapshotFile {
+                path,
+                offset: self.offset,
+                size: self.size,
+                _received: received,
+            })
         })
         .await
     }
@@ -475,7 +548,12 @@ fn write(
     std::fs::rename(&temporary, &path)?;
     sync_dir(dir)?;
     prune(dir);
-    Ok(SnapshotFile { path, offset: head.len() as u64, size, _received: None })
+    Ok(SnapshotFile {
+        path,
+        offset: head.len() as u64,
+        size,
+        _received: None,
+    })
 }
 
 /// Why a snapshot file cannot be restored.
@@ -501,14 +579,26 @@ fn restore(path: &Path, store: &Store) -> Result<(SnapshotMeta, SnapshotFile), S
     let offset = (file::PREFIX_BYTES + len) as u64;
     let size = input.metadata()?.len() - offset;
     store.restore(&mut BufReader::with_capacity(256 << 10, input))?;
-    Ok((meta, SnapshotFile { path: path.to_owned(), offset, size, _received: None }))
+    Ok((
+        meta,
+        SnapshotFile {
+            path: path.to_owned(),
+            offset,
+            size,
+            _received: None,
+        },
+    ))
 }
 
 /// Deletes all but the newest [`RETAINED_SNAPSHOTS`] snapshots.
 fn prune(dir: &Path) {
-    let Ok(entries) = std::fs::read_dir(dir) else { return };
-    let mut found: Vec<_> =
-        entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.extension().is_some_and(|e| e == "snap")).collect();
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return;
+    };
+    let mut found: Vec<_> = entries
+        .filter_map(|e| Some(e.ok()?.path()))
+        .filter(|p| p.extension().is_some_and(|e| e == "snap"))
+        .collect();
     found.sort();
     for path in found.iter().rev().skip(RETAINED_SNAPSHOTS) {
         if let Err(error) = std::fs::remove_file(path) {
@@ -517,8 +607,12 @@ fn prune(dir: &Path) {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)?
 }
 
 #[cfg(test)]
@@ -527,14 +621,26 @@ mod tests {
 
     use super::*;
 
-    /// Raft drops a snapshot that is no newer than its data. A leader sends those when it misses the response to one.
+    /// Raft drops a snapshot that is no newer than its data. A leader sends those when it misses
+    /// the response to one.
     #[tokio::test]
     async fn a_received_snapshot_that_is_not_installed_is_deleted() {
         let dir = TempDir::new().unwrap();
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
-        let meta = SnapshotMeta { last_log_id: None, last_membership: StoredMembership::default() };
-        let incoming = Incoming::begin(Arc::new(dir.path().to_owned()), meta, 3).await.unwrap();
-        let snapshot = incoming.write_chunk(b"abc".to_vec()).await.unwrap().finish().await.unwrap();
+        let meta = SnapshotMeta {
+            last_log_id: None,
+            last_membership: StoredMembership::default(),
+        };
+        let incoming = Incoming::begin(Arc::new(dir.path().to_owned()), meta, 3)
+            .await
+            .unwrap();
+        let snapshot = incoming
+            .write_chunk(b"abc".to_vec())
+            .await
+            .unwrap()
+            .finish()
+            .await
+            .unwrap();
         assert_eq!(files(), 1);
         drop(snapshot);
         assert_eq!(files(), 0);

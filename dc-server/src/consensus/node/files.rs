@@ -19,9 +19,10 @@ pub(in crate::consensus) struct Files {
 
 /// Opens the Raft files of the node with this UUID, and returns its Raft ID.
 ///
-/// The Raft ID is random, is created with the directory and is lost with it. A server that lost its log has also forgotten its
-/// votes and acknowledgements: under its old ID it could help to elect a leader that lacks acknowledged writes. So it rejoins
-/// under a new ID, and the old one is removed like any dead server.
+/// The Raft ID is random, is created with the directory and is lost with it. A server that lost its
+/// log has also forgotten its votes and acknowledgements: under its old ID it could help to elect a
+/// leader that lacks acknowledged writes. So it rejoins under a new ID, and the old one is removed
+/// like any dead server.
 pub(super) fn open_files(
     dir: &Path,
     uuid: &str,
@@ -38,15 +39,27 @@ pub(super) fn open_files(
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt;
-        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700)).map_err(io("protect", dir))?;
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))
+            .map_err(io("protect", dir))?;
     }
 
     let path = dir.join("LOCK");
-    let lock = File::options().create(true).truncate(false).write(true).open(&path).map_err(io("open", &path))?;
+    let lock = File::options()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .map_err(io("open", &path))?;
     match lock.try_lock() {
         Ok(()) => {}
         Err(std::fs::TryLockError::WouldBlock) => return Err(OpenError::Locked { path }),
-        Err(std::fs::TryLockError::Error(source)) => return Err(OpenError::Io { what: "lock", path, source }),
+        Err(std::fs::TryLockError::Error(source)) => {
+            return Err(OpenError::Io {
+                what: "lock",
+                path,
+                source,
+            });
+        }
     }
 
     // Under another identity votes and entries are useless, and dangerous.
@@ -58,7 +71,10 @@ pub(super) fn open_files(
     };
     let wal = dir.join("wal");
     let snapshots = dir.join("snapshots");
-    let not_whole = |missing| OpenError::NotWhole { dir: dir.to_owned(), missing };
+    let not_whole = |missing| OpenError::NotWhole {
+        dir: dir.to_owned(),
+        missing,
+    };
     let has_log = has_file(&wal, "wal").map_err(io("list", &wal))?;
     if found.is_some() && !has_log {
         return Err(not_whole("the log (wal)"));
@@ -94,14 +110,19 @@ fn encode_owner(id: u64, uuid: &str) -> String {
     format!("{text}{:08x}\n", crc32fast::hash(text.as_bytes()))
 }
 
-/// Reads the Raft ID from the file `owner`, if it belongs to the node with this UUID. Earlier versions wrote no checksum; the
-/// earliest wrote only the Raft ID, derived from the UUID.
+/// Reads the Raft ID from the file `owner`, if it belongs to the node with this UUID. Earlier
+/// versions wrote no checksum; the earliest wrote only the Raft ID, derived from the UUID.
 fn read_owner(dir: &Path, text: &str, uuid: &str) -> Result<u64, OpenError> {
     let mut words = text.split_whitespace();
     let id = words.next().and_then(|id| id.parse().ok());
     let of = words.next();
-    if words.next().is_some() && text != encode_owner(id.unwrap_or_default(), of.unwrap_or_default()) {
-        return Err(OpenError::NotWhole { dir: dir.to_owned(), missing: "a sound name of its owner (owner)" });
+    if words.next().is_some()
+        && text != encode_owner(id.unwrap_or_default(), of.unwrap_or_default())
+    {
+        return Err(OpenError::NotWhole {
+            dir: dir.to_owned(),
+            missing: "a sound name of its owner (owner)",
+        });
     }
     let ours = of.map_or_else(|| id.is_some() && id == raft_id(uuid), |of| of == uuid);
     match id.filter(|_| ours) {
@@ -117,7 +138,9 @@ fn read_owner(dir: &Path, text: &str, uuid: &str) -> Result<u64, OpenError> {
 /// Whether a directory exists and has a file with this extension.
 fn has_file(dir: &Path, extension: &str) -> std::io::Result<bool> {
     match std::fs::read_dir(dir) {
-        Ok(entries) => Ok(entries.filter_map(Result::ok).any(|e| e.path().extension().is_some_and(|e| e == extension))),
+        Ok(entries) => Ok(entries
+            .filter_map(Result::ok)
+            .any(|e| e.path().extension().is_some_and(|e| e == extension))),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
     }

@@ -42,28 +42,46 @@ impl Consensus {
     /// Transfers leadership to another voter if this server leads, and waits up to `timeout`.
     pub async fn step_down(&self, timeout: Duration) {
         let _ = self.stopping.send_replace(true);
-        let Leadership::Here(_) = self.leadership() else { return };
-        let Some(successor) = self.successor() else { return };
+        let Leadership::Here(_) = self.leadership() else {
+            return;
+        };
+        let Some(successor) = self.successor() else {
+            return;
+        };
         let mut changes = self.leadership_changes();
         self.transferring.store(self.term(), Ordering::SeqCst);
-        if self.raft.trigger().transfer_leader(successor).await.is_err() {
+        if self
+            .raft
+            .trigger()
+            .transfer_leader(successor)
+            .await
+            .is_err()
+        {
             return;
         }
         let gone = async {
-            while leadership(&changes.borrow_watched(), self.id) == Leadership::Here(self.applied.term()) {
+            while leadership(&changes.borrow_watched(), self.id)
+                == Leadership::Here(self.applied.term())
+            {
                 if changes.changed().await.is_err() {
                     return;
                 }
             }
         };
         if tokio::time::timeout(timeout, gone).await.is_err() {
-            tracing::warn!("transferring leadership timed out; the other servers will elect a leader");
+            tracing::warn!(
+                "transferring leadership timed out; the other servers will elect a leader"
+            );
         }
     }
 
-    /// Transfers leadership to this voter, or to the most up-to-date one that responds, and waits until it leads. This server
-    /// continues as a follower.
-    pub async fn transfer_leadership(&self, successor: Option<u64>, timeout: Duration) -> Result<(), TransferError> {
+    /// Transfers leadership to this voter, or to the most up-to-date one that responds, and waits
+    /// until it leads. This server continues as a follower.
+    pub async fn transfer_leadership(
+        &self,
+        successor: Option<u64>,
+        timeout: Duration,
+    ) -> Result<(), TransferError> {
         let Some(successor) = successor.or_else(|| self.successor()) else {
             return Err(TransferError::NoSuccessor);
         };
@@ -82,7 +100,11 @@ impl Consensus {
         }
 
         self.transferring.store(self.term(), Ordering::SeqCst);
-        self.raft.trigger().transfer_leader(successor).await.map_err(|fatal| TransferError::Raft(Box::new(fatal)))?;
+        self.raft
+            .trigger()
+            .transfer_leader(successor)
+            .await
+            .map_err(|fatal| TransferError::Raft(Box::new(fatal)))?;
         let there = async {
             loop {
                 match leadership(&changes.borrow_watched(), self.id) {
@@ -95,7 +117,9 @@ impl Consensus {
                 }
             }
         };
-        tokio::time::timeout(timeout, there).await.unwrap_or(Err(TransferError::Timeout))
+        tokio::time::timeout(timeout, there)
+            .await
+            .unwrap_or(Err(TransferError::Timeout))
     }
 
     /// The most up-to-date voter that responds.

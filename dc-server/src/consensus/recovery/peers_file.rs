@@ -1,5 +1,8 @@
 //! Reads `peers.json` and appends the configuration that it asks for to the log.
-#![allow(clippy::disallowed_methods, reason = "this file reads the operator's file and removes it")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the operator's file and removes it"
+)]
 
 use std::io::Read as _;
 use std::path::Path;
@@ -16,47 +19,91 @@ use crate::consensus::log::writer::sync_dir;
 use crate::consensus::machine::Machine;
 use crate::consensus::types::{Entry, LeaderId, LogId, Types, Vote};
 
-/// Makes the servers in `peers.json`, if that exists, the voters. Call it before Raft starts. `id`, `uuid`: this server's Raft ID
-/// and node ID. On an error nothing was changed.
-pub async fn recover(dir: &Path, log: &mut Log, machine: &mut Machine, id: u64, uuid: &str) -> Result<(), OpenError> {
+/// Makes the servers in `peers.json`, if that exists, the voters. Call it before Raft starts. `id`,
+/// `uuid`: this server's Raft ID and node ID. On an error nothing was changed.
+pub async fn recover(
+    dir: &Path,
+    log: &mut Log,
+    machine: &mut Machine,
+    id: u64,
+    uuid: &str,
+) -> Result<(), OpenError> {
     let path = dir.join(FILE);
     let io = |what| {
         let path = path.clone();
         move |source| OpenError::Io { what, path, source }
     };
-    let Some(text) = read(&path).map_err(io("read"))? else { return Ok(()) };
+    let Some(text) = read(&path).map_err(io("read"))? else {
+        return Ok(());
+    };
     tracing::info!(file = %path.display(), "found peers.json, recovering the Raft configuration");
-    let refused = |reason| OpenError::Recovery(RecoveryError { path: path.clone(), reason });
-    let raft = |reason: String| OpenError::Raft { dir: dir.to_owned(), reason };
+    let refused = |reason| {
+        OpenError::Recovery(RecoveryError {
+            path: path.clone(),
+            reason,
+        })
+    };
+    let raft = |reason: String| OpenError::Raft {
+        dir: dir.to_owned(),
+        reason,
+    };
     let named = parse(&text).map_err(refused)?;
-    let known =
-        StorageHelper::<Types, _, _>::new(log, machine).get_membership().await.map_err(|e| raft(e.to_string()))?;
+    let known = StorageHelper::<Types, _, _>::new(log, machine)
+        .get_membership()
+        .await
+        .map_err(|e| raft(e.to_string()))?;
     let membership = plan(&named, known.effective().membership(), (id, uuid)).map_err(refused)?;
 
-    // In a new term no other server can have written at this position; any later leader has a higher term.
+    // In a new term no other server can have written at this position; any later leader has a
+    // higher term.
     let state = log.get_log_state().await.map_err(io("read the log for"))?;
     let last = state.last_log_id.max(machine.applied());
     let vote = log.read_vote().await.map_err(io("read the vote for"))?;
-    let term = vote.map_or(0, |v| v.leader_id.term).max(last.map_or(0, |l| l.leader_id.term)).saturating_add(1);
+    let term = vote
+        .map_or(0, |v| v.leader_id.term)
+        .max(last.map_or(0, |l| l.leader_id.term))
+        .saturating_add(1);
     let leader_id = LeaderId::new(term, id);
-    let log_id = LogId { leader_id, index: last.map_or(0, |l| l.index.saturating_add(1)) };
-    log.save_vote(&Vote { leader_id, committed: false }).await.map_err(io("record the vote for"))?;
+    let log_id = LogId {
+        leader_id,
+        index: last.map_or(0, |l| l.index.saturating_add(1)),
+    };
+    log.save_vote(&Vote {
+        leader_id,
+        committed: false,
+    })
+    .await
+    .map_err(io("record the vote for"))?;
     let (done, written) = Types::oneshot();
-    let entry = Entry { log_id, payload: EntryPayload::Membership(membership.clone()) };
-    log.append([entry], IOFlushed::<Types>::signal(done)).await.map_err(io("append to the log for"))?;
+    let entry = Entry {
+        log_id,
+        payload: EntryPayload::Membership(membership.clone()),
+    };
+    log.append([entry], IOFlushed::<Types>::signal(done))
+        .await
+        .map_err(io("append to the log for"))?;
     match written.await {
         Ok(result) => result.map_err(io("append to the log for"))?,
         Err(_) => return Err(raft("the log's thread ended".to_owned())),
     }
 
-    // If the file remains after a crash here, the next start repeats the recovery, which is harmless.
+    // If the file remains after a crash here, the next start repeats the recovery, which is
+    // harmless.
     std::fs::remove_file(&path).map_err(io("remove"))?;
     sync_dir(dir).map_err(io("sync the directory of"))?;
     let voters: Vec<String> = membership
         .voter_ids()
-        .filter_map(|id| membership.get_node(&id).map(|p| format!("{} {}", p.node, p.address)))
+        .filter_map(|id| {
+            membership
+                .get_node(&id)
+                .map(|p| format!("{} {}", p.node, p.address))
+        })
         .collect();
-    tracing::warn!(?voters, index = log_id.index, "deleted peers.json after successful recovery");
+    tracing::warn!(
+        ?voters,
+        index = log_id.index,
+        "deleted peers.json after successful recovery"
+    );
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! Clocks of the simulated machines: each has its own speed, and stops while its machine is suspended.
+//! Clocks of the simulated machines: each has its own speed, and stops while its machine is
+//! suspended.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
@@ -79,7 +80,11 @@ struct StoppedTime {
 
 impl Clock {
     pub(super) fn new(speed: f64) -> Self {
-        Self { began: True::now(), speed, stopped: Mutex::default() }
+        Self {
+            began: True::now(),
+            speed,
+            stopped: Mutex::default(),
+        }
     }
 
     fn stopped(&self) -> MutexGuard<'_, StoppedTime> {
@@ -88,7 +93,11 @@ impl Clock {
 
     fn read(&self, now: True) -> Instant {
         let stopped = self.stopped();
-        let ran = stopped.since.unwrap_or(now).saturating_duration_since(self.began).saturating_sub(stopped.total);
+        let ran = stopped
+            .since
+            .unwrap_or(now)
+            .saturating_duration_since(self.began)
+            .saturating_sub(stopped.total);
         Instant(self.began + ran.mul_f64(self.speed))
     }
 

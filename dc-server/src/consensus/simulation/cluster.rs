@@ -88,7 +88,10 @@ impl Cluster {
             gossip: Gossip::default(),
             slots: (0..SLOTS).map(slot).collect(),
             members: vec![None; SLOTS],
-            snapshots: Snapshots { every: between(20, 300), behind: between(0, 100) },
+            snapshots: Snapshots {
+                every: between(20, 300),
+                behind: between(0, 100),
+            },
             next: SLOTS as u64 + 1,
             dir: dir.to_owned(),
             began: Instant::now(),
@@ -101,9 +104,16 @@ impl Cluster {
             cluster.start(i).await;
         }
 
-        let voters = (0..FOUNDERS).map(|i| (cluster.slots[i].id, membership::peer(i))).collect();
+        let voters = (0..FOUNDERS)
+            .map(|i| (cluster.slots[i].id, membership::peer(i)))
+            .collect();
         if let Some(first) = cluster.members[0].clone() {
-            first.process.spawn(async move { first.consensus.initialize(voters).await }).await.unwrap().unwrap();
+            first
+                .process
+                .spawn(async move { first.consensus.initialize(voters).await })
+                .await
+                .unwrap()
+                .unwrap();
         }
         cluster
     }
@@ -123,12 +133,25 @@ impl Cluster {
         let process = Process::new(slot.speed);
         let log = disk::Log::open(Arc::clone(&slot.disk), &process);
         let store = Arc::new(Store::new());
-        let machine =
-            Machine::open(&dir.join("snapshots"), log.purged(), Arc::clone(&store), Arc::new(|_| {}), Duration::ZERO);
+        let machine = Machine::open(
+            &dir.join("snapshots"),
+            log.purged(),
+            Arc::clone(&store),
+            Arc::new(|_| {}),
+            Duration::ZERO,
+        );
         let machine = match machine {
             Ok(machine) if log.has_committed(machine.applied()) => machine,
-            Ok(_) => return self.history.violate(format!("server {i} has lost what was committed")),
-            Err(error) => return self.history.violate(format!("server {i} does not start: {error}")),
+            Ok(_) => {
+                return self
+                    .history
+                    .violate(format!("server {i} has lost what was committed"));
+            }
+            Err(error) => {
+                return self
+                    .history
+                    .violate(format!("server {i} does not start: {error}"));
+            }
         };
         let settings = Settings {
             uuid: String::new(),
@@ -152,25 +175,47 @@ impl Cluster {
             suspended_ms: runtime::suspended_ms,
         };
 
-        let started = process.spawn(Consensus::start(settings, parts, channels, Addresses::default()));
+        let started = process.spawn(Consensus::start(
+            settings,
+            parts,
+            channels,
+            Addresses::default(),
+        ));
         let consensus = Arc::new(started.await.unwrap().unwrap());
         let settling = Arc::clone(&consensus);
         process.spawn(async move { settling.settle().await });
-        process.spawn(membership::keep(Arc::clone(&consensus), self.gossip.clone()));
+        process.spawn(membership::keep(
+            Arc::clone(&consensus),
+            self.gossip.clone(),
+        ));
         let mut channel = Channel::new(RaftServer::new(consensus.service()));
         if let Some(recorder) = &self.recorder {
             channel = recorder.channel(&log, &consensus, channel);
         }
 
-        self.lan.listen(i, Some(Listener { process: Arc::clone(&process), channel }));
+        self.lan.listen(
+            i,
+            Some(Listener {
+                process: Arc::clone(&process),
+                channel,
+            }),
+        );
         self.gossip.tell(slot.id, i, MemberStatus::Alive);
-        self.members[i] = Some(Member { process, consensus, store, log, looked: Arc::default() });
+        self.members[i] = Some(Member {
+            process,
+            consensus,
+            store,
+            log,
+            looked: Arc::default(),
+        });
         self.history.set_members(self.members.clone());
     }
 
     /// Kills a server: its disk keeps what was synced.
     pub(super) fn kill(&mut self, i: usize) {
-        let Some(member) = self.members[i].take() else { return };
+        let Some(member) = self.members[i].take() else {
+            return;
+        };
         self.lan.listen(i, None);
         member.process.kill();
         self.slots[i].disk.crash();
@@ -180,8 +225,14 @@ impl Cluster {
         self.slots[i].starts += 1;
         let after = self.home(i).join("snapshots");
         std::fs::create_dir_all(&after).unwrap();
-        for snapshot in std::fs::read_dir(before).unwrap().map(|entry| entry.unwrap().path()) {
-            if snapshot.extension().is_some_and(|extension| extension == "snap") {
+        for snapshot in std::fs::read_dir(before)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+        {
+            if snapshot
+                .extension()
+                .is_some_and(|extension| extension == "snap")
+            {
                 // One that is being deleted is not the newest.
                 let _ = std::fs::hard_link(&snapshot, after.join(snapshot.file_name().unwrap()));
             }
@@ -208,21 +259,26 @@ impl Cluster {
         all.iter().find_map(|(i, member)| {
             let membership = member.consensus.membership();
             let voters = membership.membership().get_joint_config();
-            (*voters != [servers.clone()]).then(|| format!("to server {i} {voters:?} vote, and there are {servers:?}"))
+            (*voters != [servers.clone()])
+                .then(|| format!("to server {i} {voters:?} vote, and there are {servers:?}"))
         })
     }
 
     /// Explains why the cluster has not recovered yet.
     pub(super) fn disagreement(&self) -> Option<String> {
-        let Some(all) = self.all() else { return Some("a server is down".to_owned()) };
-        self.outsider(&all).or_else(|| self.history.disagreement(&all))
+        let Some(all) = self.all() else {
+            return Some("a server is down".to_owned());
+        };
+        self.outsider(&all)
+            .or_else(|| self.history.disagreement(&all))
     }
 
     /// The slot of the server to which a fault applies now.
     fn find(&self, target: Target) -> usize {
         let leads = |i: &usize| {
             let member = self.members[*i].as_ref();
-            member.is_some_and(|member| matches!(member.consensus.leadership(), Leadership::Here(_)))
+            member
+                .is_some_and(|member| matches!(member.consensus.leadership(), Leadership::Here(_)))
         };
         match target {
             Target::Leader => (0..SLOTS).find(leads).unwrap_or_default(),
@@ -247,8 +303,15 @@ impl Cluster {
             What::Paused => member.iter().for_each(|member| member.process.pause()),
             What::Suspended => member.iter().for_each(|member| member.process.suspend()),
             What::HandsOver => {
-                if let Some(Member { process, consensus, .. }) = member {
-                    process.spawn(async move { consensus.transfer_leadership(None, Duration::from_secs(1)).await });
+                if let Some(Member {
+                    process, consensus, ..
+                }) = member
+                {
+                    process.spawn(async move {
+                        consensus
+                            .transfer_leadership(None, Duration::from_secs(1))
+                            .await
+                    });
                 }
             }
             // A disk may be lost only while another voter is sure to have every acknowledged write.
@@ -258,7 +321,10 @@ impl Cluster {
                 }
             }
             What::Leaves => {
-                if let Some(Member { process, consensus, .. }) = member {
+                if let Some(Member {
+                    process, consensus, ..
+                }) = member
+                {
                     self.gossip.tell(self.slots[i].id, i, MemberStatus::Left);
                     process.spawn(async move { consensus.step_down(Duration::from_secs(1)).await });
                 }
@@ -282,7 +348,9 @@ impl Cluster {
             What::Unwritten => self.history.set_written(i, true),
             What::Killed | What::Replaced => self.start(i).await,
             What::SlowDisk => self.slots[i].disk.slowest_ms.store(3, Ordering::Relaxed),
-            What::Paused | What::Suspended => self.members[i].iter().for_each(|member| member.process.resume()),
+            What::Paused | What::Suspended => self.members[i]
+                .iter()
+                .for_each(|member| member.process.resume()),
             What::Leaves => {
                 self.kill(i);
                 self.start(i).await;
@@ -302,7 +370,11 @@ impl Cluster {
                 break;
             }
             let i = self.find(fault.target);
-            self.history.note(format_args!("server {i}: {:?} for {} ms", fault.what, fault.lasts.as_millis()));
+            self.history.note(format_args!(
+                "server {i}: {:?} for {} ms",
+                fault.what,
+                fault.lasts.as_millis()
+            ));
             self.begin(i, fault.what).await;
             ends.insert((at + fault.lasts, n), (i, fault.what));
         }
@@ -310,14 +382,19 @@ impl Cluster {
         self.end_until(&mut ends, last).await;
     }
 
-    async fn end_until(&mut self, ends: &mut BTreeMap<(Instant, usize), (usize, What)>, until: Instant) {
+    async fn end_until(
+        &mut self,
+        ends: &mut BTreeMap<(Instant, usize), (usize, What)>,
+        until: Instant,
+    ) {
         while let Some(((at, n), (i, what))) = ends.pop_first() {
             if at > until {
                 ends.insert((at, n), (i, what));
                 return;
             }
             tokio::time::sleep_until(at).await;
-            self.history.note(format_args!("server {i}: no longer {what:?}"));
+            self.history
+                .note(format_args!("server {i}: no longer {what:?}"));
             self.end(i, what).await;
         }
     }

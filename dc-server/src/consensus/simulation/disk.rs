@@ -17,10 +17,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::runtime::{Process, between};
 use crate::consensus::log::format::Kind;
-use crate::consensus::log::memory::{EntryLocation, LogPositions, Memory, StoredEntry, encode_position};
+use crate::consensus::log::memory::{
+    EntryLocation, LogPositions, Memory, StoredEntry, encode_position,
+};
 use crate::consensus::types::{Entry, LogId, Types, Vote, entry_out, vote_out};
 
-const LOCATION: EntryLocation = EntryLocation { segment: 1, offset: 0, len: 0 };
+const LOCATION: EntryLocation = EntryLocation {
+    segment: 1,
+    offset: 0,
+    len: 0,
+};
 
 type Record = (Kind, Vec<u8>);
 
@@ -42,7 +48,8 @@ impl Disk {
     /// Simulates a power failure.
     pub(super) fn crash(&self) {
         let mut records = self.records.lock();
-        let surviving = usize::try_from(between(0, records.written.len() as u64 + 1)).unwrap_or_default();
+        let surviving =
+            usize::try_from(between(0, records.written.len() as u64 + 1)).unwrap_or_default();
         let written = std::mem::take(&mut records.written);
         records.synced.extend(written.into_iter().take(surviving));
     }
@@ -98,7 +105,11 @@ impl Log {
                 }
             }
         });
-        Self { disk, memory: Arc::new(Mutex::new(memory)), writer }
+        Self {
+            disk,
+            memory: Arc::new(Mutex::new(memory)),
+            writer,
+        }
     }
 
     /// Panics if the index of the log contradicts itself or lacks entries.
@@ -120,7 +131,9 @@ impl Log {
     }
 
     fn wake(&self, waiting: Waiting) -> io::Result<()> {
-        self.writer.send(waiting).map_err(|_| io::Error::other("the process ends"))
+        self.writer
+            .send(waiting)
+            .map_err(|_| io::Error::other("the process ends"))
     }
 
     async fn record(&self, kind: Kind, payload: Vec<u8>) -> io::Result<()> {
@@ -138,7 +151,13 @@ impl Log {
     /// What a crash could lose: how many entries, and whether a vote.
     pub(super) fn unsynced(&self) -> (u64, bool) {
         let records = self.disk.records.lock();
-        let count = |expected: Kind| records.written.iter().filter(|(kind, _)| *kind == expected).count() as u64;
+        let count = |expected: Kind| {
+            records
+                .written
+                .iter()
+                .filter(|(kind, _)| *kind == expected)
+                .count() as u64
+        };
         (count(Kind::Entry), count(Kind::Vote) > 0)
     }
 
@@ -180,7 +199,10 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let memory = self.memory.lock();
-        Ok(LogState { last_purged_log_id: memory.positions.purged, last_log_id: memory.last() })
+        Ok(LogState {
+            last_purged_log_id: memory.positions.purged,
+            last_log_id: memory.last(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -189,12 +211,14 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.memory.lock().positions.vote = Some(*vote);
-        self.record(Kind::Vote, vote_out(vote).encode_to_vec()).await
+        self.record(Kind::Vote, vote_out(vote).encode_to_vec())
+            .await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.memory.lock().positions.committed = committed;
-        self.disk.write(Kind::Committed, encode_position(committed.as_ref()));
+        self.disk
+            .write(Kind::Committed, encode_position(committed.as_ref()));
         Ok(())
     }
 
@@ -208,15 +232,20 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: Send,
     {
         for entry in entries {
-            self.disk.write(Kind::Entry, entry_out(&entry).encode_to_vec());
-            self.memory.lock().push(entry, None).map_err(io::Error::other)?;
+            self.disk
+                .write(Kind::Entry, entry_out(&entry).encode_to_vec());
+            self.memory
+                .lock()
+                .push(entry, None)
+                .map_err(io::Error::other)?;
         }
         self.wake(Waiting::Entries(callback))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.memory.lock().truncate(last.map(|id| id.index));
-        self.record(Kind::Truncate, encode_position(last.as_ref())).await
+        self.record(Kind::Truncate, encode_position(last.as_ref()))
+            .await
     }
 
     async fn purge(&mut self, id: LogId) -> io::Result<()> {

@@ -52,7 +52,14 @@ pub(super) struct Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>6} ms: {:?} {:?} for {} ms", self.at.as_millis(), self.target, self.what, self.lasts.as_millis())
+        write!(
+            f,
+            "{:>6} ms: {:?} {:?} for {} ms",
+            self.at.as_millis(),
+            self.target,
+            self.what,
+            self.lasts.as_millis()
+        )
     }
 }
 
@@ -63,20 +70,39 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
     let mut at = Duration::from_millis(rng.random_range(0..1_000));
     while at < time {
         if rng.random_bool(0.15) {
-            // One direction fails shortly before the other. Responses in flight arrive when it heals.
+            // One direction fails shortly before the other. Responses in flight arrive when it
+            // heals.
             let lasts: u64 = rng.random_range(1_000..2_000);
-            let apart: u64 = if rng.random_bool(0.5) { 0 } else { rng.random_range(0..1_000) };
-            let fault =
-                |at, lasts, what| Fault { at, lasts: Duration::from_millis(lasts), target: Target::Leader, what };
+            let apart: u64 = if rng.random_bool(0.5) {
+                0
+            } else {
+                rng.random_range(0..1_000)
+            };
+            let fault = |at, lasts, what| Fault {
+                at,
+                lasts: Duration::from_millis(lasts),
+                target: Target::Leader,
+                what,
+            };
             faults.push(fault(at, lasts, What::Deaf));
             at += Duration::from_millis(rng.random_range(1..10));
             faults.push(fault(at, lasts + apart, What::Mute));
         } else if rng.random_bool(0.1) {
-            // The last entries of a leader reach its followers, and their responses reach it only after it was replaced.
-            // It hears again just before their third retransmission, so that they may overtake the messages of its successor.
+            // The last entries of a leader reach its followers, and their responses reach it only
+            // after it was replaced. It hears again just before their third retransmission, so that
+            // they may overtake the messages of its successor.
             let lasts = 7 * RETRANSMIT_TIMEOUT;
-            for (what, lasts) in [(What::Deaf, lasts), (What::Unwritten, 2 * lasts), (What::Mute, 2 * lasts)] {
-                faults.push(Fault { at, lasts, target: Target::Leader, what });
+            for (what, lasts) in [
+                (What::Deaf, lasts),
+                (What::Unwritten, 2 * lasts),
+                (What::Mute, 2 * lasts),
+            ] {
+                faults.push(Fault {
+                    at,
+                    lasts,
+                    target: Target::Leader,
+                    what,
+                });
                 at += Duration::from_millis(rng.random_range(3..10));
             }
             at += lasts;
@@ -85,7 +111,11 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
             let longest = if rng.random_bool(0.1) { 15_000 } else { 3_000 };
             let lasts = Duration::from_millis(rng.random_range(20..longest));
             let server = rng.random_range(0..SLOTS);
-            let target = if rng.random_bool(0.6) { Target::Leader } else { Target::Server(server) };
+            let target = if rng.random_bool(0.6) {
+                Target::Leader
+            } else {
+                Target::Server(server)
+            };
             let (target, what) = match rng.random_range(0..15) {
                 0 | 1 => (target, What::Deaf),
                 2 | 3 => (target, What::Mute),
@@ -98,9 +128,17 @@ pub(super) fn plan(seed: u64, time: Duration) -> Vec<Fault> {
                 11 => (target, What::HandsOver),
                 12 => (target, What::Replaced),
                 13 => (target, What::Leaves),
-                _ => (Target::Server(rng.random_range(FOUNDERS..SLOTS)), What::Joins),
+                _ => (
+                    Target::Server(rng.random_range(FOUNDERS..SLOTS)),
+                    What::Joins,
+                ),
             };
-            faults.push(Fault { at, lasts, target, what });
+            faults.push(Fault {
+                at,
+                lasts,
+                target,
+                what,
+            });
         }
         at += Duration::from_millis(rng.random_range(10..2_500));
     }

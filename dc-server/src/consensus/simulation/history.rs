@@ -49,7 +49,11 @@ struct Events {
 
 impl History {
     pub(super) fn new(ages: bool) -> Self {
-        Self { events: Arc::default(), began: Instant::now(), ages }
+        Self {
+            events: Arc::default(),
+            began: Instant::now(),
+            ages,
+        }
     }
 
     fn events(&self) -> MutexGuard<'_, Events> {
@@ -81,7 +85,10 @@ impl History {
 
     pub(super) fn note(&self, text: impl fmt::Display) {
         let mut events = self.events();
-        let line = format!("{:>9.3} ms  {text}", self.began.elapsed().as_secs_f64() * 1e3);
+        let line = format!(
+            "{:>9.3} ms  {text}",
+            self.began.elapsed().as_secs_f64() * 1e3
+        );
         if events.trace.len() == TRACE_LINES {
             events.trace.pop_front();
         }
@@ -89,10 +96,13 @@ impl History {
     }
 
     pub(super) fn trace(&self) -> String {
-        self.events().trace.iter().fold(String::new(), |mut all, line| {
-            let _ = writeln!(all, "{line}");
-            all
-        })
+        self.events()
+            .trace
+            .iter()
+            .fold(String::new(), |mut all, line| {
+                let _ = writeln!(all, "{line}");
+                all
+            })
     }
 
     pub(super) fn violation(&self) -> Option<String> {
@@ -139,7 +149,9 @@ impl History {
         let known = events.known.entry(key.to_owned()).or_default();
         *known = (*known).max(index);
         let newest = events.acknowledged.last().map_or(0, |(_, newest)| *newest);
-        events.acknowledged.push((Instant::now(), newest.max(index)));
+        events
+            .acknowledged
+            .push((Instant::now(), newest.max(index)));
     }
 
     /// Records a write. `once`: this key is written only once.
@@ -179,28 +191,38 @@ impl History {
         }
     }
 
-    /// The index of the log and the tables of the store keep their invariants. A panic would only end the task of a client, so it
-    /// is turned into a violation.
+    /// The index of the log and the tables of the store keep their invariants. A panic would only
+    /// end the task of a client, so it is turned into a violation.
     fn judge_structures(member: &Member) -> Option<String> {
         let check = std::panic::AssertUnwindSafe(|| {
             member.log.check_invariants();
             member.store.state().check_invariants();
         });
         let panic = std::panic::catch_unwind(check).err()?;
-        let message =
-            panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-        Some(format!("breaks an invariant: {}", message.unwrap_or_default()))
+        let message = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref::<&str>().copied());
+        Some(format!(
+            "breaks an invariant: {}",
+            message.unwrap_or_default()
+        ))
     }
 
-    /// A server with a staleness of `age` has every write acknowledged before that. A suspended one says nothing.
+    /// A server with a staleness of `age` has every write acknowledged before that. A suspended one
+    /// says nothing.
     fn judge_age(&self, member: &Member) -> Option<String> {
         if member.process.clock.is_stopped() {
             return None;
         }
         let consensus = &member.consensus;
-        let age = member.process.enter(|| consensus.age(consensus.leadership()));
+        let age = member
+            .process
+            .enter(|| consensus.age(consensus.leadership()));
         let has = member.store.state().index();
-        let then = Instant::now().checked_sub(age)?.checked_sub(age / DRIFT_DIVISOR)?;
+        let then = Instant::now()
+            .checked_sub(age)?
+            .checked_sub(age / DRIFT_DIVISOR)?;
         let events = self.events();
         let before = events.acknowledged.partition_point(|(at, _)| *at < then);
         let (_, newest) = *events.acknowledged.get(before.checked_sub(1)?)?;
@@ -211,29 +233,48 @@ impl History {
         })
     }
 
-    /// openraft orders leaders by term and then by ID, so a term may have several. Leases still take an applied entry of the current term
-    /// for the leader's own: a candidate's term is above those of all its entries.
+    /// openraft orders leaders by term and then by ID, so a term may have several. Leases still
+    /// take an applied entry of the current term for the leader's own: a candidate's term is above
+    /// those of all its entries.
     fn judge_term(member: &Member) -> Option<String> {
-        let Leadership::Here(term) = member.consensus.leadership() else { return None };
+        let Leadership::Here(term) = member.consensus.leadership() else {
+            return None;
+        };
         let metrics = member.consensus.metrics().borrow_watched().clone();
-        let applied = metrics.last_applied.map(|id| id.leader_id).filter(|leader| leader.term == term);
-        let other = applied.into_iter().chain([metrics.vote.leader_id]).find(|of| of.node_id != member.consensus.id());
+        let applied = metrics
+            .last_applied
+            .map(|id| id.leader_id)
+            .filter(|leader| leader.term == term);
+        let other = applied
+            .into_iter()
+            .chain([metrics.vote.leader_id])
+            .find(|of| of.node_id != member.consensus.id());
         other.map(|other| format!("leads in term {term} with a vote or an entry of {other}"))
     }
 
-    /// Servers at the same entry have the same data, and none lacks an acknowledged write up to its last entry.
+    /// Servers at the same entry have the same data, and none lacks an acknowledged write up to its
+    /// last entry.
     fn judge_store(&self, member: &Member) -> Option<String> {
         let state = member.store.state();
         let index = |key: &str| state.kv_get(key).0.map_or(0, |entry| entry.modify_index);
         let own: Vec<u64> = (0..KEYS).map(|n| index(&key(n))).collect();
         let mut events = self.events();
-        let others = events.states.entry(state.index()).or_insert_with(|| own.clone());
+        let others = events
+            .states
+            .entry(state.index())
+            .or_insert_with(|| own.clone());
         if *others != own {
-            return Some(format!("has {own:?} after entry {}, and another has {others:?}", state.index()));
+            return Some(format!(
+                "has {own:?} after entry {}, and another has {others:?}",
+                state.index()
+            ));
         }
         loop {
             let mut looked = member.looked.lock();
-            let (at, key) = events.written.get(*looked).filter(|(at, _)| *at <= state.index())?;
+            let (at, key) = events
+                .written
+                .get(*looked)
+                .filter(|(at, _)| *at <= state.index())?;
             if index(key) == 0 {
                 return Some(format!("has lost {key}, which was written at {at}"));
             }
@@ -247,12 +288,23 @@ impl History {
         let mut entries = Vec::new();
         for (i, member) in members {
             let state = member.store.state();
-            if let Some((_, key)) = events.written.iter().find(|(_, key)| state.kv_get(key).0.is_none()) {
+            if let Some((_, key)) = events
+                .written
+                .iter()
+                .find(|(_, key)| state.kv_get(key).0.is_none())
+            {
                 return Some(format!("server {i} lacks {key}, which was acknowledged"));
             }
             let all = state.kv_list("").0;
-            entries.push(all.iter().map(|e| (e.key.clone(), e.value.clone(), e.modify_index)).collect::<Vec<_>>());
+            entries.push(
+                all.iter()
+                    .map(|e| (e.key.clone(), e.value.clone(), e.modify_index))
+                    .collect::<Vec<_>>(),
+            );
         }
-        entries.windows(2).any(|pair| pair[0] != pair[1]).then(|| "the servers have different keys".to_owned())
+        entries
+            .windows(2)
+            .any(|pair| pair[0] != pair[1])
+            .then(|| "the servers have different keys".to_owned())
     }
 }

@@ -1,6 +1,7 @@
-//! The network between the simulated servers. Each call and each message of a stream has a latency. Each direction can be cut by
-//! itself. Lost messages are retransmitted with exponential backoff, as in TCP, so a message may arrive long after its path
-//! healed. A connection that is silent for too long is closed, with everything in flight.
+//! The network between the simulated servers. Each call and each message of a stream has a latency.
+//! Each direction can be cut by itself. Lost messages are retransmitted with exponential backoff,
+//! as in TCP, so a message may arrive long after its path healed. A connection that is silent for
+//! too long is closed, with everything in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -109,7 +110,13 @@ impl Lan {
     }
 
     /// Carries a stream's messages, in order. They are read in the sender's process.
-    fn carry(self: &Arc<Self>, from: usize, to: usize, process: &Arc<Process>, mut body: Body) -> Body {
+    fn carry(
+        self: &Arc<Self>,
+        from: usize,
+        to: usize,
+        process: &Arc<Process>,
+        mut body: Body,
+    ) -> Body {
         let (messages, arriving) = mpsc::channel(MAX_IN_FLIGHT);
         process.spawn(async move {
             while let Some(Ok(frame)) = body.frame().await {
@@ -133,7 +140,9 @@ impl Lan {
                 match (lan.pass(from, to).await, message) {
                     (Ok(()), Some(Message::Frame(_, frame))) => Some((Ok(frame), Some(arriving))),
                     (Ok(()), Some(Message::End)) => None,
-                    (Err(Reset), _) | (_, None) => Some((Err(std::io::Error::other("connection reset")), None)),
+                    (Err(Reset), _) | (_, None) => {
+                        Some((Err(std::io::Error::other("connection reset")), None))
+                    }
                 }
             }
         });
@@ -141,7 +150,12 @@ impl Lan {
     }
 
     /// The channel from one server to the server at this address.
-    pub(super) fn channel(self: &Arc<Self>, from: usize, process: &Arc<Process>, to: SocketAddr) -> Channel {
+    pub(super) fn channel(
+        self: &Arc<Self>,
+        from: usize,
+        process: &Arc<Process>,
+        to: SocketAddr,
+    ) -> Channel {
         let lan = Arc::clone(self);
         let process = Arc::clone(process);
         let to = server(to);
@@ -170,12 +184,17 @@ impl Lan {
         let request = Request::from_parts(head, self.carry(from, to, &process, body));
         let (reply, answered) = oneshot::channel();
         let channel = listener.channel.clone();
-        listener.process.spawn(async move { reply.send(channel.call(request).await) });
+        listener
+            .process
+            .spawn(async move { reply.send(channel.call(request).await) });
 
         let answer = answered.await;
         self.cross(to, from).await.map_err(reset)?;
         let response = answer.map_err(|_| reset(Reset))??;
         let (head, body) = response.into_parts();
-        Ok(Response::from_parts(head, self.carry(to, from, &listener.process, body)))
+        Ok(Response::from_parts(
+            head,
+            self.carry(to, from, &listener.process, body),
+        ))
     }
 }

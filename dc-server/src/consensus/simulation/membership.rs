@@ -24,7 +24,11 @@ pub(super) struct Gossip(Arc<Mutex<BTreeMap<u64, Candidate>>>);
 
 /// The server in this slot as Raft knows it.
 pub(super) fn peer(slot: usize) -> Peer {
-    Peer { node: format!("s{slot}"), uuid: String::new(), address: lan::address(slot).to_string() }
+    Peer {
+        node: format!("s{slot}"),
+        uuid: String::new(),
+        address: lan::address(slot).to_string(),
+    }
 }
 
 impl Gossip {
@@ -33,7 +37,13 @@ impl Gossip {
     }
 
     pub(super) fn tell(&self, id: u64, slot: usize, status: MemberStatus) {
-        let server = Candidate { id, peer: peer(slot), status, expect: 0, feature_level: feature::KNOWN };
+        let server = Candidate {
+            id,
+            peer: peer(slot),
+            status,
+            expect: 0,
+            feature_level: feature::KNOWN,
+        };
         self.servers().insert(id, server);
     }
 }
@@ -48,7 +58,9 @@ pub(super) async fn keep(consensus: Arc<Consensus>, gossip: Gossip) {
             continue;
         }
         let servers: Vec<Candidate> = gossip.servers().values().cloned().collect();
-        let alive = servers.iter().filter(|server| server.status == MemberStatus::Alive);
+        let alive = servers
+            .iter()
+            .filter(|server| server.status == MemberStatus::Alive);
         let rules = Rules {
             cleanup: true,
             max_trailing: 20,
@@ -56,7 +68,13 @@ pub(super) async fn keep(consensus: Arc<Consensus>, gossip: Gossip) {
             ..Rules::default()
         };
         let now = tokio::time::Instant::now().into_std();
-        if let Some(next) = tracker.next(now, consensus.id(), &servers, &configuration(&consensus), &rules) {
+        if let Some(next) = tracker.next(
+            now,
+            consensus.id(),
+            &servers,
+            &configuration(&consensus),
+            &rules,
+        ) {
             // If it fails, the next round retries.
             let _ = tokio::time::timeout(CHANGE_TIMEOUT, change(&consensus, next)).await;
         }

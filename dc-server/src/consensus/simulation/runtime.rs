@@ -1,4 +1,5 @@
-//! openraft's runtime for simulations: deterministic by seed, and with tasks that are paused and killed together with their server.
+//! openraft's runtime for simulations: deterministic by seed, and with tasks that are paused and
+//! killed together with their server.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -32,7 +33,9 @@ pub(super) fn seed(seed: u64) {
 
 /// The next random number: of the simulation, or outside of one of the system.
 pub(super) fn draw() -> u64 {
-    let Some(seed) = SEED.get() else { return rand::random() };
+    let Some(seed) = SEED.get() else {
+        return rand::random();
+    };
     // SplitMix64.
     let next = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     SEED.set(Some(next));
@@ -83,12 +86,24 @@ impl AsyncRuntime for Runtime {
         clock::sleep_until(deadline)
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        Timeout { future: Box::pin(future), over: clock::sleep(duration) }
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        Timeout {
+            future: Box::pin(future),
+            over: clock::sleep(duration),
+        }
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        Timeout { future: Box::pin(future), over: clock::sleep_until(deadline) }
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        Timeout {
+            future: Box::pin(future),
+            over: clock::sleep_until(deadline),
+        }
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -97,7 +112,9 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         let rng = async { DeterministicRng::<TokioRuntime>::thread_rng() };
-        DeterministicRng::<TokioRuntime>::scope(draw(), rng).now_or_never().expect("it waits for nothing")
+        DeterministicRng::<TokioRuntime>::scope(draw(), rng)
+            .now_or_never()
+            .expect("it waits for nothing")
     }
 
     fn new(threads: usize) -> Self {
@@ -137,7 +154,10 @@ pub(super) fn suspended_ms() -> u64 {
 impl Process {
     /// A process on a machine whose clock has this speed.
     pub(super) fn new(speed: f64) -> Arc<Self> {
-        Arc::new(Self { clock: Clock::new(speed), state: Mutex::default() })
+        Arc::new(Self {
+            clock: Clock::new(speed),
+            state: Mutex::default(),
+        })
     }
 
     /// The process of the current task.
@@ -160,7 +180,10 @@ impl Process {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        let task = Task { future: Box::pin(future), process: Arc::clone(self) };
+        let task = Task {
+            future: Box::pin(future),
+            process: Arc::clone(self),
+        };
         let handle = tokio::spawn(PROCESS.scope(Arc::clone(self), task));
         let mut state = self.state();
         if state.dead {

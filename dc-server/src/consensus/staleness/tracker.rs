@@ -23,7 +23,8 @@ pub struct LeaderContact {
     last_call: AtomicU64,
     /// The time as of which this server's data is complete, likewise.
     current_at: AtomicU64,
-    /// The latest call whose date advanced. A leader dates its calls by its quorum's last response, so without a quorum they stand still.
+    /// The latest call whose date advanced. A leader dates its calls by its quorum's last response,
+    /// so without a quorum they stand still.
     last_backed: Mutex<Option<Call>>,
     term: AtomicU64,
     /// Leaders of earlier terms have begun to transfer leadership.
@@ -55,30 +56,41 @@ impl LeaderContact {
 
     fn elapsed(&self) -> Duration {
         let suspended = (self.suspended_ms)().saturating_sub(self.suspended_before);
-        self.start.elapsed().saturating_add(Duration::from_millis(suspended))
+        self.start
+            .elapsed()
+            .saturating_add(Duration::from_millis(suspended))
     }
 
     /// Records a call of the leader after which `applied` is the last applied index.
     pub(in crate::consensus) fn record_call(&self, call: Call, applied: u64) {
-        // Entries are recorded once they are on disk, so heartbeats that came later may have been recorded before.
+        // Entries are recorded once they are on disk, so heartbeats that came later may have been
+        // recorded before.
         let later = |at| (at == NEVER || at < call.came).then_some(call.came);
-        let _ = self.last_call.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let _ = self
+            .last_call
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
         self.term.fetch_max(call.leader.0, Ordering::Relaxed);
         {
             let mut backed = self.last_backed.lock();
             // Release 0.1.0 does not date its calls.
-            if call.sent == 0 || backed.as_ref().is_none_or(|last| last.leader != call.leader || last.sent < call.sent)
+            if call.sent == 0
+                || backed
+                    .as_ref()
+                    .is_none_or(|last| last.leader != call.leader || last.sent < call.sent)
             {
                 *backed = Some(call);
             }
         }
         let current_at = self.staleness.lock().record_call(call, applied);
-        self.current_at.store(current_at.unwrap_or(NEVER), Ordering::Relaxed);
+        self.current_at
+            .store(current_at.unwrap_or(NEVER), Ordering::Relaxed);
     }
 
-    /// Records that the leader of this term transfers leadership: it sends no more heartbeats, whether or not its successor takes over.
+    /// Records that the leader of this term transfers leadership: it sends no more heartbeats,
+    /// whether or not its successor takes over.
     pub(in crate::consensus) fn leader_leaves(&self, term: u64) {
-        self.awaited_from.fetch_max(term.saturating_add(1), Ordering::Relaxed);
+        self.awaited_from
+            .fetch_max(term.saturating_add(1), Ordering::Relaxed);
     }
 
     /// Whether the last known leader is transferring leadership.
@@ -94,7 +106,9 @@ impl LeaderContact {
     /// Time since the last call of a leader that had a quorum; [`Duration::MAX`] if there was none.
     pub(in crate::consensus) fn quorum_silence(&self) -> Duration {
         let came = self.last_backed.lock().as_ref().map(|call| call.came);
-        came.map_or(Duration::MAX, |came| self.elapsed().saturating_sub(Duration::from_millis(came)))
+        came.map_or(Duration::MAX, |came| {
+            self.elapsed().saturating_sub(Duration::from_millis(came))
+        })
     }
 
     /// Time since this server's data was complete; [`Duration::MAX`] if unknown.
@@ -119,7 +133,15 @@ mod tests {
     async fn data_ages_while_the_machine_is_suspended() {
         static SUSPENDED_MS: AtomicU64 = AtomicU64::new(5000);
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
-        contact.record_call(Call { leader: (1, 1), sent: 0, came: contact.now(), committed: Some(7) }, 7);
+        contact.record_call(
+            Call {
+                leader: (1, 1),
+                sent: 0,
+                came: contact.now(),
+                committed: Some(7),
+            },
+            7,
+        );
         let hours = Duration::from_secs(7200);
         assert!(contact.staleness() < hours && contact.silence() < hours);
         SUSPENDED_MS.fetch_add(7_200_000, Ordering::Relaxed);
@@ -133,7 +155,15 @@ mod tests {
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
         SUSPENDED_MS.store(2 * HOUR_MS, Ordering::Relaxed);
         for came in [2 * HOUR_MS, HOUR_MS] {
-            contact.record_call(Call { leader: (1, 1), sent: 0, came, committed: None }, 0);
+            contact.record_call(
+                Call {
+                    leader: (1, 1),
+                    sent: 0,
+                    came,
+                    committed: None,
+                },
+                0,
+            );
         }
         assert!(contact.silence() < Duration::from_millis(HOUR_MS));
     }
@@ -144,8 +174,17 @@ mod tests {
         static SUSPENDED_MS: AtomicU64 = AtomicU64::new(0);
         let hour = Duration::from_millis(HOUR_MS);
         let contact = LeaderContact::new(|| SUSPENDED_MS.load(Ordering::Relaxed));
-        let hear =
-            |term, sent| contact.record_call(Call { leader: (term, 1), sent, came: contact.now(), committed: None }, 0);
+        let hear = |term, sent| {
+            contact.record_call(
+                Call {
+                    leader: (term, 1),
+                    sent,
+                    came: contact.now(),
+                    committed: None,
+                },
+                0,
+            )
+        };
         assert_eq!(contact.quorum_silence(), Duration::MAX);
 
         hear(1, 500);
@@ -161,12 +200,20 @@ mod tests {
     #[tokio::test]
     async fn who_hands_over_is_not_awaited_and_the_next_leader_is() {
         let contact = LeaderContact::new(|| 0);
-        let call = |term| Call { leader: (term, 1), sent: 0, came: 0, committed: None };
+        let call = |term| Call {
+            leader: (term, 1),
+            sent: 0,
+            came: 0,
+            committed: None,
+        };
         contact.record_call(call(3), 0);
         assert!(!contact.is_leader_leaving());
         contact.leader_leaves(3);
         contact.record_call(call(3), 0);
-        assert!(contact.is_leader_leaving(), "what was still on its way says nothing else");
+        assert!(
+            contact.is_leader_leaving(),
+            "what was still on its way says nothing else"
+        );
         contact.record_call(call(4), 0);
         assert!(!contact.is_leader_leaving());
     }

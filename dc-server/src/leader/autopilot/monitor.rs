@@ -1,5 +1,8 @@
 //! Monitors the servers' health, and removes servers or transfers leadership for operators.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clocks and asks other servers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clocks and asks other servers"
+)]
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -45,10 +48,15 @@ struct PilotState {
 }
 
 impl PilotState {
-    /// Resets the state for a new leader. Removed servers stay removed: an operator may have been served between the election and this call.
+    /// Resets the state for a new leader. Removed servers stay removed: an operator may have been
+    /// served between the election and this call.
     fn begin(&mut self, now: Instant) {
         let removed = std::mem::take(&mut self.removed);
-        *self = Self { leads: Some(now), removed, ..Self::default() };
+        *self = Self {
+            leads: Some(now),
+            removed,
+            ..Self::default()
+        };
     }
 }
 
@@ -65,9 +73,20 @@ pub struct Pilot {
 
 impl Pilot {
     /// Monitors the servers of this datacenter.
-    pub fn new(consensus: Arc<Consensus>, members: watch::Receiver<Members>, datacenter: String) -> Self {
+    pub fn new(
+        consensus: Arc<Consensus>,
+        members: watch::Receiver<Members>,
+        datacenter: String,
+    ) -> Self {
         let job = jobs::job("autopilot", "looks how the servers are (the leader)", 0);
-        Self { consensus, members, datacenter, state: Mutex::default(), removal: Default::default(), job }
+        Self {
+            consensus,
+            members,
+            datacenter,
+            state: Mutex::default(),
+            removal: Default::default(),
+            job,
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, PilotState> {
@@ -94,17 +113,25 @@ impl Pilot {
                 let metrics = metrics.borrow_watched();
                 (metrics.current_term, metrics.last_log_index.unwrap_or(0))
             };
-            let unix = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let unix = SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default();
             let leader = LeaderState {
                 id: self.consensus.id(),
                 term,
                 // The other servers cannot have reported entries written since they were asked.
-                last: seen.iter().find(|s| s.id == self.consensus.id()).and_then(|s| s.report).map_or(last, |r| r.last),
+                last: seen
+                    .iter()
+                    .find(|s| s.id == self.consensus.id())
+                    .and_then(|s| s.report)
+                    .map_or(last, |r| r.last),
                 lease: self.consensus.lease(),
                 unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
             };
             let mut state = self.state();
-            state.shown = state.history.record_health(Instant::now(), leader, &rules(), &seen);
+            state.shown = state
+                .history
+                .record_health(Instant::now(), leader, &rules(), &seen);
         }
     }
 
@@ -112,11 +139,16 @@ impl Pilot {
     async fn poll(&self) -> Vec<ObservedServer> {
         let membership = self.consensus.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let gossip: HashMap<u64, Candidate> = self.servers().into_iter().map(|s| (s.id, s)).collect();
+        let gossip: HashMap<u64, Candidate> =
+            self.servers().into_iter().map(|s| (s.id, s)).collect();
         // The tag is `1.8.7:revision`, as in Consul.
         let version = |build: &str| build.split(':').next().unwrap_or_default().to_owned();
-        let versions: HashMap<String, String> =
-            self.members.borrow().iter().map(|m| (m.name.clone(), version(m.tag(tag::BUILD)))).collect();
+        let versions: HashMap<String, String> = self
+            .members
+            .borrow()
+            .iter()
+            .map(|m| (m.name.clone(), version(m.tag(tag::BUILD))))
+            .collect();
         let levels = self.consensus.levels().load_full();
 
         // Read before the servers are asked, so that an up-to-date one has at least this entry.
@@ -139,9 +171,20 @@ impl Pilot {
                 let report = if id == self.consensus.id() {
                     Some(own)
                 } else {
-                    timeout(POLL_TIMEOUT, self.fetch_report(id, &peer)).await.ok().flatten()
+                    timeout(POLL_TIMEOUT, self.fetch_report(id, &peer))
+                        .await
+                        .ok()
+                        .flatten()
                 };
-                ObservedServer { id, peer, status, version, feature_level, voter, report }
+                ObservedServer {
+                    id,
+                    peer,
+                    status,
+                    version,
+                    feature_level,
+                    voter,
+                    report,
+                }
             }
         });
         futures::future::join_all(all).await
@@ -149,7 +192,11 @@ impl Pilot {
 
     async fn fetch_report(&self, id: u64, peer: &crate::consensus::types::Peer) -> Option<Report> {
         let channel = self.consensus.network().channel(id, Some(peer))?;
-        let reply = StatusClient::new(channel).stats(StatsRequest {}).await.ok()?.into_inner();
+        let reply = StatusClient::new(channel)
+            .stats(StatsRequest {})
+            .await
+            .ok()?
+            .into_inner();
         let number = |name: &str| reply.raft.get(name)?.parse().ok();
         Some(Report {
             last_contact: Duration::from_micros(reply.last_contact_us),
@@ -167,32 +214,58 @@ impl Pilot {
     pub fn eligibility(&self, rules: &Autopilot) -> (BTreeSet<u64>, BTreeSet<u64>) {
         let now = Instant::now();
         let mut state = self.state();
-        state.removed.retain(|_, at| now.saturating_duration_since(*at) < REJOIN_DELAY);
-        let led_for = state.leads.map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        (state.history.stable(now, stabilization(rules, led_for)), state.removed.keys().copied().collect())
+        state
+            .removed
+            .retain(|_, at| now.saturating_duration_since(*at) < REJOIN_DELAY);
+        let led_for = state
+            .leads
+            .map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
+        (
+            state.history.stable(now, stabilization(rules, led_for)),
+            state.removed.keys().copied().collect(),
+        )
     }
 
-    /// Removes a server from the Raft configuration. A leader that is to be removed transfers leadership first; its successor removes it.
+    /// Removes a server from the Raft configuration. A leader that is to be removed transfers
+    /// leadership first; its successor removes it.
     pub async fn remove(&self, request: &RemovePeerRequest) -> Result<(), Status> {
-        let (what, requested) = if request.id.is_empty() { ("address", &request.address) } else { ("id", &request.id) };
+        let (what, requested) = if request.id.is_empty() {
+            ("address", &request.address)
+        } else {
+            ("id", &request.id)
+        };
         // One at a time: whether a live majority remains depends on earlier removals.
         let _turn = self.removal.lock().await;
         let membership = self.consensus.membership();
         let found = membership
             .nodes()
-            .find(|(_, peer)| if what == "id" { peer.uuid == *requested } else { peer.address == *requested })
+            .find(|(_, peer)| {
+                if what == "id" {
+                    peer.uuid == *requested
+                } else {
+                    peer.address == *requested
+                }
+            })
             .map(|(id, peer)| (*id, peer.clone()));
         let Some((id, peer)) = found else {
-            return Err(Reason::Refused.status(format!("{what} {requested:?} was not found in the Raft configuration")));
+            return Err(Reason::Refused.status(format!(
+                "{what} {requested:?} was not found in the Raft configuration"
+            )));
         };
 
         // The target configuration, if a change is in progress.
-        let mut left: BTreeSet<u64> = membership.get_joint_config().last().cloned().unwrap_or_default();
+        let mut left: BTreeSet<u64> = membership
+            .get_joint_config()
+            .last()
+            .cloned()
+            .unwrap_or_default();
         let votes = left.remove(&id);
         let gossip = self.servers();
         let lives = |id: &u64| {
             *id == self.consensus.id()
-                || gossip.iter().any(|s| s.id == *id && s.status == causeway_proto::member::MemberStatus::Alive)
+                || gossip
+                    .iter()
+                    .any(|s| s.id == *id && s.status == causeway_proto::member::MemberStatus::Alive)
         };
         if votes && left.iter().filter(|id| lives(id)).count() * 2 <= left.len() {
             return Err(Reason::Refused.status(format!(
@@ -208,16 +281,32 @@ impl Pilot {
             return Err(Reason::NoLeader.status(NO_LEADER));
         }
 
-        tracing::info!(server = peer.node, id = peer.uuid, "an operator removed a server from the Raft configuration");
+        tracing::info!(
+            server = peer.node,
+            id = peer.uuid,
+            "an operator removed a server from the Raft configuration"
+        );
         // Set before the change, so that the leader's duties do not add the server again.
         self.state().removed.insert(id, Instant::now());
         let one = BTreeSet::from([id]);
-        let change = if votes { ChangeMembers::RemoveVoters(one) } else { ChangeMembers::RemoveNodes(one) };
+        let change = if votes {
+            ChangeMembers::RemoveVoters(one)
+        } else {
+            ChangeMembers::RemoveNodes(one)
+        };
         let changed = async {
             loop {
-                match self.consensus.raft().change_membership(change.clone(), false).await {
-                    // Raft makes one change at a time, and the previous one is not yet committed: retry.
-                    Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(InProgress(_)))) => {
+                match self
+                    .consensus
+                    .raft()
+                    .change_membership(change.clone(), false)
+                    .await
+                {
+                    // Raft makes one change at a time, and the previous one is not yet committed:
+                    // retry.
+                    Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+                        InProgress(_),
+                    ))) => {
                         sleep(CHANGE_RETRY_INTERVAL).await;
                     }
                     done => return done,
@@ -228,13 +317,13 @@ impl Pilot {
         match timeout(CHANGE_TIMEOUT, changed).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(Reason::Refused.status(error.to_string())),
-            Err(_) => {
-                Err(Reason::OutcomeUnknown.status("the change was not confirmed in time; look at the list of peers"))
-            }
+            Err(_) => Err(Reason::OutcomeUnknown
+                .status("the change was not confirmed in time; look at the list of peers")),
         }
     }
 
-    /// Transfers leadership to the server with this UUID or, if that is empty, to the most up-to-date one.
+    /// Transfers leadership to the server with this UUID or, if that is empty, to the most
+    /// up-to-date one.
     pub async fn transfer(&self, uuid: &str) -> Result<(), Status> {
         if !matches!(self.consensus.leadership(), Leadership::Here(_)) {
             return Err(Reason::NoLeader.status(NO_LEADER));
@@ -243,8 +332,13 @@ impl Pilot {
         let successor = match uuid {
             "" => None,
             _ => {
-                let found = membership.nodes().find(|(_, peer)| peer.uuid == uuid).map(|(id, _)| *id);
-                let unknown = || Reason::Refused.status(format!("could not find address for server id {uuid}"));
+                let found = membership
+                    .nodes()
+                    .find(|(_, peer)| peer.uuid == uuid)
+                    .map(|(id, _)| *id);
+                let unknown = || {
+                    Reason::Refused.status(format!("could not find address for server id {uuid}"))
+                };
                 Some(found.ok_or_else(unknown)?)
             }
         };
@@ -265,6 +359,12 @@ mod tests {
         let mut state = PilotState::default();
         state.removed.insert(7, now);
         state.begin(now);
-        assert_eq!((state.leads, state.removed.keys().copied().collect::<Vec<_>>()), (Some(now), vec![7]));
+        assert_eq!(
+            (
+                state.leads,
+                state.removed.keys().copied().collect::<Vec<_>>()
+            ),
+            (Some(now), vec![7])
+        );
     }
 }

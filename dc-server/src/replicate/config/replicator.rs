@@ -1,5 +1,8 @@
 //! Replicates the primary datacenter's config entries, on the leader.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock, and draws jitter for what it tries again")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock, and draws jitter for what it tries again"
+)]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,7 +39,10 @@ pub struct ConfigReplica {
 impl ConfigReplica {
     /// A replica that was not confirmed yet.
     pub fn of(primary: String) -> Self {
-        Self { primary, confirmed: Mutex::new(None) }
+        Self {
+            primary,
+            confirmed: Mutex::new(None),
+        }
     }
 
     /// The datacenter that it replicates.
@@ -47,8 +53,14 @@ impl ConfigReplica {
     /// Its source and age, for responses.
     pub fn source(&self) -> Source {
         let confirmed = *self.confirmed.lock();
-        let age_ms = confirmed.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
-        Source { datacenter: self.primary.clone(), age_ms, known: confirmed.is_some() }
+        let age_ms = confirmed.map_or(0, |at| {
+            u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)
+        });
+        Source {
+            datacenter: self.primary.clone(),
+            age_ms,
+            known: confirmed.is_some(),
+        }
     }
 
     fn confirm(&self, at: Option<Instant>) {
@@ -56,7 +68,8 @@ impl ConfigReplica {
     }
 }
 
-/// Replicates until dropped. `propose` writes a command to the log and returns once it is applied or has failed. Reports each try to `job`.
+/// Replicates until dropped. `propose` writes a command to the log and returns once it is applied
+/// or has failed. Reports each try to `job`.
 pub(crate) async fn follow<F: Future<Output = ()>>(
     copy: &ConfigReplica,
     gateways: &Gateways,
@@ -95,7 +108,11 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                     changes(&copy.primary, &ours, &reply.entries).is_empty()
                 };
                 if changed {
-                    tracing::info!(primary = copy.primary, entries = reply.entries.len(), "replicated config entries");
+                    tracing::info!(
+                        primary = copy.primary,
+                        entries = reply.entries.len(),
+                        "replicated config entries"
+                    );
                 }
                 if whole {
                     copy.confirm(Some(Instant::now()));
@@ -127,11 +144,16 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
 
         let source = copy.source();
         if source.known {
-            metrics::gauge!("causeway_config_replication_age_seconds").set(source.age_ms as f64 / 1000.0);
+            metrics::gauge!("causeway_config_replication_age_seconds")
+                .set(source.age_ms as f64 / 1000.0);
         }
         if failures > 0 {
-            delay =
-                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
+            delay = causeway_util::backoff::delay(
+                Duration::from_millis(200),
+                MAX_RETRY_DELAY,
+                failures,
+                rand::random(),
+            );
         }
         tokio::time::sleep(delay).await;
     }
@@ -151,7 +173,10 @@ fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: 
         );
     }
     if first && !stay.is_empty() {
-        let names: Vec<String> = stay.iter().map(|e| format!("{}/{}", e.kind, e.name)).collect();
+        let names: Vec<String> = stay
+            .iter()
+            .map(|e| format!("{}/{}", e.kind, e.name))
+            .collect();
         tracing::warn!(
             primary = copy.primary,
             entries = names.join(" "),
@@ -160,8 +185,19 @@ fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: 
     }
 }
 
-async fn list(gateways: &Gateways, meta: &Meta, within: Duration) -> Result<(EntriesReply, ResponseMeta), Status> {
-    let reply = gateways.call(meta, within, ListRequest::default(), client!(ConfigClient::list)).await?;
+async fn list(
+    gateways: &Gateways,
+    meta: &Meta,
+    within: Duration,
+) -> Result<(EntriesReply, ResponseMeta), Status> {
+    let reply = gateways
+        .call(
+            meta,
+            within,
+            ListRequest::default(),
+            client!(ConfigClient::list),
+        )
+        .await?;
     let answer = ResponseMeta::from_response(&reply);
     Ok((reply.into_inner(), answer))
 }
@@ -173,5 +209,8 @@ pub(crate) async fn forward(
     request: ApplyRequest,
     within: Duration,
 ) -> Result<ApplyReply, Status> {
-    gateways.call(meta, within, request, client!(ConfigClient::apply)).await.map(tonic::Response::into_inner)
+    gateways
+        .call(meta, within, request, client!(ConfigClient::apply))
+        .await
+        .map(tonic::Response::into_inner)
 }

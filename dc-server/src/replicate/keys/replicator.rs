@@ -66,10 +66,14 @@ pub struct ReplicatedPrefixes(Arc<Inner>);
 impl ReplicatedPrefixes {
     /// Replicates these prefixes.
     pub fn new(jobs: Vec<Job>) -> Self {
-        Self(Arc::new(Inner { jobs: watch::Sender::new(Arc::new(jobs)), reports: Mutex::default() }))
+        Self(Arc::new(Inner {
+            jobs: watch::Sender::new(Arc::new(jobs)),
+            reports: Mutex::default(),
+        }))
     }
 
-    /// Replaces the prefixes. Keys that were copied below a removed one stay, as keys of this datacenter.
+    /// Replaces the prefixes. Keys that were copied below a removed one stay, as keys of this
+    /// datacenter.
     pub fn set(&self, jobs: Vec<Job>) {
         self.0.jobs.send_if_modified(|current| {
             let changed = **current != jobs;
@@ -84,12 +88,18 @@ impl ReplicatedPrefixes {
         self.0.reports.lock()
     }
 
-    /// The replication to whose target a write of this datacenter belongs. `tree`: the write affects all keys with this prefix.
+    /// The replication to whose target a write of this datacenter belongs. `tree`: the write
+    /// affects all keys with this prefix.
     pub fn find(&self, key: &str, tree: bool) -> Option<Job> {
         let jobs = self.0.jobs.borrow();
-        let job = jobs.iter().find(|job| key.starts_with(&job.target) || (tree && overlap(key, &job.target)))?;
+        let job = jobs
+            .iter()
+            .find(|job| key.starts_with(&job.target) || (tree && overlap(key, &job.target)))?;
         // A refused replication writes nothing, so it does not block writes.
-        let idle = self.reports().get(job).is_some_and(|report| report.state == "loop");
+        let idle = self
+            .reports()
+            .get(job)
+            .is_some_and(|report| report.state == "loop");
         (!idle).then(|| job.clone())
     }
 
@@ -106,13 +116,18 @@ impl ReplicatedPrefixes {
                 state: report.state.to_owned(),
                 error: report.error,
                 index: report.index,
-                lag_ms: report.synced.map_or(0, |at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+                lag_ms: report.synced.map_or(0, |at| {
+                    u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)
+                }),
                 keys: report.keys,
                 written: report.written,
                 deleted: report.deleted,
             }
         };
-        ReplicationReply { datacenter: datacenter.to_owned(), copies: jobs.iter().map(shown).collect() }
+        ReplicationReply {
+            datacenter: datacenter.to_owned(),
+            copies: jobs.iter().map(shown).collect(),
+        }
     }
 }
 
@@ -129,7 +144,8 @@ pub struct Replicator {
     pub gateways: Gateways,
     /// Own datacenter.
     pub datacenter: String,
-    /// Whether calls to a datacenter get a token if the job has none; `None`: access control is off.
+    /// Whether calls to a datacenter get a token if the job has none; `None`: access control is
+    /// off.
     pub has_token_for: Option<HasToken>,
 }
 
@@ -140,10 +156,15 @@ fn secret(job: &Job) -> Option<String> {
 impl Replicator {
     /// Whether calls of this job carry no token at all.
     fn lacks_token(&self, job: &Job) -> bool {
-        job.token.get().is_none() && self.has_token_for.as_ref().is_some_and(|has| !has(&job.from))
+        job.token.get().is_none()
+            && self
+                .has_token_for
+                .as_ref()
+                .is_some_and(|has| !has(&job.from))
     }
 
-    /// Runs while this server leads, until dropped. `propose` writes a command to the log. Reports each try to `duty`.
+    /// Runs while this server leads, until dropped. `propose` writes a command to the log. Reports
+    /// each try to `duty`.
     pub async fn run<F>(&self, duty: &jobs::Job, propose: impl Fn(Command) -> F)
     where
         F: Future<Output = Result<Outcome, Status>>,
@@ -152,7 +173,9 @@ impl Replicator {
         loop {
             let current = jobs.borrow_and_update().clone();
             self.copies.reports().clear();
-            let follow = current.iter().map(|job| self.follow(job, &current, duty, &propose));
+            let follow = current
+                .iter()
+                .map(|job| self.follow(job, &current, duty, &propose));
             let follow = futures::future::join_all(follow);
             tokio::select! {
                 _ = follow => if jobs.changed().await.is_err() { return },
@@ -163,17 +186,27 @@ impl Replicator {
 
     fn update_report(&self, job: &Job, change: impl FnOnce(&mut Report)) {
         let mut reports = self.copies.reports();
-        let report = reports.entry(job.clone()).or_insert_with(|| Report { state: "starting", ..Report::default() });
+        let report = reports.entry(job.clone()).or_insert_with(|| Report {
+            state: "starting",
+            ..Report::default()
+        });
         change(report);
-        let lag = report.synced.map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
+        let lag = report
+            .synced
+            .map_or(f64::NAN, |at| at.elapsed().as_secs_f64());
         let label = |name: &'static str, value: &str| metrics::Label::new(name, value.to_owned());
         let labels = vec![label("from", &job.from), label("prefix", &job.target)];
         metrics::gauge!("causeway_replication_lag_seconds", labels.clone()).set(lag);
         metrics::gauge!("causeway_replication_index", labels).set(report.index as f64);
     }
 
-    async fn follow<F>(&self, job: &Job, jobs: &[Job], duty: &jobs::Job, propose: &impl Fn(Command) -> F)
-    where
+    async fn follow<F>(
+        &self,
+        job: &Job,
+        jobs: &[Job],
+        duty: &jobs::Job,
+        propose: &impl Fn(Command) -> F,
+    ) where
         F: Future<Output = Result<Outcome, Status>>,
     {
         let mut failures = 0_u32;
@@ -182,7 +215,12 @@ impl Replicator {
         self.update_report(job, |_| {});
         let lacks_token = self.lacks_token(job);
         if lacks_token {
-            tracing::warn!(from = job.from, prefix = job.source, advice = TOKEN_HINT, "kv_replication has no token");
+            tracing::warn!(
+                from = job.from,
+                prefix = job.source,
+                advice = TOKEN_HINT,
+                "kv_replication has no token"
+            );
         }
 
         loop {
@@ -194,10 +232,17 @@ impl Replicator {
                         path.join(" <- ")
                     );
                     if looked.is_none() || index > 0 {
-                        tracing::warn!(from = job.from, prefix = job.target, error, "kv_replication refused");
+                        tracing::warn!(
+                            from = job.from,
+                            prefix = job.target,
+                            error,
+                            "kv_replication refused"
+                        );
                     }
                     duty.record_failure(Instant::now(), &error);
-                    self.update_report(job, |report| (report.state, report.error) = ("loop", error));
+                    self.update_report(job, |report| {
+                        (report.state, report.error) = ("loop", error)
+                    });
                     index = 0;
                     looked = Some(Instant::now());
                     tokio::time::sleep(retry_delay(6, rand::random())).await;
@@ -228,7 +273,11 @@ impl Replicator {
                     }
                     let denied = Reason::from_status(&status) == Reason::Denied;
                     let state = if denied { "refused" } else { "behind" };
-                    let hint = if denied && lacks_token { format!(" ({TOKEN_HINT})") } else { String::new() };
+                    let hint = if denied && lacks_token {
+                        format!(" ({TOKEN_HINT})")
+                    } else {
+                        String::new()
+                    };
                     let error = format!("{}{hint}", status.message());
                     duty.record_failure(Instant::now(), &error);
                     self.update_report(job, |report| (report.state, report.error) = (state, error));
@@ -238,7 +287,8 @@ impl Replicator {
         }
     }
 
-    /// Waits for a change of the source and applies it. Returns the source's index, and the delay before the next round.
+    /// Waits for a change of the source and applies it. Returns the source's index, and the delay
+    /// before the next round.
     async fn replicate_once<F>(
         &self,
         job: &Job,
@@ -256,9 +306,18 @@ impl Replicator {
             ..Meta::default()
         };
 
-        let list = ListRequest { prefix: job.source.clone() };
-        let answer =
-            self.gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, list, client!(KvClient::list)).await?;
+        let list = ListRequest {
+            prefix: job.source.clone(),
+        };
+        let answer = self
+            .gateways
+            .call(
+                &meta,
+                BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT,
+                list,
+                client!(KvClient::list),
+            )
+            .await?;
         let at = ResponseMeta::from_response(&answer).index;
         let mut source: Vec<Entry> = answer.into_inner().entries;
         // Servers of earlier releases list the federation's state, too.
@@ -273,13 +332,24 @@ impl Replicator {
         }
 
         for batch in changes.batches {
-            let proposal = Command { call: None, command: Some(command::Command::Txn(batch)) };
+            let proposal = Command {
+                call: None,
+                command: Some(command::Command::Txn(batch)),
+            };
             let late = || Reason::Deadline.status("writing the replicated keys timed out");
-            let outcome = timeout(RESPONSE_TIMEOUT, propose(proposal)).await.map_err(|_| late())??;
-            let refused = outcome.txn.as_ref().and_then(|txn| txn.errors.first()).map(|error| error.what.clone());
+            let outcome = timeout(RESPONSE_TIMEOUT, propose(proposal))
+                .await
+                .map_err(|_| late())??;
+            let refused = outcome
+                .txn
+                .as_ref()
+                .and_then(|txn| txn.errors.first())
+                .map(|error| error.what.clone());
             let refused = refused.or_else(|| Some(outcome.error.clone()).filter(|e| !e.is_empty()));
             if let Some(what) = refused {
-                return Err(Reason::Refused.status(format!("cannot write the replicated keys: {what}")));
+                return Err(
+                    Reason::Refused.status(format!("cannot write the replicated keys: {what}"))
+                );
             }
         }
 
@@ -289,7 +359,10 @@ impl Replicator {
             report.state = "in-sync";
             report.error = match changes.skipped {
                 0 => String::new(),
-                n => format!("skipped {n} keys that are too long or reserved under {:?}", job.target),
+                n => format!(
+                    "skipped {n} keys that are too long or reserved under {:?}",
+                    job.target
+                ),
             };
             report.index = at;
             report.synced = Some(received_at);
@@ -317,15 +390,33 @@ impl Replicator {
         }
     }
 
-    /// The replications of another datacenter; empty if it does not answer, since it is asked again soon. `jobs`: ours, which may
-    /// have a token for it.
+    /// The replications of another datacenter; empty if it does not answer, since it is asked again
+    /// soon. `jobs`: ours, which may have a token for it.
     async fn jobs_of(&self, dc: &str, jobs: &[Job]) -> Vec<Job> {
         let token = jobs.iter().filter(|job| job.from == dc).find_map(secret);
-        let meta = Meta { datacenter: Some(dc.to_owned()), token, ..Meta::default() };
+        let meta = Meta {
+            datacenter: Some(dc.to_owned()),
+            token,
+            ..Meta::default()
+        };
         let within = Duration::from_secs(5);
-        match self.gateways.call(&meta, within, ReplicationRequest {}, client!(StatusClient::replication)).await {
+        match self
+            .gateways
+            .call(
+                &meta,
+                within,
+                ReplicationRequest {},
+                client!(StatusClient::replication),
+            )
+            .await
+        {
             Ok(answer) => {
-                let job = |r: Replication| Job { from: r.from, source: r.source, target: r.target, ..Job::default() };
+                let job = |r: Replication| Job {
+                    from: r.from,
+                    source: r.source,
+                    target: r.target,
+                    ..Job::default()
+                };
                 answer.into_inner().copies.into_iter().map(job).collect()
             }
             Err(_) => Vec::new(),

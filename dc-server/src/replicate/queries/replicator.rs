@@ -1,5 +1,8 @@
 //! Replicates the primary datacenter's prepared queries, on the leader.
-#![allow(clippy::disallowed_methods, reason = "this file reads the clock, waits, and draws jitter for retries")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock, waits, and draws jitter for retries"
+)]
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +27,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest delay between retries.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Replicates until dropped; the copies stay while the primary is unreachable. `propose` writes a command to the log and returns
-/// once it is applied or has failed. Reports each try to `job`.
+/// Replicates until dropped; the copies stay while the primary is unreachable. `propose` writes a
+/// command to the log and returns once it is applied or has failed. Reports each try to `job`.
 pub(crate) async fn follow<F: Future<Output = ()>>(
     primary: &str,
     gateways: &Gateways,
@@ -63,7 +66,11 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 if derived {
                     // A primary of the previous release sends secrets.
                     let own = store.state().datacenter().to_owned();
-                    for query in reply.queries.iter_mut().filter(|query| query.lent.is_empty()) {
+                    for query in reply
+                        .queries
+                        .iter_mut()
+                        .filter(|query| query.lent.is_empty())
+                    {
                         lend(query, &own, &[]);
                         derive(query, &own);
                     }
@@ -81,7 +88,11 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 // Failed writes show up as differences again.
                 let whole = !changed || differ().is_empty();
                 if changed {
-                    tracing::info!(primary, queries = reply.queries.len(), "replicated prepared queries");
+                    tracing::info!(
+                        primary,
+                        queries = reply.queries.len(),
+                        "replicated prepared queries"
+                    );
                 }
                 if whole {
                     job.record_success(Instant::now());
@@ -93,15 +104,23 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 failures = if whole { 0 } else { failures.saturating_add(1) };
             }
             Err(status) => {
-                tracing::debug!(primary, error = status.message(), "cannot replicate prepared queries; retrying");
+                tracing::debug!(
+                    primary,
+                    error = status.message(),
+                    "cannot replicate prepared queries; retrying"
+                );
                 job.record_failure(Instant::now(), status.message());
                 failures = failures.saturating_add(1);
             }
         }
 
         if failures > 0 {
-            delay =
-                causeway_util::backoff::delay(Duration::from_millis(200), MAX_RETRY_DELAY, failures, rand::random());
+            delay = causeway_util::backoff::delay(
+                Duration::from_millis(200),
+                MAX_RETRY_DELAY,
+                failures,
+                rand::random(),
+            );
         }
         tokio::time::sleep(delay).await;
     }
@@ -113,7 +132,14 @@ async fn list(
     within: Duration,
     copies: bool,
 ) -> Result<(QueriesReply, ResponseMeta), Status> {
-    let reply = gateways.call(meta, within, ListRequest { copies }, client!(QueriesClient::list)).await?;
+    let reply = gateways
+        .call(
+            meta,
+            within,
+            ListRequest { copies },
+            client!(QueriesClient::list),
+        )
+        .await?;
     let answer = ResponseMeta::from_response(&reply);
     Ok((reply.into_inner(), answer))
 }
@@ -135,12 +161,17 @@ mod tests {
     use crate::access::acl::resolver::filter::answer;
     use crate::access::frame::body;
 
-    /// The primary's blocking query is still waiting, so only the local change can trigger the copy.
+    /// The primary's blocking query is still waiting, so only the local change can trigger the
+    /// copy.
     #[tokio::test(start_paused = true)]
     async fn a_name_that_is_set_free_between_two_questions_is_copied() {
         let query = |n: u8| {
             let id = format!("0000000{n}-0000-0000-0000-000000000000");
-            PreparedQuery { id, name: "a".into(), ..PreparedQuery::default() }
+            PreparedQuery {
+                id,
+                name: "a".into(),
+                ..PreparedQuery::default()
+            }
         };
         let store = Store::new();
         let index = AtomicU64::new(1);
@@ -150,8 +181,14 @@ mod tests {
             assert_eq!(applied.outcome.error, "");
         };
         let primary = Channel::from_fn(move |request: Request| {
-            let mut reply = answer(body(&QueriesReply { queries: vec![theirs.clone()] }));
-            ResponseMeta { index: 5, ..ResponseMeta::default() }.write(reply.headers_mut());
+            let mut reply = answer(body(&QueriesReply {
+                queries: vec![theirs.clone()],
+            }));
+            ResponseMeta {
+                index: 5,
+                ..ResponseMeta::default()
+            }
+            .write(reply.headers_mut());
             async move {
                 if Meta::read(request.headers()).min_index > 0 {
                     std::future::pending::<()>().await;
@@ -184,6 +221,13 @@ mod tests {
             () = &mut following => {}
             done = tokio::time::timeout(crate::TEST_TIMEOUT, copied.notified()) => done.expect("a copy"),
         }
-        assert_eq!(store.state().resolve_query("a").map(|query| query.origin.clone()).as_deref(), Some("dc1"));
+        assert_eq!(
+            store
+                .state()
+                .resolve_query("a")
+                .map(|query| query.origin.clone())
+                .as_deref(),
+            Some("dc1")
+        );
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "measures and owns the tasks of large reads")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "measures and owns the tasks of large reads"
+)]
 //! Runs large reads on their own threads, with a concurrency limit and a queue.
 
 use std::sync::Arc;
@@ -47,17 +50,25 @@ impl LargeReads {
             let count = threads.metrics().num_workers().max(1);
             let places = Arc::new(Semaphore::new(count));
             let count = u32::try_from(count).unwrap_or(u32::MAX);
-            Arc::new(Inner { threads, places, count, queue: Mutex::default() })
+            Arc::new(Inner {
+                threads,
+                places,
+                count,
+                queue: Mutex::default(),
+            })
         }))
     }
 
-    /// Runs a read that computes at once. Refuses it if the queue is too long for it to end within `left`.
+    /// Runs a read that computes at once. Refuses it if the queue is too long for it to end within
+    /// `left`.
     pub(in crate::route) async fn run<T: Send + 'static>(
         &self,
         left: Duration,
         read: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
-        let Some(inner) = &self.0 else { return read.await };
+        let Some(inner) = &self.0 else {
+            return read.await;
+        };
         let place = inner.place(left).await?;
         let began = Instant::now();
         let counted = Arc::clone(inner);
@@ -75,7 +86,9 @@ impl LargeReads {
         &self,
         read: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> Result<T, Status> {
-        let Some(inner) = &self.0 else { return read.await };
+        let Some(inner) = &self.0 else {
+            return read.await;
+        };
         let task = AbortOnDropHandle::new(inner.threads.spawn(read));
         task.await.unwrap_or_else(|ended| {
             Err(if ended.is_panic() {
@@ -108,7 +121,8 @@ impl Inner {
         drop(waiting);
         match place {
             Ok(Ok(place)) => Ok(place),
-            _ => Err(Reason::Deadline.status("timed out behind other large reads: retry later, or request less")),
+            _ => Err(Reason::Deadline
+                .status("timed out behind other large reads: retry later, or request less")),
         }
     }
 }
@@ -132,7 +146,13 @@ mod tests {
     /// The read blocks its thread. On the caller's runtime it would block everything else.
     #[test]
     fn a_large_read_blocks_nothing_else_and_a_long_queue_is_refused() {
-        let build = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let build = || {
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .unwrap()
+        };
         let own = build();
         let threads = build();
         let reads = LargeReads::new(Some(threads.handle().clone()));
@@ -142,13 +162,21 @@ mod tests {
             own.spawn(async move { reads.run(TEST_TIMEOUT, read).await })
         };
         let (go, wait) = mpsc::channel();
-        let first = run(Box::pin(async move { wait.recv().map_err(|_| Status::unknown("nobody sent")) }));
+        let first = run(Box::pin(async move {
+            wait.recv().map_err(|_| Status::unknown("nobody sent"))
+        }));
         until(|| inner.places.available_permits() == 0);
         let second = run(Box::pin(async { Ok(7) }));
         until(|| inner.queue().waiting == 1);
         inner.queue().ended(Duration::from_secs(2));
-        let refused = own.block_on(reads.run(Duration::from_secs(1), async { Ok(()) })).unwrap_err();
-        assert_eq!(Reason::from_status(&refused), Reason::Overloaded, "{refused}");
+        let refused = own
+            .block_on(reads.run(Duration::from_secs(1), async { Ok(()) }))
+            .unwrap_err();
+        assert_eq!(
+            Reason::from_status(&refused),
+            Reason::Overloaded,
+            "{refused}"
+        );
         go.send(5).unwrap();
         assert_eq!(own.block_on(first).unwrap().unwrap(), 5);
         assert_eq!(own.block_on(second).unwrap().unwrap(), 7);

@@ -45,16 +45,25 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { calls: 8192, waits: 131_072, body: 8 << 20, hold: Duration::from_secs(7), call: DEFAULT_CALL_TIMEOUT }
+        Self {
+            calls: 8192,
+            waits: 131_072,
+            body: 8 << 20,
+            hold: Duration::from_secs(7),
+            call: DEFAULT_CALL_TIMEOUT,
+        }
     }
 }
 
 impl Router {
-    /// Whether another server of this datacenter has this address. Without TLS, that is how forwarded calls are recognised.
+    /// Whether another server of this datacenter has this address. Without TLS, that is how
+    /// forwarded calls are recognised.
     pub(super) fn is_server_address(&self, from: IpAddr) -> bool {
         let membership = self.consensus.membership();
         let network = self.consensus.network();
-        let others = membership.nodes().filter(|(id, _)| **id != self.consensus.id());
+        let others = membership
+            .nodes()
+            .filter(|(id, _)| **id != self.consensus.id());
         let mut addresses = others.filter_map(|(id, node)| network.address(*id, Some(node)));
         addresses.any(|address| address.ip().to_canonical() == from)
     }
@@ -65,23 +74,41 @@ impl Router {
         let mut chunks = Vec::new();
         let mut size = 0;
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| match error.is::<http_body_util::LengthLimitError>() {
-                true => Reason::TooLarge.status(format!("the request is larger than {} bytes", self.limits.body)),
-                false => Reason::Invalid.status(format!("the request body is incomplete: {error}")),
-            })?;
-            let Ok(data) = frame.into_data() else { continue };
+            let frame =
+                frame.map_err(
+                    |error| match error.is::<http_body_util::LengthLimitError>() {
+                        true => Reason::TooLarge.status(format!(
+                            "the request is larger than {} bytes",
+                            self.limits.body
+                        )),
+                        false => Reason::Invalid
+                            .status(format!("the request body is incomplete: {error}")),
+                    },
+                )?;
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             size += data.len();
             chunks.push(data);
             self.clients.grow(sender, size)?;
         }
         // Most bodies are one chunk, which is not copied.
-        Ok(<[Bytes; 1]>::try_from(chunks).map_or_else(|chunks| chunks.concat().into(), |[one]| one))
+        Ok(
+            <[Bytes; 1]>::try_from(chunks)
+                .map_or_else(|chunks| chunks.concat().into(), |[one]| one),
+        )
     }
 
     /// Reserves the response's bytes for its receiver until they are read.
-    pub(super) async fn reserve_response(&self, to: &Sender, response: Response) -> Result<Response, Status> {
+    pub(super) async fn reserve_response(
+        &self,
+        to: &Sender,
+        response: Response,
+    ) -> Result<Response, Status> {
         let (parts, mut body) = response.into_parts();
-        let Some(first) = body.frame().await.transpose()? else { return Ok(Response::from_parts(parts, body)) };
+        let Some(first) = body.frame().await.transpose()? else {
+            return Ok(Response::from_parts(parts, body));
+        };
         let first = match first.into_data() {
             Ok(data) => Frame::data(self.clients.reserve_response(to, data)?),
             Err(trailers) => trailers,
@@ -89,26 +116,51 @@ impl Router {
         Ok(Response::from_parts(parts, prepend_frame(first, body)))
     }
 
-    /// Takes the call's slots: among this datacenter's calls, or among those to the remote datacenter.
-    pub(super) fn acquire_slots(&self, method: &Method, meta: &Meta, from: &Sender) -> Result<CallSlots, Status> {
+    /// Takes the call's slots: among this datacenter's calls, or among those to the remote
+    /// datacenter.
+    pub(super) fn acquire_slots(
+        &self,
+        method: &Method,
+        meta: &Meta,
+        from: &Sender,
+    ) -> Result<CallSlots, Status> {
         let long = is_long(method, meta);
-        let to = meta.datacenter.as_deref().filter(|to| *to != self.datacenter);
-        let limit = if long { self.limits.waits } else { self.limits.calls };
-        let limit = if to.is_some() { limit / REMOTE_SHARE } else { limit };
-        let class = client_limits::CallClass { long, remote: to.is_some() };
+        let to = meta
+            .datacenter
+            .as_deref()
+            .filter(|to| *to != self.datacenter);
+        let limit = if long {
+            self.limits.waits
+        } else {
+            self.limits.calls
+        };
+        let limit = if to.is_some() {
+            limit / REMOTE_SHARE
+        } else {
+            limit
+        };
+        let class = client_limits::CallClass {
+            long,
+            remote: to.is_some(),
+        };
         let own = self.clients.enter(from, class, limit)?;
 
         if let Some(to) = to {
             let slot = self.remote.enter(to, long).ok_or_else(|| {
                 metrics::counter!("causeway_route_away_refused_total").increment(1);
-                Reason::Overloaded
-                    .status(format!("too many calls to {to} are in flight on this server; {to} may be unresponsive"))
+                Reason::Overloaded.status(format!(
+                    "too many calls to {to} are in flight on this server; {to} may be unresponsive"
+                ))
             })?;
             return Ok((slot, own));
         }
 
         let slots = if long { &self.waits } else { &self.calls };
         let text = "too many calls are in flight on this server; try again later";
-        slots.clone().try_acquire_owned().map(|slot| (slot, own)).map_err(|_| Reason::Overloaded.status(text))
+        slots
+            .clone()
+            .try_acquire_owned()
+            .map(|slot| (slot, own))
+            .map_err(|_| Reason::Overloaded.status(text))
     }
 }

@@ -1,4 +1,5 @@
-//! Authorises the calls that this server answers: by `exports` for other datacenters, by token for all.
+//! Authorises the calls that this server answers: by `exports` for other datacenters, by token for
+//! all.
 
 use std::sync::Arc;
 
@@ -21,27 +22,42 @@ use crate::access::exports::enforcer::{filtered, follow};
 use crate::route::decide::{Proof, is_long};
 
 impl Router {
-    /// Whether a caller in this process may read the key. Also `false` if this server does not know the token; the channel then resolves it.
+    /// Whether a caller in this process may read the key. Also `false` if this server does not know
+    /// the token; the channel then resolves it.
     pub(crate) fn may_read_key(&self, meta: &Meta, key: &str) -> bool {
         self.is_allowed(meta, |identity| identity.authorizer.key(key, Access::Read))
     }
 
-    /// Whether a caller in this process may read the service. [`Self::filter_instances`] still filters its instances.
+    /// Whether a caller in this process may read the service. [`Self::filter_instances`] still
+    /// filters its instances.
     pub(crate) fn may_see_service(&self, meta: &Meta, name: &str) -> bool {
-        self.is_allowed(meta, |identity| identity.authorizer.service(name, Access::Read))
+        self.is_allowed(meta, |identity| {
+            identity.authorizer.service(name, Access::Read)
+        })
     }
 
-    /// Removes the instances that a caller in this process may not read, and returns whether there were any. `None`: this server
-    /// no longer knows the token.
-    pub(crate) fn filter_instances(&self, meta: &Meta, instances: &mut Vec<ServiceHealth>) -> Option<bool> {
-        let Some(acls) = &self.acls else { return Some(false) };
+    /// Removes the instances that a caller in this process may not read, and returns whether there
+    /// were any. `None`: this server no longer knows the token.
+    pub(crate) fn filter_instances(
+        &self,
+        meta: &Meta,
+        instances: &mut Vec<ServiceHealth>,
+    ) -> Option<bool> {
+        let Some(acls) = &self.acls else {
+            return Some(false);
+        };
         let identity = acls.local_identity(Credential::new(meta.token.as_deref(), false))?;
-        Some(acl::authorize::filter_instances(&identity.authorizer, instances))
+        Some(acl::authorize::filter_instances(
+            &identity.authorizer,
+            instances,
+        ))
     }
 
     /// Whether a caller in this process may write the key or tree.
     pub(crate) fn may_apply_kv(&self, meta: &Meta, request: &kv::ApplyRequest) -> bool {
-        self.is_allowed(meta, |identity| acl::authorize::may_apply(&identity.authorizer, request))
+        self.is_allowed(meta, |identity| {
+            acl::authorize::may_apply(&identity.authorizer, request)
+        })
     }
 
     /// Whether a caller in this process may make the registration.
@@ -53,20 +69,25 @@ impl Router {
 
     fn is_allowed(&self, meta: &Meta, allowed: impl FnOnce(&Identity) -> bool) -> bool {
         let Some(acls) = &self.acls else { return true };
-        acls.local_identity(Credential::new(meta.token.as_deref(), false)).is_some_and(|identity| allowed(&identity))
+        acls.local_identity(Credential::new(meta.token.as_deref(), false))
+            .is_some_and(|identity| allowed(&identity))
     }
 
-    /// Resolves a call's token, if need be by asking the primary datacenter. `None`: the call needs no token.
+    /// Resolves a call's token, if need be by asking the primary datacenter. `None`: the call needs
+    /// no token.
     pub(super) async fn identity(&self, call: &Call) -> Option<Result<Arc<Identity>, Status>> {
         let acls = self.acls.as_ref()?;
-        if acl::authorize::need_of(call.method.path, &call.body).is_none_or(|need| need == Need::Open) {
+        if acl::authorize::need_of(call.method.path, &call.body)
+            .is_none_or(|need| need == Need::Open)
+        {
             return None;
         }
         let (token, foreign) = self.token_of(call);
         Some(resolve(acls, call, Credential::new(token.as_deref(), foreign)).await)
     }
 
-    /// The token that applies to a call, and whether it comes from another datacenter (see [`Credential::new`]).
+    /// The token that applies to a call, and whether it comes from another datacenter (see
+    /// [`Credential::new`]).
     fn token_of(&self, call: &Call) -> (Option<String>, bool) {
         match acl::authorize::captured(call.method.path, &call.body, &self.store.state()) {
             Some((token, copied)) => (Some(token), copied),
@@ -84,10 +105,18 @@ impl Router {
         if identity.authorizer.allows_everything() {
             return Ok(());
         }
-        acl::authorize::authorize(need, &identity.authorizer, &call.body, &self.store.state(), false).map(drop)
+        acl::authorize::authorize(
+            need,
+            &identity.authorizer,
+            &call.body,
+            &self.store.state(),
+            false,
+        )
+        .map(drop)
     }
 
-    /// Refuses another datacenter's call before its body is read, if `exports` allows the method for no body at all.
+    /// Refuses another datacenter's call before its body is read, if `exports` allows the method
+    /// for no body at all.
     pub(super) fn precheck_exports(&self, method: &Method, from: &str) -> Result<(), Status> {
         let rights = self.exports.watch().borrow().rights(from, &self.datacenter);
         let rights = rights.behind_tokens(self.acls.is_some());
@@ -104,15 +133,24 @@ impl Router {
     }
 
     /// Answers another datacenter's call, as far as `exports` allows.
-    pub(super) async fn with_exports(&self, call: &Call, from: &str, proof: Proof) -> Result<Attempt, Status> {
+    pub(super) async fn with_exports(
+        &self,
+        call: &Call,
+        from: &str,
+        proof: Proof,
+    ) -> Result<Attempt, Status> {
         loop {
             let mut changes = self.exports.watch();
             let rights = changes.borrow_and_update().rights(from, &self.datacenter);
             let rights = rights.behind_tokens(self.acls.is_some());
-            let admitted = authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
-                .inspect_err(|status| not_exported(from, status))?;
+            let admitted =
+                authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
+                    .inspect_err(|status| not_exported(from, status))?;
 
-            let inner = Call { body: admitted.body.clone(), ..call.clone() };
+            let inner = Call {
+                body: admitted.body.clone(),
+                ..call.clone()
+            };
             let attempt = if call.method.kind == Kind::Read {
                 tokio::select! {
                     attempt = self.with_token(&inner, proof) => attempt?,
@@ -124,11 +162,15 @@ impl Router {
             };
             let response = match attempt {
                 Attempt::Retry | Attempt::InDoubt(_) => return Ok(attempt),
-                Attempt::Answer(response) if refusal(&response).is_some() => return Ok(Attempt::Answer(response)),
+                Attempt::Answer(response) if refusal(&response).is_some() => {
+                    return Ok(Attempt::Answer(response));
+                }
                 Attempt::Answer(response) => response,
             };
 
-            let reader = self.exports.register_reader(from, call.method.path, &admitted.body);
+            let reader = self
+                .exports
+                .register_reader(from, call.method.path, &admitted.body);
             let response = if call.method.kind == Kind::Stream {
                 follow(response, admitted, rights, changes, self.store.clone())
             } else {
@@ -143,9 +185,12 @@ impl Router {
 
     /// Answers a call as far as its token allows.
     pub(super) async fn with_token(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
-        let Some(acls) = &self.acls else { return self.execute(call, proof).await };
+        let Some(acls) = &self.acls else {
+            return self.execute(call, proof).await;
+        };
         let path = call.method.path;
-        let need = acl::authorize::need_of(path, &call.body).ok_or_else(|| Reason::Denied.status(DENIED))?;
+        let need = acl::authorize::need_of(path, &call.body)
+            .ok_or_else(|| Reason::Denied.status(DENIED))?;
         if need == Need::Open {
             return self.execute(call, proof).await;
         }
@@ -162,12 +207,23 @@ impl Router {
                 AccessDecision::Whole
             } else {
                 let state = self.store.state();
-                let entry = acl::authorize::authorize(need, rights, &call.body, &state, acls.settings().key_list);
+                let entry = acl::authorize::authorize(
+                    need,
+                    rights,
+                    &call.body,
+                    &state,
+                    acls.settings().key_list,
+                );
                 acl::authorize::refine(
                     path,
                     entry.inspect_err(|status| {
                         metrics::counter!("causeway_acl_refused_total").increment(1);
-                        tracing::debug!(accessor = identity.accessor, path, why = status.message(), "refused");
+                        tracing::debug!(
+                            accessor = identity.accessor,
+                            path,
+                            why = status.message(),
+                            "refused"
+                        );
                     })?,
                 )
             };
@@ -178,7 +234,10 @@ impl Router {
             let itemized;
             let call = match entry {
                 AccessDecision::Part(ReplyFilter::Inventory) => {
-                    itemized = Call { body: authorize::itemized(&call.body)?, ..call.clone() };
+                    itemized = Call {
+                        body: authorize::itemized(&call.body)?,
+                        ..call.clone()
+                    };
                     &itemized
                 }
                 _ => call,
@@ -194,10 +253,16 @@ impl Router {
                 self.execute(call, proof).await?
             };
 
-            let reply_filter = if let AccessDecision::Part(reply_filter) = entry { Some(reply_filter) } else { None };
+            let reply_filter = if let AccessDecision::Part(reply_filter) = entry {
+                Some(reply_filter)
+            } else {
+                None
+            };
             return Ok(match (attempt, reply_filter) {
                 (attempt @ (Attempt::Retry | Attempt::InDoubt(_)), _) => attempt,
-                (Attempt::Answer(response), _) if refusal(&response).is_some() => Attempt::Answer(response),
+                (Attempt::Answer(response), _) if refusal(&response).is_some() => {
+                    Attempt::Answer(response)
+                }
                 (Attempt::Answer(response), reply_filter) if call.method.kind == Kind::Stream => {
                     Attempt::Answer(acl::resolver::filter::follow(
                         response,
@@ -207,9 +272,9 @@ impl Router {
                         acls.clone(),
                     ))
                 }
-                (Attempt::Answer(response), Some(reply_filter)) => {
-                    Attempt::Answer(acl::resolver::filter::filtered(response, reply_filter, rights).await?)
-                }
+                (Attempt::Answer(response), Some(reply_filter)) => Attempt::Answer(
+                    acl::resolver::filter::filtered(response, reply_filter, rights).await?,
+                ),
                 (attempt, None) => attempt,
             });
         }
@@ -217,7 +282,12 @@ impl Router {
 
     pub(super) async fn execute(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         if proof != Proof::None {
-            match timeout_at(call.deadline, self.consensus.make_current(proof == Proof::Quorum)).await {
+            match timeout_at(
+                call.deadline,
+                self.consensus.make_current(proof == Proof::Quorum),
+            )
+            .await
+            {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Ok(Attempt::Retry),
                 Err(_) => return Err(timed_out()),
@@ -242,8 +312,13 @@ impl Router {
     }
 }
 
-/// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a secret derived from the query's token.
-async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result<Arc<Identity>, Status> {
+/// Resolves a call's token. A datacenter that executes its copy of a prepared query presents a
+/// secret derived from the query's token.
+async fn resolve(
+    acls: &Acls,
+    call: &Call,
+    credential: Credential<'_>,
+) -> Result<Arc<Identity>, Status> {
     if let (Credential::Derived(derived), Some(from)) = (&credential, &call.meta.from)
         && acl::authorize::executes_copy(call.method.path)
         && let Some(identity) = acls.lent(direct_caller(from), derived)
@@ -253,8 +328,10 @@ async fn resolve(acls: &Acls, call: &Call, credential: Credential<'_>) -> Result
     acls.resolve(credential).await
 }
 
-/// Counts a refusal by `exports`. The label is the name in the certificate, since callers could invent any number of others.
+/// Counts a refusal by `exports`. The label is the name in the certificate, since callers could
+/// invent any number of others.
 fn not_exported(from: &str, status: &Status) {
-    metrics::counter!("causeway_exports_refused_total", "from" => direct_caller(from).to_owned()).increment(1);
+    metrics::counter!("causeway_exports_refused_total", "from" => direct_caller(from).to_owned())
+        .increment(1);
     tracing::debug!(from, why = status.message(), "not exported");
 }

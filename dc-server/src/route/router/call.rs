@@ -49,8 +49,10 @@ pub(super) enum Attempt {
 impl Call {
     pub(super) fn request(&self, meta: &Meta) -> Request {
         let mut parts = self.parts.clone();
-        let meta =
-            Meta { idempotency_key: meta.idempotency_key.map(|id| id.aged(self.start.elapsed())), ..meta.clone() };
+        let meta = Meta {
+            idempotency_key: meta.idempotency_key.map(|id| id.aged(self.start.elapsed())),
+            ..meta.clone()
+        };
         meta.write(&mut parts.headers);
         if let Some(digest) = self.digest {
             parts.extensions.insert(digest);
@@ -60,9 +62,16 @@ impl Call {
 
     /// The request to forward: one hop more, and the remaining time as its timeout.
     pub(super) fn next_hop(&self) -> Request {
-        let meta = Meta { hops: self.meta.hops + 1, ..self.meta.clone() };
+        let meta = Meta {
+            hops: self.meta.hops + 1,
+            ..self.meta.clone()
+        };
         let mut request = self.request(&meta);
-        let left = self.deadline.saturating_duration_since(Instant::now()).as_millis().min(99_999_999);
+        let left = self
+            .deadline
+            .saturating_duration_since(Instant::now())
+            .as_millis()
+            .min(99_999_999);
         // Streams have no deadline.
         if self.method.kind == Kind::Stream {
             request.headers_mut().remove(GRPC_TIMEOUT);
@@ -80,12 +89,17 @@ pub(super) fn refusal(response: &Response) -> Option<Reason> {
     (status.code() != tonic::Code::Ok).then(|| Reason::from_status(&status))
 }
 
-/// Whether the call was refused without any effect, and another server, or this one later, would accept it.
+/// Whether the call was refused without any effect, and another server, or this one later, would
+/// accept it.
 pub(super) fn is_retryable(status: &Status) -> bool {
-    matches!(Reason::from_status(status), Reason::NoLeader | Reason::Draining)
+    matches!(
+        Reason::from_status(status),
+        Reason::NoLeader | Reason::Draining
+    )
 }
 
-/// Whether a write's outcome is unknown, and a retry with its idempotency key would settle it. `here`: this server returned the status.
+/// Whether a write's outcome is unknown, and a retry with its idempotency key would settle it.
+/// `here`: this server returned the status.
 pub(super) fn is_in_doubt(status: &Status, here: bool) -> bool {
     match Interruption::from_status(status) {
         Some(Interruption::Deposed) => true,
@@ -97,9 +111,13 @@ pub(super) fn is_in_doubt(status: &Status, here: bool) -> bool {
 
 /// Classifies a response of this server (`here`) or another.
 pub(super) fn classify(call: &Call, response: Response, here: bool) -> Attempt {
-    match Status::from_header_map(response.headers()).filter(|status| status.code() != tonic::Code::Ok) {
+    match Status::from_header_map(response.headers())
+        .filter(|status| status.code() != tonic::Code::Ok)
+    {
         Some(status) if is_retryable(&status) => Attempt::Retry,
-        Some(status) if may_repeat(call.method, &call.meta) && is_in_doubt(&status, here) => Attempt::InDoubt(status),
+        Some(status) if may_repeat(call.method, &call.meta) && is_in_doubt(&status, here) => {
+            Attempt::InDoubt(status)
+        }
         _ => Attempt::Answer(response),
     }
 }

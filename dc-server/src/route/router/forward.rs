@@ -15,14 +15,23 @@ use crate::gateways::{may_try_another, priority};
 use crate::route::decide::may_repeat;
 
 fn requests_links(call: &Call) -> bool {
-    call.method.path == LIST_DATACENTERS && message::<DirectoryRequest>(&call.body).is_ok_and(|request| request.links)
+    call.method.path == LIST_DATACENTERS
+        && message::<DirectoryRequest>(&call.body).is_ok_and(|request| request.links)
 }
 
 impl Router {
     /// Forwards a call to the leader.
-    pub(super) async fn forward_to_leader(&self, call: &Call, leader: u64) -> Result<Attempt, Status> {
+    pub(super) async fn forward_to_leader(
+        &self,
+        call: &Call,
+        leader: u64,
+    ) -> Result<Attempt, Status> {
         let membership = self.consensus.membership();
-        let Some(channel) = self.consensus.network().channel(leader, membership.get_node(&leader)) else {
+        let Some(channel) = self
+            .consensus
+            .network()
+            .channel(leader, membership.get_node(&leader))
+        else {
             return Ok(Attempt::Retry);
         };
         match timeout_at(call.deadline, channel.call(call.next_hop())).await {
@@ -39,7 +48,8 @@ impl Router {
     fn gateway_channels(&self, call: &Call) -> Result<Vec<Channel>, Status> {
         let channels = match (call.method.kind, call.meta.datacenter.as_deref()) {
             (Kind::Stream, Some(to)) => self.gateways.channels_for_view(to, &call.body),
-            // Each gateway has its own links: a blocking query for them must return to the same one.
+            // Each gateway has its own links: a blocking query for them must return to the same
+            // one.
             (_, to) if to.is_none_or(|to| to == self.datacenter) && requests_links(call) => {
                 self.gateways.channels_for_view(&self.datacenter, &[])
             }
@@ -48,15 +58,24 @@ impl Router {
         if channels.is_empty() {
             // Gateways exist but are down: other datacenters are unreachable, not unknown.
             let known = self.gateways.exist();
-            let cut = || Reason::Unreachable.status(format!("{UNREACHABLE}: no gateway of {} is up", self.datacenter));
-            return Err(if known { cut() } else { Reason::NoPath.status(NO_PATH) });
+            let cut = || {
+                Reason::Unreachable.status(format!(
+                    "{UNREACHABLE}: no gateway of {} is up",
+                    self.datacenter
+                ))
+            };
+            return Err(if known {
+                cut()
+            } else {
+                Reason::NoPath.status(NO_PATH)
+            });
         }
         Ok(channels)
     }
 
-    /// Forwards a call through a gateway of this datacenter. While none responds, they are retried for as long as a call waits
-    /// for a leader: the only gateway may be paused for a moment. A stopped gateway refuses the connection at once, which ends
-    /// the retries.
+    /// Forwards a call through a gateway of this datacenter. While none responds, they are retried
+    /// for as long as a call waits for a leader: the only gateway may be paused for a moment. A
+    /// stopped gateway refuses the connection at once, which ends the retries.
     pub(super) async fn forward_to_gateway(&self, call: &Call) -> Result<Response, Status> {
         let may_retry = may_repeat(call.method, &call.meta);
         let mut refused: Option<Response> = None;
@@ -73,7 +92,8 @@ impl Router {
                 all_silent &= !matches!(answer, Ok(Ok(_)));
                 match answer {
                     Ok(Ok(response)) => match refusal(&response) {
-                        // This gateway has no path now, or has just started; another one may have one.
+                        // This gateway has no path now, or has just started; another one may have
+                        // one.
                         Some(reason) if may_try_another(reason, may_retry) => {
                             let earlier = refused.as_ref().and_then(refusal);
                             if earlier.is_none_or(|earlier| priority(reason) >= priority(earlier)) {
@@ -85,7 +105,9 @@ impl Router {
                     },
                     Ok(Err(error)) if call.method.kind != Kind::Write || !error.sent => {}
                     Ok(Err(error)) => {
-                        let text = format!("{UNREACHABLE} ({error}); the write may or may not have happened");
+                        let text = format!(
+                            "{UNREACHABLE} ({error}); the write may or may not have happened"
+                        );
                         refused = Some(Reason::OutcomeUnknown.status(text).into_http());
                         if !may_retry {
                             all_silent = false;
@@ -93,14 +115,17 @@ impl Router {
                         }
                     }
                     Err(_) => {
-                        let doubt = refused.filter(|earlier| refusal(earlier) == Some(Reason::OutcomeUnknown));
+                        let doubt = refused
+                            .filter(|earlier| refusal(earlier) == Some(Reason::OutcomeUnknown));
                         return doubt.map_or_else(|| Err(timed_out()), Ok);
                     }
                 }
             }
 
-            // Ends before the caller's deadline, so that the caller learns the reason and may use a cached response.
-            if !all_silent || began.elapsed() < CONNECT_TIMEOUT || Instant::now() >= call.hold_until {
+            // Ends before the caller's deadline, so that the caller learns the reason and may use a
+            // cached response.
+            if !all_silent || began.elapsed() < CONNECT_TIMEOUT || Instant::now() >= call.hold_until
+            {
                 let text = || format!("{UNREACHABLE}: no gateway of {} answers", self.datacenter);
                 // The gateway's refusal is more specific.
                 return refused.map_or_else(|| Err(Reason::Unreachable.status(text())), Ok);

@@ -14,7 +14,8 @@ use super::call::Call;
 use crate::access::frame::message;
 use crate::route::client_limits::client_address;
 
-/// The key or prefix in a request of the methods that gateways use. No other method returns or changes a reserved key.
+/// The key or prefix in a request of the methods that gateways use. No other method returns or
+/// changes a reserved key.
 fn named_key(path: &str, body: &Bytes) -> Result<Option<String>, Status> {
     Ok(match path {
         "/causeway.kv.v1.Kv/Apply" => Some(message::<ApplyRequest>(body)?.key),
@@ -25,11 +26,13 @@ fn named_key(path: &str, body: &Bytes) -> Result<Option<String>, Status> {
 }
 
 impl Router {
-    /// Refuses a call of an agent or of another datacenter that names a reserved key. A server may contain a gateway, or forward its
-    /// call; the HTTP API of servers and gateways sends no such call.
+    /// Refuses a call of an agent or of another datacenter that names a reserved key. A server may
+    /// contain a gateway, or forward its call; the HTTP API of servers and gateways sends no such
+    /// call.
     pub(super) fn check_reserved(&self, call: &Call) -> Result<(), Status> {
         let is_local = call.meta.from.is_none();
-        // Callers in this process, servers and gateways have none. Without TLS no caller can prove its role.
+        // Callers in this process, servers and gateways have none. Without TLS no caller can prove
+        // its role.
         let agent = client_address(call.parts.extensions.get(), call.caller).filter(|_| self.tls);
         if is_local && agent.is_none() {
             return Ok(());
@@ -37,16 +40,27 @@ impl Router {
 
         let reserved = named_key(call.method.path, &call.body)?.filter(|key| is_reserved_key(key));
         match reserved {
-            Some(key) if !(is_local && agent.is_some_and(|from| self.is_first_release_gateway(from))) => {
+            Some(key)
+                if !(is_local && agent.is_some_and(|from| self.is_first_release_gateway(from))) =>
+            {
                 Err(Reason::Denied.status(ReservedKey(key).to_string()))
             }
             _ => Ok(()),
         }
     }
 
-    /// Whether this is the address of a gateway of release 0.1.0, which may call with an agent's certificate.
+    /// Whether this is the address of a gateway of release 0.1.0, which may call with an agent's
+    /// certificate.
     fn is_first_release_gateway(&self, from: IpAddr) -> bool {
-        let is_there = |member: &Member| member.gateway_addr().is_some_and(|at| at.ip().to_canonical() == from);
-        self.gateways.members.borrow().iter().any(|member| member.is_first_release() && is_there(member))
+        let is_there = |member: &Member| {
+            member
+                .gateway_addr()
+                .is_some_and(|at| at.ip().to_canonical() == from)
+        };
+        self.gateways
+            .members
+            .borrow()
+            .iter()
+            .any(|member| member.is_first_release() && is_there(member))
     }
 }

@@ -31,7 +31,9 @@ pub enum ConfigError {
     #[error("Bad Failover[\"*\"].Datacenters: {0} of them; 64 are allowed")]
     Many(usize),
     /// Not a duration, or a negative one.
-    #[error("Bad {field}: {text:?} is not a duration of 0s or more; write it as \"10s\", \"500ms\" or \"1h30m\"")]
+    #[error(
+        "Bad {field}: {text:?} is not a duration of 0s or more; write it as \"10s\", \"500ms\" or \"1h30m\""
+    )]
     Duration {
         /// The field.
         field: &'static str,
@@ -49,14 +51,24 @@ pub fn check(entry: &Entry) -> Result<(), ConfigError> {
         _ => {}
     }
 
-    let Some(resolver) = &entry.resolver else { return Ok(()) };
-    for (field, text) in [("Hysteresis", &resolver.hysteresis), ("ConnectTimeout", &resolver.connect_timeout)] {
+    let Some(resolver) = &entry.resolver else {
+        return Ok(());
+    };
+    for (field, text) in [
+        ("Hysteresis", &resolver.hysteresis),
+        ("ConnectTimeout", &resolver.connect_timeout),
+    ] {
         if !text.is_empty() && duration::parse(text).is_err() {
-            return Err(ConfigError::Duration { field, text: text.clone() });
+            return Err(ConfigError::Duration {
+                field,
+                text: text.clone(),
+            });
         }
     }
 
-    let Some(failover) = &resolver.failover else { return Ok(()) };
+    let Some(failover) = &resolver.failover else {
+        return Ok(());
+    };
     if failover.datacenters.is_empty() && !failover.nearest {
         return Err(ConfigError::Nowhere);
     }
@@ -71,7 +83,11 @@ pub fn check(entry: &Entry) -> Result<(), ConfigError> {
 
 /// Refuses an unknown kind.
 pub(super) fn check_kind(kind: &str) -> Result<(), ConfigError> {
-    if kinds::is_known(kind) { Ok(()) } else { Err(ConfigError::Kind(kind.to_owned())) }
+    if kinds::is_known(kind) {
+        Ok(())
+    } else {
+        Err(ConfigError::Kind(kind.to_owned()))
+    }
 }
 
 #[cfg(test)]
@@ -82,8 +98,13 @@ mod tests {
 
     fn entry(name: &str, dcs: &[&str], nearest: bool) -> Entry {
         let datacenters = dcs.iter().map(|dc| (*dc).to_owned()).collect();
-        let resolver =
-            ServiceResolver { failover: Some(Failover { datacenters, nearest }), ..ServiceResolver::default() };
+        let resolver = ServiceResolver {
+            failover: Some(Failover {
+                datacenters,
+                nearest,
+            }),
+            ..ServiceResolver::default()
+        };
         Entry {
             kind: kinds::SERVICE_RESOLVER.into(),
             name: name.into(),
@@ -104,13 +125,25 @@ mod tests {
         assert_eq!(with(&|_| {}), None);
         assert_eq!(with(&|e| e.name = "*".into()), None);
         assert_eq!(with(&|e| e.resolver = None), None);
-        assert_eq!(with(&|e| e.resolver.as_mut().unwrap().hysteresis = "1m".into()), None);
+        assert_eq!(
+            with(&|e| e.resolver.as_mut().unwrap().hysteresis = "1m".into()),
+            None
+        );
         let refused = |f: &dyn Fn(&mut Entry)| with(f).expect("refused");
-        assert_eq!(refused(&|e| e.kind = "nope".into()), "invalid config entry kind: nope");
+        assert_eq!(
+            refused(&|e| e.kind = "nope".into()),
+            "invalid config entry kind: nope"
+        );
         assert_eq!(with(&|e| e.kind = "proxy-defaults".into()), None);
         assert_eq!(refused(&|e| e.name.clear()), "Name is required");
-        assert!(refused(&|e| e.resolver.as_mut().unwrap().hysteresis = "soon".into()).contains("\"soon\""));
-        assert!(refused(&|e| e.resolver.as_mut().unwrap().hysteresis = "-1s".into()).contains("Hysteresis"));
+        assert!(
+            refused(&|e| e.resolver.as_mut().unwrap().hysteresis = "soon".into())
+                .contains("\"soon\"")
+        );
+        assert!(
+            refused(&|e| e.resolver.as_mut().unwrap().hysteresis = "-1s".into())
+                .contains("Hysteresis")
+        );
         assert!(refused(&|e| *e = entry("web", &[], false)).contains("Datacenters or Nearest"));
         assert!(refused(&|e| *e = entry("web", &["any"], false)).contains("\"any\""));
         assert!(refused(&|e| *e = entry("web", &["d/c"], false)).contains("d/c"));

@@ -19,13 +19,18 @@ pub(crate) fn select(
     instances
 }
 
-/// Positions searched for the node's own instance, which is never further down after sorting by distance.
+/// Positions searched for the node's own instance, which is never further down after sorting by
+/// distance.
 const OWN_INSTANCE_SEARCH_DEPTH: usize = 10;
 
 /// Moves an instance on the node itself to the front, as Consul does.
 pub(crate) fn prefer_local_instance(instances: &mut [Arc<Instance>], node: &str) {
     let own = |i: &Arc<Instance>| i.node.name.eq_ignore_ascii_case(node);
-    if let Some(at) = instances.iter().take(OWN_INSTANCE_SEARCH_DEPTH).position(own) {
+    if let Some(at) = instances
+        .iter()
+        .take(OWN_INSTANCE_SEARCH_DEPTH)
+        .position(own)
+    {
         instances.swap(0, at);
     }
 }
@@ -39,15 +44,32 @@ pub(crate) fn limit(instances: &mut Vec<Arc<Instance>>, max: i64) {
 
 fn matches_query(query: &ServiceQuery, instance: &Instance) -> bool {
     let Instance { node, service, .. } = instance;
-    let ignored = |id: &str| query.ignore_check_ids.as_ref().is_some_and(|list| list.values.iter().any(|i| i == id));
-    let healthy = |status: &str| status == "passing" || (!query.only_passing && status != "critical");
+    let ignored = |id: &str| {
+        query
+            .ignore_check_ids
+            .as_ref()
+            .is_some_and(|list| list.values.iter().any(|i| i == id))
+    };
+    let healthy =
+        |status: &str| status == "passing" || (!query.only_passing && status != "critical");
     let has_tag = |tag: &str| service.tags.iter().any(|t| t.eq_ignore_ascii_case(tag));
     let fits = |tag: &String| match tag.strip_prefix('!') {
         Some(tag) => !has_tag(tag),
         None => has_tag(tag),
     };
-    instance.checks.iter().all(|check| ignored(&check.id) || healthy(&check.status))
-        && query.node_meta.iter().flat_map(|map| &map.values).all(|(k, v)| node.meta.get(k) == Some(v))
-        && query.service_meta.iter().flat_map(|map| &map.values).all(|(k, v)| service.meta.get(k) == Some(v))
+    instance
+        .checks
+        .iter()
+        .all(|check| ignored(&check.id) || healthy(&check.status))
+        && query
+            .node_meta
+            .iter()
+            .flat_map(|map| &map.values)
+            .all(|(k, v)| node.meta.get(k) == Some(v))
+        && query
+            .service_meta
+            .iter()
+            .flat_map(|map| &map.values)
+            .all(|(k, v)| service.meta.get(k) == Some(v))
         && query.tags.iter().flat_map(|list| &list.values).all(fits)
 }

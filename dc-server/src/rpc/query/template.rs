@@ -1,4 +1,5 @@
-//! Query templates: replaces `${name.full}`, `${name.prefix}`, `${name.suffix}` and `${match(N)}` in the texts of a query's service.
+//! Query templates: replaces `${name.full}`, `${name.prefix}`, `${name.suffix}` and `${match(N)}`
+//! in the texts of a query's service.
 
 use causeway_proto::query::{PreparedQuery, ServiceQuery};
 use regex::{Regex, RegexBuilder};
@@ -51,17 +52,31 @@ fn compile(pattern: &str) -> Result<Option<Regex>, TemplateError> {
     if pattern.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
+    let built = RegexBuilder::new(pattern)
+        .size_limit(MAX_REGEX_BYTES)
+        .build();
     // The last line has the reason; those before it mark the position.
-    let reason = |e: regex::Error| e.to_string().lines().last().unwrap_or_default().trim().to_owned();
-    built
-        .map(Some)
-        .map_err(|e| TemplateError::Regexp(format!("{}: `{pattern}`", reason(e).trim_start_matches("error: "))))
+    let reason = |e: regex::Error| {
+        e.to_string()
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .trim()
+            .to_owned()
+    };
+    built.map(Some).map_err(|e| {
+        TemplateError::Regexp(format!(
+            "{}: `{pattern}`",
+            reason(e).trim_start_matches("error: ")
+        ))
+    })
 }
 
 /// Validates a query's template, if it has one.
 pub(crate) fn check(query: &PreparedQuery) -> Result<(), TemplateError> {
-    let Some(template) = &query.template else { return Ok(()) };
+    let Some(template) = &query.template else {
+        return Ok(());
+    };
     match template.r#type.as_str() {
         "" => return Ok(()),
         "name_prefix_match" => {}
@@ -81,10 +96,20 @@ pub(crate) fn render(query: &PreparedQuery, name: &str) -> Result<PreparedQuery,
     let matches = regex
         .as_ref()
         .and_then(|regex| regex.captures(name))
-        .map_or_else(Vec::new, |found| found.iter().map(|group| group.map_or("", |group| group.as_str())).collect());
+        .map_or_else(Vec::new, |found| {
+            found
+                .iter()
+                .map(|group| group.map_or("", |group| group.as_str()))
+                .collect()
+        });
     let prefix = query.name.clone();
     let suffix = name.strip_prefix(prefix.as_str()).unwrap_or(name);
-    let values = Values { full: name, prefix: &prefix, suffix, matches };
+    let values = Values {
+        full: name,
+        prefix: &prefix,
+        suffix,
+        matches,
+    };
     if let Some(service) = &mut query.service {
         fill_service(service, &values)?;
         if let Some(tags) = service.tags.as_mut().filter(|_| template.remove_empty_tags) {
@@ -105,20 +130,38 @@ fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), T
     put(&mut service.service, "Service.Service")?;
     put(&mut service.near, "Service.Near")?;
     if let Some(failover) = &mut service.failover {
-        for (at, dc) in failover.datacenters.iter_mut().flat_map(|list| &mut list.values).enumerate() {
+        for (at, dc) in failover
+            .datacenters
+            .iter_mut()
+            .flat_map(|list| &mut list.values)
+            .enumerate()
+        {
             put(dc, &format!("Service.Failover.Datacenters[{at}]"))?;
         }
         for (at, target) in failover.targets.iter_mut().enumerate() {
-            put(&mut target.datacenter, &format!("Service.Failover.Targets[{at}].Datacenter"))?;
+            put(
+                &mut target.datacenter,
+                &format!("Service.Failover.Targets[{at}].Datacenter"),
+            )?;
         }
     }
 
-    for (name, list) in [("IgnoreCheckIDs", &mut service.ignore_check_ids), ("Tags", &mut service.tags)] {
-        for (at, text) in list.iter_mut().flat_map(|list| &mut list.values).enumerate() {
+    for (name, list) in [
+        ("IgnoreCheckIDs", &mut service.ignore_check_ids),
+        ("Tags", &mut service.tags),
+    ] {
+        for (at, text) in list
+            .iter_mut()
+            .flat_map(|list| &mut list.values)
+            .enumerate()
+        {
             put(text, &format!("Service.{name}[{at}]"))?;
         }
     }
-    for (name, map) in [("NodeMeta", &mut service.node_meta), ("ServiceMeta", &mut service.service_meta)] {
+    for (name, map) in [
+        ("NodeMeta", &mut service.node_meta),
+        ("ServiceMeta", &mut service.service_meta),
+    ] {
         for (key, text) in map.iter_mut().flat_map(|map| &mut map.values) {
             put(text, &format!("Service.{name}[{key}]"))?;
         }
@@ -127,7 +170,11 @@ fn fill_service(service: &mut ServiceQuery, values: &Values<'_>) -> Result<(), T
 }
 
 fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, TemplateError> {
-    let bad = |reason: String| TemplateError::Evaluation { text: text.to_owned(), place: place.to_owned(), reason };
+    let bad = |reason: String| TemplateError::Evaluation {
+        text: text.to_owned(),
+        place: place.to_owned(),
+        reason,
+    };
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, behind)) = rest.split_once("${") {
@@ -140,7 +187,10 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
         }
 
         out.push_str(before);
-        let unfinished = || TemplateError::Format { text: text.to_owned(), place: place.to_owned() };
+        let unfinished = || TemplateError::Format {
+            text: text.to_owned(),
+            place: place.to_owned(),
+        };
         let (inner, tail) = behind.split_once('}').ok_or_else(unfinished)?;
         let column = text.len() - behind.len() + 1;
         let name = inner.trim();
@@ -151,18 +201,29 @@ fn fill(text: &str, place: &str, values: &Values<'_>) -> Result<String, Template
             // We have no segments: agents are in the default one, whose name is empty.
             "agent.segment" => {}
             "" => return Err(unfinished()),
-            call => match call.strip_prefix("match(").and_then(|number| number.strip_suffix(')')) {
+            call => match call
+                .strip_prefix("match(")
+                .and_then(|number| number.strip_suffix(')'))
+            {
                 Some(number) => {
                     let number = number.trim().parse::<usize>();
-                    let number = number.map_err(|_| bad(format!("1:{column}: match takes one number from 0 on")))?;
+                    let number = number.map_err(|_| {
+                        bad(format!("1:{column}: match takes one number from 0 on"))
+                    })?;
                     out.push_str(values.matches.get(number).copied().unwrap_or_default());
                 }
-                None => return Err(bad(format!("1:{column}: unknown variable accessed: {call}"))),
+                None => {
+                    return Err(bad(format!(
+                        "1:{column}: unknown variable accessed: {call}"
+                    )));
+                }
             },
         }
 
         if out.len() > MAX_RENDERED_BYTES {
-            return Err(bad(format!("it is longer than {MAX_RENDERED_BYTES} bytes once filled in")));
+            return Err(bad(format!(
+                "it is longer than {MAX_RENDERED_BYTES} bytes once filled in"
+            )));
         }
         rest = tail;
     }

@@ -11,21 +11,39 @@ use super::{select, template, validate};
 use crate::store::Instance;
 
 fn list(values: &[&str]) -> Option<StringList> {
-    Some(StringList { values: values.iter().map(ToString::to_string).collect() })
+    Some(StringList {
+        values: values.iter().map(ToString::to_string).collect(),
+    })
 }
 
 fn map(key: &str, value: &str) -> Option<StringMap> {
-    Some(StringMap { values: [(key.to_owned(), value.to_owned())].into() })
+    Some(StringMap {
+        values: [(key.to_owned(), value.to_owned())].into(),
+    })
 }
 
 fn query(name: &str, service: &str) -> PreparedQuery {
-    let service = ServiceQuery { service: service.into(), ..ServiceQuery::default() };
-    PreparedQuery { name: name.into(), service: Some(service), ..PreparedQuery::default() }
+    let service = ServiceQuery {
+        service: service.into(),
+        ..ServiceQuery::default()
+    };
+    PreparedQuery {
+        name: name.into(),
+        service: Some(service),
+        ..PreparedQuery::default()
+    }
 }
 
 fn templated(name: &str, service: &str, regexp: &str) -> PreparedQuery {
-    let template = Template { r#type: "name_prefix_match".into(), regexp: regexp.into(), remove_empty_tags: true };
-    PreparedQuery { template: Some(template), ..query(name, service) }
+    let template = Template {
+        r#type: "name_prefix_match".into(),
+        regexp: regexp.into(),
+        remove_empty_tags: true,
+    };
+    PreparedQuery {
+        template: Some(template),
+        ..query(name, service)
+    }
 }
 
 fn with(change: impl FnOnce(&mut ServiceQuery)) -> PreparedQuery {
@@ -38,28 +56,53 @@ fn with(change: impl FnOnce(&mut ServiceQuery)) -> PreparedQuery {
 #[test]
 fn what_is_refused() {
     let failover = |failover| with(|s| s.failover = Some(failover));
-    let ttl = |text: &str| PreparedQuery { dns_ttl: text.into(), ..query("q", "web") };
+    let ttl = |text: &str| PreparedQuery {
+        dns_ttl: text.into(),
+        ..query("q", "web")
+    };
     let mut bad_type = templated("t", "web", "");
     bad_type.template.as_mut().unwrap().r#type = "zz".into();
 
     for (query, text) in [
-        (query("a", ""), "Invalid prepared query: Must provide a Service name to query"),
-        (query("", "web"), "Invalid prepared query: Must be bound to a session"),
         (
-            failover(Failover { nearest_n: -1, ..Failover::default() }),
+            query("a", ""),
+            "Invalid prepared query: Must provide a Service name to query",
+        ),
+        (
+            query("", "web"),
+            "Invalid prepared query: Must be bound to a session",
+        ),
+        (
+            failover(Failover {
+                nearest_n: -1,
+                ..Failover::default()
+            }),
             "Invalid prepared query: Bad NearestN '-1', must be >= 0",
         ),
         (
-            failover(Failover { nearest_n: 1, targets: vec![Target::default()], ..Failover::default() }),
+            failover(Failover {
+                nearest_n: 1,
+                targets: vec![Target::default()],
+                ..Failover::default()
+            }),
             "Invalid prepared query: Targets cannot be populated with NearestN or Datacenters",
         ),
-        (ttl("abc"), "Invalid prepared query: Bad DNS TTL 'abc': time: invalid duration \"abc\""),
-        (ttl("-1s"), "Invalid prepared query: DNS TTL '-1000000000', must be >=0"),
+        (
+            ttl("abc"),
+            "Invalid prepared query: Bad DNS TTL 'abc': time: invalid duration \"abc\"",
+        ),
+        (
+            ttl("-1s"),
+            "Invalid prepared query: DNS TTL '-1000000000', must be >=0",
+        ),
         (
             with(|s| s.node_meta = map("", "x")),
             "Invalid prepared query: Couldn't load metadata pair ('', 'x'): Key cannot be blank",
         ),
-        (bad_type, "failed compiling template: Bad Template.Type 'zz'"),
+        (
+            bad_type,
+            "failed compiling template: Bad Template.Type 'zz'",
+        ),
         (
             templated("t", "${bad", ""),
             "failed compiling template: Bad format '${bad' in Service.Service: parse error: syntax error",
@@ -72,8 +115,15 @@ fn what_is_refused() {
         assert_eq!(validate::check(&query).unwrap_err().to_string(), text);
     }
 
-    let bad = validate::check(&templated("t", "web", "(")).unwrap_err().to_string();
-    assert!(bad.starts_with("failed compiling template: Bad Regexp: error parsing regexp: unclosed group"), "{bad}");
+    let bad = validate::check(&templated("t", "web", "("))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        bad.starts_with(
+            "failed compiling template: Bad Regexp: error parsing regexp: unclosed group"
+        ),
+        "{bad}"
+    );
     assert!(validate::check(&with(|s| s.connect = true)).is_err());
     for query in [
         query("q", "web"),
@@ -89,42 +139,70 @@ fn what_is_refused() {
 /// The results are those of Consul 1.8.7.
 #[test]
 fn templates_are_filled_in() {
-    let rendered = |query: &PreparedQuery, name: &str| template::render(query, name).unwrap().service.unwrap();
-    let all = templated("geo", "${name.full}|${ name.prefix }|${name.suffix}|${match(0)}|$${x}", "");
+    let rendered =
+        |query: &PreparedQuery, name: &str| template::render(query, name).unwrap().service.unwrap();
+    let all = templated(
+        "geo",
+        "${name.full}|${ name.prefix }|${name.suffix}|${match(0)}|$${x}",
+        "",
+    );
     assert_eq!(rendered(&all, "geofoo").service, "geofoo|geo|foo||${x}");
     let mut matching = templated("geo-", "${match(1)}", r"^geo-(.*?)-([^\-]+?)$");
-    matching.service.as_mut().unwrap().tags = list(&["${match(2)}", "${match(9)}", "!${name.suffix}x"]);
+    matching.service.as_mut().unwrap().tags =
+        list(&["${match(2)}", "${match(9)}", "!${name.suffix}x"]);
     let hit = rendered(&matching, "geo-web-b");
-    assert_eq!((hit.service.as_str(), hit.tags), ("web", list(&["b", "!web-bx"])));
+    assert_eq!(
+        (hit.service.as_str(), hit.tags),
+        ("web", list(&["b", "!web-bx"]))
+    );
     let miss = rendered(&matching, "geo-web");
     assert_eq!((miss.service.as_str(), miss.tags), ("", list(&["!webx"])));
     // Only templates are rendered.
-    assert_eq!(rendered(&query("q", "${name.full}"), "q").service, "${name.full}");
+    assert_eq!(
+        rendered(&query("q", "${name.full}"), "q").service,
+        "${name.full}"
+    );
 }
 
 fn instance(id: &str, tags: &[&str], status: &str) -> Arc<Instance> {
     let meta = [("v".to_owned(), id.to_owned())];
     Arc::new(Instance {
-        node: Arc::new(Node { name: format!("n-{id}"), meta: meta.clone().into(), ..Node::default() }),
+        node: Arc::new(Node {
+            name: format!("n-{id}"),
+            meta: meta.clone().into(),
+            ..Node::default()
+        }),
         service: Arc::new(Service {
             id: id.into(),
             tags: tags.iter().map(ToString::to_string).collect(),
             meta: meta.into(),
             ..Service::default()
         }),
-        checks: [Arc::new(Check { id: format!("c-{id}"), status: status.into(), ..Check::default() })].into(),
+        checks: [Arc::new(Check {
+            id: format!("c-{id}"),
+            status: status.into(),
+            ..Check::default()
+        })]
+        .into(),
     })
 }
 
 #[test]
 fn instances_that_answer() {
     let all = || {
-        vec![instance("1", &["A"], "passing"), instance("2", &["a", "b"], "warning"), instance("3", &["a"], "critical")]
+        vec![
+            instance("1", &["A"], "passing"),
+            instance("2", &["a", "b"], "warning"),
+            instance("3", &["a"], "critical"),
+        ]
     };
     let table: [(PreparedQuery, &[&str]); 8] = [
         (with(|_| {}), &["1", "2"]),
         (with(|s| s.only_passing = true), &["1"]),
-        (with(|s| s.ignore_check_ids = list(&["c-3"])), &["1", "2", "3"]),
+        (
+            with(|s| s.ignore_check_ids = list(&["c-3"])),
+            &["1", "2", "3"],
+        ),
         (with(|s| s.tags = list(&["a"])), &["1", "2"]),
         (with(|s| s.tags = list(&["a", "!B"])), &["1"]),
         (with(|s| s.node_meta = map("v", "2")), &["2"]),
@@ -141,27 +219,67 @@ fn instances_that_answer() {
     }
 
     let limited = |limit| {
-        let mut found = select::select(&ServiceQuery::default(), all(), &mut SmallRng::seed_from_u64(7));
+        let mut found = select::select(
+            &ServiceQuery::default(),
+            all(),
+            &mut SmallRng::seed_from_u64(7),
+        );
         select::limit(&mut found, limit);
         found.len()
     };
-    assert_eq!([limited(-1), limited(0), limited(1), limited(5)], [2, 2, 1, 2]);
+    assert_eq!(
+        [limited(-1), limited(0), limited(1), limited(5)],
+        [2, 2, 1, 2]
+    );
 }
 
 #[test]
 fn whom_to_ask_next() {
     let known = ["near", "far", "new", "cut"].map(str::to_owned);
     let targets_of = |nearest_n, datacenters: &[&str], known: Option<&[String]>| {
-        candidates(&Failover { nearest_n, datacenters: list(datacenters), targets: Vec::new() }, known, "dc1")
+        candidates(
+            &Failover {
+                nearest_n,
+                datacenters: list(datacenters),
+                targets: Vec::new(),
+            },
+            known,
+            "dc1",
+        )
     };
     let known = Some(known.as_slice());
     assert_eq!(targets_of(2, &[], known), ["near", "far"]);
-    assert_eq!(targets_of(1, &["cut", "near", "nowhere", "dc1", "far", "cut"], known), ["near", "cut", "far"]);
+    assert_eq!(
+        targets_of(1, &["cut", "near", "nowhere", "dc1", "far", "cut"], known),
+        ["near", "cut", "far"]
+    );
     assert_eq!(targets_of(3, &["cut", "dc1"], None), ["cut"]);
     assert!(targets_of(0, &[], known).is_empty());
-    let targets = ["far", "near"].map(|dc| Target { datacenter: dc.into(), peer: String::new() }).to_vec();
-    assert_eq!(candidates(&Failover { targets, ..Failover::default() }, known, "dc1"), ["far", "near"]);
+    let targets = ["far", "near"]
+        .map(|dc| Target {
+            datacenter: dc.into(),
+            peer: String::new(),
+        })
+        .to_vec();
+    assert_eq!(
+        candidates(
+            &Failover {
+                targets,
+                ..Failover::default()
+            },
+            known,
+            "dc1"
+        ),
+        ["far", "near"]
+    );
 
     let s = Duration::from_secs_f64;
-    assert_eq!([time_for(s(9.0), false), time_for(s(1.0), false), time_for(s(1.0), true)], [s(2.0), s(0.5), s(1.0)]);
+    assert_eq!(
+        [
+            time_for(s(9.0), false),
+            time_for(s(1.0), false),
+            time_for(s(1.0), true)
+        ],
+        [s(2.0), s(0.5), s(1.0)]
+    );
 }

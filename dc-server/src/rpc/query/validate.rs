@@ -36,30 +36,55 @@ pub(crate) fn check(query: &PreparedQuery) -> Result<(), QueryError> {
         return Err(field("Must provide a Service name to query"));
     }
     if service.connect {
-        return Err(field("Service.Connect is not supported: there is no mesh here; leave it out"));
+        return Err(field(
+            "Service.Connect is not supported: there is no mesh here; leave it out",
+        ));
     }
 
     let failover = service.failover.clone().unwrap_or_default();
     if failover.nearest_n < 0 {
-        return Err(field(format!("Bad NearestN '{}', must be >= 0", failover.nearest_n)));
+        return Err(field(format!(
+            "Bad NearestN '{}', must be >= 0",
+            failover.nearest_n
+        )));
     }
 
-    let datacenters = failover.datacenters.map(|list| list.values).unwrap_or_default();
+    let datacenters = failover
+        .datacenters
+        .map(|list| list.values)
+        .unwrap_or_default();
     if !failover.targets.is_empty() && (failover.nearest_n > 0 || !datacenters.is_empty()) {
-        return Err(field("Targets cannot be populated with NearestN or Datacenters"));
+        return Err(field(
+            "Targets cannot be populated with NearestN or Datacenters",
+        ));
     }
 
-    let lists = [&service.tags, &service.ignore_check_ids].map(|list| list.as_ref().map_or(0, |l| l.values.len()));
-    if lists.into_iter().chain([datacenters.len(), failover.targets.len()]).any(|entries| entries > MAX_ENTRIES) {
+    let lists = [&service.tags, &service.ignore_check_ids]
+        .map(|list| list.as_ref().map_or(0, |l| l.values.len()));
+    if lists
+        .into_iter()
+        .chain([datacenters.len(), failover.targets.len()])
+        .any(|entries| entries > MAX_ENTRIES)
+    {
         return Err(field(format!("a list may have {MAX_ENTRIES} entries")));
     }
     for (key, value) in service.node_meta.iter().flat_map(|map| &map.values) {
         if key.is_empty() {
-            return Err(field(format!("Couldn't load metadata pair ('{key}', '{value}'): Key cannot be blank")));
+            return Err(field(format!(
+                "Couldn't load metadata pair ('{key}', '{value}'): Key cannot be blank"
+            )));
         }
     }
-    if let Some(regexp) = query.template.as_ref().map(|t| &t.regexp).filter(|text| text.len() > MAX_TEXT_BYTES) {
-        return Err(field(format!("Template.Regexp may have {MAX_TEXT_BYTES} bytes, not {}", regexp.len())));
+    if let Some(regexp) = query
+        .template
+        .as_ref()
+        .map(|t| &t.regexp)
+        .filter(|text| text.len() > MAX_TEXT_BYTES)
+    {
+        return Err(field(format!(
+            "Template.Regexp may have {MAX_TEXT_BYTES} bytes, not {}",
+            regexp.len()
+        )));
     }
 
     check_ttl(&query.dns_ttl)?;

@@ -2,26 +2,53 @@ use causeway_proto::access::DerivedToken;
 use causeway_proto::catalog::StringList;
 use causeway_proto::query::queries_client::QueriesClient;
 use causeway_proto::query::{
-    ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery, Verb,
+    ApplyRequest, ExecuteRequest, Failover, GetRequest, ListRequest, PreparedQuery, ServiceQuery,
+    Verb,
 };
 
 use super::*;
 
 fn query(name: &str, datacenters: &[&str], nearest_n: i64) -> PreparedQuery {
-    let datacenters = StringList { values: datacenters.iter().map(ToString::to_string).collect() };
-    let failover = Failover { nearest_n, datacenters: Some(datacenters), ..Failover::default() };
-    let service = ServiceQuery { service: "web".into(), failover: Some(failover), ..ServiceQuery::default() };
-    PreparedQuery { name: name.into(), service: Some(service), ..PreparedQuery::default() }
+    let datacenters = StringList {
+        values: datacenters.iter().map(ToString::to_string).collect(),
+    };
+    let failover = Failover {
+        nearest_n,
+        datacenters: Some(datacenters),
+        ..Failover::default()
+    };
+    let service = ServiceQuery {
+        service: "web".into(),
+        failover: Some(failover),
+        ..ServiceQuery::default()
+    };
+    PreparedQuery {
+        name: name.into(),
+        service: Some(service),
+        ..PreparedQuery::default()
+    }
 }
 
 async fn apply(bench: &Bench, verb: Verb, query: PreparedQuery) -> Result<String, Status> {
-    let request = ApplyRequest { verb: verb.into(), query: Some(query) };
-    QueriesClient::new(bench.channel.clone()).apply(request).await.map(|reply| reply.into_inner().id)
+    let request = ApplyRequest {
+        verb: verb.into(),
+        query: Some(query),
+    };
+    QueriesClient::new(bench.channel.clone())
+        .apply(request)
+        .await
+        .map(|reply| reply.into_inner().id)
 }
 
 async fn execute(bench: &Bench, name: &str) -> Result<ExecuteReply, Status> {
-    let request = ExecuteRequest { id_or_name: name.into(), ..ExecuteRequest::default() };
-    QueriesClient::new(bench.channel.clone()).execute(request).await.map(Response::into_inner)
+    let request = ExecuteRequest {
+        id_or_name: name.into(),
+        ..ExecuteRequest::default()
+    };
+    QueriesClient::new(bench.channel.clone())
+        .execute(request)
+        .await
+        .map(Response::into_inner)
 }
 
 #[tokio::test]
@@ -34,7 +61,9 @@ async fn a_query_goes_to_other_datacenters() {
         ("empty", &["dc2"], 0),
         ("none", &[], 0),
     ] {
-        apply(&bench, Verb::Create, query(name, datacenters, nearest)).await.unwrap();
+        apply(&bench, Verb::Create, query(name, datacenters, nearest))
+            .await
+            .unwrap();
     }
 
     // Name, datacenter of the result, number of failovers, whether a datacenter was unreachable.
@@ -47,17 +76,34 @@ async fn a_query_goes_to_other_datacenters() {
     ] {
         let reply = execute(&bench, name).await.unwrap();
         assert_eq!(
-            (reply.datacenter.as_str(), reply.failovers, reply.unreachable),
+            (
+                reply.datacenter.as_str(),
+                reply.failovers,
+                reply.unreachable
+            ),
             (datacenter, queried, open),
             "{name}"
         );
-        assert_eq!((reply.service.as_str(), reply.instances.is_empty()), ("web", datacenter == "dc1"));
+        assert_eq!(
+            (reply.service.as_str(), reply.instances.is_empty()),
+            ("web", datacenter == "dc1")
+        );
     }
 
     bench.register("n1", "web", &[]).await;
     let reply = execute(&bench, "all").await.unwrap();
-    assert_eq!((reply.datacenter.as_str(), reply.failovers, reply.instances.len()), ("dc1", 0, 1));
-    assert_eq!(execute(&bench, "nothing").await.unwrap_err().message(), "Query not found");
+    assert_eq!(
+        (
+            reply.datacenter.as_str(),
+            reply.failovers,
+            reply.instances.len()
+        ),
+        ("dc1", 0, 1)
+    );
+    assert_eq!(
+        execute(&bench, "nothing").await.unwrap_err().message(),
+        "Query not found"
+    );
 }
 
 /// Secrets derived from the query's token for other datacenters are never shown to clients.
@@ -70,22 +116,64 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
         origin: "dc5".into(),
         token: of("dc1").to_text(),
         lent: ["dc3", "dc4"]
-            .map(|dc| (dc.to_owned(), of(dc).for_prepared_queries_of("dc1").as_bytes().to_vec()))
+            .map(|dc| {
+                (
+                    dc.to_owned(),
+                    of(dc).for_prepared_queries_of("dc1").as_bytes().to_vec(),
+                )
+            })
             .into(),
         ..query("copy", &[], 9)
     };
-    let request = ApplyRequest { verb: Verb::Create.into(), query: Some(copy) };
-    let create = command::Command { call: None, command: Some(command::command::Command::Query(request)) };
+    let request = ApplyRequest {
+        verb: Verb::Create.into(),
+        query: Some(copy),
+    };
+    let create = command::Command {
+        call: None,
+        command: Some(command::command::Command::Query(request)),
+    };
     bench.log.propose(create).await.unwrap();
     let mut client = QueriesClient::new(bench.channel.clone());
-    let caller = Meta { token: Some("caller".into()), ..Meta::default() };
-    let request = caller.request(ExecuteRequest { id_or_name: "copy".into(), ..ExecuteRequest::default() });
-    assert_eq!(client.execute(request).await.unwrap().into_inner().datacenter, "dc4");
+    let caller = Meta {
+        token: Some("caller".into()),
+        ..Meta::default()
+    };
+    let request = caller.request(ExecuteRequest {
+        id_or_name: "copy".into(),
+        ..ExecuteRequest::default()
+    });
+    assert_eq!(
+        client
+            .execute(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .datacenter,
+        "dc4"
+    );
     let shown = bench.log.shown.lock().clone();
-    let lent = |dc: &str| (dc.to_owned(), of(dc).for_prepared_queries_of("dc1").to_text());
-    assert_eq!(shown, [("dc2".to_owned(), "caller".to_owned()), lent("dc3"), lent("dc4")]);
+    let lent = |dc: &str| {
+        (
+            dc.to_owned(),
+            of(dc).for_prepared_queries_of("dc1").to_text(),
+        )
+    };
+    assert_eq!(
+        shown,
+        [
+            ("dc2".to_owned(), "caller".to_owned()),
+            lent("dc3"),
+            lent("dc4")
+        ]
+    );
     // They are not listed.
-    let listed = client.list(ListRequest::default()).await.unwrap().into_inner().queries;
+    let listed = client
+        .list(ListRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .queries;
     assert!(listed.len() == 1 && listed[0].lent.is_empty());
 }
 
@@ -93,28 +181,61 @@ async fn a_copied_query_shows_each_datacenter_what_was_lent_for_it() {
 #[tokio::test]
 async fn writes_are_checked() {
     let bench = bench();
-    let id = apply(&bench, Verb::Create, query("q", &[], 0)).await.unwrap();
-    let named = |id: &str| PreparedQuery { id: id.into(), ..query("x", &[], 0) };
+    let id = apply(&bench, Verb::Create, query("q", &[], 0))
+        .await
+        .unwrap();
+    let named = |id: &str| PreparedQuery {
+        id: id.into(),
+        ..query("x", &[], 0)
+    };
     let absent = "11111111-1111-1111-1111-111111111111";
     let text = |status: Status| status.message().to_owned();
 
     for (verb, id, expected) in [
-        (Verb::Create, absent, "ID must be empty when creating a new prepared query"),
-        (Verb::Update, absent, "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'"),
-        (Verb::Delete, absent, "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'"),
+        (
+            Verb::Create,
+            absent,
+            "ID must be empty when creating a new prepared query",
+        ),
+        (
+            Verb::Update,
+            absent,
+            "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'",
+        ),
+        (
+            Verb::Delete,
+            absent,
+            "Cannot modify non-existent prepared query: '11111111-1111-1111-1111-111111111111'",
+        ),
         (
             Verb::Delete,
             "abc",
             "Prepared Query lookup failed: failed prepared query lookup: index error: UUID must be 36 characters",
         ),
     ] {
-        assert_eq!(text(apply(&bench, verb, named(id)).await.unwrap_err()), expected);
+        assert_eq!(
+            text(apply(&bench, verb, named(id)).await.unwrap_err()),
+            expected
+        );
     }
 
     apply(&bench, Verb::Update, named(&id)).await.unwrap();
     let mut client = QueriesClient::new(bench.channel.clone());
-    let found = client.get(GetRequest { id: id.clone() }).await.unwrap().into_inner().queries;
+    let found = client
+        .get(GetRequest { id: id.clone() })
+        .await
+        .unwrap()
+        .into_inner()
+        .queries;
     assert_eq!(found.first().map(|q| q.name.as_str()), Some("x"));
     apply(&bench, Verb::Delete, named(&id)).await.unwrap();
-    assert!(client.list(ListRequest::default()).await.unwrap().into_inner().queries.is_empty());
+    assert!(
+        client
+            .list(ListRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .queries
+            .is_empty()
+    );
 }

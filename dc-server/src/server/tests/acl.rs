@@ -26,7 +26,13 @@ async fn memory_answers_tokens_that_see_some_nodes() {
     const READER: &str = "9f2b7c1e-0000-4000-8000-000000000002";
     const ROOT: &str = "9f2b7c1e-0000-4000-8000-000000000001";
     let dir = TempDir::new().unwrap();
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc1", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
+    let mut config = ServerConfig::new(
+        "s0",
+        &uuid(0),
+        "dc1",
+        dir.path().to_owned(),
+        "127.0.0.1:1".parse().unwrap(),
+    );
     config.bootstrap = true;
     let access = access_control(DefaultPolicy::Deny);
     access.initial_management.set(Some(ROOT.to_owned()));
@@ -36,7 +42,10 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         rules: r#"service "web" { policy = "read" } node "n1" { policy = "read" }"#.into(),
         datacenters: Vec::new(),
     };
-    config.acl = Some(acl::Settings { initial_tokens: vec![reader], ..access });
+    config.acl = Some(acl::Settings {
+        initial_tokens: vec![reader],
+        ..access
+    });
     let members = watch::Sender::new(Members::default());
     let world = Dependencies {
         members: members.subscribe(),
@@ -47,28 +56,72 @@ async fn memory_answers_tokens_that_see_some_nodes() {
         large_reads: None,
     };
     let server = Server::start(config, world).await.unwrap();
-    until("the tokens", || server.store().state().acl_by_secret(READER).map(drop)).await;
-    let of = |token: &str| Meta { token: Some(token.to_owned()), ..Meta::default() };
+    until("the tokens", || {
+        server.store().state().acl_by_secret(READER).map(drop)
+    })
+    .await;
+    let of = |token: &str| Meta {
+        token: Some(token.to_owned()),
+        ..Meta::default()
+    };
     for name in ["n1", "n2"] {
-        let node = Node { name: name.into(), address: "192.0.2.1".into(), ..Node::default() };
-        let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
-        let request = RegisterRequest { node: Some(node), service: Some(service), ..RegisterRequest::default() };
-        CatalogClient::new(server.channel()).register(of(ROOT).request(request)).await.unwrap();
+        let node = Node {
+            name: name.into(),
+            address: "192.0.2.1".into(),
+            ..Node::default()
+        };
+        let service = Service {
+            id: "web".into(),
+            name: "web".into(),
+            ..Service::default()
+        };
+        let request = RegisterRequest {
+            node: Some(node),
+            service: Some(service),
+            ..RegisterRequest::default()
+        };
+        CatalogClient::new(server.channel())
+            .register(of(ROOT).request(request))
+            .await
+            .unwrap();
     }
-    let web = ServiceHealthRequest { service: "web".into(), ..ServiceHealthRequest::default() };
+    let web = ServiceHealthRequest {
+        service: "web".into(),
+        ..ServiceHealthRequest::default()
+    };
     let memory = server.in_process();
     for (token, seen) in [(ROOT, vec!["n1", "n2"]), (READER, vec!["n1"])] {
-        let (reply, answer) = memory.service_health(&of(token), &web).await.expect("it leads, and has the token");
-        let nodes = reply.instances.iter().filter_map(|i| Some(i.node.as_ref()?.name.as_str()));
-        assert_eq!((nodes.collect::<Vec<_>>(), answer.filtered), (seen, token == READER));
+        let (reply, answer) = memory
+            .service_health(&of(token), &web)
+            .await
+            .expect("it leads, and has the token");
+        let nodes = reply
+            .instances
+            .iter()
+            .filter_map(|i| Some(i.node.as_ref()?.name.as_str()));
+        assert_eq!(
+            (nodes.collect::<Vec<_>>(), answer.filtered),
+            (seen, token == READER)
+        );
     }
 
     // Datacenters that replicate tokens get them when something has changed.
     let list = async |min_index: u64, unless_same: bool| {
         let wait = Some(Duration::from_millis(1));
-        let list_request = causeway_proto::acl::ListRequest { copies: true, unless_same, ..Default::default() };
+        let list_request = causeway_proto::acl::ListRequest {
+            copies: true,
+            unless_same,
+            ..Default::default()
+        };
         let reply = AclClient::new(server.channel())
-            .list(Meta { min_index, wait, ..of(ROOT) }.request(list_request))
+            .list(
+                Meta {
+                    min_index,
+                    wait,
+                    ..of(ROOT)
+                }
+                .request(list_request),
+            )
             .await
             .unwrap();
         let index = ResponseMeta::from_response(&reply).index;
@@ -77,29 +130,46 @@ async fn memory_answers_tokens_that_see_some_nodes() {
     };
     let (index, same, empty) = list(0, true).await;
     assert!(!same && !empty);
-    assert_eq!([list(index, true).await, list(index, false).await], [(index, true, true), (index, false, false)]);
+    assert_eq!(
+        [list(index, true).await, list(index, false).await],
+        [(index, true, true), (index, false, false)]
+    );
     assert_eq!(list(index - 1, true).await, (index, false, false));
     server.stop().await;
 }
 
-/// The primary datacenter may be slow to resolve a token. Large reads of others are answered meanwhile.
+/// The primary datacenter may be slow to resolve a token. Large reads of others are answered
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_read_has_no_place_before_its_token_is_resolved() {
     let dir = TempDir::new().unwrap();
-    let mut config = ServerConfig::new("s0", &uuid(0), "dc2", dir.path().to_owned(), "127.0.0.1:1".parse().unwrap());
+    let mut config = ServerConfig::new(
+        "s0",
+        &uuid(0),
+        "dc2",
+        dir.path().to_owned(),
+        "127.0.0.1:1".parse().unwrap(),
+    );
     config.bootstrap = true;
     config.primary_datacenter = Some("dc1".into());
     config.acl = Some(access_control(DefaultPolicy::Allow));
     let questions = Arc::new(AtomicUsize::new(0));
     let count = questions.clone();
     let silent = Channel::from_fn(move |request: Request| {
-        count.fetch_add(usize::from(request.uri().path().ends_with("/Resolve")), Ordering::SeqCst);
+        count.fetch_add(
+            usize::from(request.uri().path().ends_with("/Resolve")),
+            Ordering::SeqCst,
+        );
         std::future::pending()
     });
     let members = watch::Sender::new(Members::default());
 
     // Must not be dropped in an async context.
-    let one_thread = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let one_thread = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let world = Dependencies {
         members: members.subscribe(),
         dialer: Dialer::new(None, "dc2", "consul"),
@@ -112,12 +182,22 @@ async fn large_read_has_no_place_before_its_token_is_resolved() {
     let server = Server::start(config, world).await.unwrap();
     until("a leader", || server.status().is_leader.then_some(())).await;
     let list = |token: Option<&str>| {
-        let meta = Meta { token: token.map(str::to_owned), ..Meta::default() };
+        let meta = Meta {
+            token: token.map(str::to_owned),
+            ..Meta::default()
+        };
         let mut client = CatalogClient::new(server.channel());
-        async move { client.list_nodes(meta.request(ListNodesRequest::default())).await }
+        async move {
+            client
+                .list_nodes(meta.request(ListNodesRequest::default()))
+                .await
+        }
     };
     let mut unknown = tokio::spawn(list(Some("of the primary datacenter")));
-    until("its question", || (questions.load(Ordering::SeqCst) > 0).then_some(())).await;
+    until("its question", || {
+        (questions.load(Ordering::SeqCst) > 0).then_some(())
+    })
+    .await;
     tokio::select! {
         answer = list(None) => assert!(answer.is_ok(), "{answer:?}"),
         answer = &mut unknown => panic!("the read that waits was answered first: {answer:?}"),

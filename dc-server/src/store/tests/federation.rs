@@ -1,5 +1,6 @@
-//! The files in `data` are the states in snapshots of the earlier releases. Each was saved in a datacenter `dc1` with the keys `app/name`
-//! and `causeway/other`, an unused join token for dc2, a used one for dc3, and the removal of dc3.
+//! The files in `data` are the states in snapshots of the earlier releases. Each was saved in a
+//! datacenter `dc1` with the keys `app/name` and `causeway/other`, an unused join token for dc2, a
+//! used one for dc3, and the removal of dc3.
 
 use causeway_proto::command::FeatureLevel;
 use causeway_proto::journal::Kind;
@@ -11,21 +12,39 @@ use super::*;
 use crate::feature::FEDERATION_TABLE;
 
 const IDENTITY: &str = "causeway/federation/identity";
-/// The saved states, and the number of the federation's entries in each. Release 0.1.0 has no identity.
-const RELEASES: [(&[u8], usize); 2] =
-    [(include_bytes!("data/0.1.0.state"), 3), (include_bytes!("data/0.2.0.state"), 4)];
+/// The saved states, and the number of the federation's entries in each. Release 0.1.0 has no
+/// identity.
+const RELEASES: [(&[u8], usize); 2] = [
+    (include_bytes!("data/0.1.0.state"), 3),
+    (include_bytes!("data/0.2.0.state"), 4),
+];
 
 fn log_of(datacenter: &str) -> Log {
-    Log { store: Store::of(datacenter), index: 0 }
+    Log {
+        store: Store::of(datacenter),
+        index: 0,
+    }
 }
 
 fn raise(log: &mut Log, level: u32) {
-    assert!(log.apply(command::Command::FeatureLevel(FeatureLevel { level })).outcome.done);
+    assert!(
+        log.apply(command::Command::FeatureLevel(FeatureLevel { level }))
+            .outcome
+            .done
+    );
 }
 
 fn restore(log: &mut Log, saved: &[u8]) {
-    let request = RestoreRequest { id: "r".into(), offset: 0, bytes: saved.to_vec(), last: true };
-    assert_eq!(log.apply(command::Command::Restore(request)).outcome.error, "");
+    let request = RestoreRequest {
+        id: "r".into(),
+        offset: 0,
+        bytes: saved.to_vec(),
+        last: true,
+    };
+    assert_eq!(
+        log.apply(command::Command::Restore(request)).outcome.error,
+        ""
+    );
 }
 
 fn federation(state: &State) -> Vec<Arc<Entry>> {
@@ -53,10 +72,15 @@ fn data_of_earlier_releases_moves_when_the_level_is_raised_and_not_before() {
         assert_eq!(before.len(), count);
         assert_hidden(&log.state());
 
-        // A server of release 0.2.0 finds the entries among the keys, and no record that it does not know.
+        // A server of release 0.2.0 finds the entries among the keys, and no record that it does
+        // not know.
         assert_eq!(log.state().kv_with_prefix(FEDERATION_PREFIX).count(), count);
         assert!(log.state().federation.is_empty());
-        assert!(!bytes(&log.state()).windows(16).any(|part| part == b"table/federation"));
+        assert!(
+            !bytes(&log.state())
+                .windows(16)
+                .any(|part| part == b"table/federation")
+        );
 
         raise(&mut log, FEDERATION_TABLE);
         assert_eq!(log.state().kv_with_prefix(FEDERATION_PREFIX).count(), 0);
@@ -67,7 +91,10 @@ fn data_of_earlier_releases_moves_when_the_level_is_raised_and_not_before() {
         let saved = bytes(&log.state());
         let restarted = Store::of("dc1");
         restarted.restore(&mut saved.as_slice()).unwrap();
-        assert_eq!((federation(&restarted.state()), bytes(&restarted.state())), (before, saved));
+        assert_eq!(
+            (federation(&restarted.state()), bytes(&restarted.state())),
+            (before, saved)
+        );
     }
 }
 
@@ -81,8 +108,17 @@ fn a_snapshot_of_an_earlier_release_is_migrated_when_it_is_restored() {
 
         restore(&mut log, saved);
         let state = log.state();
-        assert_eq!((federation(&state).len(), state.kv_with_prefix(FEDERATION_PREFIX).count()), (count, 0));
-        assert!(state.federation_list(FEDERATION_PREFIX).1 > index, "blocking queries of gateways return");
+        assert_eq!(
+            (
+                federation(&state).len(),
+                state.kv_with_prefix(FEDERATION_PREFIX).count()
+            ),
+            (count, 0)
+        );
+        assert!(
+            state.federation_list(FEDERATION_PREFIX).1 > index,
+            "blocking queries of gateways return"
+        );
         assert_hidden(&state);
     }
 }
@@ -103,19 +139,35 @@ fn a_snapshot_of_another_datacenter_does_not_bring_its_identity() {
 fn a_gateway_that_read_before_the_migration_writes_after_it() {
     let mut log = Log::new();
     log.ok(register(node("n"), None, vec![]));
-    log.ok(command::Command::SessionCreate(Session { behavior: "delete".into(), ..session(&uuid(1), "n") }));
+    log.ok(command::Command::SessionCreate(Session {
+        behavior: "delete".into(),
+        ..session(&uuid(1), "n")
+    }));
     // As a user of an earlier release could.
-    log.kv(ApplyRequest { session: uuid(1), ..kv(Verb::Lock, IDENTITY, "first") });
+    log.kv(ApplyRequest {
+        session: uuid(1),
+        ..kv(Verb::Lock, IDENTITY, "first")
+    });
     let read = log.state().federation_get(IDENTITY).0.unwrap().modify_index;
 
     raise(&mut log, FEDERATION_TABLE);
     assert!(log.state().locks.is_empty());
     log.destroy(&uuid(1));
 
-    let at = |verb, index| ApplyRequest { index, ..kv(verb, IDENTITY, "second") };
+    let at = |verb, index| ApplyRequest {
+        index,
+        ..kv(verb, IDENTITY, "second")
+    };
     assert!(!log.kv(at(Verb::Cas, 0)) && log.kv(at(Verb::Cas, read)));
     let (entry, index) = log.state().federation_get(IDENTITY);
-    assert_eq!((entry.unwrap().value.as_slice(), index), (&b"second"[..], log.index));
-    assert!(!log.kv(at(Verb::Cas, read)) && !log.kv(at(Verb::DeleteCas, read)) && log.kv(at(Verb::DeleteCas, index)));
+    assert_eq!(
+        (entry.unwrap().value.as_slice(), index),
+        (&b"second"[..], log.index)
+    );
+    assert!(
+        !log.kv(at(Verb::Cas, read))
+            && !log.kv(at(Verb::DeleteCas, read))
+            && log.kv(at(Verb::DeleteCas, index))
+    );
     assert_eq!(log.state().federation_get(IDENTITY), (None, log.index));
 }

@@ -8,25 +8,46 @@ use crate::store::journal::Journal;
 /// Applies a command with the leader's time.
 fn at(log: &mut Log, time_ms: u64, command: command::Command) {
     log.index += 1;
-    let entry = Entry::Command(Command { call: None, command: Some(command) }, time_ms);
+    let entry = Entry::Command(
+        Command {
+            call: None,
+            command: Some(command),
+        },
+        time_ms,
+    );
     let applied = log.store.apply_batch_after(&[(log.index, entry)], |_| ());
     assert_eq!(applied[0].outcome.error, "");
 }
 
 fn web(status: &str, output: &str) -> command::Command {
-    let check = Check { output: output.into(), ..check("c", "w", status) };
+    let check = Check {
+        output: output.into(),
+        ..check("c", "w", status)
+    };
     register(node("a"), Some(service("w", "web", &[])), vec![check])
 }
 
 fn shown(changes: &[Change]) -> Vec<String> {
-    let action = |action: i32| Action::try_from(action).unwrap().as_str_name().replace("ACTION_", "").to_lowercase();
+    let action = |action: i32| {
+        Action::try_from(action)
+            .unwrap()
+            .as_str_name()
+            .replace("ACTION_", "")
+            .to_lowercase()
+    };
     let text = |change: &Change| match change.change.as_ref().unwrap() {
-        What::Health(of) => format!("{} {}: {} to {} ({})", of.node, of.check_id, of.was, of.status, of.output),
+        What::Health(of) => format!(
+            "{} {}: {} to {} ({})",
+            of.node, of.check_id, of.was, of.status, of.output
+        ),
         What::Registration(of) => format!("{} {}/{}", action(of.action), of.node, of.service_name),
         What::Key(of) => format!("{} {}", action(of.action), of.key),
         What::Leader(of) => format!("{} leads", of.node),
     };
-    changes.iter().map(|change| format!("{} {}", change.time_ms, text(change))).collect()
+    changes
+        .iter()
+        .map(|change| format!("{} {}", change.time_ms, text(change)))
+        .collect()
 }
 
 #[test]
@@ -37,7 +58,12 @@ fn items_tell_when_they_last_changed() {
         let row = state.node("a").unwrap();
         let check = row.checks().next().unwrap().clone();
         let service = row.services().next().unwrap().modify_time_ms;
-        [row.node().modify_time_ms, service, check.modify_time_ms, check.status_time_ms]
+        [
+            row.node().modify_time_ms,
+            service,
+            check.modify_time_ms,
+            check.status_time_ms,
+        ]
     };
     at(&mut log, 10, web("passing", ""));
     at(&mut log, 20, web("passing", ""));
@@ -59,35 +85,70 @@ fn items_tell_when_they_last_changed() {
 fn journal_has_what_changed_and_is_in_snapshots() {
     let mut log = Log::new();
     log.index += 1;
-    log.store.apply_batch_after(&[(log.index, Entry::Leader("a".into()))], |_| ());
+    log.store
+        .apply_batch_after(&[(log.index, Entry::Leader("a".into()))], |_| ());
     at(&mut log, 10, web("passing", ""));
     at(&mut log, 20, web("critical", "gone"));
     let seen = log.index;
-    at(&mut log, 30, command::Command::Kv(kv(Verb::Set, "k", "secret")));
-    at(&mut log, 40, command::Command::Kv(kv(Verb::Set, "k", "other")));
+    at(
+        &mut log,
+        30,
+        command::Command::Kv(kv(Verb::Set, "k", "secret")),
+    );
+    at(
+        &mut log,
+        40,
+        command::Command::Kv(kv(Verb::Set, "k", "other")),
+    );
     at(&mut log, 50, deregister("a", "w", ""));
-    let all = ["10 a leads", "10 added a/", "10 added a/web", "20 a c: passing to critical (gone)"];
-    let later = ["40 changed k", "50 a c: critical to  (gone)", "50 removed a/web"];
+    let all = [
+        "10 a leads",
+        "10 added a/",
+        "10 added a/web",
+        "20 a c: passing to critical (gone)",
+    ];
+    let later = [
+        "40 changed k",
+        "50 a c: critical to  (gone)",
+        "50 removed a/web",
+    ];
     let state = log.state();
     let (changes, complete_after, index) = state.changes(&[], 0, 0);
     assert_eq!(shown(&changes), [&all[..], &later].concat());
     assert_eq!((complete_after, index), (0, log.index));
     assert_eq!(shown(&state.changes(&[], seen, 0).0), later);
     assert_eq!(shown(&state.changes(&[], 0, 1).0), later[2..]);
-    assert_eq!(shown(&state.changes(&[Kind::Health.into()], 0, 0).0), [all[3], later[1]]);
+    assert_eq!(
+        shown(&state.changes(&[Kind::Health.into()], 0, 0).0),
+        [all[3], later[1]]
+    );
     let (keys, _, index) = state.changes(&[Kind::Key.into()], 0, 0);
-    assert_eq!((shown(&keys), index), (vec![later[0].to_owned()], log.index - 1));
+    assert_eq!(
+        (shown(&keys), index),
+        (vec![later[0].to_owned()], log.index - 1)
+    );
 
     // The changes of one command stay in order, whatever their kinds are.
     at(&mut log, 60, web("passing", ""));
-    let gone = Check { output: "gone".into(), ..check("c", "w", "critical") };
-    at(&mut log, 70, register(node("a"), Some(service("w", "web", &["t"])), vec![gone]));
+    let gone = Check {
+        output: "gone".into(),
+        ..check("c", "w", "critical")
+    };
+    at(
+        &mut log,
+        70,
+        register(node("a"), Some(service("w", "web", &["t"])), vec![gone]),
+    );
     let state = log.state();
-    assert_eq!(shown(&state.changes(&[], 0, 2).0), ["70 changed a/web", "70 a c: passing to critical (gone)"]);
+    assert_eq!(
+        shown(&state.changes(&[], 0, 2).0),
+        ["70 changed a/web", "70 a c: passing to critical (gone)"]
+    );
     let other = Store::new();
     other.restore(&mut bytes(&state).as_slice()).unwrap();
     assert_eq!(other.state().changes(&[], 0, 0), state.changes(&[], 0, 0));
-    // A snapshot of release 0.1.0 has no journal: earlier changes are missing, and reported as missing.
+    // A snapshot of release 0.1.0 has no journal: earlier changes are missing, and reported as
+    // missing.
     let mut earlier = State::clone(&state);
     earlier.journal = Journal::restore(None, 99);
     assert_eq!(earlier.changes(&[], 0, 0), (vec![], 99, 1));
@@ -98,12 +159,23 @@ fn journal_has_what_changed_and_is_in_snapshots() {
 fn journal_has_maintenance_from_its_start_to_its_end() {
     let mut log = Log::new();
     at(&mut log, 10, web("passing", ""));
-    at(&mut log, 20, register(node("a"), None, vec![check("m", "w", "critical")]));
-    at(&mut log, 30, register(node("a"), None, vec![check("m", "w", "critical")]));
+    at(
+        &mut log,
+        20,
+        register(node("a"), None, vec![check("m", "w", "critical")]),
+    );
+    at(
+        &mut log,
+        30,
+        register(node("a"), None, vec![check("m", "w", "critical")]),
+    );
     at(&mut log, 40, deregister("a", "", "m"));
     at(&mut log, 50, deregister("a", "", "c"));
     let health = log.state().changes(&[Kind::Health.into()], 0, 0).0;
-    assert_eq!(shown(&health), ["20 a m:  to critical ()", "40 a m: critical to  ()"]);
+    assert_eq!(
+        shown(&health),
+        ["20 a m:  to critical ()", "40 a m: critical to  ()"]
+    );
 }
 
 #[test]
@@ -112,12 +184,19 @@ fn many_keys_do_not_evict_an_outage() {
     at(&mut log, 10, web("passing", ""));
     at(&mut log, 20, web("critical", ""));
     for n in 0..3000 {
-        at(&mut log, 30, command::Command::Kv(kv(Verb::Set, &format!("k{n}"), "v")));
+        at(
+            &mut log,
+            30,
+            command::Command::Kv(kv(Verb::Set, &format!("k{n}"), "v")),
+        );
     }
     let state = log.state();
     assert_eq!(state.changes(&[Kind::Health.into()], 0, 0).0.len(), 1);
     let (keys, complete_after, _) = state.changes(&[Kind::Key.into()], 0, 0);
-    assert_eq!((keys.len() as u64, keys[0].index), (log.index - complete_after, complete_after + 1));
+    assert_eq!(
+        (keys.len() as u64, keys[0].index),
+        (log.index - complete_after, complete_after + 1)
+    );
     assert!(keys.len() < 3000);
 }
 
@@ -126,10 +205,16 @@ fn many_keys_do_not_evict_an_outage() {
 fn long_changes_are_left_out_and_said_to_be_missing() {
     let mut log = Log::new();
     for (time_ms, status) in [(10, "passing"), (20, "critical")] {
-        let check = Check { service_name: "x".repeat(6000), ..check("c", "", status) };
+        let check = Check {
+            service_name: "x".repeat(6000),
+            ..check("c", "", status)
+        };
         at(&mut log, time_ms, register(node("a"), None, vec![check]));
     }
-    assert_eq!(log.state().changes(&[Kind::Health.into()], 0, 0), (vec![], log.index, 1));
+    assert_eq!(
+        log.state().changes(&[Kind::Health.into()], 0, 0),
+        (vec![], log.index, 1)
+    );
 }
 
 #[tokio::test]
@@ -138,5 +223,7 @@ async fn changes_wake_who_waits_for_them() {
     at(&mut log, 10, web("passing", ""));
     let mut watch = log.store.watch(&[crate::store::Topic::Journal]);
     at(&mut log, 20, web("critical", ""));
-    tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed()).await.unwrap();
+    tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed())
+        .await
+        .unwrap();
 }

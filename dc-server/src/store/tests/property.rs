@@ -1,5 +1,6 @@
-//! Property tests of the store: arbitrary commands give the same bytes whether they are applied one by one, in batches, with
-//! retries, or across a snapshot and restore. The invariants of the state are checked after every step.
+//! Property tests of the store: arbitrary commands give the same bytes whether they are applied one
+//! by one, in batches, with retries, or across a snapshot and restore. The invariants of the state
+//! are checked after every step.
 
 use std::cell::Cell;
 
@@ -15,7 +16,8 @@ use proptest::sample::{Index, Select, select};
 use super::*;
 use crate::proptest_config;
 
-// There are few names, some of which differ only in case, so that commands often meet the same rows.
+// There are few names, some of which differ only in case, so that commands often meet the same
+// rows.
 const NODES: [&str; 5] = ["a", "A", "b", "c", "d"];
 const SERVICES: [&str; 4] = ["web", "Web", "db", "x"];
 const SERVICE_IDS: [&str; 3] = ["1", "2", ""];
@@ -45,59 +47,108 @@ fn any_service() -> impl Strategy<Value = Service> {
 }
 
 fn any_registration() -> impl Strategy<Value = RegisterRequest> {
-    let any_check = (one_of(&CHECKS), one_of(&["", "", "1", "2", "web"]), one_of(&STATUSES))
-        .prop_map(|(id, service, status)| check(id, service, status));
-    (any_node(), option::weighted(0.7, any_service()), vec(any_check, 0..3), weighted(0.2)).prop_map(
-        |(node, service, checks, skip_node_update)| RegisterRequest {
-            node: Some(node),
-            service,
-            checks,
-            skip_node_update,
-        },
+    let any_check = (
+        one_of(&CHECKS),
+        one_of(&["", "", "1", "2", "web"]),
+        one_of(&STATUSES),
     )
+        .prop_map(|(id, service, status)| check(id, service, status));
+    (
+        any_node(),
+        option::weighted(0.7, any_service()),
+        vec(any_check, 0..3),
+        weighted(0.2),
+    )
+        .prop_map(
+            |(node, service, checks, skip_node_update)| RegisterRequest {
+                node: Some(node),
+                service,
+                checks,
+                skip_node_update,
+            },
+        )
 }
 
 fn any_kv_request() -> impl Strategy<Value = ApplyRequest> {
     let index = (0..3_u64, 0..100_u64).prop_map(|(factor, index)| factor * index);
-    (0..8_i32, index, 0..2_u64, option::weighted(0.7, any_session_id()), one_of(&KEYS), one_of(&["1", "2"])).prop_map(
-        |(verb, index, flags, session, key, value)| ApplyRequest {
+    (
+        0..8_i32,
+        index,
+        0..2_u64,
+        option::weighted(0.7, any_session_id()),
+        one_of(&KEYS),
+        one_of(&["1", "2"]),
+    )
+        .prop_map(|(verb, index, flags, session, key, value)| ApplyRequest {
             verb,
             index,
             flags,
             session: session.unwrap_or_default(),
             ..kv(Verb::Set, key, value)
-        },
-    )
+        })
 }
 
 fn any_session() -> impl Strategy<Value = Session> {
-    (any_session_id(), one_of(&NODES), one_of(&["", "release", "delete"]), option::of(one_of(&CHECKS))).prop_map(
-        |(id, node, behavior, check)| Session {
+    (
+        any_session_id(),
+        one_of(&NODES),
+        one_of(&["", "release", "delete"]),
+        option::of(one_of(&CHECKS)),
+    )
+        .prop_map(|(id, node, behavior, check)| Session {
             behavior: behavior.into(),
             node_checks: check.into_iter().map(String::from).collect(),
             ..session(&id, node)
-        },
-    )
+        })
 }
 
 fn any_txn_op() -> impl Strategy<Value = txn::Op> {
-    let kv_verb = one_of(&["set", "lock", "unlock", "delete", "delete-tree", "get", "check-not-exists"]);
+    let kv_verb = one_of(&[
+        "set",
+        "lock",
+        "unlock",
+        "delete",
+        "delete-tree",
+        "get",
+        "check-not-exists",
+    ]);
     let catalog_verb = || one_of(&["set", "delete", "get"]);
     let kv_op = (kv_verb, one_of(&KEYS), any_session_id()).prop_map(|(verb, key, session)| {
-        op::Op::Kv(KvOp { verb: verb.into(), entry: Some(Entry { key: key.into(), session, ..Entry::default() }) })
+        op::Op::Kv(KvOp {
+            verb: verb.into(),
+            entry: Some(Entry {
+                key: key.into(),
+                session,
+                ..Entry::default()
+            }),
+        })
     });
-    let node_op = (catalog_verb(), any_node())
-        .prop_map(|(verb, node)| op::Op::Node(NodeOp { verb: verb.into(), node: Some(node) }));
-    let service_op = (catalog_verb(), one_of(&NODES), any_service()).prop_map(|(verb, node, service)| {
-        op::Op::Service(ServiceOp { verb: verb.into(), node: node.into(), service: Some(service) })
+    let node_op = (catalog_verb(), any_node()).prop_map(|(verb, node)| {
+        op::Op::Node(NodeOp {
+            verb: verb.into(),
+            node: Some(node),
+        })
     });
-    prop_oneof![kv_op.boxed(), node_op.boxed(), service_op.boxed()].prop_map(|op| txn::Op { op: Some(op) })
+    let service_op =
+        (catalog_verb(), one_of(&NODES), any_service()).prop_map(|(verb, node, service)| {
+            op::Op::Service(ServiceOp {
+                verb: verb.into(),
+                node: node.into(),
+                service: Some(service),
+            })
+        });
+    prop_oneof![kv_op.boxed(), node_op.boxed(), service_op.boxed()]
+        .prop_map(|op| txn::Op { op: Some(op) })
 }
 
 fn any_command() -> impl Strategy<Value = command::Command> {
     use command::Command as C;
 
-    let deregistration = (one_of(&NODES), one_of(&["", "1", "2", "web"]), one_of(&["", "serfHealth", "c1"]));
+    let deregistration = (
+        one_of(&NODES),
+        one_of(&["", "1", "2", "web"]),
+        one_of(&["", "serfHealth", "c1"]),
+    );
     prop_oneof![
         4 => any_kv_request().prop_map(C::Kv).boxed(),
         3 => any_registration().prop_map(C::Register).boxed(),
@@ -114,27 +165,43 @@ fn any_command() -> impl Strategy<Value = command::Command> {
 struct Step {
     /// Selects an earlier entry to repeat in place of `command`, if there is one.
     retry: Option<Index>,
-    /// The age of the idempotency key and the time since the previous command, in milliseconds. `None`: there is no key.
+    /// The age of the idempotency key and the time since the previous command, in milliseconds.
+    /// `None`: there is no key.
     times: Option<(u64, u64)>,
     command: command::Command,
 }
 
 impl Step {
-    /// The idempotency key for this log index. Keys are distinct however a case shrinks, and do not sort like the log.
+    /// The idempotency key for this log index. Keys are distinct however a case shrinks, and do not
+    /// sort like the log.
     fn call(&self, index: u64) -> Option<Call> {
-        let id = u128::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835).to_be_bytes().to_vec();
-        self.times.map(|(age_ms, elapsed_ms)| Call { id, age_ms, elapsed_ms, ..Call::default() })
+        let id = u128::from(index)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835)
+            .to_be_bytes()
+            .to_vec();
+        self.times.map(|(age_ms, elapsed_ms)| Call {
+            id,
+            age_ms,
+            elapsed_ms,
+            ..Call::default()
+        })
     }
 
     fn retried<'a, T>(&self, earlier: &'a [T]) -> Option<&'a T> {
-        self.retry.filter(|_| !earlier.is_empty()).map(|retry| retry.get(earlier))
+        self.retry
+            .filter(|_| !earlier.is_empty())
+            .map(|retry| retry.get(earlier))
     }
 }
 
 fn any_step(retry_probability: f64) -> impl Strategy<Value = Step> {
     let retry = option::weighted(retry_probability, any::<Index>());
     let times = option::weighted(0.6, (0..5_u64, 0..2000_u64));
-    (retry, times, any_command()).prop_map(|(retry, times, command)| Step { retry, times, command })
+    (retry, times, any_command()).prop_map(|(retry, times, command)| Step {
+        retry,
+        times,
+        command,
+    })
 }
 
 fn apply_checked(store: &Store, index: u64, command: &Command) -> Applied {
@@ -174,7 +241,11 @@ fn a_command_that_comes_again_does_nothing_and_gets_the_same_answer() {
 
         assert_eq!(bytes(&with_retries.state()), bytes(&without_retries.state()));
     });
-    assert!(retries.get() > 1000, "only {} retries were generated", retries.get());
+    assert!(
+        retries.get() > 1000,
+        "only {} retries were generated",
+        retries.get()
+    );
 }
 
 proptest! {

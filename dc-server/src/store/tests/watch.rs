@@ -53,21 +53,52 @@ async fn who_is_woken_by_what() {
         (set("d/other"), vec![d, all]),
         (set("z"), vec![all]),
         (set("xyz"), vec![all, x]),
-        (register(node("a"), None, vec![check("n", "", "passing")]), vec![node_a, web, checks]),
-        (register(node("b"), None, vec![check("n", "", "passing")]), vec![checks]),
-        (register(node("a"), Some(service("v", "web", &[])), vec![]), vec![node_a, web, services]),
-        (register(node("a"), Some(service("v2", "new", &[])), vec![]), vec![node_a, services, names]),
-        (register(Node { address: "::1".into(), ..node("a") }, None, vec![]), vec![node_a, nodes, web]),
+        (
+            register(node("a"), None, vec![check("n", "", "passing")]),
+            vec![node_a, web, checks],
+        ),
+        (
+            register(node("b"), None, vec![check("n", "", "passing")]),
+            vec![checks],
+        ),
+        (
+            register(node("a"), Some(service("v", "web", &[])), vec![]),
+            vec![node_a, web, services],
+        ),
+        (
+            register(node("a"), Some(service("v2", "new", &[])), vec![]),
+            vec![node_a, services, names],
+        ),
+        (
+            register(
+                Node {
+                    address: "::1".into(),
+                    ..node("a")
+                },
+                None,
+                vec![],
+            ),
+            vec![node_a, nodes, web],
+        ),
         (deregister("b", "d", ""), vec![services, names]),
         (register(node("b"), None, vec![]), vec![]),
-        (command::Command::SessionDestroy(DestroyRequest { id: uuid(1) }), vec![sessions, one]),
-        (command::Command::SessionDestroy(DestroyRequest { id: uuid(2) }), vec![]),
+        (
+            command::Command::SessionDestroy(DestroyRequest { id: uuid(1) }),
+            vec![sessions, one],
+        ),
+        (
+            command::Command::SessionDestroy(DestroyRequest { id: uuid(2) }),
+            vec![],
+        ),
         (register(Node::default(), None, vec![]), vec![]),
     ];
 
     let mut log = setup();
     for (command, expected) in cases {
-        let mut watches: Vec<_> = topics.iter().map(|t| log.store.watch(std::slice::from_ref(t))).collect();
+        let mut watches: Vec<_> = topics
+            .iter()
+            .map(|t| log.store.watch(std::slice::from_ref(t)))
+            .collect();
         log.apply(command.clone());
         let mut seen = Vec::new();
         for (at, watch) in watches.iter_mut().enumerate() {
@@ -83,7 +114,9 @@ async fn who_is_woken_by_what() {
 #[tokio::test]
 async fn a_change_between_reading_and_waiting_is_not_lost() {
     let mut log = setup();
-    let mut watch = log.store.watch(&[Topic::Key("k".into()), Topic::Prefix("k".into())]);
+    let mut watch = log
+        .store
+        .watch(&[Topic::Key("k".into()), Topic::Prefix("k".into())]);
     let index = log.state().kv_get("k").1;
     log.kv(kv(Verb::Set, "k", "v"));
     assert!(woken(&mut watch).await);
@@ -97,8 +130,12 @@ async fn a_change_between_reading_and_waiting_is_not_lost() {
 async fn a_tree_and_a_snapshot_wake_too() {
     let mut log = setup();
     log.kv(kv(Verb::Set, "d/k", "v"));
-    let mut watches = [Topic::Key("d/k".into()), Topic::Prefix("d/k".into()), Topic::Prefix("d/".into())]
-        .map(|t| log.store.watch(&[t]));
+    let mut watches = [
+        Topic::Key("d/k".into()),
+        Topic::Prefix("d/k".into()),
+        Topic::Prefix("d/".into()),
+    ]
+    .map(|t| log.store.watch(&[t]));
     log.kv(kv(Verb::DeleteTree, "d", ""));
     for watch in &mut watches {
         assert!(woken(watch).await);
@@ -119,13 +156,22 @@ async fn ten_thousand_watchers_of_one_topic() {
         tasks.spawn(async move { watch.changed().await });
     }
     assert_eq!(store.watched(), 1);
-    store.apply(1, &Command { call: None, command: Some(command::Command::Kv(kv(Verb::Set, "a/b", ""))) });
+    store.apply(
+        1,
+        &Command {
+            call: None,
+            command: Some(command::Command::Kv(kv(Verb::Set, "a/b", ""))),
+        },
+    );
     let all = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(crate::TEST_TIMEOUT, all).await.expect("all are woken");
+    tokio::time::timeout(crate::TEST_TIMEOUT, all)
+        .await
+        .expect("all are woken");
     assert_eq!(store.watched(), 0);
 }
 
-/// Readers follow a counter that a writer increments on another thread; each must see the last value.
+/// Readers follow a counter that a writer increments on another thread; each must see the last
+/// value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_lost_between_threads() {
     const LAST: u64 = 2000;
@@ -149,12 +195,17 @@ async fn nothing_is_lost_between_threads() {
         for index in 1..=LAST {
             writer.apply(
                 index,
-                &Command { call: None, command: Some(command::Command::Kv(kv(Verb::Set, "k", &index.to_string()))) },
+                &Command {
+                    call: None,
+                    command: Some(command::Command::Kv(kv(Verb::Set, "k", &index.to_string()))),
+                },
             );
         }
     });
 
     let all = async { while tasks.join_next().await.is_some() {} };
-    tokio::time::timeout(crate::TEST_TIMEOUT, all).await.expect("nobody waits for ever");
+    tokio::time::timeout(crate::TEST_TIMEOUT, all)
+        .await
+        .expect("nobody waits for ever");
     writing.await.unwrap();
 }

@@ -34,10 +34,14 @@ impl SaveRetries {
 
     /// Records the result of a save.
     pub fn record(&mut self, now: Instant, saved: bool) {
-        self.failures = if saved { 0 } else { self.failures.saturating_add(1) };
-        self.retry_at = self
-            .is_failing()
-            .then(|| now + backoff::delay_without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, self.failures));
+        self.failures = if saved {
+            0
+        } else {
+            self.failures.saturating_add(1)
+        };
+        self.retry_at = self.is_failing().then(|| {
+            now + backoff::delay_without_jitter(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY, self.failures)
+        });
     }
 }
 
@@ -51,7 +55,10 @@ pub struct SavedContent<T> {
 impl<T: PartialEq> SavedContent<T> {
     /// The file has this content.
     pub fn new(content: T) -> Self {
-        Self { content, retries: SaveRetries::default() }
+        Self {
+            content,
+            retries: SaveRetries::default(),
+        }
     }
 
     /// Whether to save this content now.
@@ -91,7 +98,11 @@ mod tests {
         for second in 0..1000 {
             let now = start + Duration::from_secs(second);
             if saved.is_due(now, &"new") {
-                assert_eq!(saved.is_failing(), second > 0, "only the first failure is logged");
+                assert_eq!(
+                    saved.is_failing(),
+                    second > 0,
+                    "only the first failure is logged"
+                );
                 tries.push(second);
                 saved.record(now, "new", false);
             }
@@ -100,6 +111,8 @@ mod tests {
         let later = start + Duration::from_secs(2000);
         assert!(saved.is_due(later, &"new") && !saved.is_due(later, &"old"));
         saved.record(later, "new", true);
-        assert!(!saved.is_failing() && !saved.is_due(later, &"new") && saved.is_due(later, &"newer"));
+        assert!(
+            !saved.is_failing() && !saved.is_due(later, &"new") && saved.is_due(later, &"newer")
+        );
     }
 }

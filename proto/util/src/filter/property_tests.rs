@@ -1,4 +1,5 @@
-//! Properties of the filter language: expressions mean what Boolean logic says, and no text causes a panic.
+//! Properties of the filter language: expressions mean what Boolean logic says, and no text causes
+//! a panic.
 
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -7,8 +8,13 @@ use serde_json::json;
 use super::*;
 use crate::testing::{cases, noise};
 
-const SHAPE: Shape =
-    Fields(&[("Name", Text), ("Port", Int), ("Up", Bool), ("Tags", List(&Text)), ("Meta", Map(&Text))]);
+const SHAPE: Shape = Fields(&[
+    ("Name", Text),
+    ("Port", Int),
+    ("Up", Bool),
+    ("Tags", List(&Text)),
+    ("Meta", Map(&Text)),
+]);
 
 /// Comparisons with every operator, and their results for [`entry`].
 const COMPARISONS: &[(&str, bool)] = &[
@@ -84,7 +90,11 @@ struct Sample {
 impl Sample {
     /// The text as an operand, in parentheses only where it needs them.
     fn operand(&self, operator: Precedence) -> String {
-        if self.precedence < operator { format!("({})", self.text) } else { self.text.clone() }
+        if self.precedence < operator {
+            format!("({})", self.text)
+        } else {
+            self.text.clone()
+        }
     }
 }
 
@@ -99,11 +109,21 @@ fn samples() -> impl Strategy<Value = Sample> {
         (operators, inner.clone(), inner, "[ \t\r\n]{1,2}").prop_map(|(precedence, a, b, space)| {
             let [left, right] = [&a, &b].map(|sample| sample.operand(precedence));
             let (text, result) = match precedence {
-                Precedence::Or => (format!("{left}{space}or{space}{right}"), a.result || b.result),
-                Precedence::And => (format!("{left}{space}and{space}{right}"), a.result && b.result),
+                Precedence::Or => (
+                    format!("{left}{space}or{space}{right}"),
+                    a.result || b.result,
+                ),
+                Precedence::And => (
+                    format!("{left}{space}and{space}{right}"),
+                    a.result && b.result,
+                ),
                 Precedence::Not => (format!("not{space}{left}"), !a.result),
             };
-            Sample { text, precedence, result }
+            Sample {
+                text,
+                precedence,
+                result,
+            }
         })
     })
 }

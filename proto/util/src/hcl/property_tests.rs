@@ -1,4 +1,5 @@
-//! Properties of the HCL parser: every notation of a value is parsed to that value, and no text causes a panic.
+//! Properties of the HCL parser: every notation of a value is parsed to that value, and no text
+//! causes a panic.
 
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
@@ -10,8 +11,9 @@ const KEYS: &[&str] = &["a", "b-c", "d_e", "ports", "x9"];
 const STRINGS: &[&str] = &["", "x", "a b", "\"", "\\", "\n", "ä", "{", "#"];
 const SEPARATORS: &[&str] = &["\n", " ", ", ", " # x\n", " /* y */ "];
 const TOKENS: &[&str] = &[
-    "a", "\"", "=", "{", "}", "[", "]", ",", "<<E\n", "<<-E\n", "\nE\n", "\n", " ", "0x", "1", "-", ".", "e", "\\",
-    "${", "#", "//", "/*", "*/", "true", "\\u12", "\\777", "ü", "\u{feff}", "\0", "\r", "_",
+    "a", "\"", "=", "{", "}", "[", "]", ",", "<<E\n", "<<-E\n", "\nE\n", "\n", " ", "0x", "1", "-",
+    ".", "e", "\\", "${", "#", "//", "/*", "*/", "true", "\\u12", "\\777", "ü", "\u{feff}", "\0",
+    "\r", "_",
 ];
 
 /// A value, and one of its notations in HCL.
@@ -31,11 +33,13 @@ struct MemberStyle {
 }
 
 fn member_style() -> impl Strategy<Value = MemberStyle> {
-    (any::<bool>(), any::<bool>(), select(SEPARATORS)).prop_map(|(quotes_key, is_block, separator)| MemberStyle {
-        quotes_key,
-        is_block,
-        separator,
-    })
+    (any::<bool>(), any::<bool>(), select(SEPARATORS)).prop_map(
+        |(quotes_key, is_block, separator)| MemberStyle {
+            quotes_key,
+            is_block,
+            separator,
+        },
+    )
 }
 
 /// An object with these members. Its text has no braces, like that of a file.
@@ -44,11 +48,21 @@ fn members(keys: &[&str], values: Vec<(Sample, MemberStyle)>) -> Sample {
     let mut text = String::new();
     for (&key, (sample, style)) in keys.iter().zip(values) {
         let quote = if style.quotes_key { "\"" } else { "" };
-        let assign = if sample.value.is_object() && style.is_block { "" } else { "=" };
-        text.push_str(&format!("{quote}{key}{quote} {assign} {}{}", sample.text, style.separator));
+        let assign = if sample.value.is_object() && style.is_block {
+            ""
+        } else {
+            "="
+        };
+        text.push_str(&format!(
+            "{quote}{key}{quote} {assign} {}{}",
+            sample.text, style.separator
+        ));
         object.insert(key.to_owned(), sample.value);
     }
-    Sample { value: Value::Object(object), text }
+    Sample {
+        value: Value::Object(object),
+        text,
+    }
 }
 
 /// Values with lists and objects up to this depth.
@@ -62,19 +76,34 @@ fn samples(depth: u32) -> BoxedStrategy<Sample> {
         select(STRINGS).prop_map(Value::from),
         "[^$]{0,6}".prop_map(Value::from),
     ];
-    let scalar = scalar.prop_map(|value| Sample { text: value.to_string(), value });
+    let scalar = scalar.prop_map(|value| Sample {
+        text: value.to_string(),
+        value,
+    });
     if depth == 0 {
         return scalar.boxed();
     }
 
     let inner = samples(depth - 1);
     let list = (prop::collection::vec(inner.clone(), 0..4), ",?").prop_map(|(items, comma)| {
-        let (values, texts): (Vec<Value>, Vec<String>) = items.into_iter().map(|item| (item.value, item.text)).unzip();
-        Sample { value: Value::Array(values), text: format!("[{}{comma}]", texts.join(", ")) }
+        let (values, texts): (Vec<Value>, Vec<String>) = items
+            .into_iter()
+            .map(|item| (item.value, item.text))
+            .unzip();
+        Sample {
+            value: Value::Array(values),
+            text: format!("[{}{comma}]", texts.join(", ")),
+        }
     });
-    let object = (subsequence(KEYS, 0..=KEYS.len()), prop::collection::vec((inner, member_style()), KEYS.len()))
+    let object = (
+        subsequence(KEYS, 0..=KEYS.len()),
+        prop::collection::vec((inner, member_style()), KEYS.len()),
+    )
         .prop_map(|(keys, values)| members(&keys, values))
-        .prop_map(|Sample { value, text }| Sample { value, text: format!("{{ {text} }}") });
+        .prop_map(|Sample { value, text }| Sample {
+            value,
+            text: format!("{{ {text} }}"),
+        });
     prop_oneof![4 => scalar, 1 => list, 1 => object].boxed()
 }
 

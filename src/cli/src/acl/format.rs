@@ -1,7 +1,8 @@
 //! Formats ACL objects as Consul's commands do.
 
 use causeway_api::documents::acl::{
-    AuthMethod, BindingRule, Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token,
+    AuthMethod, BindingRule, Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy,
+    Token,
 };
 
 use crate::client::Document;
@@ -33,17 +34,29 @@ struct Lines {
 
 impl Lines {
     fn new(width: usize) -> Self {
-        Self { text: String::new(), indent: "", width }
+        Self {
+            text: String::new(),
+            indent: "",
+            width,
+        }
     }
 
     /// Begins an entry of a list, whose fields are indented below its heading.
     fn below(heading: &str) -> Self {
-        Self { text: format!("{heading}:\n"), indent: "   ", width: 14 }
+        Self {
+            text: format!("{heading}:\n"),
+            indent: "   ",
+            width: 14,
+        }
     }
 
     /// Begins a policy or role.
     fn named(id: &str, name: &str, listed: bool) -> Self {
-        let mut lines = if listed { Self::below(name) } else { Self::new(14) };
+        let mut lines = if listed {
+            Self::below(name)
+        } else {
+            Self::new(14)
+        };
         lines.field("ID:", id);
         if !listed {
             lines.field("Name:", name);
@@ -52,7 +65,11 @@ impl Lines {
     }
 
     fn field(&mut self, title: &str, value: &str) {
-        self.text.push_str(&format!("{}{title:width$}{value}\n", self.indent, width = self.width));
+        self.text.push_str(&format!(
+            "{}{title:width$}{value}\n",
+            self.indent,
+            width = self.width
+        ));
     }
 
     /// Adds a field unless its value is empty.
@@ -73,19 +90,40 @@ impl Lines {
             self.text.push_str(&format!("{}{title}:\n", self.indent));
         }
         for item in items {
-            self.text.push_str(&format!("{}   {}\n", self.indent, format(item)));
+            self.text
+                .push_str(&format!("{}   {}\n", self.indent, format(item)));
         }
     }
 
-    fn identities(&mut self, services: &[ServiceIdentity], nodes: &[NodeIdentity], templated: &[TemplatedPolicy]) {
+    fn identities(
+        &mut self,
+        services: &[ServiceIdentity],
+        nodes: &[NodeIdentity],
+        templated: &[TemplatedPolicy],
+    ) {
         self.section("Service Identities", services, |service| {
-            format!("{} (Datacenters: {})", service.service_name, datacenters_or_all(&service.datacenters))
+            format!(
+                "{} (Datacenters: {})",
+                service.service_name,
+                datacenters_or_all(&service.datacenters)
+            )
         });
-        self.section("Node Identities", nodes, |node| format!("{} (Datacenter: {})", node.node_name, node.datacenter));
+        self.section("Node Identities", nodes, |node| {
+            format!("{} (Datacenter: {})", node.node_name, node.datacenter)
+        });
         self.section("Templated Policies", templated, |policy| {
-            let variables = policy.template_variables.as_ref().filter(|variables| !variables.name.is_empty());
-            let name = variables.map(|variables| format!("Name: {}, ", variables.name)).unwrap_or_default();
-            format!("{} ({name}Datacenters: {})", policy.template_name, datacenters_or_all(&policy.datacenters))
+            let variables = policy
+                .template_variables
+                .as_ref()
+                .filter(|variables| !variables.name.is_empty());
+            let name = variables
+                .map(|variables| format!("Name: {}, ", variables.name))
+                .unwrap_or_default();
+            format!(
+                "{} ({name}Datacenters: {})",
+                policy.template_name,
+                datacenters_or_all(&policy.datacenters)
+            )
         });
     }
 }
@@ -95,12 +133,19 @@ fn format_link(link: &Link) -> String {
 }
 
 fn datacenters_or_all(datacenters: &[String]) -> String {
-    if datacenters.is_empty() { "all".to_owned() } else { datacenters.join(", ") }
+    if datacenters.is_empty() {
+        "all".to_owned()
+    } else {
+        datacenters.join(", ")
+    }
 }
 
 /// Formats a time as Go does.
 fn go_time(rfc3339: &str) -> String {
-    format!("{} +0000 UTC", rfc3339.trim_end_matches('Z').replace('T', " "))
+    format!(
+        "{} +0000 UTC",
+        rfc3339.trim_end_matches('Z').replace('T', " ")
+    )
 }
 
 impl AclObject for Token {
@@ -138,7 +183,11 @@ impl AclObject for Token {
 
         lines.section("Policies", &self.policies, format_link);
         lines.section("Roles", &self.roles, format_link);
-        lines.identities(&self.service_identities, &self.node_identities, &self.templated_policies);
+        lines.identities(
+            &self.service_identities,
+            &self.node_identities,
+            &self.templated_policies,
+        );
         lines.text + "\n"
     }
 }
@@ -165,7 +214,11 @@ impl AclObject for Policy {
         }
 
         let rules = self.rules.as_deref().unwrap_or_default();
-        if listed { lines.text } else { format!("{}Rules:\n{rules}\n", lines.text) }
+        if listed {
+            lines.text
+        } else {
+            format!("{}Rules:\n{rules}\n", lines.text)
+        }
     }
 }
 
@@ -190,8 +243,16 @@ impl AclObject for Role {
         }
 
         lines.section("Policies", &self.policies, format_link);
-        lines.identities(&self.service_identities, &self.node_identities, &self.templated_policies);
-        if listed { lines.text } else { lines.text + "\n" }
+        lines.identities(
+            &self.service_identities,
+            &self.node_identities,
+            &self.templated_policies,
+        );
+        if listed {
+            lines.text
+        } else {
+            lines.text + "\n"
+        }
     }
 }
 
@@ -208,14 +269,21 @@ impl AclObject for AuthMethod {
     }
 
     fn format(&self, listed: bool, meta: bool) -> String {
-        let mut lines = if listed { Lines::below(&self.name) } else { Lines::new(15) };
+        let mut lines = if listed {
+            Lines::below(&self.name)
+        } else {
+            Lines::new(15)
+        };
         if !listed {
             lines.field("Name:", &self.name);
         }
         lines.field("Type:", &self.r#type);
         lines.optional_field("DisplayName:", &self.display_name);
         lines.field("Description:", &self.description);
-        lines.optional_field("MaxTokenTTL:", self.max_token_ttl.as_deref().unwrap_or_default());
+        lines.optional_field(
+            "MaxTokenTTL:",
+            self.max_token_ttl.as_deref().unwrap_or_default(),
+        );
         lines.optional_field("TokenLocality:", &self.token_locality);
         lines.optional_field("NameFormat:", &self.token_name_format);
         if meta {
@@ -243,7 +311,11 @@ impl AclObject for BindingRule {
     }
 
     fn format(&self, listed: bool, meta: bool) -> String {
-        let mut lines = if listed { Lines::below(&self.id) } else { Lines::new(14) };
+        let mut lines = if listed {
+            Lines::below(&self.id)
+        } else {
+            Lines::new(14)
+        };
         if !listed {
             lines.field("ID:", &self.id);
         }
@@ -252,12 +324,20 @@ impl AclObject for BindingRule {
         lines.field("BindType:", &self.bind_type);
         lines.field("BindName:", &self.bind_name);
         lines.field("Selector:", &self.selector);
-        if let Some(variables) = self.bind_vars.as_ref().filter(|variables| !variables.name.is_empty()) {
+        if let Some(variables) = self
+            .bind_vars
+            .as_ref()
+            .filter(|variables| !variables.name.is_empty())
+        {
             lines.field("BindVars:", &format!("Name: {}", variables.name));
         }
         if meta {
             lines.indexes(self.create_index, self.modify_index);
         }
-        if listed { lines.text } else { lines.text + "\n" }
+        if listed {
+            lines.text
+        } else {
+            lines.text + "\n"
+        }
     }
 }

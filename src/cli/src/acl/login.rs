@@ -1,4 +1,5 @@
-//! `acl auth-method`, `acl binding-rule`, `login`, `logout`. Texts, columns and exit codes are Consul's.
+//! `acl auth-method`, `acl binding-rule`, `login`, `logout`. Texts, columns and exit codes are
+//! Consul's.
 
 use std::io::Write;
 use std::path::Path;
@@ -17,7 +18,11 @@ use crate::client::{Api, ApiError, document, escape};
 const NAME: Flag = flag("name", "string", "Name.");
 const TYPE: Flag = flag("type", "jwt|kubernetes", "Type.");
 const DISPLAY: Flag = flag("display-name", "string", "Name for user interfaces.");
-const TTL: Flag = flag("max-token-ttl", "duration", "Maximum time to live of its tokens. Default: unlimited.");
+const TTL: Flag = flag(
+    "max-token-ttl",
+    "duration",
+    "Maximum time to live of its tokens. Default: unlimited.",
+);
 const LOCALITY: Flag = flag(
     "token-locality",
     "local|global",
@@ -28,20 +33,48 @@ const NAME_FORMAT: Flag = flag(
     "template",
     "Names of its tokens: ${auth_method_type}, ${auth_method_name} and ${value.x} are replaced. Default: none.",
 );
-const CONFIG: Flag =
-    flag("config", "json", "Configuration for verifying tokens; @FILE reads a file, - standard input.");
+const CONFIG: Flag = flag(
+    "config",
+    "json",
+    "Configuration for verifying tokens; @FILE reads a file, - standard input.",
+);
 const ID: Flag = flag("id", "string", "ID or unique prefix of one.");
 const METHOD: Flag = flag("method", "string", "Name of the auth method.");
-const BIND_TYPE: Flag =
-    flag("bind-type", "service|node|role|policy|templated-policy", "Kind of grant. Default: service.");
-const BIND_NAME: Flag = flag("bind-name", "string", "Name to grant; ${value.x} is replaced by the claim x.");
-const BIND_VARS: Flag =
-    flag("bind-vars", "name:value", "Variable of a templated policy; ${value.x} is replaced by the claim x.");
-const SELECTOR: Flag = flag("selector", "filter", "Filter over value.x and list.x. Default: all logins.");
-const K8S_HOST: Flag = flag("kubernetes-host", "string", "Address of the API of the cluster.");
-const K8S_CA: Flag =
-    flag("kubernetes-ca-cert", "string", "PEM of the authority of that API; @FILE reads a file, - standard input.");
-const K8S_JWT: Flag = flag("kubernetes-service-account-jwt", "string", "Service account that may review tokens.");
+const BIND_TYPE: Flag = flag(
+    "bind-type",
+    "service|node|role|policy|templated-policy",
+    "Kind of grant. Default: service.",
+);
+const BIND_NAME: Flag = flag(
+    "bind-name",
+    "string",
+    "Name to grant; ${value.x} is replaced by the claim x.",
+);
+const BIND_VARS: Flag = flag(
+    "bind-vars",
+    "name:value",
+    "Variable of a templated policy; ${value.x} is replaced by the claim x.",
+);
+const SELECTOR: Flag = flag(
+    "selector",
+    "filter",
+    "Filter over value.x and list.x. Default: all logins.",
+);
+const K8S_HOST: Flag = flag(
+    "kubernetes-host",
+    "string",
+    "Address of the API of the cluster.",
+);
+const K8S_CA: Flag = flag(
+    "kubernetes-ca-cert",
+    "string",
+    "PEM of the authority of that API; @FILE reads a file, - standard input.",
+);
+const K8S_JWT: Flag = flag(
+    "kubernetes-service-account-jwt",
+    "string",
+    "Service account that may review tokens.",
+);
 
 macro_rules! rows {
     ($($name:ident = $command:literal, $about:literal, [$($flag:expr),*], $run:expr;)*) => {$(
@@ -84,23 +117,41 @@ fn nonempty_flag<'a>(input: &'a Input, name: &str) -> Option<&'a str> {
 }
 
 fn list<T: AclObject>(input: &Input) -> ExitCode {
-    client::run(input, &format!("Failed to retrieve the {} list", T::SINGULAR), |api| {
-        let of =
-            nonempty_flag(input, "method").map(|m| format!("?authmethod={}", escape(m, false))).unwrap_or_default();
-        let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
-        Ok(print_response(input, &all, |objects: &Vec<T>| format_list(objects, input.bool("meta"))))
-    })
+    client::run(
+        input,
+        &format!("Failed to retrieve the {} list", T::SINGULAR),
+        |api| {
+            let of = nonempty_flag(input, "method")
+                .map(|m| format!("?authmethod={}", escape(m, false)))
+                .unwrap_or_default();
+            let all = api.get(&format!("/v1/acl/{}{of}", T::PLURAL))?;
+            Ok(print_response(input, &all, |objects: &Vec<T>| {
+                format_list(objects, input.bool("meta"))
+            }))
+        },
+    )
 }
 
 /// Reads an object; `None`: not found.
 fn get(api: &Api, path: &str) -> Result<Option<Value>, ApiError> {
     let answer = api.request("GET", path, "")?;
-    if answer.code == 404 { Ok(None) } else { answer.json().map(Some) }
+    if answer.code == 404 {
+        Ok(None)
+    } else {
+        answer.json().map(Some)
+    }
 }
 
-fn put<T: AclObject>(input: &Input, api: &Api, path: &str, body: &Value) -> Result<ExitCode, ApiError> {
+fn put<T: AclObject>(
+    input: &Input,
+    api: &Api,
+    path: &str,
+    body: &Value,
+) -> Result<ExitCode, ApiError> {
     let made = api.request("PUT", path, body.to_string())?.json()?;
-    Ok(print_response(input, &made, |object: &T| object.format(false, input.bool("meta"))))
+    Ok(print_response(input, &made, |object: &T| {
+        object.format(false, input.bool("meta"))
+    }))
 }
 
 fn method_path(name: &str) -> String {
@@ -123,9 +174,8 @@ fn unread(path: &str, error: &std::io::Error) -> String {
 fn loaded(argument: &str) -> Result<String, String> {
     match (argument, argument.strip_prefix('@')) {
         ("-", _) => std::io::read_to_string(std::io::stdin()).map_err(|e| e.to_string()),
-        (_, Some(file)) => {
-            std::fs::read_to_string(file).map_err(|e| format!("Failed to read file: {}", unread(file, &e)))
-        }
+        (_, Some(file)) => std::fs::read_to_string(file)
+            .map_err(|e| format!("Failed to read file: {}", unread(file, &e))),
         (_, None) => Ok(argument.to_owned()),
     }
 }
@@ -141,15 +191,22 @@ const CLUSTER: &[(&str, &str)] = &[
 fn set_cluster(into: &mut Value, input: &Input) -> Result<(), String> {
     set(into, input, CLUSTER);
     if let Some(argument) = nonempty_flag(input, "kubernetes-ca-cert") {
-        into["CACert"] = json!(loaded(argument).map_err(|e| format!("Invalid '-kubernetes-ca-cert' value: {e}"))?);
+        into["CACert"] = json!(
+            loaded(argument).map_err(|e| format!("Invalid '-kubernetes-ca-cert' value: {e}"))?
+        );
     }
     Ok(())
 }
 
 /// Parses `-config`; `None`: not given.
 fn config(input: &Input) -> Result<Option<Value>, String> {
-    let Some(argument) = nonempty_flag(input, "config") else { return Ok(None) };
-    if CLUSTER.iter().any(|(flag, _)| nonempty_flag(input, flag).is_some()) {
+    let Some(argument) = nonempty_flag(input, "config") else {
+        return Ok(None);
+    };
+    if CLUSTER
+        .iter()
+        .any(|(flag, _)| nonempty_flag(input, flag).is_some())
+    {
         return Err("Cannot use command line arguments with '-config' flags".to_owned());
     }
     let loaded = loaded(argument).map_err(|e| format!("Error loading configuration file: {e}"))?;
@@ -190,7 +247,9 @@ fn method_create(input: &Input) -> ExitCode {
     };
     if config.is_none()
         && nonempty_flag(input, "type") == Some("kubernetes")
-        && let Some((flag, _)) = CLUSTER.iter().find(|(flag, _)| nonempty_flag(input, flag).is_none())
+        && let Some((flag, _)) = CLUSTER
+            .iter()
+            .find(|(flag, _)| nonempty_flag(input, flag).is_none())
     {
         return fail(&format!("Missing required '-{flag}' flag"));
     }
@@ -209,14 +268,22 @@ fn method_create(input: &Input) -> ExitCode {
 }
 
 fn method_read(input: &Input) -> ExitCode {
-    let Some(name) = nonempty_flag(input, "name") else { return fail("Must specify the -name parameter") };
-    client::run(input, &format!("Error reading auth method {name:?}"), |api| {
-        let found = get(api, &method_path(name))?;
-        Ok(match found {
-            Some(it) => print_response(input, &it, |method: &AuthMethod| method.format(false, input.bool("meta"))),
-            None => no_method(name),
-        })
-    })
+    let Some(name) = nonempty_flag(input, "name") else {
+        return fail("Must specify the -name parameter");
+    };
+    client::run(
+        input,
+        &format!("Error reading auth method {name:?}"),
+        |api| {
+            let found = get(api, &method_path(name))?;
+            Ok(match found {
+                Some(it) => print_response(input, &it, |method: &AuthMethod| {
+                    method.format(false, input.bool("meta"))
+                }),
+                None => no_method(name),
+            })
+        },
+    )
 }
 
 fn method_update(input: &Input) -> ExitCode {
@@ -227,30 +294,42 @@ fn method_update(input: &Input) -> ExitCode {
         Ok(config) => config,
         Err(e) => return fail(&e),
     };
-    client::run(input, &format!("Error updating auth method {name:?}"), |api| {
-        let Some(mut it) = get(api, &method_path(name))? else { return Ok(no_method(name)) };
-        if input.bool("no-merge") {
-            it = json!({ "Name": it["Name"], "Type": it["Type"] });
-        }
-        set(&mut it, input, METHOD_FIELDS);
-        if let Some(config) = config {
-            it["Config"] = config;
-        }
-        if let Err(e) = set_cluster(&mut it["Config"], input) {
-            return Ok(fail(&e));
-        }
-        let path = method_path(&document::<AuthMethod>(&it)?.name);
-        put::<AuthMethod>(input, api, &path, &it)
-    })
+    client::run(
+        input,
+        &format!("Error updating auth method {name:?}"),
+        |api| {
+            let Some(mut it) = get(api, &method_path(name))? else {
+                return Ok(no_method(name));
+            };
+            if input.bool("no-merge") {
+                it = json!({ "Name": it["Name"], "Type": it["Type"] });
+            }
+            set(&mut it, input, METHOD_FIELDS);
+            if let Some(config) = config {
+                it["Config"] = config;
+            }
+            if let Err(e) = set_cluster(&mut it["Config"], input) {
+                return Ok(fail(&e));
+            }
+            let path = method_path(&document::<AuthMethod>(&it)?.name);
+            put::<AuthMethod>(input, api, &path, &it)
+        },
+    )
 }
 
 fn method_delete(input: &Input) -> ExitCode {
-    let Some(name) = nonempty_flag(input, "name") else { return fail("Must specify the -name parameter") };
-    client::run(input, &format!("Error deleting auth method {name:?}"), |api| {
-        api.request("DELETE", &method_path(name), "")?.ok()?;
-        print_out(&format!("Auth method {name:?} deleted successfully\n"));
-        Ok(ExitCode::SUCCESS)
-    })
+    let Some(name) = nonempty_flag(input, "name") else {
+        return fail("Must specify the -name parameter");
+    };
+    client::run(
+        input,
+        &format!("Error deleting auth method {name:?}"),
+        |api| {
+            api.request("DELETE", &method_path(name), "")?.ok()?;
+            print_out(&format!("Auth method {name:?} deleted successfully\n"));
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
 /// Resolves an ID or a unique prefix of one; `Err`: exit code, after printing an error.
@@ -259,13 +338,18 @@ fn rule_id(api: &Api, id: &str) -> Result<Result<String, ExitCode>, ApiError> {
         return Ok(Ok(id.to_owned()));
     }
     let all: Vec<BindingRule> = api.read("/v1/acl/binding-rules")?;
-    let mut found = all.iter().map(BindingRule::id).filter(|it| it.starts_with(id));
+    let mut found = all
+        .iter()
+        .map(BindingRule::id)
+        .filter(|it| it.starts_with(id));
     let reason = match (found.next(), found.next()) {
         (Some(only), None) => return Ok(Ok(only.to_owned())),
         (None, _) => format!("No such rule ID with prefix: {id}"),
         _ => "Binding rule ID is not unique".to_owned(),
     };
-    Ok(Err(fail(&format!("Error determining binding rule ID: {reason}"))))
+    Ok(Err(fail(&format!(
+        "Error determining binding rule ID: {reason}"
+    ))))
 }
 
 fn rule_path(id: &str) -> String {
@@ -276,18 +360,26 @@ fn no_rule(id: &str) -> ExitCode {
     fail(&format!("Binding rule not found with ID {id:?}"))
 }
 
-const RULE_FIELDS: &[(&str, &str)] =
-    &[("description", "Description"), ("selector", "Selector"), ("bind-type", "BindType"), ("bind-name", "BindName")];
+const RULE_FIELDS: &[(&str, &str)] = &[
+    ("description", "Description"),
+    ("selector", "Selector"),
+    ("bind-type", "BindType"),
+    ("bind-name", "BindName"),
+];
 
 /// Applies the flags to a binding rule.
 fn set_rule(into: &mut Value, input: &Input) -> Result<(), String> {
     set(into, input, RULE_FIELDS);
-    match nonempty_flag(input, "bind-vars").map(|argument| (argument, argument.split_once([':', '=']))) {
+    match nonempty_flag(input, "bind-vars")
+        .map(|argument| (argument, argument.split_once([':', '='])))
+    {
         None => {}
         Some((_, Some((name, value)))) if name.eq_ignore_ascii_case("name") => {
             into["BindVars"] = json!({ "Name": value })
         }
-        Some((argument, _)) => return Err(format!("invalid -bind-vars {argument:?}: write name:VALUE")),
+        Some((argument, _)) => {
+            return Err(format!("invalid -bind-vars {argument:?}: write name:VALUE"));
+        }
     }
     Ok(())
 }
@@ -309,17 +401,25 @@ fn rule_create(input: &Input) -> ExitCode {
 }
 
 fn rule_read(input: &Input) -> ExitCode {
-    let Some(id) = nonempty_flag(input, "id") else { return fail("Must specify the -id parameter.") };
-    client::run(input, &format!("Error reading binding rule {id:?}"), |api| {
-        let id = match rule_id(api, id)? {
-            Ok(id) => id,
-            Err(code) => return Ok(code),
-        };
-        Ok(match get(api, &rule_path(&id))? {
-            Some(it) => print_response(input, &it, |rule: &BindingRule| rule.format(false, input.bool("meta"))),
-            None => no_rule(&id),
-        })
-    })
+    let Some(id) = nonempty_flag(input, "id") else {
+        return fail("Must specify the -id parameter.");
+    };
+    client::run(
+        input,
+        &format!("Error reading binding rule {id:?}"),
+        |api| {
+            let id = match rule_id(api, id)? {
+                Ok(id) => id,
+                Err(code) => return Ok(code),
+            };
+            Ok(match get(api, &rule_path(&id))? {
+                Some(it) => print_response(input, &it, |rule: &BindingRule| {
+                    rule.format(false, input.bool("meta"))
+                }),
+                None => no_rule(&id),
+            })
+        },
+    )
 }
 
 fn rule_update(input: &Input) -> ExitCode {
@@ -329,40 +429,55 @@ fn rule_update(input: &Input) -> ExitCode {
     if input.bool("no-merge") && nonempty_flag(input, "bind-name").is_none() {
         return fail("Missing required '-bind-name' flag");
     }
-    client::run(input, &format!("Error updating binding rule {id:?}"), |api| {
-        let id = match rule_id(api, id)? {
-            Ok(id) => id,
-            Err(code) => return Ok(code),
-        };
-        let Some(mut it) = get(api, &rule_path(&id))? else { return Ok(no_rule(&id)) };
-        if input.bool("no-merge") {
-            it = json!({ "ID": it["ID"], "AuthMethod": it["AuthMethod"], "BindType": "service" });
-        }
-        if let Err(text) = set_rule(&mut it, input) {
-            return Ok(fail(&text));
-        }
-        put::<BindingRule>(input, api, &rule_path(&id), &it)
-    })
+    client::run(
+        input,
+        &format!("Error updating binding rule {id:?}"),
+        |api| {
+            let id = match rule_id(api, id)? {
+                Ok(id) => id,
+                Err(code) => return Ok(code),
+            };
+            let Some(mut it) = get(api, &rule_path(&id))? else {
+                return Ok(no_rule(&id));
+            };
+            if input.bool("no-merge") {
+                it = json!({ "ID": it["ID"], "AuthMethod": it["AuthMethod"], "BindType": "service" });
+            }
+            if let Err(text) = set_rule(&mut it, input) {
+                return Ok(fail(&text));
+            }
+            put::<BindingRule>(input, api, &rule_path(&id), &it)
+        },
+    )
 }
 
 fn rule_delete(input: &Input) -> ExitCode {
-    let Some(id) = nonempty_flag(input, "id") else { return fail("Must specify the -id parameter") };
-    client::run(input, &format!("Error deleting binding rule {id:?}"), |api| {
-        let id = match rule_id(api, id)? {
-            Ok(id) => id,
-            Err(code) => return Ok(code),
-        };
-        api.request("DELETE", &rule_path(&id), "")?.ok()?;
-        print_out(&format!("Binding rule {id:?} deleted successfully\n"));
-        Ok(ExitCode::SUCCESS)
-    })
+    let Some(id) = nonempty_flag(input, "id") else {
+        return fail("Must specify the -id parameter");
+    };
+    client::run(
+        input,
+        &format!("Error deleting binding rule {id:?}"),
+        |api| {
+            let id = match rule_id(api, id)? {
+                Ok(id) => id,
+                Err(code) => return Ok(code),
+            };
+            api.request("DELETE", &rule_path(&id), "")?.ok()?;
+            print_out(&format!("Binding rule {id:?} deleted successfully\n"));
+            Ok(ExitCode::SUCCESS)
+        },
+    )
 }
 
 /// Writes a secret atomically to a file that only its owner may read.
 fn sink(path: &Path, secret: &str) -> std::io::Result<()> {
     // Pipes and terminals are written to, not replaced.
     if std::fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-        return std::fs::OpenOptions::new().write(true).open(path)?.write_all(secret.as_bytes());
+        return std::fs::OpenOptions::new()
+            .write(true)
+            .open(path)?
+            .write_all(secret.as_bytes());
     }
     files::replace(path, secret, files::PRIVATE)
 }
@@ -376,13 +491,15 @@ fn login(input: &Input) -> ExitCode {
             return fail(&format!("Missing required '-{name}' flag"));
         }
     }
-    let [method, into, from] =
-        ["method", "token-sink-file", "bearer-token-file"].map(|name| nonempty_flag(input, name).unwrap_or_default());
+    let [method, into, from] = ["method", "token-sink-file", "bearer-token-file"]
+        .map(|name| nonempty_flag(input, name).unwrap_or_default());
 
     let mut meta = Map::new();
     for pair in input.values("meta") {
         let Some((key, value)) = pair.split_once('=') else {
-            return fail(&format!("invalid value {pair:?} for flag -meta: Missing \"=\" value in argument: {pair}"));
+            return fail(&format!(
+                "invalid value {pair:?} for flag -meta: Missing \"=\" value in argument: {pair}"
+            ));
         };
         meta.insert(key.to_owned(), json!(value));
     }
@@ -400,9 +517,13 @@ fn login(input: &Input) -> ExitCode {
         body["Meta"] = Value::Object(meta);
     }
     client::run(input, "Error logging in", |api| {
-        let token: Token = api.request("POST", "/v1/acl/login", body.to_string())?.document()?;
+        let token: Token = api
+            .request("POST", "/v1/acl/login", body.to_string())?
+            .document()?;
         if let Err(e) = sink(Path::new(into), &token.secret_id) {
-            return Ok(fail(&format!("Error writing token to file sink {into}: {e}")));
+            return Ok(fail(&format!(
+                "Error writing token to file sink {into}: {e}"
+            )));
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -446,7 +567,12 @@ mod tests {
             document::<BindingRule>(&rule).unwrap().format(false, false),
             "ID:           x\nAuthMethod:   cm\nDescription:  \nBindType:     service\nBindName:     b\nSelector:     \n\n"
         );
-        assert!(document::<BindingRule>(&rule).unwrap().format(true, false).starts_with("x:\n   AuthMethod:   cm\n"));
+        assert!(
+            document::<BindingRule>(&rule)
+                .unwrap()
+                .format(true, false)
+                .starts_with("x:\n   AuthMethod:   cm\n")
+        );
     }
 
     #[test]
@@ -458,8 +584,15 @@ mod tests {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
         sink(&path, "two").unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "two");
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(dir.join("deep")).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            std::fs::read_dir(dir.join("deep")).unwrap().count(),
+            1,
+            "nothing is left beside it"
+        );
         sink(Path::new("/dev/null"), "gone").unwrap();
         assert!(!std::fs::metadata("/dev/null").unwrap().is_file());
     }

@@ -1,4 +1,5 @@
-//! `acl primary move`: moves the management of tokens, policies and roles to another datacenter. Consul has no such command.
+//! `acl primary move`: moves the management of tokens, policies and roles to another datacenter.
+//! Consul has no such command.
 
 use std::process::ExitCode;
 
@@ -20,7 +21,11 @@ pub static MOVE: Command = Command {
            use it.",
     flags: &[
         flag("to", "datacenter", "New primary datacenter."),
-        flag("force", "", "Promote without contacting the current primary."),
+        flag(
+            "force",
+            "",
+            "Promote without contacting the current primary.",
+        ),
     ],
     http: true,
     run: move_primary,
@@ -34,7 +39,11 @@ fn move_primary(input: &Input) -> ExitCode {
     let force = if input.bool("force") { "&force" } else { "" };
     let path = format!("/v1/acl/primary?to={}{force}", escape(to, false));
     client::run(input, "Error moving the primary datacenter", |api| {
-        let PrimaryMove { datacenter: to, term, done } = api.request("PUT", &path, "")?.document()?;
+        let PrimaryMove {
+            datacenter: to,
+            term,
+            done,
+        } = api.request("PUT", &path, "")?.document()?;
         let first = if done {
             format!("{to} is the primary datacenter now (move {term}).\n")
         } else {

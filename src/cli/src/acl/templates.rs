@@ -1,4 +1,5 @@
-//! `acl templated-policy list | preview | read`, and the flags for templated policies of tokens and roles.
+//! `acl templated-policy list | preview | read`, and the flags for templated policies of tokens and
+//! roles.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,10 +14,17 @@ use crate::client;
 use crate::client::escape;
 
 /// Selects a templated policy.
-pub(super) const TEMPLATE: Flag = flag("templated-policy", "string", "Templated policy, such as builtin/dns.");
+pub(super) const TEMPLATE: Flag = flag(
+    "templated-policy",
+    "string",
+    "Templated policy, such as builtin/dns.",
+);
 /// Sets the variable of the templated policy.
-pub(super) const VARIABLE: Flag =
-    flag("var", "name:value", "Variable of the templated policy, where it has one, such as name:web.");
+pub(super) const VARIABLE: Flag = flag(
+    "var",
+    "name:value",
+    "Variable of the templated policy, where it has one, such as name:web.",
+);
 
 const NAME: Flag = flag("name", "string", "Name of the templated policy.");
 
@@ -68,17 +76,29 @@ fn variable(input: &Input) -> Result<&str, String> {
 }
 
 fn variables(name: &str) -> Value {
-    if name.is_empty() { json!({}) } else { json!({ "Name": name }) }
+    if name.is_empty() {
+        json!({})
+    } else {
+        json!({ "Name": name })
+    }
 }
 
 /// The templated policy in the flags, in the API's format.
 pub(super) fn of_flags(input: &Input) -> Result<Vec<Value>, String> {
-    let Some(name) = input.value("templated-policy") else { return Ok(Vec::new()) };
-    Ok(vec![json!({ "TemplateName": name, "TemplateVariables": variables(variable(input)?) })])
+    let Some(name) = input.value("templated-policy") else {
+        return Ok(Vec::new());
+    };
+    Ok(vec![
+        json!({ "TemplateName": name, "TemplateVariables": variables(variable(input)?) }),
+    ])
 }
 
 fn show(template: &Template) -> String {
-    let variables = if template.schema.is_empty() { "None" } else { "\n\tName: String - Required" };
+    let variables = if template.schema.is_empty() {
+        "None"
+    } else {
+        "\n\tName: String - Required"
+    };
     format!(
         "Name:            {}\nDescription:     {}\nInput variables: {variables}\nRaw Template:\n{}\n",
         template.template_name, template.description, template.template,
@@ -86,30 +106,57 @@ fn show(template: &Template) -> String {
 }
 
 fn list(input: &Input) -> ExitCode {
-    client::run(input, "Failed to retrieve the templated policies list", |api| {
-        let found = api.get("/v1/acl/templated-policies")?;
-        let names = |all: &BTreeMap<String, Template>| all.keys().map(|name| format!("{name}\n")).collect::<String>();
-        Ok(print_response(input, &found, names))
-    })
+    client::run(
+        input,
+        "Failed to retrieve the templated policies list",
+        |api| {
+            let found = api.get("/v1/acl/templated-policies")?;
+            let names = |all: &BTreeMap<String, Template>| {
+                all.keys()
+                    .map(|name| format!("{name}\n"))
+                    .collect::<String>()
+            };
+            Ok(print_response(input, &found, names))
+        },
+    )
 }
 
 fn read(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else { return fail("Must specify the -name parameter") };
-    client::run(input, &format!("Error reading templated policy {name:?}"), |api| {
-        let found = api.get(&format!("/v1/acl/templated-policy/name/{}", escape(name, true)))?;
-        Ok(print_response(input, &found, show))
-    })
+    let Some(name) = input.value("name") else {
+        return fail("Must specify the -name parameter");
+    };
+    client::run(
+        input,
+        &format!("Error reading templated policy {name:?}"),
+        |api| {
+            let found = api.get(&format!(
+                "/v1/acl/templated-policy/name/{}",
+                escape(name, true)
+            ))?;
+            Ok(print_response(input, &found, show))
+        },
+    )
 }
 
 fn preview(input: &Input) -> ExitCode {
-    let Some(name) = input.value("name") else { return fail("Must specify the -name parameter") };
+    let Some(name) = input.value("name") else {
+        return fail("Must specify the -name parameter");
+    };
     let value = match variable(input) {
         Ok(value) => value,
         Err(text) => return fail(&text),
     };
-    client::run(input, "Failed to generate the templated policy preview", |api| {
-        let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));
-        let made = api.request("POST", &path, variables(value).to_string())?.json()?;
-        Ok(print_response(input, &made, |policy: &Policy| policy.format(false, false)))
-    })
+    client::run(
+        input,
+        "Failed to generate the templated policy preview",
+        |api| {
+            let path = format!("/v1/acl/templated-policy/preview/{}", escape(name, true));
+            let made = api
+                .request("POST", &path, variables(value).to_string())?
+                .json()?;
+            Ok(print_response(input, &made, |policy: &Policy| {
+                policy.format(false, false)
+            }))
+        },
+    )
 }

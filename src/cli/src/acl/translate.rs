@@ -1,4 +1,5 @@
-//! `acl translate-rules`: converts rules from before Consul 1.4, where all names were prefixes, to the current language.
+//! `acl translate-rules`: converts rules from before Consul 1.4, where all names were prefixes, to
+//! the current language.
 
 use std::process::ExitCode;
 
@@ -16,7 +17,11 @@ pub static COMMAND: Command = Command {
     about: "Translate ACL rules from before Consul 1.4",
     more: "RULES is the text of the rules, @FILE, or - for standard input. Needs no agent.",
     flags: &[
-        flag("token-accessor", "", "Rejected: tokens have no rules of their own any more."),
+        flag(
+            "token-accessor",
+            "",
+            "Rejected: tokens have no rules of their own any more.",
+        ),
         flag("token-secret", "", "Rejected."),
     ],
     http: true,
@@ -26,7 +31,9 @@ pub static COMMAND: Command = Command {
 /// Consul's error; tokens have no rules of their own.
 pub(crate) const NO_RULES: &str = "Token is not a legacy token with rules";
 /// Blocks whose names were prefixes.
-const KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+const KINDS: [&str; 7] = [
+    "agent", "event", "key", "node", "query", "service", "session",
+];
 
 fn run(input: &Input) -> ExitCode {
     let [rules] = input.operands.as_slice() else {
@@ -82,9 +89,9 @@ fn translated(text: &str) -> String {
             '#' => rest.find('\n').unwrap_or(rest.len()),
             '/' if rest.starts_with("//") => rest.find('\n').unwrap_or(rest.len()),
             '/' if rest.starts_with("/*") => rest[2..].find("*/").map_or(rest.len(), |at| at + 4),
-            c if c.is_alphanumeric() || c == '_' => {
-                rest.find(|c: char| !(c.is_alphanumeric() || c == '_' || c == '-')).unwrap_or(rest.len())
-            }
+            c if c.is_alphanumeric() || c == '_' => rest
+                .find(|c: char| !(c.is_alphanumeric() || c == '_' || c == '-'))
+                .unwrap_or(rest.len()),
             c => {
                 depth = match c {
                     '{' => depth + 1,
@@ -137,9 +144,15 @@ mod tests {
     #[test]
     fn legacy_rules_grant_the_same_as_before_or_are_refused() {
         let json = r#"{"key": {"node": {"policy": "read"}}, "operator": "read"}"#;
-        assert_eq!(legacy_rules(json).unwrap(), json.replace("\"key\"", "\"key_prefix\""));
+        assert_eq!(
+            legacy_rules(json).unwrap(),
+            json.replace("\"key\"", "\"key_prefix\"")
+        );
         for ignored in ["acl = \"write\"", "key_prefix \"\" { policy = \"write\" }"] {
-            assert!(matches!(legacy_rules(ignored), Err(LegacyError::Ignored(_))), "{ignored}");
+            assert!(
+                matches!(legacy_rules(ignored), Err(LegacyError::Ignored(_))),
+                "{ignored}"
+            );
         }
     }
 }

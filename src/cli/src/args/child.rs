@@ -20,7 +20,10 @@ pub struct Signals {
 impl Signals {
     /// Installs handlers, so that the signals no longer end the process.
     pub fn listen() -> io::Result<Self> {
-        Ok(Self { int: signal(SignalKind::interrupt())?, term: signal(SignalKind::terminate())? })
+        Ok(Self {
+            int: signal(SignalKind::interrupt())?,
+            term: signal(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for the next signal.
@@ -32,10 +35,14 @@ impl Signals {
     }
 }
 
-/// Builds the command from the operands: a line for the shell ($SHELL, or /bin/sh), or a program and its arguments.
+/// Builds the command from the operands: a line for the shell ($SHELL, or /bin/sh), or a program
+/// and its arguments.
 pub fn command(operands: &[String], shell: bool) -> Result<Command, &'static str> {
     if shell {
-        let shell = std::env::var("SHELL").ok().filter(|s| !s.is_empty()).unwrap_or_else(|| "/bin/sh".to_owned());
+        let shell = std::env::var("SHELL")
+            .ok()
+            .filter(|s| !s.is_empty())
+            .unwrap_or_else(|| "/bin/sh".to_owned());
         let mut command = Command::new(shell);
         command.arg("-c").arg(operands.join(" "));
         return Ok(command);
@@ -58,8 +65,15 @@ pub enum Target {
 impl Target {
     /// A running child; `group`: it leads a process group.
     pub fn of(child: &Child, group: bool) -> Option<Self> {
-        let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)?;
-        Some(if group { Self::Group(pid) } else { Self::Process(pid) })
+        let pid = child
+            .id()
+            .and_then(|id| i32::try_from(id).ok())
+            .and_then(Pid::from_raw)?;
+        Some(if group {
+            Self::Group(pid)
+        } else {
+            Self::Process(pid)
+        })
     }
 
     /// The process ID.
@@ -87,7 +101,10 @@ pub fn failure(status: ExitStatus) -> Option<String> {
     match (status.code(), status.signal()) {
         (Some(0), _) => None,
         (Some(code), _) => Some(format!("exit status {code}")),
-        (None, number) => Some(format!("signal: {}", signal_name(number.unwrap_or_default()))),
+        (None, number) => Some(format!(
+            "signal: {}",
+            signal_name(number.unwrap_or_default())
+        )),
     }
 }
 
@@ -135,7 +152,11 @@ mod tests {
         let operands = ["echo", "a b"].map(str::to_owned);
         let args = |shell| {
             let command = command(&operands, shell).unwrap();
-            command.as_std().get_args().map(|a| a.to_string_lossy().into_owned()).collect::<Vec<_>>()
+            command
+                .as_std()
+                .get_args()
+                .map(|a| a.to_string_lossy().into_owned())
+                .collect::<Vec<_>>()
         };
         assert_eq!(args(true), ["-c", "echo a b"]);
         assert_eq!(args(false), ["a b"]);

@@ -1,5 +1,6 @@
-//! Shell completion: computes the candidates from the table of commands, and installs the hooks in the shells' startup files. As with
-//! Consul, the shell runs this executable with the current line in `COMP_LINE`.
+//! Shell completion: computes the candidates from the table of commands, and installs the hooks in
+//! the shells' startup files. As with Consul, the shell runs this executable with the current line
+//! in `COMP_LINE`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -20,25 +21,49 @@ const MARK: &str = "# by -autocomplete-install of Causeway";
 /// Prints the candidates if a shell requests completion.
 pub fn answer(commands: &[&Command]) -> Option<ExitCode> {
     let line = std::env::var(LINE).ok()?;
-    let point = std::env::var(POINT).ok().and_then(|p| p.parse().ok()).unwrap_or(line.len());
+    let point = std::env::var(POINT)
+        .ok()
+        .and_then(|p| p.parse().ok())
+        .unwrap_or(line.len());
     let so_far = line.get(..point).unwrap_or(&line);
-    print_out(&candidates(commands, so_far).iter().map(|word| format!("{word}\n")).collect::<String>());
+    print_out(
+        &candidates(commands, so_far)
+            .iter()
+            .map(|word| format!("{word}\n"))
+            .collect::<String>(),
+    );
     Some(ExitCode::SUCCESS)
 }
 
 /// Candidates for the last word.
 fn candidates(commands: &[&Command], line: &str) -> Vec<String> {
     let mut words: Vec<&str> = line.split_whitespace().collect();
-    let last = if line.ends_with(char::is_whitespace) { "" } else { words.pop().unwrap_or_default() };
-    let typed: Vec<&str> = words.into_iter().skip(1).take_while(|w| !w.starts_with('-')).collect();
+    let last = if line.ends_with(char::is_whitespace) {
+        ""
+    } else {
+        words.pop().unwrap_or_default()
+    };
+    let typed: Vec<&str> = words
+        .into_iter()
+        .skip(1)
+        .take_while(|w| !w.starts_with('-'))
+        .collect();
     let fits = |word: &String| word.starts_with(last);
     if last.starts_with('-') {
         let flags = command(commands, &typed).map(flags).unwrap_or_default();
         // Flags may have one or two dashes.
         let dashes = if last.starts_with("--") { "--" } else { "-" };
-        return flags.iter().map(|name| format!("{dashes}{name}")).filter(fits).collect();
+        return flags
+            .iter()
+            .map(|name| format!("{dashes}{name}"))
+            .filter(fits)
+            .collect();
     }
-    let mut out: Vec<String> = commands.iter().filter_map(|c| next(c.name, &typed)).filter(fits).collect();
+    let mut out: Vec<String> = commands
+        .iter()
+        .filter_map(|c| next(c.name, &typed))
+        .filter(fits)
+        .collect();
     out.sort();
     out.dedup();
     out
@@ -47,13 +72,18 @@ fn candidates(commands: &[&Command], line: &str) -> Vec<String> {
 /// The next word of a command's name.
 fn next(name: &str, typed: &[&str]) -> Option<String> {
     let words: Vec<&str> = name.split(' ').collect();
-    (words.len() > typed.len() && words.starts_with(typed)).then(|| words.get(typed.len()).map(|w| (*w).to_owned()))?
+    (words.len() > typed.len() && words.starts_with(typed))
+        .then(|| words.get(typed.len()).map(|w| (*w).to_owned()))?
 }
 
 /// The command at the start of the words, before operands.
 fn command<'a>(commands: &[&'a Command], typed: &[&str]) -> Option<&'a Command> {
     let named = |c: &&Command| typed.starts_with(&c.name.split(' ').collect::<Vec<_>>());
-    commands.iter().copied().filter(named).max_by_key(|c| c.name.len())
+    commands
+        .iter()
+        .copied()
+        .filter(named)
+        .max_by_key(|c| c.name.len())
 }
 
 fn flags(command: &Command) -> Vec<&'static str> {
@@ -65,11 +95,15 @@ fn flags(command: &Command) -> Vec<&'static str> {
 /// Reason why the startup files were not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum CompletionError {
-    #[error("Did not find any shells to install: there is no ~/.bashrc, ~/.zshrc or ~/.config/fish")]
+    #[error(
+        "Did not find any shells to install: there is no ~/.bashrc, ~/.zshrc or ~/.config/fish"
+    )]
     NoShell,
     #[error("HOME is not set")]
     NoHome,
-    #[error("{0} has characters that would need quoting in the shells' files; link it to a plain path")]
+    #[error(
+        "{0} has characters that would need quoting in the shells' files; link it to a plain path"
+    )]
     Path(String),
     #[error("{0} is not ours; remove it, or keep it")]
     Foreign(PathBuf),
@@ -88,8 +122,13 @@ impl Program {
         let disk = |e| CompletionError::Disk(PathBuf::from("the executable"), e);
         let path = std::env::current_exe().map_err(disk)?.display().to_string();
         let called = std::env::args().next().unwrap_or_default();
-        let name = Path::new(&called).file_name().map_or("causeway".into(), |n| n.to_string_lossy());
-        let us = Self { name: name.into_owned(), path };
+        let name = Path::new(&called)
+            .file_name()
+            .map_or("causeway".into(), |n| n.to_string_lossy());
+        let us = Self {
+            name: name.into_owned(),
+            path,
+        };
         let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
         match us.path.chars().chain(us.name.chars()).all(plain) {
             true => Ok(us),
@@ -106,7 +145,11 @@ impl Program {
     }
 
     fn zsh(&self) -> String {
-        format!("autoload -U +X bashcompinit && bashcompinit && complete -o nospace -C {}{}", self.path, self.end())
+        format!(
+            "autoload -U +X bashcompinit && bashcompinit && complete -o nospace -C {}{}",
+            self.path,
+            self.end()
+        )
     }
 
     fn fish(&self) -> String {
@@ -124,8 +167,10 @@ impl Program {
         if ours == line.into_iter().collect::<Vec<_>>() {
             return None;
         }
-        let mut out: String =
-            text.split_inclusive('\n').filter(|l| !l.trim_end_matches('\n').ends_with(&end)).collect();
+        let mut out: String = text
+            .split_inclusive('\n')
+            .filter(|l| !l.trim_end_matches('\n').ends_with(&end))
+            .collect();
         if let Some(line) = line {
             if !out.is_empty() && !out.ends_with('\n') {
                 out.push('\n');
@@ -140,8 +185,12 @@ impl Program {
 /// Adds the hooks to the startup files of all installed shells, or removes them.
 pub fn install(on: bool) -> ExitCode {
     match Program::find().and_then(|us| {
-        let home = std::env::var_os("HOME").filter(|h| !h.is_empty()).ok_or(CompletionError::NoHome)?;
-        let config = std::env::var_os("XDG_CONFIG_HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
+        let home = std::env::var_os("HOME")
+            .filter(|h| !h.is_empty())
+            .ok_or(CompletionError::NoHome)?;
+        let config = std::env::var_os("XDG_CONFIG_HOME")
+            .filter(|h| !h.is_empty())
+            .map(PathBuf::from);
         let home = PathBuf::from(home);
         let config = config.unwrap_or_else(|| home.join(".config"));
         all(&us, &home, &config, on)
@@ -219,7 +268,10 @@ mod tests {
         for (line, words) in [
             ("causeway kv ge", &["get"][..]),
             ("causeway k", &["keygen", "kv"]),
-            ("causeway operator raft ", &["list-peers", "remove-peer", "transfer-leader"]),
+            (
+                "causeway operator raft ",
+                &["list-peers", "remove-peer", "transfer-leader"],
+            ),
             ("causeway kv get -rec", &["-recurse"]),
             ("causeway kv get --rec", &["--recurse"]),
             ("causeway kv get some/key -tok", &["-token", "-token-file"]),
@@ -228,7 +280,11 @@ mod tests {
             ("causeway kv get ", &[]),
         ] {
             let found = candidates(COMMANDS, line);
-            let found: Vec<&str> = found.iter().map(String::as_str).filter(|w| *w != "keyring").collect();
+            let found: Vec<&str> = found
+                .iter()
+                .map(String::as_str)
+                .filter(|w| *w != "keyring")
+                .collect();
             assert_eq!(found, words, "{line:?}");
         }
         assert!(candidates(COMMANDS, "causeway agent -bind").contains(&"-bind".to_owned()));
@@ -237,12 +293,19 @@ mod tests {
 
     #[test]
     fn only_our_lines_are_touched() {
-        let us = |path: &str| Program { name: "causeway".into(), path: path.into() };
+        let us = |path: &str| Program {
+            name: "causeway".into(),
+            path: path.into(),
+        };
         let theirs = "alias ll='ls -l'\ncomplete -C /usr/bin/consul consul\nlast line without end";
         let new = us("/usr/bin/causeway");
         let once = new.with(theirs, Some(&new.bash())).unwrap();
         assert_eq!(once, format!("{theirs}\n{}\n", new.bash()));
-        assert_eq!(new.with(&once, Some(&new.bash())), None, "a second time changes nothing");
+        assert_eq!(
+            new.with(&once, Some(&new.bash())),
+            None,
+            "a second time changes nothing"
+        );
         let moved = us("/opt/causeway");
         let other = moved.with(&once, Some(&moved.bash())).unwrap();
         assert_eq!(other, format!("{theirs}\n{}\n", moved.bash()));
@@ -257,8 +320,14 @@ mod tests {
         let home = dir.join("home");
         let fish = dir.join("config/fish");
         fs::create_dir_all(&home).unwrap();
-        let us = Program { name: "consul".into(), path: "/usr/bin/causeway".into() };
-        assert!(matches!(all(&us, &home, &dir.join("config"), true), Err(CompletionError::NoShell)));
+        let us = Program {
+            name: "consul".into(),
+            path: "/usr/bin/causeway".into(),
+        };
+        assert!(matches!(
+            all(&us, &home, &dir.join("config"), true),
+            Err(CompletionError::NoShell)
+        ));
         fs::create_dir_all(&fish).unwrap();
         for file in [".bashrc", ".zshrc"] {
             fs::write(home.join(file), "mine\n").unwrap();
@@ -271,9 +340,15 @@ mod tests {
         assert_eq!(read(home.join(".zshrc")), format!("mine\n{}\n", us.zsh()));
         assert_eq!(read(fish.join("completions/consul.fish")), us.fish());
         all(&us, &home, &dir.join("config"), false).unwrap();
-        assert_eq!((read(home.join(".bashrc")), read(home.join(".zshrc"))), ("mine\n".into(), "mine\n".into()));
+        assert_eq!(
+            (read(home.join(".bashrc")), read(home.join(".zshrc"))),
+            ("mine\n".into(), "mine\n".into())
+        );
         assert!(!fish.join("completions/consul.fish").exists());
         fs::write(fish.join("completions/consul.fish"), "# somebody's\n").unwrap();
-        assert!(matches!(all(&us, &home, &dir.join("config"), true), Err(CompletionError::Foreign(_))));
+        assert!(matches!(
+            all(&us, &home, &dir.join("config"), true),
+            Err(CompletionError::Foreign(_))
+        ));
     }
 }

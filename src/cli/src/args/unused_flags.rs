@@ -23,7 +23,8 @@ const OF_THE_AGENT: &[&str] = &[
     "reload",
 ];
 
-/// Commands that have both flags in Consul, or read from servers, and cannot act on another datacenter.
+/// Commands that have both flags in Consul, or read from servers, and cannot act on another
+/// datacenter.
 const OF_THE_DATACENTER: &[&str] = &[
     "acl set-agent-token",
     "acl translate-rules",
@@ -57,13 +58,17 @@ pub enum UnusedFlag {
         name: String,
     },
     /// `-stale` for a command that reads from no server.
-    #[error("`causeway {0}` does not support -stale: the agent answers it, not a server. Remove the flag")]
+    #[error(
+        "`causeway {0}` does not support -stale: the agent answers it, not a server. Remove the flag"
+    )]
     Stale(&'static str),
     /// A flag without the switch that uses it.
     #[error("-{0} has no effect without -{1}: add that flag, or remove -{0}")]
     Alone(&'static str, String),
     /// `-segment` names a network segment.
-    #[error("-segment is not supported: network segments are a feature of Consul Enterprise. Remove the flag")]
+    #[error(
+        "-segment is not supported: network segments are a feature of Consul Enterprise. Remove the flag"
+    )]
     Segment,
 }
 
@@ -73,8 +78,8 @@ impl Command {
         !matches!(flag, "datacenter" | "stale") || !OF_THE_AGENT.contains(&self.name)
     }
 
-    /// Refuses flags that would have no effect. `-datacenter` is accepted wherever it names the agent's own datacenter, which
-    /// `own_datacenter` looks up.
+    /// Refuses flags that would have no effect. `-datacenter` is accepted wherever it names the
+    /// agent's own datacenter, which `own_datacenter` looks up.
     pub fn check_unused_flags(
         &self,
         input: &Input,
@@ -87,8 +92,13 @@ impl Command {
         if self.name == "members" && value("segment").is_some_and(|segment| segment != "_all") {
             return Err(UnusedFlag::Segment);
         }
-        for &(_, flag, switches) in DEPENDENT.iter().filter(|(command, ..)| *command == self.name) {
-            if value(flag).is_some_and(|value| value != "0") && !switches.iter().any(|switch| input.bool(switch)) {
+        for &(_, flag, switches) in DEPENDENT
+            .iter()
+            .filter(|(command, ..)| *command == self.name)
+        {
+            if value(flag).is_some_and(|value| value != "0")
+                && !switches.iter().any(|switch| input.bool(switch))
+            {
                 return Err(UnusedFlag::Alone(flag, switches.join(" or -")));
             }
         }
@@ -99,7 +109,10 @@ impl Command {
             || self.name == "watch" && value("type") == Some("event");
         match value("datacenter").filter(|_| is_local) {
             Some(name) if !own_datacenter().is_some_and(|own| own.eq_ignore_ascii_case(name)) => {
-                Err(UnusedFlag::Datacenter { command: self.name, name: name.to_owned() })
+                Err(UnusedFlag::Datacenter {
+                    command: self.name,
+                    name: name.to_owned(),
+                })
             }
             _ => Ok(()),
         }
@@ -112,7 +125,10 @@ mod tests {
     use crate::COMMANDS;
 
     fn command(name: &str) -> &'static Command {
-        COMMANDS.iter().find(|command| command.name == name).unwrap_or_else(|| panic!("no command {name}"))
+        COMMANDS
+            .iter()
+            .find(|command| command.name == name)
+            .unwrap_or_else(|| panic!("no command {name}"))
     }
 
     #[test]
@@ -121,7 +137,13 @@ mod tests {
             assert!(command(name).http, "{name}");
         }
         for (name, flag, switches) in DEPENDENT {
-            assert!(switches.iter().chain([flag]).all(|flag| command(name).find_flag(flag).is_some()), "{name}");
+            assert!(
+                switches
+                    .iter()
+                    .chain([flag])
+                    .all(|flag| command(name).find_flag(flag).is_some()),
+                "{name}"
+            );
         }
     }
 
@@ -142,9 +164,14 @@ mod tests {
             ("members", &[("segment", "alpha")], false),
         ];
         for (name, flags, accepted) in cases {
-            let checked = command(name).check_unused_flags(&Input::of(flags, &[]), || Some("dc1".to_owned()));
+            let checked =
+                command(name).check_unused_flags(&Input::of(flags, &[]), || Some("dc1".to_owned()));
             assert_eq!(checked.is_ok(), *accepted, "{name} {flags:?}: {checked:?}");
         }
-        assert!(command("leave").check_unused_flags(&Input::of(&[("datacenter", "dc1")], &[]), || None).is_err());
+        assert!(
+            command("leave")
+                .check_unused_flags(&Input::of(&[("datacenter", "dc1")], &[]), || None)
+                .is_err()
+        );
     }
 }

@@ -72,15 +72,27 @@ pub enum Condition<'a> {
 }
 
 /// Reads a key, and the index for the next blocking query.
-pub async fn get(api: &Api, key: &str, when: BlockingOptions) -> Result<(Option<Pair>, u64), ApiError> {
+pub async fn get(
+    api: &Api,
+    key: &str,
+    when: BlockingOptions,
+) -> Result<(Option<Pair>, u64), ApiError> {
     let path = format!("/v1/kv/{}?{}", escape(key, true), when.query());
     let (mut pairs, index) = pairs(api, &path).await?;
     Ok((pairs.pop(), index))
 }
 
 /// Reads all keys with this prefix.
-pub async fn list(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec<Pair>, u64), ApiError> {
-    pairs(api, &format!("/v1/kv/{}?recurse{}", escape(prefix, true), when.query())).await
+pub async fn list(
+    api: &Api,
+    prefix: &str,
+    when: BlockingOptions,
+) -> Result<(Vec<Pair>, u64), ApiError> {
+    pairs(
+        api,
+        &format!("/v1/kv/{}?recurse{}", escape(prefix, true), when.query()),
+    )
+    .await
 }
 
 async fn pairs(api: &Api, path: &str) -> Result<(Vec<Pair>, u64), ApiError> {
@@ -100,13 +112,27 @@ async fn pairs(api: &Api, path: &str) -> Result<(Vec<Pair>, u64), ApiError> {
             modified: entry.modify_index,
         })
     };
-    let pairs = answer.document::<Vec<Entry>>()?.into_iter().map(pair).collect::<Result<_, _>>()?;
+    let pairs = answer
+        .document::<Vec<Entry>>()?
+        .into_iter()
+        .map(pair)
+        .collect::<Result<_, _>>()?;
     Ok((pairs, index))
 }
 
 /// Lists the keys with this prefix, and the index for the next blocking query.
-pub async fn keys(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec<String>, u64), ApiError> {
-    let answer = api.request_async("GET", &format!("/v1/kv/{}?keys{}", escape(prefix, true), when.query()), "").await?;
+pub async fn keys(
+    api: &Api,
+    prefix: &str,
+    when: BlockingOptions,
+) -> Result<(Vec<String>, u64), ApiError> {
+    let answer = api
+        .request_async(
+            "GET",
+            &format!("/v1/kv/{}?keys{}", escape(prefix, true), when.query()),
+            "",
+        )
+        .await?;
     let index = answer.index;
     if answer.code == 404 {
         return Ok((Vec::new(), index));
@@ -115,54 +141,96 @@ pub async fn keys(api: &Api, prefix: &str, when: BlockingOptions) -> Result<(Vec
 }
 
 /// Writes a key if the condition holds; returns whether it did.
-pub async fn put(api: &Api, key: &str, flags: u64, condition: Condition<'_>, value: Vec<u8>) -> Result<bool, ApiError> {
+pub async fn put(
+    api: &Api,
+    key: &str,
+    flags: u64,
+    condition: Condition<'_>,
+    value: Vec<u8>,
+) -> Result<bool, ApiError> {
     let condition = match condition {
         Condition::Acquire(session) => format!("acquire={session}"),
         Condition::Release(session) => format!("release={session}"),
         Condition::Unchanged(index) => format!("cas={index}"),
     };
-    let answer =
-        api.request_async("PUT", &format!("/v1/kv/{}?flags={flags}&{condition}", escape(key, true)), value).await?;
+    let answer = api
+        .request_async(
+            "PUT",
+            &format!("/v1/kv/{}?flags={flags}&{condition}", escape(key, true)),
+            value,
+        )
+        .await?;
     Ok(answer.ok()?.starts_with(b"true"))
 }
 
 /// Deletes a key; with `unchanged` only if that is its ModifyIndex.
 pub async fn delete(api: &Api, key: &str, unchanged: Option<u64>) -> Result<bool, ApiError> {
-    let condition = unchanged.map(|index| format!("cas={index}")).unwrap_or_default();
-    let answer = api.request_async("DELETE", &format!("/v1/kv/{}?{condition}", escape(key, true)), "").await?;
+    let condition = unchanged
+        .map(|index| format!("cas={index}"))
+        .unwrap_or_default();
+    let answer = api
+        .request_async(
+            "DELETE",
+            &format!("/v1/kv/{}?{condition}", escape(key, true)),
+            "",
+        )
+        .await?;
     Ok(answer.ok()?.starts_with(b"true"))
 }
 
 /// Deletes all keys with this prefix.
 pub async fn delete_tree(api: &Api, prefix: &str) -> Result<(), ApiError> {
-    api.request_async("DELETE", &format!("/v1/kv/{}?recurse", escape(prefix, true)), "").await?.ok().map(|_| ())
+    api.request_async(
+        "DELETE",
+        &format!("/v1/kv/{}?recurse", escape(prefix, true)),
+        "",
+    )
+    .await?
+    .ok()
+    .map(|_| ())
 }
 
 /// Creates a session, and returns its ID.
 pub async fn create_session(api: &Api, session: &Value) -> Result<String, ApiError> {
-    let made = api.request_async("PUT", "/v1/session/create", session.to_string()).await?.json()?;
+    let made = api
+        .request_async("PUT", "/v1/session/create", session.to_string())
+        .await?
+        .json()?;
     match made["ID"].as_str() {
         Some(id) if !id.is_empty() => Ok(id.to_owned()),
-        _ => Err(ApiError::Unreadable(json!({"a session without an ID": made}).to_string())),
+        _ => Err(ApiError::Unreadable(
+            json!({"a session without an ID": made}).to_string(),
+        )),
     }
 }
 
 /// Destroys a session, which releases its locks.
 pub async fn destroy_session(api: &Api, id: &str) -> Result<(), ApiError> {
-    api.request_async("PUT", &format!("/v1/session/destroy/{}", escape(id, false)), "").await?.ok().map(|_| ())
+    api.request_async(
+        "PUT",
+        &format!("/v1/session/destroy/{}", escape(id, false)),
+        "",
+    )
+    .await?
+    .ok()
+    .map(|_| ())
 }
 
-/// Renews a session until it is lost: because it no longer exists, or was not renewed within its TTL.
+/// Renews a session until it is lost: because it no longer exists, or was not renewed within its
+/// TTL.
 pub async fn keep_session(api: &Api, id: &str) -> ApiError {
     let path = format!("/v1/session/renew/{}", escape(id, false));
     let mut renewed = tokio::time::Instant::now();
     let mut wait = RENEW_INTERVAL;
     loop {
         tokio::time::sleep(wait).await;
-        let answer = tokio::time::timeout(SESSION_LOST_TIMEOUT, api.request_async("PUT", &path, "")).await;
+        let answer =
+            tokio::time::timeout(SESSION_LOST_TIMEOUT, api.request_async("PUT", &path, "")).await;
         wait = RENEW_RETRY_DELAY;
         let error = match answer {
-            Ok(Ok(answer)) if answer.code == 404 => return ApiError::Settings("the session is gone".to_owned()),
+            Ok(Ok(answer)) if answer.code == 404 => {
+                return ApiError::Settings("the session is gone".to_owned());
+            }
             Ok(answer) => match answer.and_then(super::Answer::ok) {
                 Ok(_) => {
                     (renewed, wait) = (tokio::time::Instant::now(), RENEW_INTERVAL);
@@ -185,7 +253,11 @@ mod tests {
     #[test]
     fn reads_say_when() {
         assert_eq!(BlockingOptions::default().query(), "");
-        let when = BlockingOptions { index: 7, wait: Duration::from_secs(2), consistent: true };
+        let when = BlockingOptions {
+            index: 7,
+            wait: Duration::from_secs(2),
+            consistent: true,
+        };
         assert_eq!(when.query(), "&index=7&wait=2000ms&consistent");
     }
 }

@@ -1,4 +1,5 @@
-//! Removes secrets from recorded data. Causeway's agents already hide theirs; this covers all others. Pure.
+//! Removes secrets from recorded data. Causeway's agents already hide theirs; this covers all
+//! others. Pure.
 
 use causeway_config::plan::watches;
 use causeway_util::redact;
@@ -7,7 +8,8 @@ use serde_json::Value;
 /// Replaces secrets; Consul's.
 const HIDDEN: &str = "hidden";
 
-/// Removes the command's own credentials, fields named like secrets, and the secrets of URLs, watches and cloud auto-join.
+/// Removes the command's own credentials, fields named like secrets, and the secrets of URLs,
+/// watches and cloud auto-join.
 pub struct Scrub(Vec<String>);
 
 impl Scrub {
@@ -24,8 +26,12 @@ impl Scrub {
             Value::Object(map) => {
                 for (name, v) in map.iter_mut() {
                     match v {
-                        Value::String(text) if secret(name) && !text.is_empty() => HIDDEN.clone_into(text),
-                        Value::String(text) if name == "CirconusSubmissionURL" => *text = redact::origin(text),
+                        Value::String(text) if secret(name) && !text.is_empty() => {
+                            HIDDEN.clone_into(text)
+                        }
+                        Value::String(text) if name == "CirconusSubmissionURL" => {
+                            *text = redact::origin(text)
+                        }
                         v if name == "Watches" => *v = watches::redacted(v),
                         v => self.value(v),
                     }
@@ -37,16 +43,30 @@ impl Scrub {
 
     /// Hides the known secrets in a text, and those of its URLs.
     pub fn text(&self, text: &str) -> String {
-        self.0.iter().fold(redact::text(text), |text, secret| text.replace(secret, HIDDEN))
+        self.0.iter().fold(redact::text(text), |text, secret| {
+            text.replace(secret, HIDDEN)
+        })
     }
 }
 
-/// Whether a field is named like a secret, by its suffix (`ACLMasterToken`, `EncryptKey`, `auth_key`, but not `KeyFile`).
+/// Whether a field is named like a secret, by its suffix (`ACLMasterToken`, `EncryptKey`,
+/// `auth_key`, but not `KeyFile`).
 fn secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    ["token", "secret", "secretid", "password", "encryptkey", "encrypt", "privatekey", "_key", "apikey", "authkey"]
-        .iter()
-        .any(|word| name.ends_with(word))
+    [
+        "token",
+        "secret",
+        "secretid",
+        "password",
+        "encryptkey",
+        "encrypt",
+        "privatekey",
+        "_key",
+        "apikey",
+        "authkey",
+    ]
+    .iter()
+    .any(|word| name.ends_with(word))
 }
 
 #[cfg(test)]
@@ -62,8 +82,14 @@ mod tests {
         let mut value = json!({"Watches": [{"type": "nodes", "http_handler_config": config}], "RetryJoinLAN": ["provider=aws x=hunter2"]});
         let scrub = Scrub::new(Vec::new());
         scrub.value(&mut value);
-        assert!(!value.to_string().contains("hunter2") && value["Watches"][0]["type"] == "nodes", "{value}");
-        assert_eq!(scrub.text("Post \"http://me:hunter2@hook\": refused"), "Post \"http://me:***@hook\": refused");
+        assert!(
+            !value.to_string().contains("hunter2") && value["Watches"][0]["type"] == "nodes",
+            "{value}"
+        );
+        assert_eq!(
+            scrub.text("Post \"http://me:hunter2@hook\": refused"),
+            "Post \"http://me:***@hook\": refused"
+        );
     }
 
     #[test]

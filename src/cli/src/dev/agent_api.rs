@@ -28,20 +28,41 @@ pub async fn get(port: u16, path: &str) -> Result<Answer, String> {
 }
 
 /// Sends one request to the agent with this HTTP port.
-pub async fn request(port: u16, method: &str, path: &str, body: String, within: Duration) -> Result<Answer, String> {
+pub async fn request(
+    port: u16,
+    method: &str,
+    path: &str,
+    body: String,
+    within: Duration,
+) -> Result<Answer, String> {
     let exchange = async {
-        let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.map_err(|e| e.to_string())?;
+        let stream = tokio::net::TcpStream::connect(("127.0.0.1", port))
+            .await
+            .map_err(|e| e.to_string())?;
         let request = http::Request::builder()
             .method(method)
             .uri(path)
             .header(http::header::HOST, "127.0.0.1")
             .body(Full::new(Bytes::from(body)))
             .map_err(|e| e.to_string())?;
-        let response = http1::request(stream, request).await.map_err(|e| e.to_string())?;
+        let response = http1::request(stream, request)
+            .await
+            .map_err(|e| e.to_string())?;
         let code = response.status().as_u16();
-        let index = response.headers().get("x-consul-index").and_then(|v| v.to_str().ok()?.parse().ok()).unwrap_or(0);
-        let body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
+        let index = response
+            .headers()
+            .get("x-consul-index")
+            .and_then(|v| v.to_str().ok()?.parse().ok())
+            .unwrap_or(0);
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|e| e.to_string())?
+            .to_bytes();
         Ok(Answer { code, index, body })
     };
-    tokio::time::timeout(within, exchange).await.map_err(|_| "no answer in time".to_owned())?
+    tokio::time::timeout(within, exchange)
+        .await
+        .map_err(|_| "no answer in time".to_owned())?
 }

@@ -16,7 +16,8 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
 
     loop {
         let path = format!("/v1/health/state/any?stale&index={index}&wait=30s");
-        let Ok(answer) = request(port, "GET", &path, String::new(), Duration::from_secs(40)).await else {
+        let Ok(answer) = request(port, "GET", &path, String::new(), Duration::from_secs(40)).await
+        else {
             tokio::time::sleep(Duration::from_millis(500)).await;
             continue;
         };
@@ -25,7 +26,11 @@ pub async fn health(datacenter: String, port: u16, began: Instant) {
             continue;
         }
 
-        index = if answer.index < index { 0 } else { answer.index };
+        index = if answer.index < index {
+            0
+        } else {
+            answer.index
+        };
         let mut now = BTreeMap::new();
         for check in answer.document::<Vec<Check>>() {
             let what = match check.service_id.as_str() {

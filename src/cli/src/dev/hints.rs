@@ -34,18 +34,33 @@ Try:
     )
 }
 
-/// This program as another terminal finds it: by its name if it was started from the PATH, else by its absolute path.
+/// This program as another terminal finds it: by its name if it was started from the PATH, else by
+/// its absolute path.
 pub fn program() -> String {
-    let started_as = PathBuf::from(std::env::args_os().next().unwrap_or_else(|| "causeway".into()));
+    let started_as = PathBuf::from(
+        std::env::args_os()
+            .next()
+            .unwrap_or_else(|| "causeway".into()),
+    );
     let is_name = started_as.components().count() == 1;
-    quoted(&if is_name { started_as } else { std::path::absolute(&started_as).unwrap_or(started_as) })
+    quoted(&if is_name {
+        started_as
+    } else {
+        std::path::absolute(&started_as).unwrap_or(started_as)
+    })
 }
 
 /// A path as one word of a shell.
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-+".contains(c));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    let is_plain = text
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/._-+".contains(c));
+    if is_plain {
+        text.into_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]
@@ -54,7 +69,10 @@ mod tests {
 
     #[test]
     fn paths_are_quoted_where_a_shell_needs_it() {
-        assert_eq!(quoted(Path::new("/opt/causeway-0.2/causeway")), "/opt/causeway-0.2/causeway");
+        assert_eq!(
+            quoted(Path::new("/opt/causeway-0.2/causeway")),
+            "/opt/causeway-0.2/causeway"
+        );
         assert_eq!(quoted(Path::new("/my $work/it's")), r"'/my $work/it'\''s'");
     }
 }

@@ -75,10 +75,18 @@ const PORTS_PER_DATACENTER: u16 = 40;
 
 impl Layout {
     /// Assigns names and ports for this many datacenters.
-    pub fn make(count: usize, dir: &Path, port_base: u16, http: u16, dns: u16) -> Result<Self, String> {
+    pub fn make(
+        count: usize,
+        dir: &Path,
+        port_base: u16,
+        http: u16,
+        dns: u16,
+    ) -> Result<Self, String> {
         let last_port = port_base as usize + count * usize::from(PORTS_PER_DATACENTER);
         if last_port > usize::from(u16::MAX) {
-            return Err(format!("flag -port-base {port_base} leaves no room for {count} datacenters"));
+            return Err(format!(
+                "flag -port-base {port_base} leaves no room for {count} datacenters"
+            ));
         }
 
         let datacenter = |i: usize| {
@@ -118,7 +126,10 @@ impl Layout {
             }
             Datacenter { name, nodes }
         };
-        Ok(Self { datacenters: (0..count).map(datacenter).collect(), dir: dir.to_owned() })
+        Ok(Self {
+            datacenters: (0..count).map(datacenter).collect(),
+            dir: dir.to_owned(),
+        })
     }
 
     /// All nodes.
@@ -131,7 +142,8 @@ impl Layout {
         self.datacenters.iter().map(|s| s.name.clone()).collect()
     }
 
-    /// Writes directories, certificates, gossip keys and configuration files. Keeps certificates and keys of an earlier run.
+    /// Writes directories, certificates, gossip keys and configuration files. Keeps certificates
+    /// and keys of an earlier run.
     pub fn write(&self) -> Result<(), String> {
         let certs = self.dir.join("certs");
         let names = self.names();
@@ -158,7 +170,8 @@ impl Layout {
 
             let files = made.iter().find(|f| f.datacenter == datacenter.name);
             for node in &datacenter.nodes {
-                std::fs::create_dir_all(&node.dir).map_err(|e| format!("{}: {e}", node.dir.display()))?;
+                std::fs::create_dir_all(&node.dir)
+                    .map_err(|e| format!("{}: {e}", node.dir.display()))?;
                 let config = self.config(datacenter, node, &key, &certs, files);
                 let text = serde_json::to_string_pretty(&config).map_err(|e| e.to_string())?;
                 let path = node.config_path();
@@ -169,15 +182,26 @@ impl Layout {
         Ok(())
     }
 
-    fn config(&self, datacenter: &Datacenter, node: &Node, key: &str, certs: &Path, made: Option<&DevFiles>) -> Value {
+    fn config(
+        &self,
+        datacenter: &Datacenter,
+        node: &Node,
+        key: &str,
+        certs: &Path,
+        made: Option<&DevFiles>,
+    ) -> Value {
         let kind = match node.role {
             Role::Server => "server",
             Role::Gateway => "gateway",
             Role::Agent => "client",
         };
 
-        let file =
-            |end: &str| certs.join(format!("{}-{kind}-consul-0{end}.pem", datacenter.name)).display().to_string();
+        let file = |end: &str| {
+            certs
+                .join(format!("{}-{kind}-consul-0{end}.pem", datacenter.name))
+                .display()
+                .to_string()
+        };
         let mut cert = file("");
         let mut key_file = file("-key");
         if let Some(made) = made {
@@ -192,8 +216,12 @@ impl Layout {
         }
 
         let port = |p: u16| if p == 0 { json!(-1) } else { json!(p) };
-        let join: Vec<String> =
-            datacenter.nodes.iter().filter(|n| n.name != node.name).map(|n| format!("127.0.0.1:{}", n.serf)).collect();
+        let join: Vec<String> = datacenter
+            .nodes
+            .iter()
+            .filter(|n| n.name != node.name)
+            .map(|n| format!("127.0.0.1:{}", n.serf))
+            .collect();
         let mut config = json!({
             "node_name": node.name,
             "datacenter": node.datacenter,
@@ -217,8 +245,7 @@ impl Layout {
                 config["server"] = json!(true);
                 config["bootstrap_expect"] = json!(3);
                 let networks = ["0.0.0.0/0", "::/0", "127.0.0.0/8"];
-                config["exports"] =
-                    json!([{"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks}]);
+                config["exports"] = json!([{"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks}]);
             }
             Role::Gateway => {
                 let peers: Vec<String> = self
@@ -258,13 +285,24 @@ impl Node {
                 self.name
             )
         };
-        for port in [self.serf, self.http, self.dns, self.dns_tls, self.dns_https, self.rpc, self.lan]
-            .into_iter()
-            .filter(|p| *p > 0)
+        for port in [
+            self.serf,
+            self.http,
+            self.dns,
+            self.dns_tls,
+            self.dns_https,
+            self.rpc,
+            self.lan,
+        ]
+        .into_iter()
+        .filter(|p| *p > 0)
         {
             TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|e| busy("TCP", port, e))?;
         }
-        for port in [self.serf, self.dns, self.dns_tls, self.wan].into_iter().filter(|p| *p > 0) {
+        for port in [self.serf, self.dns, self.dns_tls, self.wan]
+            .into_iter()
+            .filter(|p| *p > 0)
+        {
             UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map_err(|e| busy("UDP", port, e))?;
         }
         Ok(())
@@ -280,7 +318,16 @@ mod tests {
         let layout = Layout::make(9, Path::new("/x"), 21_000, 8500, 8600).unwrap();
         let mut seen = std::collections::BTreeSet::new();
         for node in layout.nodes() {
-            let ports = [node.serf, node.http, node.dns, node.dns_tls, node.dns_https, node.rpc, node.lan, node.wan];
+            let ports = [
+                node.serf,
+                node.http,
+                node.dns,
+                node.dns_tls,
+                node.dns_https,
+                node.rpc,
+                node.lan,
+                node.wan,
+            ];
             for port in ports.into_iter().filter(|p| *p > 0) {
                 assert!(seen.insert(port), "{port} of {}", node.name);
             }

@@ -1,5 +1,5 @@
-//! Starts and stops the processes of `causeway dev`. Each node has its own process and configuration file, so that users can inspect,
-//! kill and restart it by hand.
+//! Starts and stops the processes of `causeway dev`. Each node has its own process and
+//! configuration file, so that users can inspect, kill and restart it by hand.
 
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
@@ -32,9 +32,13 @@ impl Setup {
     /// Reads the flags.
     pub fn read(input: &Input) -> Result<Self, String> {
         let number = |name: &str, default: u16, max: u16| -> Result<u16, String> {
-            let Some(text) = input.value(name) else { return Ok(default) };
+            let Some(text) = input.value(name) else {
+                return Ok(default);
+            };
             let n = text.parse().ok().filter(|n| (1..=max).contains(n));
-            n.ok_or_else(|| format!("flag -{name} is {text:?}; it must be a number from 1 to {max}"))
+            n.ok_or_else(|| {
+                format!("flag -{name} is {text:?}; it must be a number from 1 to {max}")
+            })
         };
         Ok(Self {
             datacenters: usize::from(number("datacenters", 2, 9)?),
@@ -49,7 +53,10 @@ impl Setup {
 
 /// Runs until Ctrl-C.
 pub fn main(setup: Setup) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(e) => {
             eprintln!("==> cannot start: {e}");
@@ -57,8 +64,14 @@ pub fn main(setup: Setup) -> ExitCode {
         }
     };
     let (dir, temporary) = match &setup.data_dir {
-        Some(dir) => (std::path::absolute(dir).unwrap_or_else(|_| dir.clone()), false),
-        None => (std::env::temp_dir().join(format!("causeway-dev-{}", std::process::id())), true),
+        Some(dir) => (
+            std::path::absolute(dir).unwrap_or_else(|_| dir.clone()),
+            false,
+        ),
+        None => (
+            std::env::temp_dir().join(format!("causeway-dev-{}", std::process::id())),
+            true,
+        ),
     };
     let outcome = runtime.block_on(run(&setup, dir.clone(), temporary));
     runtime.shutdown_timeout(Duration::from_secs(1));
@@ -83,13 +96,27 @@ struct Running {
 
 async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String> {
     let began = Instant::now();
-    let layout = Layout::make(setup.datacenters, &dir, setup.port_base, setup.http_port, setup.dns_port)?;
+    let layout = Layout::make(
+        setup.datacenters,
+        &dir,
+        setup.port_base,
+        setup.http_port,
+        setup.dns_port,
+    )?;
     for node in layout.nodes() {
         node.check_ports()?;
     }
     layout.write()?;
-    let retention = if temporary { "removed at the end; -data-dir keeps it" } else { "kept" };
-    print_progress(began, "dev", &format!("state in {} ({retention})", dir.display()));
+    let retention = if temporary {
+        "removed at the end; -data-dir keeps it"
+    } else {
+        "kept"
+    };
+    print_progress(
+        began,
+        "dev",
+        &format!("state in {} ({retention})", dir.display()),
+    );
 
     let mut running = Vec::new();
     for node in layout.nodes() {
@@ -98,7 +125,10 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
     print_progress(
         began,
         "dev",
-        &format!("{} processes started: per datacenter 3 servers, 1 gateway, 1 agent", running.len()),
+        &format!(
+            "{} processes started: per datacenter 3 servers, 1 gateway, 1 agent",
+            running.len()
+        ),
     );
 
     let mut interrupt = Box::pin(interrupted());
@@ -115,13 +145,21 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
     }
     let samples = super::samples::register(&layout).await?;
     let count = samples.count;
-    print_progress(began, "dev", &format!("{count} sample services registered in each: web (2 instances), db, cache"));
+    print_progress(
+        began,
+        "dev",
+        &format!("{count} sample services registered in each: web (2 instances), db, cache"),
+    );
     print_hints(&layout, &running, samples.web);
 
     let mut watchers = tokio::task::JoinSet::new();
     if !setup.quiet {
         for datacenter in &layout.datacenters {
-            watchers.spawn(super::health::health(datacenter.name.clone(), datacenter.agent().http, began));
+            watchers.spawn(super::health::health(
+                datacenter.name.clone(),
+                datacenter.agent().http,
+                began,
+            ));
         }
     }
     let mut tick = tokio::time::interval(Duration::from_millis(250));
@@ -139,10 +177,14 @@ async fn run(setup: &Setup, dir: PathBuf, temporary: bool) -> Result<(), String>
 }
 
 fn start(node: &Node) -> Result<Running, String> {
-    let exe = std::env::current_exe().map_err(|e| format!("cannot find the causeway executable: {e}"))?;
+    let exe =
+        std::env::current_exe().map_err(|e| format!("cannot find the causeway executable: {e}"))?;
     let log_path = node.dir.join("log");
-    let log = std::fs::File::create(&log_path).map_err(|e| format!("{}: {e}", log_path.display()))?;
-    let errors = log.try_clone().map_err(|e| format!("{}: {e}", log_path.display()))?;
+    let log =
+        std::fs::File::create(&log_path).map_err(|e| format!("{}: {e}", log_path.display()))?;
+    let errors = log
+        .try_clone()
+        .map_err(|e| format!("{}: {e}", log_path.display()))?;
     let child = tokio::process::Command::new(exe)
         .arg("agent")
         .arg("-config-file")
@@ -155,11 +197,19 @@ fn start(node: &Node) -> Result<Running, String> {
         .kill_on_drop(true)
         .spawn()
         .map_err(|e| format!("{} cannot be started: {e}", node.name))?;
-    Ok(Running { node: node.clone(), child, gone: false })
+    Ok(Running {
+        node: node.clone(),
+        child,
+        gone: false,
+    })
 }
 
 /// Waits for leaders, members and links, and prints the progress.
-async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Instant) -> Result<(), String> {
+async fn wait_until_ready(
+    layout: &Layout,
+    running: &mut [Running],
+    began: Instant,
+) -> Result<(), String> {
     let mut lead = vec![false; layout.datacenters.len()];
     let mut joined = lead.clone();
     let mut linked = lead.clone();
@@ -174,8 +224,16 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
         for r in running.iter_mut() {
             if let Ok(Some(status)) = r.child.try_wait() {
                 let log = std::fs::read_to_string(r.node.dir.join("log")).unwrap_or_default();
-                let last = log.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or("nothing in its log").to_owned();
-                return Err(format!("{} ended at its start ({status}): {last}", r.node.name));
+                let last = log
+                    .lines()
+                    .rev()
+                    .find(|l| !l.trim().is_empty())
+                    .unwrap_or("nothing in its log")
+                    .to_owned();
+                return Err(format!(
+                    "{} ended at its start ({status}): {last}",
+                    r.node.name
+                ));
             }
         }
 
@@ -183,11 +241,17 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
             let agent = datacenter.agent().http;
             if !lead[i]
                 && let Ok(answer) = get(agent, "/v1/status/leader").await
-                && let Some(addr) = Some(answer.document::<String>()).filter(|addr| !addr.is_empty())
+                && let Some(addr) =
+                    Some(answer.document::<String>()).filter(|addr| !addr.is_empty())
             {
-                let port = addr.rsplit_once(':').and_then(|(_, p)| p.parse::<u16>().ok());
-                let name =
-                    datacenter.nodes.iter().find(|n| Some(n.rpc) == port).map_or(addr.as_str(), |n| n.name.as_str());
+                let port = addr
+                    .rsplit_once(':')
+                    .and_then(|(_, p)| p.parse::<u16>().ok());
+                let name = datacenter
+                    .nodes
+                    .iter()
+                    .find(|n| Some(n.rpc) == port)
+                    .map_or(addr.as_str(), |n| n.name.as_str());
                 lead[i] = true;
                 print_progress(began, &datacenter.name, &format!("leader elected: {name}"));
             }
@@ -195,7 +259,10 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
                 && let Ok(answer) = get(agent, "/v1/agent/members").await
             {
                 let members: Vec<Member> = answer.document();
-                let alive = members.iter().filter(|member| member.status() == Some(MemberStatus::Alive)).count();
+                let alive = members
+                    .iter()
+                    .filter(|member| member.status() == Some(MemberStatus::Alive))
+                    .count();
                 if alive >= datacenter.nodes.len() {
                     joined[i] = true;
                     print_progress(began, &datacenter.name, &format!("{alive} members joined"));
@@ -203,7 +270,11 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
             }
             if lead[i] && !linked[i] {
                 let mut all = true;
-                for other in layout.datacenters.iter().filter(|s| s.name != datacenter.name) {
+                for other in layout
+                    .datacenters
+                    .iter()
+                    .filter(|s| s.name != datacenter.name)
+                {
                     let path = format!("/v1/catalog/nodes?dc={}", other.name);
                     all &= get(agent, &path).await.is_ok_and(|a| a.code == 200);
                 }
@@ -214,7 +285,10 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
                         print_progress(
                             began,
                             &datacenter.name,
-                            &format!("linked with {others} other datacenter{}", if others == 1 { "" } else { "s" }),
+                            &format!(
+                                "linked with {others} other datacenter{}",
+                                if others == 1 { "" } else { "s" }
+                            ),
                         );
                     }
                 }
@@ -227,12 +301,26 @@ async fn wait_until_ready(layout: &Layout, running: &mut [Running], began: Insta
 
 fn print_hints(layout: &Layout, running: &[Running], web: u16) {
     let mut text = hints::examples(layout, web);
-    let mut rows = vec![["Process", "PID", "HTTP", "DNS", "Log"].map(str::to_owned).to_vec()];
+    let mut rows = vec![
+        ["Process", "PID", "HTTP", "DNS", "Log"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
     for r in running {
         let pid = r.child.id().map(|p| p.to_string()).unwrap_or_default();
-        let dns = if r.node.dns > 0 { r.node.dns.to_string() } else { "-".into() };
+        let dns = if r.node.dns > 0 {
+            r.node.dns.to_string()
+        } else {
+            "-".into()
+        };
         let log = r.node.dir.join("log").display().to_string();
-        rows.push(vec![r.node.name.clone(), pid, r.node.http.to_string(), dns, log]);
+        rows.push(vec![
+            r.node.name.clone(),
+            pid,
+            r.node.http.to_string(),
+            dns,
+            log,
+        ]);
     }
     text.push_str(&columns(&rows));
     text.push_str("\nkill -9 any of them and ask again. Ctrl-C ends all.\n\n");
@@ -260,13 +348,17 @@ fn report_ends(running: &mut [Running], began: Instant) {
     }
 }
 
-/// Closes the children's standard input, which stops them, and kills those that are still running after 5 s.
+/// Closes the children's standard input, which stops them, and kills those that are still running
+/// after 5 s.
 async fn stop(running: Vec<Running>) {
     let mut set = tokio::task::JoinSet::new();
     for mut r in running {
         drop(r.child.stdin.take());
         set.spawn(async move {
-            if tokio::time::timeout(Duration::from_secs(5), r.child.wait()).await.is_err() {
+            if tokio::time::timeout(Duration::from_secs(5), r.child.wait())
+                .await
+                .is_err()
+            {
                 let _ = r.child.kill().await;
             }
         });
@@ -276,7 +368,10 @@ async fn stop(running: Vec<Running>) {
 
 async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut int), Ok(mut term)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
+    let (Ok(mut int), Ok(mut term)) = (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    ) else {
         let _ = tokio::signal::ctrl_c().await;
         return;
     };

@@ -1,4 +1,5 @@
-//! Sample services of `causeway dev`: small listeners in this process, registered with each datacenter's agent, with real checks.
+//! Sample services of `causeway dev`: small listeners in this process, registered with each
+//! datacenter's agent, with real checks.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ pub struct Samples {
     pub web: u16,
 }
 
-/// Offset of the port of the first `web` instance from its agent's HTTP port, if that is free: the README names it.
+/// Offset of the port of the first `web` instance from its agent's HTTP port, if that is free: the
+/// README names it.
 const WEB_PORT_OFFSET: u16 = 200;
 /// Timeout of a registration. The agent itself waits up to 5 s for the catalog before it answers.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,8 +37,11 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             ("db", "db", ["postgres", "v15"], false),
             ("cache", "cache", ["redis", "v7"], false),
         ] {
-            let preferred_port =
-                if id == "web-1" { datacenter.agent().http.saturating_add(WEB_PORT_OFFSET) } else { 0 };
+            let preferred_port = if id == "web-1" {
+                datacenter.agent().http.saturating_add(WEB_PORT_OFFSET)
+            } else {
+                0
+            };
             let port = listen(preferred_port, format!("{id} of {}\n", datacenter.name)).await;
             let port = port.map_err(|e| format!("sample {id}: {e}"))?;
             let mut check = if http {
@@ -44,14 +49,25 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             } else {
                 json!({"TCP": format!("127.0.0.1:{port}"), "Interval": "1s", "Timeout": "1s"})
             };
-            // It listens already. A check that began as critical would show a failure until its first run.
+            // It listens already. A check that began as critical would show a failure until its
+            // first run.
             check["Status"] = json!("passing");
-            let body =
-                json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
+            let body = json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
             let path = "/v1/agent/service/register?replace-existing-checks=true";
-            let answer = request(datacenter.agent().http, "PUT", path, body.to_string(), REGISTER_TIMEOUT).await?;
+            let answer = request(
+                datacenter.agent().http,
+                "PUT",
+                path,
+                body.to_string(),
+                REGISTER_TIMEOUT,
+            )
+            .await?;
             if answer.code != 200 {
-                return Err(format!("sample {id} in {}: {}", datacenter.name, String::from_utf8_lossy(&answer.body)));
+                return Err(format!(
+                    "sample {id} in {}: {}",
+                    datacenter.name,
+                    String::from_utf8_lossy(&answer.body)
+                ));
             }
             count += 1;
             web = if web == 0 { port } else { web };
@@ -69,8 +85,10 @@ async fn listen(preferred_port: u16, words: String) -> std::io::Result<u16> {
     let port = listener.local_addr()?.port();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let answer =
-                format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{words}", words.len());
+            let answer = format!(
+                "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{words}",
+                words.len()
+            );
             tokio::spawn(tokio::time::timeout(Duration::from_secs(2), async move {
                 let mut request = [0u8; 1024];
                 if stream.read(&mut request).await.is_ok_and(|n| n > 0) {

@@ -1,4 +1,5 @@
-//! `federation create`: creates keys, certificates, tokens and settings of a new federation, with encryption and access control enabled.
+//! `federation create`: creates keys, certificates, tokens and settings of a new federation, with
+//! encryption and access control enabled.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -57,36 +58,63 @@ pub static CREATE: Command = Command {
     },
 };
 
-/// Makes each datacenter dial the others, and the first one the primary. It also gets the authority's key, unless that is `offline`.
+/// Makes each datacenter dial the others, and the first one the primary. It also gets the
+/// authority's key, unless that is `offline`.
 fn federate(datacenters: &mut [Datacenter], offline: bool) {
     let gateways: Vec<Vec<String>> = datacenters.iter().map(Datacenter::gateways).collect();
-    let primary = datacenters.first().map(|datacenter| datacenter.name.clone()).unwrap_or_default();
+    let primary = datacenters
+        .first()
+        .map(|datacenter| datacenter.name.clone())
+        .unwrap_or_default();
     for (at, datacenter) in datacenters.iter_mut().enumerate() {
-        let others = gateways.iter().enumerate().filter(|(other, _)| *other != at);
+        let others = gateways
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != at);
         datacenter.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
-        datacenter.access = Some(Access { primary: primary.clone(), default_policy: "deny".to_owned() });
+        datacenter.access = Some(Access {
+            primary: primary.clone(),
+            default_policy: "deny".to_owned(),
+        });
         datacenter.authority = at == 0 && !offline;
     }
 }
 
 /// Settings of the servers in each datacenter; those of the first one create all tokens.
 fn servers(datacenters: &[Datacenter], secrets: &[Secrets]) -> Vec<Value> {
-    let mut all: Vec<Value> = datacenters.iter().zip(secrets).map(|(datacenter, own)| datacenter.config(own)).collect();
-    if let (Some(first), Some(own)) = (all.first_mut(), secrets.first().and_then(|own| own.tokens.as_ref())) {
+    let mut all: Vec<Value> = datacenters
+        .iter()
+        .zip(secrets)
+        .map(|(datacenter, own)| datacenter.config(own))
+        .collect();
+    if let (Some(first), Some(own)) = (
+        all.first_mut(),
+        secrets.first().and_then(|own| own.tokens.as_ref()),
+    ) {
         first["acl"]["tokens"]["initial_management"] = json!(own.operators);
         first["acl"]["initial_tokens"] = initial_tokens(datacenters, secrets);
     }
     all
 }
 
-/// Setting with which the servers of the primary datacenter create all tokens except the first one (`acl.initial_tokens`).
+/// Setting with which the servers of the primary datacenter create all tokens except the first one
+/// (`acl.initial_tokens`).
 fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
     let mut all = Vec::new();
     for (at, (Datacenter { name, .. }, own)) in datacenters.iter().zip(secrets).enumerate() {
         // Operators of the primary datacenter use the first token.
-        let specs = own.tokens.iter().flat_map(|own| own.specs(name)).skip(usize::from(at == 0));
+        let specs = own
+            .tokens
+            .iter()
+            .flat_map(|own| own.specs(name))
+            .skip(usize::from(at == 0));
         all.extend(specs.map(|token| {
-            let TokenSpec { name, secret, rules, datacenters: valid_in } = token;
+            let TokenSpec {
+                name,
+                secret,
+                rules,
+                datacenters: valid_in,
+            } = token;
             json!({ "name": name, "secret": secret, "rules": rules, "datacenters": valid_in })
         }));
     }
@@ -95,10 +123,16 @@ fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
 
 fn created(input: &Input) -> Result<String, FederationError> {
     let usage = |text: String| {
-        FederationError::Usage(format!("{text}\nUsage: causeway federation create dc1=10.1.0.1 dc2=10.2.0.1"))
+        FederationError::Usage(format!(
+            "{text}\nUsage: causeway federation create dc1=10.1.0.1 dc2=10.2.0.1"
+        ))
     };
-    let mut datacenters: Vec<Datacenter> =
-        input.operands.iter().map(|text| Datacenter::parse(text)).collect::<Result<_, _>>().map_err(usage)?;
+    let mut datacenters: Vec<Datacenter> = input
+        .operands
+        .iter()
+        .map(|text| Datacenter::parse(text))
+        .collect::<Result<_, _>>()
+        .map_err(usage)?;
     if datacenters.is_empty() {
         return Err(usage("name the datacenters".to_owned()));
     }
@@ -109,21 +143,37 @@ fn created(input: &Input) -> Result<String, FederationError> {
                 "-dir {dir:?}: write an absolute path of letters, digits, ., _ and -"
             )));
         }
-        datacenters.iter_mut().for_each(|datacenter| datacenter.dir = format!("{}/", dir.trim_end_matches('/')));
+        datacenters
+            .iter_mut()
+            .for_each(|datacenter| datacenter.dir = format!("{}/", dir.trim_end_matches('/')));
     }
     for text in input.values("public") {
-        let read = text.split_once('=').and_then(|(name, address)| Some((name, addresses(address).ok()?)));
+        let read = text
+            .split_once('=')
+            .and_then(|(name, address)| Some((name, addresses(address).ok()?)));
         let (name, all) = read.unwrap_or_default();
-        match (datacenters.iter_mut().find(|datacenter| datacenter.name.eq_ignore_ascii_case(name)), all.as_slice()) {
+        match (
+            datacenters
+                .iter_mut()
+                .find(|datacenter| datacenter.name.eq_ignore_ascii_case(name)),
+            all.as_slice(),
+        ) {
             (Some(datacenter), [one]) => datacenter.public = Some(one.clone()),
-            _ => return Err(usage(format!("-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"))),
+            _ => {
+                return Err(usage(format!(
+                    "-public {text:?}: write dc1=198.51.100.1, with the name of a datacenter"
+                )));
+            }
         }
     }
 
     let offline = input.bool("offline-ca");
     federate(&mut datacenters, offline);
     for (at, datacenter) in datacenters.iter().enumerate() {
-        if datacenters[..at].iter().any(|other| other.name == datacenter.name) {
+        if datacenters[..at]
+            .iter()
+            .any(|other| other.name == datacenter.name)
+        {
             return Err(usage(format!("{} is there twice", datacenter.name)));
         }
         if Path::new(&datacenter.name).exists() {
@@ -142,19 +192,34 @@ fn created(input: &Input) -> Result<String, FederationError> {
     }
     let ca = std::fs::read_to_string(CA).map_err(super::disk(Path::new(CA)))?;
     let ca_key = std::fs::read_to_string(CA_KEY).map_err(super::disk(Path::new(CA_KEY)))?;
-    let secrets = datacenters.iter().map(|_| Secrets::new(Some(Tokens::new()))).collect::<Result<Vec<_>, _>>()?;
+    let secrets = datacenters
+        .iter()
+        .map(|_| Secrets::new(Some(Tokens::new())))
+        .collect::<Result<Vec<_>, _>>()?;
 
     let mut text = String::new();
-    for ((datacenter, own), config) in datacenters.iter().zip(&secrets).zip(servers(&datacenters, &secrets)) {
+    for ((datacenter, own), config) in datacenters
+        .iter()
+        .zip(&secrets)
+        .zip(servers(&datacenters, &secrets))
+    {
         let dir = Path::new(&datacenter.name);
         write(&dir.join(datacenter.ca()), &ca)?;
         for kind in [Kind::Server, Kind::Gateway, Kind::Cli] {
-            let ips = datacenter.machines.iter().filter_map(|(host, _)| host.parse().ok()).collect();
+            let ips = datacenter
+                .machines
+                .iter()
+                .filter_map(|(host, _)| host.parse().ok())
+                .collect();
             let options = CertOptions {
                 datacenter: datacenter.name.clone(),
                 ca: Some(Path::new("..").join(CA)),
                 key: Some(Path::new("..").join(CA_KEY)),
-                additional_ipaddresses: if kind == Kind::Server { ips } else { Vec::new() },
+                additional_ipaddresses: if kind == Kind::Server {
+                    ips
+                } else {
+                    Vec::new()
+                },
                 ..CertOptions::new(kind)
             };
             create_cert(dir, &options).map_err(made)?;
@@ -164,11 +229,19 @@ fn created(input: &Input) -> Result<String, FederationError> {
         }
         datacenter.write(dir, &ca, own, &config)?;
 
-        let hosts: Vec<&str> = datacenter.machines.iter().map(|(host, _)| host.as_str()).collect();
+        let hosts: Vec<&str> = datacenter
+            .machines
+            .iter()
+            .map(|(host, _)| host.as_str())
+            .collect();
         let name = &datacenter.name;
         let hosts = hosts.join(", ");
         let dir = &datacenter.dir;
-        let to = if dir.is_empty() { String::new() } else { format!(" as {dir}{name}") };
+        let to = if dir.is_empty() {
+            String::new()
+        } else {
+            format!(" as {dir}{name}")
+        };
         text.push_str(&format!(
             "==> {name}: copy the folder {name} to {hosts}{to}, and there: causeway agent -config-dir {dir}{name}\n"
         ));
@@ -196,16 +269,34 @@ mod tests {
     #[test]
     fn sites_are_read() {
         let of = |text: &str| {
-            Datacenter::parse(text).map(|datacenter| (datacenter.name.clone(), datacenter.gateways().join(" ")))
+            Datacenter::parse(text)
+                .map(|datacenter| (datacenter.name.clone(), datacenter.gateways().join(" ")))
         };
         for (text, name, gateways) in [
             ("dc1=10.1.0.1", "dc1", "10.1.0.1:443"),
-            ("DC1=10.1.0.1:8443,::1,[::1]:9", "dc1", "10.1.0.1:8443 [::1]:443 [::1]:9"),
-            ("a=gw.example.net,b.example.net:1", "a", "gw.example.net:443 b.example.net:1"),
+            (
+                "DC1=10.1.0.1:8443,::1,[::1]:9",
+                "dc1",
+                "10.1.0.1:8443 [::1]:443 [::1]:9",
+            ),
+            (
+                "a=gw.example.net,b.example.net:1",
+                "a",
+                "gw.example.net:443 b.example.net:1",
+            ),
         ] {
             assert_eq!(of(text), Ok((name.to_owned(), gateways.to_owned())));
         }
-        for bad in ["", "dc1", "dc1=", "=10.1.0.1", "../x=10.1.0.1", "dc1=10.1.0.1:x", "dc1=a b", "dc1=10.1.0.1,"] {
+        for bad in [
+            "",
+            "dc1",
+            "dc1=",
+            "=10.1.0.1",
+            "../x=10.1.0.1",
+            "dc1=10.1.0.1:x",
+            "dc1=a b",
+            "dc1=10.1.0.1,",
+        ] {
             assert!(of(bad).is_err(), "{bad}");
         }
     }
@@ -213,36 +304,81 @@ mod tests {
     /// Agents start with the written settings, for one machine or several.
     #[test]
     fn settings_are_good_ones() {
-        let datacenters = ["dc1=10.1.0.1,10.1.0.2,10.1.0.3", "dc2=gw2.example.net", "dc3=127.0.0.7:8443"];
+        let datacenters = [
+            "dc1=10.1.0.1,10.1.0.2,10.1.0.3",
+            "dc2=gw2.example.net",
+            "dc3=127.0.0.7:8443",
+        ];
         let mut datacenters = datacenters.map(|text| Datacenter::parse(text).unwrap());
         federate(&mut datacenters, false);
-        let secrets = datacenters.each_ref().map(|_| Secrets::new(Some(Tokens::new())).unwrap());
+        let secrets = datacenters
+            .each_ref()
+            .map(|_| Secrets::new(Some(Tokens::new())).unwrap());
         let servers = servers(&datacenters, &secrets);
         for ((datacenter, own), server) in datacenters.iter().zip(&secrets).zip(&servers) {
             for config in [server.clone(), datacenter.agent(own)] {
                 let mut settings = causeway_config::options::Settings::default();
-                settings.read_text("x.json", &config.to_string(), false).unwrap();
-                let plan = causeway_config::plan::plan(&settings).unwrap_or_else(|e| panic!("{e}: {config}"));
-                assert!(plan.verify_incoming_rpc && plan.tls.is_some() && plan.datacenter == datacenter.name);
+                settings
+                    .read_text("x.json", &config.to_string(), false)
+                    .unwrap();
+                let plan = causeway_config::plan::plan(&settings)
+                    .unwrap_or_else(|e| panic!("{e}: {config}"));
+                assert!(
+                    plan.verify_incoming_rpc
+                        && plan.tls.is_some()
+                        && plan.datacenter == datacenter.name
+                );
             }
         }
         // Paths depend neither on the working directory nor on the location of the directory.
-        let mut placed =
-            [Datacenter { dir: "/etc/causeway/".to_owned(), ..Datacenter::parse("dc1=10.1.0.1").unwrap() }];
+        let mut placed = [Datacenter {
+            dir: "/etc/causeway/".to_owned(),
+            ..Datacenter::parse("dc1=10.1.0.1").unwrap()
+        }];
         federate(&mut placed, false);
         let [placed] = placed;
-        let text = format!("{}{}", placed.config(&secrets[0]), placed.agent(&secrets[0]));
-        let paths = text.split('"').filter(|text| text.ends_with(".pem") || text.ends_with("data"));
-        assert!(paths.clone().count() >= 8 && paths.clone().all(|path| path.starts_with("{{ ConfigDir }}/")), "{text}");
-        assert!(placed.env().contains("CONSUL_CACERT=\"/etc/causeway/dc1/consul-agent-ca.pem\""));
+        let text = format!(
+            "{}{}",
+            placed.config(&secrets[0]),
+            placed.agent(&secrets[0])
+        );
+        let paths = text
+            .split('"')
+            .filter(|text| text.ends_with(".pem") || text.ends_with("data"));
+        assert!(
+            paths.clone().count() >= 8
+                && paths
+                    .clone()
+                    .all(|path| path.starts_with("{{ ConfigDir }}/")),
+            "{text}"
+        );
+        assert!(
+            placed
+                .env()
+                .contains("CONSUL_CACERT=\"/etc/causeway/dc1/consul-agent-ca.pem\"")
+        );
         let unit = placed.unit().unwrap();
-        assert!(unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1\n"), "{unit}");
-        assert_eq!(datacenters[0].unit(), Some(unit.clone()), "where nobody says another place");
+        assert!(
+            unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1\n"),
+            "{unit}"
+        );
+        assert_eq!(
+            datacenters[0].unit(),
+            Some(unit.clone()),
+            "where nobody says another place"
+        );
         // Uses the shell's built-in `kill`; small machines lack the program.
-        assert!(unit.contains("ExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n"), "{unit}");
-        assert!(unit.contains("ReadWritePaths=/etc/causeway/dc1\n") && !unit.contains("dc1/dc1"), "{unit}");
+        assert!(
+            unit.contains("ExecReload=/bin/sh -c 'kill -HUP $MAINPID'\n"),
+            "{unit}"
+        );
+        assert!(
+            unit.contains("ReadWritePaths=/etc/causeway/dc1\n") && !unit.contains("dc1/dc1"),
+            "{unit}"
+        );
         // With a shared address, other datacenters dial only that.
-        let mut behind = ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Datacenter::parse(text).unwrap());
+        let mut behind =
+            ["dc1=10.1.0.1,10.1.0.2", "dc2=10.2.0.1"].map(|text| Datacenter::parse(text).unwrap());
         behind[0].public = Some(("198.51.100.1".to_owned(), 443));
         federate(&mut behind, false);
         let [one, two] = behind.map(|datacenter| datacenter.config(&secrets[0]));
@@ -252,20 +388,39 @@ mod tests {
         );
         // Gateways that can renew certificates.
         let has_key = |server: &Value| server["gateway"]["ca_key_file"].is_string();
-        assert_eq!(servers.iter().map(has_key).collect::<Vec<_>>(), [true, false, false]);
+        assert_eq!(
+            servers.iter().map(has_key).collect::<Vec<_>>(),
+            [true, false, false]
+        );
         let one = &servers[0];
         let three = &servers[2];
         // Only the first datacenter has all tokens; the others only their own.
         for (at, own) in secrets.iter().enumerate() {
             let own = own.tokens.as_ref().unwrap();
             for secret in [&own.operators, &own.agent, &own.replication] {
-                let holders: Vec<bool> = servers.iter().map(|server| server.to_string().contains(secret)).collect();
+                let holders: Vec<bool> = servers
+                    .iter()
+                    .map(|server| server.to_string().contains(secret))
+                    .collect();
                 let own_file = at != 0 && *secret != own.operators;
-                assert_eq!(holders, [true, at == 1 && own_file, at == 2 && own_file], "{at}");
+                assert_eq!(
+                    holders,
+                    [true, at == 1 && own_file, at == 2 && own_file],
+                    "{at}"
+                );
             }
         }
-        assert_eq!((&one["bootstrap_expect"], &one["bind_addr"]), (&json!(3), &Value::Null));
-        assert_eq!(one["gateway"]["peers"], json!(["gw2.example.net:443", "127.0.0.7:8443"]));
-        assert_eq!((&three["bind_addr"], &three["gateway"]["listen"]), (&json!("127.0.0.7"), &json!("127.0.0.7:8443")));
+        assert_eq!(
+            (&one["bootstrap_expect"], &one["bind_addr"]),
+            (&json!(3), &Value::Null)
+        );
+        assert_eq!(
+            one["gateway"]["peers"],
+            json!(["gw2.example.net:443", "127.0.0.7:8443"])
+        );
+        assert_eq!(
+            (&three["bind_addr"], &three["gateway"]["listen"]),
+            (&json!("127.0.0.7"), &json!("127.0.0.7:8443"))
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Writes the directory of a datacenter: settings, certificates, tokens and a service unit for its machines. `federation create` writes one
-//! for each datacenter, `federation join` for its own.
+//! Writes the directory of a datacenter: settings, certificates, tokens and a service unit for its
+//! machines. `federation create` writes one for each datacenter, `federation join` for its own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -18,7 +18,8 @@ use crate::keygen;
 /// Port of HTTPS; Consul's.
 const HTTPS_PORT: u16 = 8501;
 
-/// Path of a file relative to the settings that name it, so that the directory can be copied anywhere.
+/// Path of a file relative to the settings that name it, so that the directory can be copied
+/// anywhere.
 pub(super) fn beside(file: &str) -> String {
     format!("{CONFIG_DIR}/{file}")
 }
@@ -33,8 +34,9 @@ pub(super) struct Datacenter {
     pub(super) machines: Vec<(String, u16)>,
     /// Host and port shared by all its gateways: a load balancer or port forwarding.
     pub(super) public: Option<(String, u16)>,
-    /// Location of its directory on these machines, with a trailing slash, for the command line and systemd, which cannot derive it. Empty:
-    /// wherever `env` lies, and the settings directory of the systemd unit.
+    /// Location of its directory on these machines, with a trailing slash, for the command line and
+    /// systemd, which cannot derive it. Empty: wherever `env` lies, and the settings directory of
+    /// the systemd unit.
     pub(super) dir: String,
     /// Listener of its gateways for links; `None`: they only dial out.
     pub(super) listen: Option<SocketAddr>,
@@ -50,12 +52,25 @@ pub(super) struct Datacenter {
 
 impl Datacenter {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let (name, machines) = text.split_once('=').ok_or_else(|| format!("{text:?}: write dc1=10.1.0.1"))?;
+        let (name, machines) = text
+            .split_once('=')
+            .ok_or_else(|| format!("{text:?}: write dc1=10.1.0.1"))?;
         let name = name::own_datacenter(name).map_err(|e| e.to_string())?;
-        let mut datacenter =
-            Self { name, domain: "consul".to_owned(), machines: addresses(machines)?, ..Self::default() };
-        let (host, port) = datacenter.machines.first().map_or(("", 443), |(host, port)| (host.as_str(), *port));
-        let any: IpAddr = if host.contains(':') { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        let mut datacenter = Self {
+            name,
+            domain: "consul".to_owned(),
+            machines: addresses(machines)?,
+            ..Self::default()
+        };
+        let (host, port) = datacenter
+            .machines
+            .first()
+            .map_or(("", 443), |(host, port)| (host.as_str(), *port));
+        let any: IpAddr = if host.contains(':') {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
         datacenter.listen = Some(SocketAddr::new(datacenter.loopback().unwrap_or(any), port));
         Ok(datacenter)
     }
@@ -77,13 +92,20 @@ impl Datacenter {
 
     /// Its loopback address, if it has one, as for trying out several datacenters on one machine.
     fn loopback(&self) -> Option<IpAddr> {
-        self.machines.iter().filter_map(|(host, _)| host.parse::<IpAddr>().ok()).find(IpAddr::is_loopback)
+        self.machines
+            .iter()
+            .filter_map(|(host, _)| host.parse::<IpAddr>().ok())
+            .find(IpAddr::is_loopback)
     }
 
-    /// Whether some of its machines have private addresses and others do not. The latter may be forwarded ports then, which no gateway
-    /// finds on its own interfaces.
+    /// Whether some of its machines have private addresses and others do not. The latter may be
+    /// forwarded ports then, which no gateway finds on its own interfaces.
     fn has_mixed_addresses(&self) -> bool {
-        let private = self.machines.iter().filter(|(host, _)| host.parse().is_ok_and(is_private)).count();
+        let private = self
+            .machines
+            .iter()
+            .filter(|(host, _)| host.parse().is_ok_and(is_private))
+            .count();
         (1..self.machines.len()).contains(&private)
     }
 
@@ -101,7 +123,8 @@ impl Datacenter {
 
     /// Settings of its servers.
     pub(super) fn config(&self, own: &Secrets) -> Value {
-        let ([server, server_key], [gateway, gateway_key]) = (self.pair("server"), self.pair("gateway"));
+        let ([server, server_key], [gateway, gateway_key]) =
+            (self.pair("server"), self.pair("gateway"));
         let mut config = json!({
             "datacenter": self.name, "data_dir": beside("data"),
             "server": true, "bootstrap_expect": self.machines.len().max(1),
@@ -113,7 +136,11 @@ impl Datacenter {
             },
         });
 
-        if let Some(Access { primary, default_policy }) = &self.access {
+        if let Some(Access {
+            primary,
+            default_policy,
+        }) = &self.access
+        {
             let tokens = own.tokens.as_ref();
             let secret = |of: fn(&Tokens) -> &String| tokens.map(of).cloned().unwrap_or_default();
             config["primary_datacenter"] = json!(primary);
@@ -138,7 +165,9 @@ impl Datacenter {
         if let Some(ip) = self.loopback() {
             (config["bind_addr"], config["client_addr"]) = (json!(ip), json!(ip));
         }
-        if self.listen.is_some() && (self.public.is_some() || self.machines.len() == 1 || self.has_mixed_addresses()) {
+        if self.listen.is_some()
+            && (self.public.is_some() || self.machines.len() == 1 || self.has_mixed_addresses())
+        {
             config["gateway"]["advertise"] = json!(self.gateways());
         }
         if self.machines.len() > 1 {
@@ -148,10 +177,14 @@ impl Datacenter {
     }
 
     fn servers(&self) -> Value {
-        self.machines.iter().map(|(host, _)| host.as_str()).collect()
+        self.machines
+            .iter()
+            .map(|(host, _)| host.as_str())
+            .collect()
     }
 
-    /// Settings of its other agents, which get certificates from the servers, and need their own tokens.
+    /// Settings of its other agents, which get certificates from the servers, and need their own
+    /// tokens.
     pub(super) fn agent(&self, own: &Secrets) -> Value {
         let mut config = json!({
             "datacenter": self.name, "data_dir": beside("data"), "retry_join": self.servers(), "encrypt": own.gossip,
@@ -166,9 +199,13 @@ impl Datacenter {
         config
     }
 
-    /// Environment variables for the command line. The servers renew its certificate, which they find beside their own.
+    /// Environment variables for the command line. The servers renew its certificate, which they
+    /// find beside their own.
     pub(super) fn env(&self) -> String {
-        let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), HTTPS_PORT);
+        let at = SocketAddr::new(
+            self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()),
+            HTTPS_PORT,
+        );
         let mut place = format!("{}{}", self.dir, self.name);
         for special in ["\\", "\"", "$", "`"] {
             place = place.replace(special, &format!("\\{special}"));
@@ -176,7 +213,8 @@ impl Datacenter {
 
         let mut locate = String::new();
         if self.dir.is_empty() {
-            // bash and zsh tell a file that is sourced where it lies; other shells look in the working directory.
+            // bash and zsh tell a file that is sourced where it lies; other shells look in the
+            // working directory.
             let [own, _] = self.pair("cli");
             locate = format!(
                 "causeway_dir=$(CDPATH= cd -- \"$(dirname -- \"${{BASH_SOURCE:-$0}}\")\" && pwd)\n\
@@ -199,16 +237,24 @@ impl Datacenter {
         )
     }
 
-    /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in a unit.
+    /// The packaged service unit, adapted to this directory. `None`: its path cannot be written in
+    /// a unit.
     pub(super) fn unit(&self) -> Option<String> {
         let unit = include_str!("../../causeway.service");
-        let dir = if self.dir.is_empty() { "/etc/causeway/" } else { self.dir.as_str() };
+        let dir = if self.dir.is_empty() {
+            "/etc/causeway/"
+        } else {
+            self.dir.as_str()
+        };
         let place = format!("{dir}{}", self.name);
-        is_plain(dir)
-            .then(|| unit.replace("/usr/bin/causeway agent", "causeway agent").replace("/etc/causeway", &place))
+        is_plain(dir).then(|| {
+            unit.replace("/usr/bin/causeway agent", "causeway agent")
+                .replace("/etc/causeway", &place)
+        })
     }
 
-    /// Writes all files except certificates into `dir`. The settings are last: their presence means that the directory is complete.
+    /// Writes all files except certificates into `dir`. The settings are last: their presence means
+    /// that the directory is complete.
     pub(super) fn write(
         &self,
         dir: &Path,
@@ -219,7 +265,11 @@ impl Datacenter {
         write(&dir.join(self.ca()), authorities)?;
         write(&dir.join("env"), &self.env())?;
         if self.access.is_some() {
-            let operators = own.tokens.as_ref().map(|tokens| tokens.operators.as_str()).unwrap_or_default();
+            let operators = own
+                .tokens
+                .as_ref()
+                .map(|tokens| tokens.operators.as_str())
+                .unwrap_or_default();
             write(&dir.join("token"), &format!("{operators}\n"))?;
         }
         if let Some(unit) = self.unit() {
@@ -227,19 +277,27 @@ impl Datacenter {
             files::replace(&path, unit, 0o644).map_err(disk(&path))?;
         }
         write(&dir.join("agent").join(self.ca()), authorities)?;
-        write(&dir.join("agent/agent.json"), &format!("{:#}\n", self.agent(own)))?;
+        write(
+            &dir.join("agent/agent.json"),
+            &format!("{:#}\n", self.agent(own)),
+        )?;
         write(&dir.join("server.json"), &format!("{settings:#}\n"))
     }
 }
 
 /// Whether this is an absolute path that never needs quoting.
 pub(super) fn is_plain(dir: &str) -> bool {
-    dir.starts_with('/') && dir.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+    dir.starts_with('/')
+        && dir
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
 }
 
 /// Parses comma-separated hosts and ports of gateways.
 pub(super) fn addresses(text: &str) -> Result<Vec<(String, u16)>, String> {
-    text.split(',').map(|text| machine(text).ok_or_else(|| format!("{text:?} is no address"))).collect()
+    text.split(',')
+        .map(|text| machine(text).ok_or_else(|| format!("{text:?} is no address")))
+        .collect()
 }
 
 /// Parses the host and port of a gateway.
@@ -277,7 +335,10 @@ pub(super) struct Tokens {
 
 impl Secrets {
     pub(super) fn new(tokens: Option<Tokens>) -> Result<Self, FederationError> {
-        Ok(Self { gossip: keygen::key().map_err(FederationError::Usage)?, tokens })
+        Ok(Self {
+            gossip: keygen::key().map_err(FederationError::Usage)?,
+            tokens,
+        })
     }
 }
 
@@ -291,16 +352,21 @@ pub(super) struct TokenSpec<'a> {
     pub(super) datacenters: Vec<String>,
 }
 
-/// Rules of [`Tokens::agent`]: register the nodes of this datacenter, and store the shared state of its gateways.
+/// Rules of [`Tokens::agent`]: register the nodes of this datacenter, and store the shared state of
+/// its gateways.
 pub(super) const AGENT: &str = r#"node_prefix "" { policy = "write" } service_prefix "" { policy = "read" } key_prefix "causeway/federation/" { policy = "write" }"#;
-/// Rules of [`Tokens::replication`]. Read access suffices, since replicated tokens contain no secrets.
-pub(super) const REPLICATION: &str =
-    r#"acl = "read" operator = "read" service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }"#;
+/// Rules of [`Tokens::replication`]. Read access suffices, since replicated tokens contain no
+/// secrets.
+pub(super) const REPLICATION: &str = r#"acl = "read" operator = "read" service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }"#;
 
 impl Tokens {
     pub(super) fn new() -> Self {
         let [operators, agent, replication] = [(); 3].map(|()| uuid::v4_from_bits(rand::random()));
-        Self { operators, agent, replication }
+        Self {
+            operators,
+            agent,
+            replication,
+        }
     }
 
     /// All tokens, that of the operators first.

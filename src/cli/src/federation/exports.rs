@@ -1,4 +1,5 @@
-//! `federation exports` and `kv replication`: shows permissions between datacenters, and the state of replicated keys.
+//! `federation exports` and `kv replication`: shows permissions between datacenters, and the state
+//! of replicated keys.
 
 use std::process::ExitCode;
 
@@ -50,12 +51,21 @@ fn describe(export: &Export) -> String {
         resources.push("sessions".to_owned());
     }
 
-    let Export { methods, networks, .. } = export;
+    let Export {
+        methods, networks, ..
+    } = export;
     let operations = export.operations.join("+");
     if resources.is_empty() {
-        let granted: Vec<&str> =
-            methods.iter().map(String::as_str).filter(|method| ADMINISTRATIVE_METHODS.contains(method)).collect();
-        return if granted.is_empty() { "nothing".to_owned() } else { format!("{operations} {}", granted.join(", ")) };
+        let granted: Vec<&str> = methods
+            .iter()
+            .map(String::as_str)
+            .filter(|method| ADMINISTRATIVE_METHODS.contains(method))
+            .collect();
+        return if granted.is_empty() {
+            "nothing".to_owned()
+        } else {
+            format!("{operations} {}", granted.join(", "))
+        };
     }
 
     let mut text = format!("{operations} {}", resources.join(", "));
@@ -66,14 +76,22 @@ fn describe(export: &Export) -> String {
         text.push_str(&format!(", {} calls a second", export.rate));
     }
     let udp_ports = export.udp_ports.iter().map(|port| format!("{port}/udp"));
-    let ports: Vec<String> = export.ports.iter().map(u32::to_string).chain(udp_ports).collect();
+    let ports: Vec<String> = export
+        .ports
+        .iter()
+        .map(u32::to_string)
+        .chain(udp_ports)
+        .collect();
     if !ports.is_empty() {
         text.push_str(&format!(", ports {} of their nodes", ports.join(" ")));
     }
     if !networks.is_empty() {
         text.push_str(&format!(", also in {}", networks.join(" ")));
     }
-    for (limit, scope) in [(export.flows, "datacenter"), (export.flows_per_client, "node")] {
+    for (limit, scope) in [
+        (export.flows, "datacenter"),
+        (export.flows_per_client, "node"),
+    ] {
         if limit > 0 {
             text.push_str(&format!(", {limit} connections of one {scope}"));
         }
@@ -83,12 +101,22 @@ fn describe(export: &Export) -> String {
 
 /// Describes the permissions of a datacenter; `exports`: response of `/v1/internal/exports`.
 pub fn summary(exports: &Exports, datacenter: &str) -> String {
-    let concerned = exports.rules.iter().filter(|rule| rule.to == "*" || rule.to.eq_ignore_ascii_case(datacenter));
-    let mut grants: Vec<String> = concerned.map(describe).filter(|grant| grant != "nothing").collect();
+    let concerned = exports
+        .rules
+        .iter()
+        .filter(|rule| rule.to == "*" || rule.to.eq_ignore_ascii_case(datacenter));
+    let mut grants: Vec<String> = concerned
+        .map(describe)
+        .filter(|grant| grant != "nothing")
+        .collect();
     if exports.open {
         grants.insert(0, OPEN.to_owned());
     }
-    if grants.is_empty() { "nothing".to_owned() } else { grants.join("; ") }
+    if grants.is_empty() {
+        "nothing".to_owned()
+    } else {
+        grants.join("; ")
+    }
 }
 
 fn exports(input: &Input) -> ExitCode {
@@ -101,7 +129,9 @@ fn exports(input: &Input) -> ExitCode {
 
         let Exports { open, rules, .. } = client::document(&found)?;
         if open && rules.is_empty() {
-            print_out(&format!("every linked datacenter: {OPEN}, {CLOSED}, since no exports are set\n"));
+            print_out(&format!(
+                "every linked datacenter: {OPEN}, {CLOSED}, since no exports are set\n"
+            ));
             return Ok(ExitCode::SUCCESS);
         }
         let mut rows = vec![["To", "May"].map(str::to_owned).to_vec()];
@@ -127,16 +157,42 @@ fn replication(input: &Input) -> ExitCode {
         if input.value("format") == Some("json") {
             print_out(&format!("{found:#}\n"));
         } else {
-            let head = ["From", "Prefix", "Here", "State", "Lag", "Keys", "Index", "Error"];
+            let head = [
+                "From", "Prefix", "Here", "State", "Lag", "Keys", "Index", "Error",
+            ];
             let mut rows = vec![head.map(str::to_owned).to_vec()];
             for replica in replicas {
-                let lag = replica.lag_ms.map_or("-".to_owned(), |ms| format!("{}.{} s", ms / 1000, ms % 1000 / 100));
-                let Replica { from, prefix, to_prefix, state, keys, index, error, .. } = replica;
-                rows.push(vec![from, prefix, to_prefix, state, lag, keys.to_string(), index.to_string(), error]);
+                let lag = replica.lag_ms.map_or("-".to_owned(), |ms| {
+                    format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+                });
+                let Replica {
+                    from,
+                    prefix,
+                    to_prefix,
+                    state,
+                    keys,
+                    index,
+                    error,
+                    ..
+                } = replica;
+                rows.push(vec![
+                    from,
+                    prefix,
+                    to_prefix,
+                    state,
+                    lag,
+                    keys.to_string(),
+                    index.to_string(),
+                    error,
+                ]);
             }
             print_out(&columns(&rows));
         }
-        Ok(if in_sync { ExitCode::SUCCESS } else { ExitCode::from(2) })
+        Ok(if in_sync {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(2)
+        })
     })
 }
 
@@ -148,8 +204,7 @@ mod tests {
 
     #[test]
     fn summaries() {
-        let rule =
-            |to: &str| json!({"To": to, "Services": ["web", "api*"], "KV": [], "Operations": ["read"], "Methods": []});
+        let rule = |to: &str| json!({"To": to, "Services": ["web", "api*"], "KV": [], "Operations": ["read"], "Methods": []});
         let all = json!({"To": "*", "KV": ["*"], "Sessions": true, "Operations": ["read", "write"], "Methods": ["kv"], "Rate": 50});
         let exports = json!({"Open": false, "Rules": [rule("dc2"), all, {"To": "*", "Operations": ["read"]}]});
         let exports: Exports = client::document(&exports).unwrap();
@@ -157,15 +212,27 @@ mod tests {
             summary(&exports, "DC2"),
             "read services web api*; read+write all keys, sessions by kv, 50 calls a second"
         );
-        assert_eq!(summary(&exports, "dc3"), "read+write all keys, sessions by kv, 50 calls a second");
-        assert_eq!(summary(&client::document(&json!({"Open": false, "Rules": []})).unwrap(), "dc3"), "nothing");
+        assert_eq!(
+            summary(&exports, "dc3"),
+            "read+write all keys, sessions by kv, 50 calls a second"
+        );
+        assert_eq!(
+            summary(
+                &client::document(&json!({"Open": false, "Rules": []})).unwrap(),
+                "dc3"
+            ),
+            "nothing"
+        );
         let galera = json!({"To": "dc2", "Services": ["db"], "Operations": ["connect"], "Ports": [4567], "Flows": 9});
         assert_eq!(
             describe(&client::document(&galera).unwrap()),
             "connect services db, ports 4567 of their nodes, 9 connections of one datacenter"
         );
         let connect = json!({"To": "*", "Services": ["db"], "Operations": ["connect"]});
-        let open = summary(&client::document(&json!({"Open": true, "Rules": [connect]})).unwrap(), "dc3");
+        let open = summary(
+            &client::document(&json!({"Open": true, "Rules": [connect]})).unwrap(),
+            "dc3",
+        );
         assert!(open == "all data; connect services db", "{open}");
     }
 }

@@ -1,5 +1,5 @@
-//! `federation join`: redeems a join token for certificates, and writes the directory of a new datacenter or gateway, or replaces old
-//! certificates.
+//! `federation join`: redeems a join token for certificates, and writes the directory of a new
+//! datacenter or gateway, or replaces old certificates.
 
 mod datacenter;
 mod gateway;
@@ -10,7 +10,9 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use causeway_gateway::Proxy;
-use causeway_gateway::federation::join::{JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through};
+use causeway_gateway::federation::join::{
+    JoinError, JoinGrant, Keys, Kind, Purpose, Token, redeem_through,
+};
 
 use super::directory::{self, Datacenter};
 use super::{FederationError, disk, write};
@@ -29,13 +31,21 @@ pub static JOIN: Command = Command {
            `federation token create -gateway`, DIR/NAME is the folder of another gateway; with one of -renew, new certificates replace those\n\
            in DIR/NAME.",
     flags: &[
-        flag("out", "dir", "Output directory. Default: ./federation-NAME."),
+        flag(
+            "out",
+            "dir",
+            "Output directory. Default: ./federation-NAME.",
+        ),
         flag(
             "data-dir",
             "dir",
             "The agent's data directory: writes to its folder \"join\" and names it in gateway.json.",
         ),
-        flag("datacenter", "name", "Name of this datacenter. Default: the one in the token."),
+        flag(
+            "datacenter",
+            "name",
+            "Name of this datacenter. Default: the one in the token.",
+        ),
         flag(
             "servers",
             "addresses",
@@ -101,14 +111,21 @@ struct Machine<'a> {
 impl<'a> Machine<'a> {
     fn read(input: &'a Input) -> Result<Self, FederationError> {
         let [text] = input.operands.as_slice() else {
-            return Err(FederationError::Usage("give one token: causeway federation join TOKEN".to_owned()));
+            return Err(FederationError::Usage(
+                "give one token: causeway federation join TOKEN".to_owned(),
+            ));
         };
         let token = Token::parse(text).map_err(JoinError::from)?;
-        let name = input.value("datacenter").unwrap_or(&token.datacenter).to_ascii_lowercase();
+        let name = input
+            .value("datacenter")
+            .unwrap_or(&token.datacenter)
+            .to_ascii_lowercase();
 
         let listen = input.value("listen").unwrap_or("none");
         if listen != "none" && listen.parse::<std::net::SocketAddr>().is_err() {
-            return Err(FederationError::Usage(format!("-listen {listen:?}: write it as 0.0.0.0:443, or none")));
+            return Err(FederationError::Usage(format!(
+                "-listen {listen:?}: write it as 0.0.0.0:443, or none"
+            )));
         }
         let public = match input.value("public").map(directory::addresses) {
             None => None,
@@ -125,22 +142,36 @@ impl<'a> Machine<'a> {
             (Some(out), _) => PathBuf::from(out),
             (None, Some(dir)) => dir.join("join"),
             // The directory written by `federation create`.
-            (None, None) if token.purpose() == Purpose::Renewal && Path::new(&name).is_dir() => PathBuf::from("."),
+            (None, None) if token.purpose() == Purpose::Renewal && Path::new(&name).is_dir() => {
+                PathBuf::from(".")
+            }
             (None, None) => PathBuf::from(format!("federation-{name}")),
         };
         let out = std::path::absolute(&out).map_err(disk(&out))?;
 
         let proxy = input.value("proxy");
         let servers = input.value("servers");
-        Ok(Self { token, name, listen, public, data_dir, out, proxy, through: through(proxy)?, servers })
+        Ok(Self {
+            token,
+            name,
+            listen,
+            public,
+            data_dir,
+            out,
+            proxy,
+            through: through(proxy)?,
+            servers,
+        })
     }
 
-    /// Redeems the token with new keys, or with those of an earlier attempt whose response was lost: the gateway returns the same
-    /// response for the same keys.
+    /// Redeems the token with new keys, or with those of an earlier attempt whose response was
+    /// lost: the gateway returns the same response for the same keys.
     fn redeem(&self) -> Result<(Keys, JoinGrant), FederationError> {
         let pending = self.out.join(PENDING);
         let was_there = self.out.exists();
-        let stored: Vec<String> = pending_keys(&pending).map_while(|path| std::fs::read_to_string(path).ok()).collect();
+        let stored: Vec<String> = pending_keys(&pending)
+            .map_while(|path| std::fs::read_to_string(path).ok())
+            .collect();
         let keys = Keys::new(Some(&stored))?;
         for (path, key) in pending_keys(&pending).zip(&keys.0) {
             write(&path, &key.key_pem)?;
@@ -149,7 +180,12 @@ impl<'a> Machine<'a> {
             .enable_all()
             .build()
             .map_err(|e| FederationError::Usage(format!("cannot start: {e}")))?;
-        let outcome = runtime.block_on(redeem_through(&self.token, &self.name, &keys, self.through.as_ref()));
+        let outcome = runtime.block_on(redeem_through(
+            &self.token,
+            &self.name,
+            &keys,
+            self.through.as_ref(),
+        ));
         runtime.shutdown_timeout(Duration::from_millis(100));
         if matches!(outcome, Err(JoinError::Refused { .. })) {
             // These keys will not be certified.
@@ -162,7 +198,8 @@ impl<'a> Machine<'a> {
         Ok((keys, outcome?))
     }
 
-    /// The datacenter's directory, as written by `federation create`. `machines`: those that run a server.
+    /// The datacenter's directory, as written by `federation create`. `machines`: those that run a
+    /// server.
     fn datacenter(&self, machines: Vec<(String, u16)>, granted: &JoinGrant) -> Datacenter {
         Datacenter {
             name: self.name.clone(),
@@ -185,15 +222,25 @@ fn pending_keys(pending: &Path) -> impl Iterator<Item = PathBuf> {
     names.map(move |name| pending.join(format!("{name}.pem")))
 }
 
-/// Certificate and key for the command line, in PEM format. Gateways of earlier releases issue none, and the agent's serves instead.
+/// Certificate and key for the command line, in PEM format. Gateways of earlier releases issue
+/// none, and the agent's serves instead.
 fn command_line<'a>(keys: &'a Keys, granted: &'a JoinGrant) -> Option<[&'a str; 2]> {
-    let mut roles = Kind::ALL.iter().zip(granted.certificates.iter().zip(&keys.0));
-    let of_agent = roles.find(|(kind, _)| **kind == Kind::Agent).map(|(_, pair)| pair);
-    let (certificate, key) = granted.cli_certificate.as_ref().zip(keys.command_line()).or(of_agent)?;
+    let mut roles = Kind::ALL
+        .iter()
+        .zip(granted.certificates.iter().zip(&keys.0));
+    let of_agent = roles
+        .find(|(kind, _)| **kind == Kind::Agent)
+        .map(|(_, pair)| pair);
+    let (certificate, key) = granted
+        .cli_certificate
+        .as_ref()
+        .zip(keys.command_line())
+        .or(of_agent)?;
     Some([certificate.as_str(), key.key_pem.as_str()])
 }
 
-/// Removes the keys stored for another attempt, and nothing else: the directory may have other files of the operator.
+/// Removes the keys stored for another attempt, and nothing else: the directory may have other
+/// files of the operator.
 fn forget_keys(pending: &Path) {
     // Best effort: another attempt would reuse them.
     for path in pending_keys(pending) {
@@ -207,10 +254,14 @@ fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
     match proxy {
         Some("none") => Ok(None),
         // An explicit proxy applies to all addresses.
-        Some(text) => Proxy::parse(text, "").map(Some).map_err(|e| FederationError::Usage(format!("-proxy: {e}"))),
+        Some(text) => Proxy::parse(text, "")
+            .map(Some)
+            .map_err(|e| FederationError::Usage(format!("-proxy: {e}"))),
         None => Proxy::of_environment(|name| std::env::var(name).ok())
             .transpose()
-            .map_err(|e| FederationError::Usage(format!("HTTPS_PROXY: {e} (or -proxy=none, to go without)"))),
+            .map_err(|e| {
+                FederationError::Usage(format!("HTTPS_PROXY: {e} (or -proxy=none, to go without)"))
+            }),
     }
 }
 
@@ -222,9 +273,13 @@ fn joined(input: &Input) -> Result<String, FederationError> {
         Purpose::Renewal => renewal::join(&machine)?,
     };
     forget_keys(&machine.out.join(PENDING));
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let clocks = granted.clock_warning(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
-    let clocks = clocks.map(|text| format!("WARNING: {text}.\n\n")).unwrap_or_default();
+    let clocks = clocks
+        .map(|text| format!("WARNING: {text}.\n\n"))
+        .unwrap_or_default();
     Ok(format!("{done}Joined by {}.\n{clocks}", granted.path))
 }
 
@@ -244,7 +299,10 @@ mod tests {
         keep();
         std::fs::write(pending.join("orders.csv"), "").unwrap();
         forget_keys(&pending);
-        let left: Vec<_> = std::fs::read_dir(&pending).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let left: Vec<_> = std::fs::read_dir(&pending)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect();
         assert_eq!(left, ["orders.csv"]);
     }
 }

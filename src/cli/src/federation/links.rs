@@ -55,10 +55,15 @@ fn both_directions(traffic: &Traffic) -> String {
 
 fn transport(link: &Link) -> String {
     let Link { transport, via, .. } = link;
-    if via.is_empty() { transport.clone() } else { format!("{transport} via {via}") }
+    if via.is_empty() {
+        transport.clone()
+    } else {
+        format!("{transport} via {via}")
+    }
 }
 
-/// Formats tables of all links, with the reasons for each; `datacenters`: from `/v1/internal/federation`.
+/// Formats tables of all links, with the reasons for each; `datacenters`: from
+/// `/v1/internal/federation`.
 pub fn tables(datacenters: &[DatacenterLinks]) -> String {
     let head = |names: &[&str]| vec![names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>()];
     let mut lines = head(&[
@@ -113,7 +118,8 @@ pub fn tables(datacenters: &[DatacenterLinks]) -> String {
                 number(link.mtu_bytes),
                 number(link.migrations),
                 link.fallbacks.to_string(),
-                link.clock_skew_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms")),
+                link.clock_skew_ms
+                    .map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms")),
             ]);
             volume.push(vec![
                 id.clone(),
@@ -129,8 +135,13 @@ pub fn tables(datacenters: &[DatacenterLinks]) -> String {
                 number(link.black_holes),
             ]);
 
-            let Link { reason, standing, .. } = link;
-            explain(format!("  {id}  {datacenter}, {}: {reason} ({standing})", transport(link)));
+            let Link {
+                reason, standing, ..
+            } = link;
+            explain(format!(
+                "  {id}  {datacenter}, {}: {reason} ({standing})",
+                transport(link)
+            ));
             if link.fallbacks > 0 {
                 let reason = &link.fallback_reason;
                 let ago = age(link.fallback_ms.unwrap_or(0));
@@ -164,13 +175,33 @@ mod tests {
             "Standing": "the direct link", "Bytes": {"RPC": {"Sent": 12_345, "Received": 7}}});
         let tcp = json!({"ID": 2, "Gateway": "g", "Transport": "tcp", "State": "up", "Fallbacks": 2, "FallbackMs": 600_000,
             "FallbackReason": "quic: no answer to probes", "Reason": "r", "Standing": "s", "LastError": "closed by peer: \u{1b}[2J"});
-        let text = tables(&[document(&json!({"Datacenter": "dc2", "Links": [quic, tcp]})).unwrap()]);
-        let line = |n: usize| text.lines().nth(n).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
-        assert_eq!(line(1), "1 dc2 g quic up calls us 10.0.0.1:443 5s 20.5 ms 1.5 % (15) 1452 0 0 -3 ms");
+        let text =
+            tables(&[document(&json!({"Datacenter": "dc2", "Links": [quic, tcp]})).unwrap()]);
+        let line = |n: usize| {
+            text.lines()
+                .nth(n)
+                .unwrap()
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        assert_eq!(
+            line(1),
+            "1 dc2 g quic up calls us 10.0.0.1:443 5s 20.5 ms 1.5 % (15) 1452 0 0 -3 ms"
+        );
         assert_eq!(line(2), "2 dc2 g tcp up - them 0s - - - - 2 -");
         assert!(text.contains("12k / 7"), "{text}");
-        assert!(text.contains("last fallback 10m ago: quic: no answer to probes"), "{text}");
-        assert!(text.contains("last error: closed by peer: \\x1b[2J\n"), "{text}");
-        assert_eq!(tables(&[document(&json!({"Datacenter": "dc1", "Links": []})).unwrap()]), "no links\n");
+        assert!(
+            text.contains("last fallback 10m ago: quic: no answer to probes"),
+            "{text}"
+        );
+        assert!(
+            text.contains("last error: closed by peer: \\x1b[2J\n"),
+            "{text}"
+        );
+        assert_eq!(
+            tables(&[document(&json!({"Datacenter": "dc1", "Links": []})).unwrap()]),
+            "no links\n"
+        );
     }
 }

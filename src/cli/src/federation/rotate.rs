@@ -1,5 +1,6 @@
-//! `federation rotate`: replaces gossip keys, tokens or the certificate authority in all datacenters. The next step is derived from the
-//! datacenters' state, so the command can be repeated after a failure.
+//! `federation rotate`: replaces gossip keys, tokens or the certificate authority in all
+//! datacenters. The next step is derived from the datacenters' state, so the command can be
+//! repeated after a failure.
 
 mod authority;
 mod retries;
@@ -36,7 +37,11 @@ pub static ROTATE: Command = Command {
             "path",
             "For authority: PEM file with its private key. Default: beside CONSUL_CACERT, as `federation create` names it.",
         ),
-        flag("timeout", "duration", "Time for which a step that fails is tried again. Default: 5m."),
+        flag(
+            "timeout",
+            "duration",
+            "Time for which a step that fails is tried again. Default: 5m.",
+        ),
     ],
     http: true,
     run,
@@ -46,12 +51,17 @@ fn run(input: &Input) -> ExitCode {
     let [what] = input.operands.as_slice() else {
         return fail("Usage: causeway federation rotate gossip|tokens|authority");
     };
-    let body: fn(&Api, &Input, &[String], &Retries<'_>) -> Result<bool, ApiError> = match what.as_str() {
-        "gossip" => gossip,
-        "tokens" => tokens::rotate,
-        "authority" => authority::rotate,
-        other => return fail(&format!("Cannot rotate {other:?}: write gossip, tokens or authority")),
-    };
+    let body: fn(&Api, &Input, &[String], &Retries<'_>) -> Result<bool, ApiError> =
+        match what.as_str() {
+            "gossip" => gossip,
+            "tokens" => tokens::rotate,
+            "authority" => authority::rotate,
+            other => {
+                return fail(&format!(
+                    "Cannot rotate {other:?}: write gossip, tokens or authority"
+                ));
+            }
+        };
     let time = match input.duration("timeout", TIMEOUT).map(u64::try_from) {
         Ok(Ok(time)) => Duration::from_nanos(time),
         Ok(Err(_)) => return fail("-timeout must not be negative"),
@@ -64,12 +74,18 @@ fn run(input: &Input) -> ExitCode {
             return Err(error);
         }
         let retries = Retries::new(api, time);
-        let datacenters = retries.retry("the list of datacenters", is_transient, || datacenters(api, input))?;
+        let datacenters = retries.retry("the list of datacenters", is_transient, || {
+            datacenters(api, input)
+        })?;
         let done = body(api, input, &datacenters, &retries)?;
         if !done {
             eprintln!("\nWhen this is mended, run the same command again: it goes on from there");
         }
-        Ok(if done { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if done {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        })
     })
 }
 
@@ -126,7 +142,10 @@ fn request_rotation(
     datacenter: &str,
     body: impl Into<bytes::Bytes>,
 ) -> Result<String, RotationError> {
-    let path = format!("/v1/operator/rotate/{what}?dc={}", escape(datacenter, false));
+    let path = format!(
+        "/v1/operator/rotate/{what}?dc={}",
+        escape(datacenter, false)
+    );
     let rotation: Rotation = api.request("PUT", &path, body)?.document()?;
     Ok(rotation.num_nodes.to_string())
 }
@@ -139,13 +158,23 @@ fn tell(datacenter: &str, outcome: Result<&String, &RotationError>) {
     }
 }
 
-fn gossip(api: &Api, _: &Input, datacenters: &[String], retries: &Retries<'_>) -> Result<bool, ApiError> {
+fn gossip(
+    api: &Api,
+    _: &Input,
+    datacenters: &[String],
+    retries: &Retries<'_>,
+) -> Result<bool, ApiError> {
     let failed = retries.everywhere(datacenters, &|datacenter| {
         let members = request_rotation(api, "gossip", datacenter, "")?;
-        Ok(format!("{members} members use a new gossip key, and have no other"))
+        Ok(format!(
+            "{members} members use a new gossip key, and have no other"
+        ))
     });
     if !failed.is_empty() && failed.len() < datacenters.len() {
-        let flags: String = failed.iter().map(|(datacenter, _)| format!(" -datacenter {datacenter}")).collect();
+        let flags: String = failed
+            .iter()
+            .map(|(datacenter, _)| format!(" -datacenter {datacenter}"))
+            .collect();
         eprintln!("\nFor these alone: causeway federation rotate gossip{flags}");
     }
     Ok(failed.is_empty())

@@ -20,7 +20,8 @@ use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
 use crate::args::printable::cell;
 use crate::client::ApiError;
 
-/// Reads of the destination while written items are replicated back from the primary datacenter, and the pause between two.
+/// Reads of the destination while written items are replicated back from the primary datacenter,
+/// and the pause between two.
 const MAX_REPLICATION_READS: usize = 120;
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -52,7 +53,8 @@ pub(super) struct Import<'a> {
     secrets: BTreeMap<String, String>,
     /// Tokens that cannot be copied, with the reasons, by key.
     refused_tokens: BTreeMap<String, String>,
-    /// Items that were not copied. A token that named such a policy would get the permissions of the destination's policy of that name.
+    /// Items that were not copied. A token that named such a policy would get the permissions of
+    /// the destination's policy of that name.
     failed: BTreeSet<(Kind, String)>,
     report: Report,
 }
@@ -64,7 +66,10 @@ impl<'a> Import<'a> {
         options: &'a Options,
     ) -> Result<ExitCode, ImportError> {
         let (keeper, record) = if destination.is_causeway || !source.is_causeway {
-            (destination, Record::load(destination, "from", &source.datacenter)?)
+            (
+                destination,
+                Record::load(destination, "from", &source.datacenter)?,
+            )
         } else {
             (source, Record::load(source, "to", &destination.datacenter)?)
         };
@@ -90,7 +95,8 @@ impl<'a> Import<'a> {
         Ok(import.report.finish())
     }
 
-    /// Reads both ends completely, so that anything hidden stops the import before its first write. Returns the items to copy.
+    /// Reads both ends completely, so that anything hidden stops the import before its first write.
+    /// Returns the items to copy.
     fn prepare(&mut self) -> Result<BTreeMap<Kind, Items>, ImportError> {
         let mut desired = BTreeMap::new();
         for kind in Kind::ALL {
@@ -99,17 +105,32 @@ impl<'a> Import<'a> {
         }
 
         let valid = match self.options.valid.as_slice() {
-            [] => self.is_federated.then(|| vec![self.destination.datacenter.clone()]),
+            [] => self
+                .is_federated
+                .then(|| vec![self.destination.datacenter.clone()]),
             named if named.iter().any(|name| name == "*") => None,
             named => Some(named.to_vec()),
         };
         if let (Some(valid), Some(_)) = (&valid, &self.source.token) {
-            eprintln!("Imported permissions are valid only in {} (-valid-datacenter).", valid.join(", "));
+            eprintln!(
+                "Imported permissions are valid only in {} (-valid-datacenter).",
+                valid.join(", ")
+            );
         }
-        let has_read_only = self.existing[&Kind::Policy].values().any(|policy| policy.id == GLOBAL_READ_ONLY_ID);
+        let has_read_only = self.existing[&Kind::Policy]
+            .values()
+            .any(|policy| policy.id == GLOBAL_READ_ONLY_ID);
         let source = self.source.datacenter.as_str();
         let destination = self.destination.datacenter.as_str();
-        let remarks = adapt(&mut desired, &Scope { source, destination, valid, has_read_only });
+        let remarks = adapt(
+            &mut desired,
+            &Scope {
+                source,
+                destination,
+                valid,
+                has_read_only,
+            },
+        );
         for note in &remarks.notes {
             eprintln!("{}", cell(note));
         }
@@ -121,17 +142,27 @@ impl<'a> Import<'a> {
         Ok(desired)
     }
 
-    /// Reads the secrets of new tokens, and removes from both ends those that the destination has under another accessor ID.
+    /// Reads the secrets of new tokens, and removes from both ends those that the destination has
+    /// under another accessor ID.
     fn prepare_tokens(&mut self, tokens: &mut Items) -> Result<(), ImportError> {
         let existing = &self.existing[&Kind::Token];
-        let policies = self.source.token.as_ref().map_or(&[][..], |own| &own.policies);
+        let policies = self
+            .source
+            .token
+            .as_ref()
+            .map_or(&[][..], |own| &own.policies);
         let is_global_management = policies.iter().any(|link| link.id == GLOBAL_MANAGEMENT_ID);
 
         let mut twins = Vec::new();
-        for (key, token) in tokens.iter().filter(|(key, _)| !existing.contains_key(*key)) {
+        for (key, token) in tokens
+            .iter()
+            .filter(|(key, _)| !existing.contains_key(*key))
+        {
             if token.id.is_empty() {
-                self.refused_tokens
-                    .insert(key.clone(), "Consul has not given this legacy token an accessor ID yet".to_owned());
+                self.refused_tokens.insert(
+                    key.clone(),
+                    "Consul has not given this legacy token an accessor ID yet".to_owned(),
+                );
                 continue;
             }
             let path = format!("/v1/acl/token/{}", token.id);
@@ -140,18 +171,29 @@ impl<'a> Import<'a> {
                 if !is_global_management {
                     return Err(self.source.hidden(&path));
                 }
-                self.refused_tokens.insert(key.clone(), "the source does not have its secret".to_owned());
+                self.refused_tokens.insert(
+                    key.clone(),
+                    "the source does not have its secret".to_owned(),
+                );
                 continue;
             }
 
-            match self.destination.api.get_as(&secret, "/v1/acl/token/self")?.document::<Token>() {
+            match self
+                .destination
+                .api
+                .get_as(&secret, "/v1/acl/token/self")?
+                .document::<Token>()
+            {
                 Ok(twin) => twins.push((key.clone(), Kind::Token.key(&twin.accessor_id))),
-                Err(ApiError::Refused { code: 403 | 404, .. }) if uuid::is_valid(&secret) => {
+                Err(ApiError::Refused {
+                    code: 403 | 404, ..
+                }) if uuid::is_valid(&secret) => {
                     self.secrets.insert(key.clone(), secret);
                 }
-                Err(ApiError::Refused { code: 403 | 404, .. }) => {
-                    let reason =
-                        "its secret is not a UUID. Give its clients a new token, and delete this one at the source";
+                Err(ApiError::Refused {
+                    code: 403 | 404, ..
+                }) => {
+                    let reason = "its secret is not a UUID. Give its clients a new token, and delete this one at the source";
                     self.refused_tokens.insert(key.clone(), reason.to_owned());
                 }
                 Err(error) => return Err(error.into()),
@@ -159,11 +201,18 @@ impl<'a> Import<'a> {
         }
 
         for (key, twin_key) in twins {
-            let twin = self.existing.entry(Kind::Token).or_default().remove(&twin_key);
+            let twin = self
+                .existing
+                .entry(Kind::Token)
+                .or_default()
+                .remove(&twin_key);
             if let (Some(token), Some(twin)) = (tokens.remove(&key), twin)
                 && grants(&token) != grants(&twin)
             {
-                let note = format!("tokens: {key}: its secret is that of {twin_key}, which keeps {}", grants(&twin));
+                let note = format!(
+                    "tokens: {key}: its secret is that of {twin_key}, which keeps {}",
+                    grants(&twin)
+                );
                 eprintln!("{}", cell(&note));
             }
             self.report.counts(Kind::Token).same += 1;
@@ -172,7 +221,9 @@ impl<'a> Import<'a> {
     }
 
     fn copy_all(&mut self, desired: &BTreeMap<Kind, Items>) -> Result<(), ImportError> {
-        let kinds = Kind::ALL.into_iter().filter(|kind| !kind.is_acl() || self.source.token.is_some());
+        let kinds = Kind::ALL
+            .into_iter()
+            .filter(|kind| !kind.is_acl() || self.source.token.is_some());
         let kinds: Vec<Kind> = kinds.collect();
         for kind in kinds.iter().copied() {
             self.copy(kind, &desired[&kind])?;
@@ -184,7 +235,8 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Saves the record. A rollback continues without it, since its source may no longer accept writes.
+    /// Saves the record. A rollback continues without it, since its source may no longer accept
+    /// writes.
     fn save(&mut self) -> Result<(), ImportError> {
         if self.options.diff {
             return Ok(());
@@ -197,7 +249,11 @@ impl<'a> Import<'a> {
     }
 
     fn may_overwrite(&self, kind: Kind) -> bool {
-        if kind.is_shared() { self.options.overwrite_shared } else { self.options.overwrite }
+        if kind.is_shared() {
+            self.options.overwrite_shared
+        } else {
+            self.options.overwrite
+        }
     }
 
     /// Writes the new and changed items of a kind.
@@ -205,7 +261,8 @@ impl<'a> Import<'a> {
         self.report.counts(kind);
         if kind.is_acl() && self.destination.token.is_none() {
             for item in desired.values() {
-                self.report.refused(kind, &item.name, "access control is off at the destination");
+                self.report
+                    .refused(kind, &item.name, "access control is off at the destination");
             }
             return Ok(());
         }
@@ -215,21 +272,38 @@ impl<'a> Import<'a> {
         }
 
         let existing = self.existing.remove(&kind).unwrap_or_default();
-        let anonymous = desired.get(ANONYMOUS).zip(existing.get(ANONYMOUS)).filter(|_| kind == Kind::Token);
-        let anonymous = anonymous.map(|(source, destination)| merged_anonymous(source, destination));
+        let anonymous = desired
+            .get(ANONYMOUS)
+            .zip(existing.get(ANONYMOUS))
+            .filter(|_| kind == Kind::Token);
+        let anonymous =
+            anonymous.map(|(source, destination)| merged_anonymous(source, destination));
         let mut writes = Vec::new();
         for (key, item) in desired {
-            let item = anonymous.as_ref().filter(|_| key == ANONYMOUS).unwrap_or(item);
-            let write = Write { key, item, replaces: existing.get(key) };
+            let item = anonymous
+                .as_ref()
+                .filter(|_| key == ANONYMOUS)
+                .unwrap_or(item);
+            let write = Write {
+                key,
+                item,
+                replaces: existing.get(key),
+            };
             if self.admit(kind, &write) {
                 writes.push(write);
             }
         }
         if kind == Kind::ConfigEntry {
-            writes.sort_by_key(|write| config_kinds().position(|kind| write.item.body["Kind"] == kind));
+            writes.sort_by_key(|write| {
+                config_kinds().position(|kind| write.item.body["Kind"] == kind)
+            });
         }
 
-        let shown = if self.options.diff { None } else { self.write_all(kind, &writes)? };
+        let shown = if self.options.diff {
+            None
+        } else {
+            self.write_all(kind, &writes)?
+        };
         // Tokens with a twin are no longer in `existing`, and must not come back.
         let mut shown = shown.unwrap_or_else(|| existing.clone());
         shown.retain(|key, _| existing.contains_key(key) || desired.contains_key(key));
@@ -237,9 +311,14 @@ impl<'a> Import<'a> {
         Ok(())
     }
 
-    /// Counts an item of the source, reports a conflict, and returns whether the item is to be written.
+    /// Counts an item of the source, reports a conflict, and returns whether the item is to be
+    /// written.
     fn admit(&mut self, kind: Kind, write: &Write<'_>) -> bool {
-        let &Write { key, item, replaces } = write;
+        let &Write {
+            key,
+            item,
+            replaces,
+        } = write;
         if let Some(reason) = self.refused_tokens.get(key).filter(|_| kind == Kind::Token) {
             self.report.refused(kind, &item.name, reason);
             return false;
@@ -248,30 +327,54 @@ impl<'a> Import<'a> {
         let written = self.record.get(kind, key);
         let returned = self.returned.get(kind, key);
         let is_anonymous = kind == Kind::Token && key == ANONYMOUS;
-        let missing = item.references().into_iter().find(|reference| self.failed.contains(reference));
-        let reason = match (decide(item, replaces, written, returned, self.may_overwrite(kind)), missing) {
+        let missing = item
+            .references()
+            .into_iter()
+            .find(|reference| self.failed.contains(reference));
+        let reason = match (
+            decide(item, replaces, written, returned, self.may_overwrite(kind)),
+            missing,
+        ) {
             (Decision::Same, None) => {
                 self.report.counts(kind).same += 1;
                 return false;
             }
             // The federation's anonymous token also serves datacenters that are not rolled back.
             _ if is_anonymous && self.keeper.is_source && !self.options.overwrite_shared => {
-                eprintln!("tokens: the anonymous token keeps {}", cell(&replaces.map(grants).unwrap_or_default()));
+                eprintln!(
+                    "tokens: the anonymous token keeps {}",
+                    cell(&replaces.map(grants).unwrap_or_default())
+                );
                 return false;
             }
             (Decision::Write, None) => {
                 let counts = self.report.counts(kind);
-                *if replaces.is_some() { &mut counts.changed } else { &mut counts.new } += 1;
-                self.report.difference(if replaces.is_some() { '~' } else { '+' }, kind, &item.name);
+                *if replaces.is_some() {
+                    &mut counts.changed
+                } else {
+                    &mut counts.new
+                } += 1;
+                self.report.difference(
+                    if replaces.is_some() { '~' } else { '+' },
+                    kind,
+                    &item.name,
+                );
                 return true;
             }
-            // An equal role is no exception: its links are names, which mean other policies at the destination.
+            // An equal role is no exception: its links are names, which mean other policies at the
+            // destination.
             (Decision::Same | Decision::Write, Some((of, name))) => {
-                format!("it refers to {name} of the {}, which was not copied", of.name())
+                format!(
+                    "it refers to {name} of the {}, which was not copied",
+                    of.name()
+                )
             }
             (Decision::Conflict(_), _) if is_anonymous => {
                 let now = replaces.map(grants).unwrap_or_default();
-                format!("the anonymous token has {now} at the destination, and would have {}", grants(item))
+                format!(
+                    "the anonymous token has {now} at the destination, and would have {}",
+                    grants(item)
+                )
             }
             (Decision::Conflict(conflict), _) => conflict.to_string(),
         };
@@ -280,11 +383,18 @@ impl<'a> Import<'a> {
         false
     }
 
-    /// Reports a refusal by the destination, and returns whether the request succeeded. Other errors end the import.
-    fn succeeded(&mut self, kind: Kind, name: &str, result: Result<(), ApiError>) -> Result<bool, ApiError> {
+    /// Reports a refusal by the destination, and returns whether the request succeeded. Other
+    /// errors end the import.
+    fn succeeded(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        result: Result<(), ApiError>,
+    ) -> Result<bool, ApiError> {
         match result {
             Err(ApiError::Refused { code, body }) => {
-                self.report.refused(kind, name, &format!("{code} ({})", body.trim()));
+                self.report
+                    .refused(kind, name, &format!("{code} ({})", body.trim()));
                 Ok(false)
             }
             done => done.map(|()| true),
@@ -292,17 +402,30 @@ impl<'a> Import<'a> {
     }
 
     /// Writes items and records them. Returns the destination's items if it read them again.
-    fn write_all(&mut self, kind: Kind, writes: &[Write<'_>]) -> Result<Option<Items>, ImportError> {
+    fn write_all(
+        &mut self,
+        kind: Kind,
+        writes: &[Write<'_>],
+    ) -> Result<Option<Items>, ImportError> {
         let to = self.destination.api;
         let mut written = Vec::new();
         for (number, batch) in writes.chunks(MAX_OPERATIONS).enumerate() {
             progress(kind, number * MAX_OPERATIONS, writes.len());
             let is_batch_written = kind == Kind::Key && write_keys(to, batch)?;
             for one in batch {
-                let secret = self.secrets.get(one.key).filter(|_| kind == Kind::Token).map(String::as_str);
-                let result = if is_batch_written { Ok(()) } else { write(to, kind, one, secret) };
+                let secret = self
+                    .secrets
+                    .get(one.key)
+                    .filter(|_| kind == Kind::Token)
+                    .map(String::as_str);
+                let result = if is_batch_written {
+                    Ok(())
+                } else {
+                    write(to, kind, one, secret)
+                };
                 if self.succeeded(kind, &one.item.name, result)? {
-                    self.record.wrote(kind, one.key, one.item, &digest(&one.item.body));
+                    self.record
+                        .wrote(kind, one.key, one.item, &digest(&one.item.body));
                     written.push(one);
                 } else {
                     self.failed.insert((kind, one.key.to_owned()));
@@ -324,33 +447,52 @@ impl<'a> Import<'a> {
         Ok(Some(shown))
     }
 
-    /// Reads the destination once it shows the written items. A secondary datacenter gets them from the primary with a delay.
+    /// Reads the destination once it shows the written items. A secondary datacenter gets them from
+    /// the primary with a delay.
     fn read_back(&self, kind: Kind, written: &[&Write<'_>]) -> Result<Items, ImportError> {
         let mut shown = read(self.destination, kind)?;
-        let reads = if self.is_federated && kind.is_shared() { MAX_REPLICATION_READS } else { 0 };
+        let reads = if self.is_federated && kind.is_shared() {
+            MAX_REPLICATION_READS
+        } else {
+            0
+        };
         for _ in 0..reads {
             if written.iter().all(|write| arrived(&shown, write).is_some()) {
                 break;
             }
-            self.destination.api.block_on(async { tokio::time::sleep(REPLICATION_POLL_INTERVAL).await });
+            self.destination
+                .api
+                .block_on(async { tokio::time::sleep(REPLICATION_POLL_INTERVAL).await });
             shown = read(self.destination, kind)?;
         }
         Ok(shown)
     }
 
-    /// Counts the items that only the destination has, and deletes them if `-delete` and the record allow it.
+    /// Counts the items that only the destination has, and deletes them if `-delete` and the record
+    /// allow it.
     fn remove_extra(&mut self, kind: Kind, desired: &Items) -> Result<(), ImportError> {
         let mut existing = self.existing.remove(&kind).unwrap_or_default();
         // Built-in policies and the nodes of agents are not part of the copy.
         let is_extra = |(key, item): &(&String, &Item)| {
             !desired.contains_key(*key) && (item.protected.is_none() || kind == Kind::Key)
         };
-        let extra: Vec<(String, Item)> =
-            existing.iter().filter(is_extra).map(|(key, item)| (key.clone(), item.clone())).collect();
+        let extra: Vec<(String, Item)> = existing
+            .iter()
+            .filter(is_extra)
+            .map(|(key, item)| (key.clone(), item.clone()))
+            .collect();
         self.report.counts(kind).extra = extra.len();
 
-        let users = if kind.is_acl() { self.references() } else { BTreeSet::new() };
-        let own_token = self.destination.token.as_ref().map(|own| own.accessor_id.clone());
+        let users = if kind.is_acl() {
+            self.references()
+        } else {
+            BTreeSet::new()
+        };
+        let own_token = self
+            .destination
+            .token
+            .as_ref()
+            .map(|own| own.accessor_id.clone());
         let mut retained = 0;
         for (key, item) in &extra {
             self.report.difference('-', kind, &item.name);
@@ -358,24 +500,30 @@ impl<'a> Import<'a> {
                 continue;
             }
 
-            // Servers, gateways and other datacenters depend on such items, so no flag deletes them.
+            // Servers, gateways and other datacenters depend on such items, so no flag deletes
+            // them.
             let written = self.record.get(kind, key);
             let is_infrastructure = kind.is_shared() && (kind.is_acl() || self.is_federated);
-            if is_infrastructure && written.is_none() || kind == Kind::Token && own_token.as_ref() == Some(&item.id) {
+            if is_infrastructure && written.is_none()
+                || kind == Kind::Token && own_token.as_ref() == Some(&item.id)
+            {
                 retained += 1;
                 continue;
             }
 
             let overwrite = self.may_overwrite(kind);
             let conflict = if users.contains(&(kind, key.clone())) {
-                Some(Conflict::Protected("a token, role or binding rule at the destination still refers to it"))
+                Some(Conflict::Protected(
+                    "a token, role or binding rule at the destination still refers to it",
+                ))
             } else if kind == Kind::Key && desired.is_empty() && !overwrite {
                 Some(Conflict::Protected("the source has no keys at all"))
             } else {
                 obstacle(item, written, overwrite)
             };
             if let Some(conflict) = conflict {
-                self.report.conflict(kind, &item.name, &format!("not deleted: {conflict}"));
+                self.report
+                    .conflict(kind, &item.name, &format!("not deleted: {conflict}"));
             } else if self.succeeded(kind, &item.name, delete(self.destination.api, kind, item))? {
                 self.record.deleted(kind, key);
                 existing.remove(key);
@@ -395,13 +543,15 @@ impl<'a> Import<'a> {
     /// Everything that the destination's roles, binding rules and tokens refer to.
     fn references(&self) -> BTreeSet<(Kind, String)> {
         let acl = self.existing.iter().filter(|(kind, _)| kind.is_acl());
-        acl.flat_map(|(_, items)| items.values()).flat_map(Item::references).collect()
+        acl.flat_map(|(_, items)| items.values())
+            .flat_map(Item::references)
+            .collect()
     }
 }
 
 /// A written item as the destination shows it; `None` while it still shows the previous version.
 fn arrived<'a>(shown: &'a Items, write: &Write<'_>) -> Option<&'a Item> {
-    shown
-        .get(write.key)
-        .filter(|item| item.equals(write.item) || write.replaces.is_none_or(|old| old.version != item.version))
+    shown.get(write.key).filter(|item| {
+        item.equals(write.item) || write.replaces.is_none_or(|old| old.version != item.version)
+    })
 }

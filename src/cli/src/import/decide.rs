@@ -1,4 +1,5 @@
-//! Decides what happens to one item, from its versions at both ends and the record of earlier imports. Pure.
+//! Decides what happens to one item, from its versions at both ends and the record of earlier
+//! imports. Pure.
 
 use super::item::{Item, digest};
 use super::record::Entry;
@@ -24,8 +25,13 @@ pub(super) enum Decision {
     Conflict(Conflict),
 }
 
-/// The reason why an existing item may be neither replaced nor deleted. `overwrite`: a flag overrides conflicts.
-pub(super) fn obstacle(existing: &Item, written: Option<&Entry>, overwrite: bool) -> Option<Conflict> {
+/// The reason why an existing item may be neither replaced nor deleted. `overwrite`: a flag
+/// overrides conflicts.
+pub(super) fn obstacle(
+    existing: &Item,
+    written: Option<&Entry>,
+    overwrite: bool,
+) -> Option<Conflict> {
     match (existing.protected, written) {
         (Some(reason), _) => Some(Conflict::Protected(reason)),
         _ if overwrite => None,
@@ -34,7 +40,8 @@ pub(super) fn obstacle(existing: &Item, written: Option<&Entry>, overwrite: bool
     }
 }
 
-/// Decides about an item of the source. `written`: the entry of imports in this direction; `returned`: that of the opposite direction.
+/// Decides about an item of the source. `written`: the entry of imports in this direction;
+/// `returned`: that of the opposite direction.
 pub(super) fn decide(
     desired: &Item,
     existing: Option<&Item>,
@@ -43,14 +50,20 @@ pub(super) fn decide(
     overwrite: bool,
 ) -> Decision {
     let Some(existing) = existing else {
-        return if written.is_none() || overwrite { Decision::Write } else { Decision::Conflict(Conflict::Deleted) };
+        return if written.is_none() || overwrite {
+            Decision::Write
+        } else {
+            Decision::Conflict(Conflict::Deleted)
+        };
     };
 
     // The ends may show one item differently. It is still the same while neither has changed it.
     let is_same = match written.filter(|entry| entry.destination == existing.version) {
         Some(entry) => entry.sent == digest(&desired.body) || desired.body == existing.body,
         None => {
-            let is_unchanged = |entry: &Entry| entry.source == existing.version && entry.destination == desired.version;
+            let is_unchanged = |entry: &Entry| {
+                entry.source == existing.version && entry.destination == desired.version
+            };
             desired.equals(existing) || returned.is_some_and(is_unchanged)
         }
     };
@@ -73,7 +86,11 @@ mod tests {
     }
 
     fn entry(item: &Item) -> Entry {
-        Entry { source: item.version.clone(), sent: digest(&item.body), destination: item.version.clone() }
+        Entry {
+            source: item.version.clone(),
+            sent: digest(&item.body),
+            destination: item.version.clone(),
+        }
     }
 
     /// Both ends write unique values and delete at random, between imports.
@@ -94,19 +111,36 @@ mod tests {
                 }
 
                 let overwrite = random.random_range(0..6) == 0;
-                let decision = decide(&source, destination.as_ref(), written.as_ref(), None, overwrite);
-                assert_eq!(matches!(decision, Decision::Conflict(_)), is_touched && !overwrite, "seed {seed}");
+                let decision = decide(
+                    &source,
+                    destination.as_ref(),
+                    written.as_ref(),
+                    None,
+                    overwrite,
+                );
+                assert_eq!(
+                    matches!(decision, Decision::Conflict(_)),
+                    is_touched && !overwrite,
+                    "seed {seed}"
+                );
                 if decision == Decision::Write {
-                    (destination, written, is_touched) = (Some(source.clone()), Some(entry(&source)), false);
+                    (destination, written, is_touched) =
+                        (Some(source.clone()), Some(entry(&source)), false);
                 }
-                assert!(is_touched || destination.as_ref() == Some(&source), "seed {seed}");
+                assert!(
+                    is_touched || destination.as_ref() == Some(&source),
+                    "seed {seed}"
+                );
             }
         }
     }
 
     #[test]
     fn no_flag_replaces_a_protected_item() {
-        let locked = Item { protected: Some("locked"), ..item(1) };
+        let locked = Item {
+            protected: Some("locked"),
+            ..item(1)
+        };
         let decision = decide(&item(2), Some(&locked), Some(&entry(&locked)), None, true);
         assert_eq!(decision, Decision::Conflict(Conflict::Protected("locked")));
     }
@@ -115,7 +149,10 @@ mod tests {
     fn an_adapted_item_is_not_copied_back_until_it_changes() {
         let original = item(1);
         let adapted = item(2);
-        let returned = Entry { source: original.version.clone(), ..entry(&adapted) };
+        let returned = Entry {
+            source: original.version.clone(),
+            ..entry(&adapted)
+        };
         let back = |desired: &Item| decide(desired, Some(&original), None, Some(&returned), false);
         assert_eq!(back(&adapted), Decision::Same);
         assert_eq!(back(&item(3)), Decision::Conflict(Conflict::NotImported));

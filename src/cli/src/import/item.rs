@@ -59,12 +59,19 @@ impl Kind {
 
     /// Whether the primary datacenter manages items of this kind for the whole federation.
     pub(super) fn is_shared(self) -> bool {
-        matches!(self, Self::Policy | Self::Role | Self::Token | Self::ConfigEntry)
+        matches!(
+            self,
+            Self::Policy | Self::Role | Self::Token | Self::ConfigEntry
+        )
     }
 
     /// The key of an item in [`Items`]. Servers ignore the case of most names.
     pub(super) fn key(self, name: &str) -> String {
-        if matches!(self, Self::Key | Self::BindingRule) { name.to_owned() } else { name.to_lowercase() }
+        if matches!(self, Self::Key | Self::BindingRule) {
+            name.to_owned()
+        } else {
+            name.to_lowercase()
+        }
     }
 }
 
@@ -87,10 +94,18 @@ pub(super) struct Item {
 
 impl Item {
     pub(super) fn new(name: String, id: String, body: Value) -> Self {
-        Self { name, id, version: digest(&body), body, index: 0, protected: None }
+        Self {
+            name,
+            id,
+            version: digest(&body),
+            body,
+            index: 0,
+            protected: None,
+        }
     }
 
-    /// Whether both have the same contents, apart from empty fields, which one end may omit and the other show.
+    /// Whether both have the same contents, apart from empty fields, which one end may omit and the
+    /// other show.
     pub(super) fn equals(&self, other: &Self) -> bool {
         self.body == other.body || without_empty(&self.body, &[]) == without_empty(&other.body, &[])
     }
@@ -98,7 +113,10 @@ impl Item {
     /// The keys of the items that this ACL item refers to by name.
     pub(super) fn references(&self) -> Vec<(Kind, String)> {
         let links = |field: &str, kind: Kind| -> Vec<_> {
-            list(&self.body[field]).iter().map(|link| (kind, text(link, "Name"))).collect()
+            list(&self.body[field])
+                .iter()
+                .map(|link| (kind, text(link, "Name")))
+                .collect()
         };
         let mut all = [links("Policies", Kind::Policy), links("Roles", Kind::Role)].concat();
         all.push((Kind::AuthMethod, text(&self.body, "AuthMethod")));
@@ -108,14 +126,18 @@ impl Item {
             _ => {}
         }
 
-        all.into_iter().filter(|(_, name)| !name.is_empty()).map(|(kind, name)| (kind, kind.key(&name))).collect()
+        all.into_iter()
+            .filter(|(_, name)| !name.is_empty())
+            .map(|(kind, name)| (kind, kind.key(&name)))
+            .collect()
     }
 }
 
 /// The items of one kind at one end, by [`Kind::key`].
 pub(super) type Items = BTreeMap<String, Item>;
 
-/// Indexes items by name. Binding rules and unnamed queries may share a name, and are then numbered in the order of their contents.
+/// Indexes items by name. Binding rules and unnamed queries may share a name, and are then numbered
+/// in the order of their contents.
 pub(super) fn by_name(kind: Kind, mut all: Vec<Item>) -> Items {
     all.sort_by(|a, b| a.version.cmp(&b.version));
 
@@ -137,7 +159,8 @@ pub(super) fn by_name(kind: Kind, mut all: Vec<Item>) -> Items {
 pub(super) fn digest(value: &Value) -> String {
     let mut sorted = value.clone();
     sorted.sort_all_objects();
-    URL_SAFE_NO_PAD.encode(&ring::digest::digest(&SHA256, sorted.to_string().as_bytes()).as_ref()[..16])
+    URL_SAFE_NO_PAD
+        .encode(&ring::digest::digest(&SHA256, sorted.to_string().as_bytes()).as_ref()[..16])
 }
 
 /// The elements of an array; none for `null`.
@@ -148,7 +171,8 @@ pub(super) fn list(value: &Value) -> &[Value] {
 /// Fields whose contents users define, so that an empty value in them has a meaning.
 const USER_DEFINED: &[&str] = &["Meta", "NodeMeta", "ServiceMeta", "Config", "Header"];
 
-/// Removes fields that are `null`, `false`, 0 or empty, except below the fields named in `verbatim`.
+/// Removes fields that are `null`, `false`, 0 or empty, except below the fields named in
+/// `verbatim`.
 fn without_empty(value: &Value, verbatim: &[&str]) -> Value {
     let is_set = |value: &Value| match value {
         Value::Null => false,
@@ -159,12 +183,19 @@ fn without_empty(value: &Value, verbatim: &[&str]) -> Value {
         Value::Object(fields) => !fields.is_empty(),
     };
     let field = |(name, value): (&String, &Value)| {
-        let value = if verbatim.contains(&name.as_str()) { value.clone() } else { without_empty(value, verbatim) };
+        let value = if verbatim.contains(&name.as_str()) {
+            value.clone()
+        } else {
+            without_empty(value, verbatim)
+        };
         is_set(&value).then(|| (name.clone(), value))
     };
     match value {
         Value::Object(fields) => Value::Object(fields.iter().filter_map(field).collect()),
-        Value::Array(list) => list.iter().map(|value| without_empty(value, verbatim)).collect(),
+        Value::Array(list) => list
+            .iter()
+            .map(|value| without_empty(value, verbatim))
+            .collect(),
         other => other.clone(),
     }
 }
@@ -176,7 +207,12 @@ pub(super) fn without_unset(value: &Value) -> Value {
 
 /// Selects those of the named fields that are set.
 pub(super) fn pick(value: &Value, names: &[&str]) -> Value {
-    without_unset(&Value::Object(names.iter().map(|name| ((*name).to_owned(), value[*name].clone())).collect()))
+    without_unset(&Value::Object(
+        names
+            .iter()
+            .map(|name| ((*name).to_owned(), value[*name].clone()))
+            .collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -193,17 +229,29 @@ mod tests {
     fn items_of_one_name_get_the_same_keys_in_any_order() {
         let one = item(json!(1));
         let other = item(json!(2));
-        let items = by_name(Kind::BindingRule, vec![one.clone(), other.clone(), one.clone()]);
+        let items = by_name(
+            Kind::BindingRule,
+            vec![one.clone(), other.clone(), one.clone()],
+        );
         assert_eq!(items.len(), 3);
-        assert_eq!(items, by_name(Kind::BindingRule, vec![other, one.clone(), one]));
+        assert_eq!(
+            items,
+            by_name(Kind::BindingRule, vec![other, one.clone(), one])
+        );
     }
 
     #[test]
     fn empty_values_of_users_are_written_but_are_no_difference() {
         let read = json!({"Port": 0, "Meta": {"a": ""}, "Config": {"retries": 0, "tls": false}, "Other": 1});
         let picked = pick(&read, &["Port", "Meta", "Config", "Missing"]);
-        assert_eq!(picked, json!({"Meta": {"a": ""}, "Config": {"retries": 0, "tls": false}}));
+        assert_eq!(
+            picked,
+            json!({"Meta": {"a": ""}, "Config": {"retries": 0, "tls": false}})
+        );
         assert!(item(picked).equals(&item(json!({}))));
-        assert_eq!(digest(&json!({"A": 1, "B": 2})), digest(&json!({"B": 2, "A": 1})));
+        assert_eq!(
+            digest(&json!({"A": 1, "B": 2})),
+            digest(&json!({"B": 2, "A": 1}))
+        );
     }
 }

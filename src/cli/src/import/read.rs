@@ -1,4 +1,5 @@
-//! Reads the items of each kind from one end. Paths and fields are those of Consul's API, from 1.8 on.
+//! Reads the items of each kind from one end. Paths and fields are those of Consul's API, from 1.8
+//! on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,12 @@ pub(super) fn read(at: &End<'_>, kind: Kind) -> Result<Items, ImportError> {
         Kind::ConfigEntry => config_entries(at)?,
         Kind::ExternalNode => nodes(at)?,
     };
-    Ok(by_name(kind, all.into_iter().filter(|item| !at.is_source || item.protected.is_none()).collect()))
+    Ok(by_name(
+        kind,
+        all.into_iter()
+            .filter(|item| !at.is_source || item.protected.is_none())
+            .collect(),
+    ))
 }
 
 fn is_built_in(policy: &Value) -> bool {
@@ -41,37 +47,72 @@ fn policies(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         let name = text(&listed, "Name");
         let id = text(&listed, "ID");
         if is_built_in(&listed) {
-            all.push(Item { protected: Some("a built-in policy has that name"), ..Item::new(name, id, json!({})) });
+            all.push(Item {
+                protected: Some("a built-in policy has that name"),
+                ..Item::new(name, id, json!({}))
+            });
             continue;
         }
         let whole = at.api.get(&format!("/v1/acl/policy/{id}"))?;
-        all.push(Item::new(name, id, pick(&whole, &["Name", "Description", "Rules", "Datacenters"])));
+        all.push(Item::new(
+            name,
+            id,
+            pick(&whole, &["Name", "Description", "Rules", "Datacenters"]),
+        ));
     }
     Ok(all)
 }
 
 /// Fields of tokens and roles that grant permissions.
-pub(super) const GRANTS: [&str; 5] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
+pub(super) const GRANTS: [&str; 5] = [
+    "Policies",
+    "Roles",
+    "ServiceIdentities",
+    "NodeIdentities",
+    "TemplatedPolicies",
+];
 
-/// Selects the grants of a token or role, and further fields. Built-in policies are linked by ID, since their names differ between the
-/// ends, and everything else by name, since its IDs do.
+/// Selects the grants of a token or role, and further fields. Built-in policies are linked by ID,
+/// since their names differ between the ends, and everything else by name, since its IDs do.
 fn with_grants(value: &Value, fields: &[&str]) -> Value {
     let mut body = pick(value, &[fields, GRANTS.as_slice()].concat());
     for field in ["Policies", "Roles"] {
-        let link = |link: &Value| pick(link, if is_built_in(link) { &["ID"] } else { &["Name"] });
+        let link = |link: &Value| {
+            pick(
+                link,
+                if is_built_in(link) {
+                    &["ID"]
+                } else {
+                    &["Name"]
+                },
+            )
+        };
         let mut links: Vec<Value> = list(&body[field]).iter().map(link).collect();
         links.sort_by_key(Value::to_string);
         body[field] = links.into();
     }
 
-    let templated = |policy: &Value| pick(policy, &["TemplateName", "TemplateVariables", "Datacenters"]);
-    body["TemplatedPolicies"] = list(&body["TemplatedPolicies"]).iter().map(templated).collect();
+    let templated = |policy: &Value| {
+        pick(
+            policy,
+            &["TemplateName", "TemplateVariables", "Datacenters"],
+        )
+    };
+    body["TemplatedPolicies"] = list(&body["TemplatedPolicies"])
+        .iter()
+        .map(templated)
+        .collect();
     without_unset(&body)
 }
 
 fn roles(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
-    let read =
-        |role: &Value| Item::new(text(role, "Name"), text(role, "ID"), with_grants(role, &["Name", "Description"]));
+    let read = |role: &Value| {
+        Item::new(
+            text(role, "Name"),
+            text(role, "ID"),
+            with_grants(role, &["Name", "Description"]),
+        )
+    };
     Ok(at.list("/v1/acl/roles")?.iter().map(read).collect())
 }
 
@@ -79,12 +120,22 @@ fn auth_methods(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let mut all = Vec::new();
     for method in at.list("/v1/acl/auth-methods")? {
         let name = text(&method, "Name");
-        let mut whole = at.api.get(&format!("/v1/acl/auth-method/{}", escape(&name, false)))?;
+        let mut whole = at
+            .api
+            .get(&format!("/v1/acl/auth-method/{}", escape(&name, false)))?;
         if whole["MaxTokenTTL"] == "0s" {
             whole["MaxTokenTTL"] = Value::Null;
         }
-        let fields =
-            ["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "TokenNameFormat", "Config"];
+        let fields = [
+            "Name",
+            "Type",
+            "DisplayName",
+            "Description",
+            "MaxTokenTTL",
+            "TokenLocality",
+            "TokenNameFormat",
+            "Config",
+        ];
         all.push(Item::new(name.clone(), name, pick(&whole, &fields)));
     }
     Ok(all)
@@ -93,8 +144,20 @@ fn auth_methods(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
 fn binding_rules(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let read = |rule: &Value| {
         // Binding rules have no names, so their contents identify them.
-        let name = ["AuthMethod", "BindType", "BindName", "Selector"].map(|field| text(rule, field)).join(" ");
-        let body = pick(rule, &["AuthMethod", "Description", "BindType", "BindName", "BindVars", "Selector"]);
+        let name = ["AuthMethod", "BindType", "BindName", "Selector"]
+            .map(|field| text(rule, field))
+            .join(" ");
+        let body = pick(
+            rule,
+            &[
+                "AuthMethod",
+                "Description",
+                "BindType",
+                "BindName",
+                "BindVars",
+                "Selector",
+            ],
+        );
         Item::new(name.trim_end().to_owned(), text(rule, "ID"), body)
     };
     Ok(at.list("/v1/acl/binding-rules")?.iter().map(read).collect())
@@ -112,7 +175,16 @@ fn tokens(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
             token = at.api.get(&format!("/v1/acl/token/{id}"))?;
         }
 
-        let mut body = with_grants(&token, &["AccessorID", "Description", "Local", "ExpirationTime", "Rules"]);
+        let mut body = with_grants(
+            &token,
+            &[
+                "AccessorID",
+                "Description",
+                "Local",
+                "ExpirationTime",
+                "Rules",
+            ],
+        );
         // Consul stores nanoseconds, Causeway milliseconds.
         if let Some(expiry) = time::parse(&text(&body, "ExpirationTime")) {
             body["ExpirationTime"] = time::format(expiry - expiry % 1_000_000).into();
@@ -122,25 +194,35 @@ fn tokens(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     Ok(all)
 }
 
-/// Omits Causeway's own keys, and at the source those that are deleted when their lock holder's session ends.
+/// Omits Causeway's own keys, and at the source those that are deleted when their lock holder's
+/// session ends.
 fn keys(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let entries = at.list("/v1/kv/?recurse")?;
     let is_locked = |entry: &Value| !text(entry, "Session").is_empty();
     let mut deleting = BTreeSet::new();
     if at.is_source && entries.iter().any(is_locked) {
         let sessions = at.list("/v1/session/list")?;
-        deleting.extend(sessions.iter().filter(|it| it["Behavior"] == "delete").map(|it| text(it, "ID")));
+        deleting.extend(
+            sessions
+                .iter()
+                .filter(|it| it["Behavior"] == "delete")
+                .map(|it| text(it, "ID")),
+        );
     }
 
     let mut all = Vec::new();
     for entry in &entries {
         let key = text(entry, "Key");
-        if is_reserved_key(&key) || key.starts_with(IMPORT_PREFIX) || deleting.contains(&text(entry, "Session")) {
+        if is_reserved_key(&key)
+            || key.starts_with(IMPORT_PREFIX)
+            || deleting.contains(&text(entry, "Session"))
+        {
             continue;
         }
         all.push(Item {
             index: entry["ModifyIndex"].as_u64().unwrap_or_default(),
-            protected: (!at.is_source && is_locked(entry)).then_some("a session holds its lock at the destination"),
+            protected: (!at.is_source && is_locked(entry))
+                .then_some("a session holds its lock at the destination"),
             ..Item::new(key.clone(), key, pick(entry, &["Value", "Flags"]))
         });
     }
@@ -159,9 +241,14 @@ fn queries(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         }
 
         let body = pick(&query, &["Name", "Token", "Template", "Service", "DNS"]);
-        // The ID of an unnamed query differs between the ends, and its contents may include a secret.
+        // The ID of an unnamed query differs between the ends, and its contents may include a
+        // secret.
         let name = match text(&query, "Name") {
-            name if name.is_empty() => format!("unnamed {} {}", text(&query["Service"], "Service"), digest(&body)),
+            name if name.is_empty() => format!(
+                "unnamed {} {}",
+                text(&query["Service"], "Service"),
+                digest(&body)
+            ),
             name => name,
         };
         all.push(Item::new(name, text(&query, "ID"), body));
@@ -184,28 +271,47 @@ const CONFIG_KINDS: [&str; 7] = [
 const INTERNAL_KINDS: [&str; 2] = ["bound-api-gateway", "product-usage"];
 
 /// Fields of a config entry that the servers generate.
-const GENERATED: [&str; 5] = ["CreateIndex", "ModifyIndex", "Hash", "Namespace", "Partition"];
+const GENERATED: [&str; 5] = [
+    "CreateIndex",
+    "ModifyIndex",
+    "Hash",
+    "Namespace",
+    "Partition",
+];
 
 /// The config entries of one kind; none if the agent does not know the kind.
 fn entries_of(at: &End<'_>, kind: &str) -> Result<Vec<Value>, ImportError> {
     let read = |kind: &str| at.list(&format!("/v1/config/{kind}"));
     let is_refused = |read: &Result<Vec<Value>, ImportError>| {
-        matches!(read, Err(ImportError::Api(ApiError::Refused { code: 400 | 500, .. })))
+        matches!(
+            read,
+            Err(ImportError::Api(ApiError::Refused {
+                code: 400 | 500,
+                ..
+            }))
+        )
     };
     let first = read(kind);
     if !is_refused(&first) || CONFIG_KINDS.contains(&kind) {
         return first;
     }
 
-    // Consul refuses an unknown kind with the status of any other failure. It is unknown if it is refused before and after a known one is read.
+    // Consul refuses an unknown kind with the status of any other failure. It is unknown if it is
+    // refused before and after a known one is read.
     read(SERVICE_RESOLVER)?;
     let second = read(kind);
-    if is_refused(&second) { Ok(Vec::new()) } else { second }
+    if is_refused(&second) {
+        Ok(Vec::new())
+    } else {
+        second
+    }
 }
 
 /// All kinds of config entries that are copied, ordered so that references exist.
 pub(super) fn config_kinds() -> impl Iterator<Item = &'static str> {
-    let later = WITHOUT_EFFECT.iter().filter(|kind| !CONFIG_KINDS.contains(kind) && !INTERNAL_KINDS.contains(kind));
+    let later = WITHOUT_EFFECT
+        .iter()
+        .filter(|kind| !CONFIG_KINDS.contains(kind) && !INTERNAL_KINDS.contains(kind));
     CONFIG_KINDS.into_iter().chain(later.copied())
 }
 
@@ -242,27 +348,47 @@ const SERVICE_FIELDS: [&str; 13] = [
     "Locality",
 ];
 
-/// External nodes with their services and checks. The nodes of agents, and those that a gateway registers, are protected.
+/// External nodes with their services and checks. The nodes of agents, and those that a gateway
+/// registers, are protected.
 fn nodes(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
     let nodes = at.list("/v1/catalog/nodes")?;
     let mut checks: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for check in at.list("/v1/health/state/any")? {
-        checks.entry(text(&check, "Node").to_lowercase()).or_default().push(check);
+        checks
+            .entry(text(&check, "Node").to_lowercase())
+            .or_default()
+            .push(check);
     }
 
     let mut all = Vec::new();
     for node in &nodes {
         let name = text(node, "Node");
         let checks = checks.remove(&name.to_lowercase()).unwrap_or_default();
-        if checks.iter().any(|check| check["CheckID"] == AGENT) || node["Meta"][SOURCE.0] == SOURCE.1 {
-            let protected = Some("an agent or a gateway maintains a node of that name at the destination");
-            all.push(Item { protected, ..Item::new(name.clone(), name, json!({})) });
+        if checks.iter().any(|check| check["CheckID"] == AGENT)
+            || node["Meta"][SOURCE.0] == SOURCE.1
+        {
+            let protected =
+                Some("an agent or a gateway maintains a node of that name at the destination");
+            all.push(Item {
+                protected,
+                ..Item::new(name.clone(), name, json!({}))
+            });
             continue;
         }
 
-        let found = at.api.get(&format!("/v1/catalog/node/{}", escape(&name, false)))?;
+        let found = at
+            .api
+            .get(&format!("/v1/catalog/node/{}", escape(&name, false)))?;
         let services = found["Services"].as_object().into_iter().flatten();
-        let fields = ["CheckID", "Name", "Status", "Notes", "Output", "ServiceID", "Definition"];
+        let fields = [
+            "CheckID",
+            "Name",
+            "Status",
+            "Notes",
+            "Output",
+            "ServiceID",
+            "Definition",
+        ];
         let body = json!({
             "Node": pick(node, &["ID", "Node", "Address", "TaggedAddresses", "Meta", "Locality"]),
             "Services": services.map(|(_, service)| pick(service, &SERVICE_FIELDS)).collect::<Vec<_>>(),

@@ -1,7 +1,9 @@
-//! The record of what earlier imports wrote, by which `import` tells its own items from those of others.
+//! The record of what earlier imports wrote, by which `import` tells its own items from those of
+//! others.
 //!
-//! It is stored in keys below [`IMPORT_PREFIX`] at the end that runs Causeway, so that every operator and machine finds it. It holds only
-//! digests. A lost entry is safe: the item then counts as one that `import` did not write.
+//! It is stored in keys below [`IMPORT_PREFIX`] at the end that runs Causeway, so that every
+//! operator and machine finds it. It holds only digests. A lost entry is safe: the item then counts
+//! as one that `import` did not write.
 
 use std::collections::BTreeMap;
 
@@ -44,19 +46,37 @@ fn id(kind: Kind, key: &str) -> String {
 }
 
 impl Record {
-    /// Loads the record that `keeper` has of imports from (`direction` is "from") or to ("to") another datacenter.
-    pub(super) fn load(keeper: &End<'_>, direction: &str, datacenter: &str) -> Result<Self, ImportError> {
-        let mut record = Self { prefix: format!("{IMPORT_PREFIX}{direction}/{datacenter}/"), ..Self::default() };
+    /// Loads the record that `keeper` has of imports from (`direction` is "from") or to ("to")
+    /// another datacenter.
+    pub(super) fn load(
+        keeper: &End<'_>,
+        direction: &str,
+        datacenter: &str,
+    ) -> Result<Self, ImportError> {
+        let mut record = Self {
+            prefix: format!("{IMPORT_PREFIX}{direction}/{datacenter}/"),
+            ..Self::default()
+        };
         for stored in keeper.list(&format!("/v1/kv/{}?recurse", escape(&record.prefix, true)))? {
             let key = text(&stored, "Key");
             let damaged = || ImportError::DamagedRecord(key.clone());
-            let bytes = STANDARD.decode(text(&stored, "Value")).map_err(|_| damaged())?;
+            let bytes = STANDARD
+                .decode(text(&stored, "Value"))
+                .map_err(|_| damaged())?;
             let lines = String::from_utf8(bytes).map_err(|_| damaged())?;
 
             for line in lines.lines() {
                 let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-                let [id, source, sent, destination] = <[String; 4]>::try_from(words).map_err(|_| damaged())?;
-                record.entries.insert(id, Entry { source, sent, destination });
+                let [id, source, sent, destination] =
+                    <[String; 4]>::try_from(words).map_err(|_| damaged())?;
+                record.entries.insert(
+                    id,
+                    Entry {
+                        source,
+                        sent,
+                        destination,
+                    },
+                );
             }
             record.stored.insert(key, lines);
         }
@@ -65,19 +85,34 @@ impl Record {
 
     /// Writes the keys whose entries have changed.
     pub(super) fn save(&mut self, keeper: &End<'_>) -> Result<(), ImportError> {
-        let line =
-            |(id, entry): (&String, &Entry)| format!("{id} {} {} {}\n", entry.source, entry.sent, entry.destination);
+        let line = |(id, entry): (&String, &Entry)| {
+            format!(
+                "{id} {} {} {}\n",
+                entry.source, entry.sent, entry.destination
+            )
+        };
         let lines: Vec<String> = self.entries.iter().map(line).collect();
         let numbered = lines.chunks(ENTRIES_PER_KEY).enumerate();
-        let desired: BTreeMap<_, _> =
-            numbered.map(|(n, lines)| (format!("{}{n}", self.prefix), lines.concat())).collect();
+        let desired: BTreeMap<_, _> = numbered
+            .map(|(n, lines)| (format!("{}{n}", self.prefix), lines.concat()))
+            .collect();
 
         let send = |method: &str, key: &str, value: &str| {
-            let answer = keeper.api.request(method, &format!("/v1/kv/{}", escape(key, true)), value.to_owned());
+            let answer = keeper.api.request(
+                method,
+                &format!("/v1/kv/{}", escape(key, true)),
+                value.to_owned(),
+            );
             let done = answer.and_then(|answer| answer.ok());
-            done.map_err(|cause| ImportError::UnsavedRecord { key: key.to_owned(), cause })
+            done.map_err(|cause| ImportError::UnsavedRecord {
+                key: key.to_owned(),
+                cause,
+            })
         };
-        for (key, value) in desired.iter().filter(|(key, value)| self.stored.get(*key) != Some(*value)) {
+        for (key, value) in desired
+            .iter()
+            .filter(|(key, value)| self.stored.get(*key) != Some(*value))
+        {
             send("PUT", key, value)?;
         }
         for key in self.stored.keys().filter(|key| !desired.contains_key(*key)) {
@@ -91,9 +126,14 @@ impl Record {
         self.entries.get(&id(kind, key))
     }
 
-    /// Notes that `item` was written, and that the destination now shows it with the digest `shown`.
+    /// Notes that `item` was written, and that the destination now shows it with the digest
+    /// `shown`.
     pub(super) fn wrote(&mut self, kind: Kind, key: &str, item: &Item, shown: &str) {
-        let entry = Entry { source: item.version.clone(), sent: digest(&item.body), destination: shown.to_owned() };
+        let entry = Entry {
+            source: item.version.clone(),
+            sent: digest(&item.body),
+            destination: shown.to_owned(),
+        };
         self.entries.insert(id(kind, key), entry);
     }
 

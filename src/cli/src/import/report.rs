@@ -1,4 +1,5 @@
-//! The output of an import: a line for each difference or problem, a table of counts, and the exit code.
+//! The output of an import: a line for each difference or problem, a table of counts, and the exit
+//! code.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -28,7 +29,10 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(diff: bool) -> Self {
-        Self { diff, counts: BTreeMap::new() }
+        Self {
+            diff,
+            counts: BTreeMap::new(),
+        }
     }
 
     pub(super) fn counts(&mut self, kind: Kind) -> &mut Counts {
@@ -47,7 +51,12 @@ impl Report {
         if self.diff {
             self.difference('!', kind, &format!("{name}: {reason}"));
         } else {
-            eprintln!("{}: {}: conflict: {}", kind.name(), cell(name), cell(reason));
+            eprintln!(
+                "{}: {}: conflict: {}",
+                kind.name(),
+                cell(name),
+                cell(reason)
+            );
         }
     }
 
@@ -56,15 +65,27 @@ impl Report {
         eprintln!("{}: {}: {}", kind.name(), cell(name), cell(reason));
     }
 
-    /// Prints the table and returns the exit code. The column of conflicts appears only if there are some.
+    /// Prints the table and returns the exit code. The column of conflicts appears only if there
+    /// are some.
     pub(super) fn finish(&self) -> ExitCode {
-        let any = |count: fn(&Counts) -> usize| self.counts.values().any(|counts| count(counts) > 0);
+        let any =
+            |count: fn(&Counts) -> usize| self.counts.values().any(|counts| count(counts) > 0);
         let has_conflicts = any(|counts| counts.conflicts);
-        let head = ["", "Same", "New", "Changed", "Only there", "Refused", "Conflicts"];
+        let head = [
+            "",
+            "Same",
+            "New",
+            "Changed",
+            "Only there",
+            "Refused",
+            "Conflicts",
+        ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
         for kind in Kind::ALL {
             let cells = match self.counts.get(&kind) {
-                Some(n) => [n.same, n.new, n.changed, n.extra, n.refused, n.conflicts].map(|n| n.to_string()).to_vec(),
+                Some(n) => [n.same, n.new, n.changed, n.extra, n.refused, n.conflicts]
+                    .map(|n| n.to_string())
+                    .to_vec(),
                 None => vec!["access control is off at the source".to_owned()],
             };
             rows.push([vec![kind.name().to_owned()], cells].concat());
@@ -78,7 +99,11 @@ impl Report {
             eprintln!(
                 "Items in conflict were left as they are. Make both ends agree, rename the item at the source, or use -overwrite to let the source win."
             );
-            if self.counts.iter().any(|(kind, counts)| kind.is_shared() && counts.conflicts > 0) {
+            if self
+                .counts
+                .iter()
+                .any(|(kind, counts)| kind.is_shared() && counts.conflicts > 0)
+            {
                 eprintln!(
                     "Policies, roles, tokens and config entries need -overwrite-shared instead, since a change of them affects every datacenter."
                 );

@@ -45,16 +45,23 @@ fn check_and_set(to: &Api, method: &str, path: &str, value: Vec<u8>) -> Result<(
     if to.request(method, path, value)?.json()? == true {
         return Ok(());
     }
-    Err(ApiError::Refused { code: 409, body: "it changed at the destination during this import".to_owned() })
+    Err(ApiError::Refused {
+        code: 409,
+        body: "it changed at the destination during this import".to_owned(),
+    })
 }
 
 fn flags(key: &Item) -> u64 {
     key.body["Flags"].as_u64().unwrap_or_default()
 }
 
-/// Writes keys in one transaction, with check-and-set. `false`: it was too large or refused, and changed nothing.
+/// Writes keys in one transaction, with check-and-set. `false`: it was too large or refused, and
+/// changed nothing.
 pub(super) fn write_keys(to: &Api, writes: &[Write<'_>]) -> Result<bool, ApiError> {
-    let size: usize = writes.iter().map(|write| text(&write.item.body, "Value").len() + write.item.id.len()).sum();
+    let size: usize = writes
+        .iter()
+        .map(|write| text(&write.item.body, "Value").len() + write.item.id.len())
+        .sum();
     if size > MAX_VALUE_BYTES {
         return Ok(false);
     }
@@ -70,7 +77,12 @@ pub(super) fn write_keys(to: &Api, writes: &[Write<'_>]) -> Result<bool, ApiErro
 }
 
 /// Writes one item. `secret`: that of a token that is created.
-pub(super) fn write(to: &Api, kind: Kind, write: &Write<'_>, secret: Option<&str>) -> Result<(), ApiError> {
+pub(super) fn write(
+    to: &Api,
+    kind: Kind,
+    write: &Write<'_>,
+    secret: Option<&str>,
+) -> Result<(), ApiError> {
     let item = write.item;
     let mut body = write.item.body.clone();
     if let Some(secret) = secret {
@@ -83,15 +95,26 @@ pub(super) fn write(to: &Api, kind: Kind, write: &Write<'_>, secret: Option<&str
             if write_keys(to, std::slice::from_ref(write))? {
                 return Ok(());
             }
-            let value = STANDARD.decode(text(&body, "Value")).map_err(|e| ApiError::Unreadable(e.to_string()))?;
-            let path = format!("{}?flags={}&cas={}", path(kind, item), flags(item), old.map_or(0, |old| old.index));
+            let value = STANDARD
+                .decode(text(&body, "Value"))
+                .map_err(|e| ApiError::Unreadable(e.to_string()))?;
+            let path = format!(
+                "{}?flags={}&cas={}",
+                path(kind, item),
+                flags(item),
+                old.map_or(0, |old| old.index)
+            );
             check_and_set(to, "PUT", &path, value)
         }
         (Kind::ExternalNode, old) => register(to, item, old),
-        (Kind::Query, None) => to.request("POST", collection(kind), body.to_string())?.ok().map(drop),
+        (Kind::Query, None) => to
+            .request("POST", collection(kind), body.to_string())?
+            .ok()
+            .map(drop),
         (Kind::ConfigEntry, _) | (_, None) => to.put(collection(kind), body.to_string()).map(drop),
         (_, Some(old)) => {
-            // The expiry of a token cannot be changed, and Consul would take the rounded time for a change.
+            // The expiry of a token cannot be changed, and Consul would take the rounded time for a
+            // change.
             if let Some(fields) = body.as_object_mut() {
                 fields.remove("ExpirationTime");
             }
@@ -104,7 +127,8 @@ pub(super) fn write(to: &Api, kind: Kind, write: &Write<'_>, secret: Option<&str
 pub(super) fn delete(at: &Api, kind: Kind, item: &Item) -> Result<(), ApiError> {
     match kind {
         Kind::Key => {
-            let operation = json!([{"KV": {"Verb": "delete-cas", "Key": item.id, "Index": item.index}}]);
+            let operation =
+                json!([{"KV": {"Verb": "delete-cas", "Key": item.id, "Index": item.index}}]);
             at.put("/v1/txn", operation.to_string()).map(drop)
         }
         Kind::ExternalNode => deregister(at, &json!({"Node": item.id})),
@@ -114,12 +138,22 @@ pub(super) fn delete(at: &Api, kind: Kind, item: &Item) -> Result<(), ApiError> 
 
 fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError> {
     let ids = |item: &Item, list: &str, id: &str| -> BTreeSet<String> {
-        item.body[list].as_array().into_iter().flatten().map(|one| text(one, id)).collect()
+        item.body[list]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|one| text(one, id))
+            .collect()
     };
 
     // Services and checks that were removed at the source.
-    for (list, id, field) in [("Checks", "CheckID", "CheckID"), ("Services", "ID", "ServiceID")] {
-        let there = before.map(|before| ids(before, list, id)).unwrap_or_default();
+    for (list, id, field) in [
+        ("Checks", "CheckID", "CheckID"),
+        ("Services", "ID", "ServiceID"),
+    ] {
+        let there = before
+            .map(|before| ids(before, list, id))
+            .unwrap_or_default();
         for gone in there.difference(&ids(item, list, id)) {
             deregister(to, &json!({"Node": item.id, field: gone}))?;
         }
@@ -132,9 +166,16 @@ fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError
         fields.insert("NodeMeta".to_owned(), meta);
     }
 
-    let services = item.body["Services"].as_array().into_iter().flatten().map(|service| ("Service", service.clone()));
-    let checks = Some(item.body["Checks"].clone()).filter(|checks| !checks.as_array().is_none_or(Vec::is_empty));
-    let mut calls: Vec<_> = services.chain(checks.map(|checks| ("Checks", checks))).collect();
+    let services = item.body["Services"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|service| ("Service", service.clone()));
+    let checks = Some(item.body["Checks"].clone())
+        .filter(|checks| !checks.as_array().is_none_or(Vec::is_empty));
+    let mut calls: Vec<_> = services
+        .chain(checks.map(|checks| ("Checks", checks)))
+        .collect();
     if calls.is_empty() {
         // The node itself.
         calls.push(("Checks", Value::Null));
@@ -143,11 +184,14 @@ fn register(to: &Api, item: &Item, before: Option<&Item>) -> Result<(), ApiError
     for (field, value) in calls {
         let mut request = node.clone();
         request[field] = value;
-        to.request("PUT", "/v1/catalog/register", request.to_string())?.ok()?;
+        to.request("PUT", "/v1/catalog/register", request.to_string())?
+            .ok()?;
     }
     Ok(())
 }
 
 fn deregister(at: &Api, what: &Value) -> Result<(), ApiError> {
-    at.request("PUT", "/v1/catalog/deregister", what.to_string())?.ok().map(drop)
+    at.request("PUT", "/v1/catalog/deregister", what.to_string())?
+        .ok()
+        .map(drop)
 }

@@ -1,5 +1,5 @@
-//! `keyring -rotate`: replaces the gossip key of a datacenter. The next step is derived from its members' keys, so the command can be
-//! repeated after any interruption.
+//! `keyring -rotate`: replaces the gossip key of a datacenter. The next step is derived from its
+//! members' keys, so the command can be repeated after any interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -36,7 +36,8 @@ enum Step {
 
 /// Derives the next step from a datacenter's list of keys.
 fn next(pool: &Keyring, new: &str) -> Step {
-    let all_have = |keys: &BTreeMap<String, u32>| pool.num_nodes > 0 && keys.get(new) == Some(&pool.num_nodes);
+    let all_have =
+        |keys: &BTreeMap<String, u32>| pool.num_nodes > 0 && keys.get(new) == Some(&pool.num_nodes);
     let old = pool.keys.keys().find(|key| *key != new);
     match (all_have(&pool.keys), all_have(&pool.primary_keys), old) {
         (false, ..) => Step::Install,
@@ -46,15 +47,20 @@ fn next(pool: &Keyring, new: &str) -> Step {
     }
 }
 
-/// The new keys by datacenter. Missing ones are created and stored in the file before any member gets them.
+/// The new keys by datacenter. Missing ones are created and stored in the file before any member
+/// gets them.
 fn keys(path: &Path, datacenters: &[String]) -> Result<BTreeMap<String, String>, String> {
     let shown = path.display();
     let mut keys: BTreeMap<String, String> = match std::fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|e| format!("{shown} is no file of new keys: {e}"))?,
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map_err(|e| format!("{shown} is no file of new keys: {e}"))?,
         Err(e) if e.kind() == ErrorKind::NotFound => BTreeMap::new(),
         Err(e) => return Err(format!("{shown}: {e}")),
     };
-    let missing: Vec<&String> = datacenters.iter().filter(|datacenter| !keys.contains_key(*datacenter)).collect();
+    let missing: Vec<&String> = datacenters
+        .iter()
+        .filter(|datacenter| !keys.contains_key(*datacenter))
+        .collect();
     if missing.is_empty() {
         return Ok(keys);
     }
@@ -67,7 +73,10 @@ fn keys(path: &Path, datacenters: &[String]) -> Result<BTreeMap<String, String>,
 }
 
 fn path(datacenter: &str) -> String {
-    format!("{PATH}?dc={}&relay-factor={RELAY_FACTOR}", escape(datacenter, false))
+    format!(
+        "{PATH}?dc={}&relay-factor={RELAY_FACTOR}",
+        escape(datacenter, false)
+    )
 }
 
 /// The agent's error text alone.
@@ -78,16 +87,25 @@ fn reason(error: ApiError) -> String {
     }
 }
 
-/// Members that have the old key only: those that are down and, as the list of keys has them, those that left and may come back. Servers of
-/// release 0.1.0 leave them out of the list.
+/// Members that have the old key only: those that are down and, as the list of keys has them, those
+/// that left and may come back. Servers of release 0.1.0 leave them out of the list.
 fn away(pool: &Keyring, critical: &[Check]) -> BTreeSet<String> {
-    let down = critical.iter().filter(|check| check.check_id == "serfHealth");
-    down.map(|check| &check.node).chain(&pool.away).cloned().collect()
+    let down = critical
+        .iter()
+        .filter(|check| check.check_id == "serfHealth");
+    down.map(|check| &check.node)
+        .chain(&pool.away)
+        .cloned()
+        .collect()
 }
 
 /// Reads the first keyring of a list.
 fn first_keyring(api: &Api, path: &str) -> Result<Keyring, ApiError> {
-    Ok(api.read::<Vec<Keyring>>(path)?.into_iter().next().unwrap_or_default())
+    Ok(api
+        .read::<Vec<Keyring>>(path)?
+        .into_iter()
+        .next()
+        .unwrap_or_default())
 }
 
 /// Switches a datacenter to its new key, and returns the number of its members.
@@ -95,7 +113,11 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
     for _ in 0..MAX_STEPS {
         let pool = first_keyring(api, &path(datacenter)).map_err(reason)?;
         if !pool.error.is_empty() {
-            let silent: String = pool.messages.iter().map(|(node, reason)| format!("\n  {node}: {reason}")).collect();
+            let silent: String = pool
+                .messages
+                .iter()
+                .map(|(node, reason)| format!("\n  {node}: {reason}"))
+                .collect();
             return Err(format!("{}{silent}", pool.error));
         }
 
@@ -121,17 +143,24 @@ fn rotate(api: &Api, datacenter: &str, new: &str) -> Result<u32, String> {
     Err("its keys change at the same time by another hand".to_owned())
 }
 
-/// Rotates the keys of the `named` datacenters, or of the agent's own. A failure does not affect the others.
+/// Rotates the keys of the `named` datacenters, or of the agent's own. A failure does not affect
+/// the others.
 pub(super) fn run(api: &Api, file: &str, named: &[String]) -> Result<ExitCode, ApiError> {
-    let datacenters = if named.is_empty() { own(api)? } else { named.to_vec() };
+    let datacenters = if named.is_empty() {
+        own(api)?
+    } else {
+        named.to_vec()
+    };
     let keys = keys(Path::new(file), &datacenters).map_err(ApiError::Settings)?;
     let mut code = ExitCode::SUCCESS;
     for datacenter in &datacenters {
-        let Some(new) = keys.get(datacenter) else { continue };
+        let Some(new) = keys.get(datacenter) else {
+            continue;
+        };
         match rotate(api, datacenter, new) {
-            Ok(members) => {
-                print_out(&format!("{datacenter}: all {members} members use the new key, and have no other\n"))
-            }
+            Ok(members) => print_out(&format!(
+                "{datacenter}: all {members} members use the new key, and have no other\n"
+            )),
             Err(reason) => {
                 eprintln!("{datacenter}: not done: {reason}");
                 code = ExitCode::FAILURE;
@@ -151,7 +180,9 @@ fn own(api: &Api) -> Result<Vec<String>, ApiError> {
     others.retain(|datacenter| *datacenter != own);
     let others = others.join(", ");
     if !others.is_empty() {
-        eprintln!("Only the key of {own} is changed. For others name them all, {own} too, with -datacenter: {others}");
+        eprintln!(
+            "Only the key of {own} is changed. For others name them all, {own} too, with -datacenter: {others}"
+        );
     }
     Ok(vec![own])
 }
@@ -172,24 +203,48 @@ mod tests {
         };
         for (keys, primary, expected) in [
             (json!({"old": 3}), json!({"old": 3}), Step::Install),
-            (json!({"old": 3, "new": 2}), json!({"old": 3}), Step::Install),
+            (
+                json!({"old": 3, "new": 2}),
+                json!({"old": 3}),
+                Step::Install,
+            ),
             (json!({"old": 3, "new": 3}), json!({"old": 3}), Step::Use),
-            (json!({"old": 3, "new": 3}), json!({"old": 1, "new": 2}), Step::Use),
-            (json!({"old": 1, "new": 3}), json!({"new": 3}), Step::Remove("old".to_owned())),
+            (
+                json!({"old": 3, "new": 3}),
+                json!({"old": 1, "new": 2}),
+                Step::Use,
+            ),
+            (
+                json!({"old": 1, "new": 3}),
+                json!({"new": 3}),
+                Step::Remove("old".to_owned()),
+            ),
             (json!({"new": 3}), json!({"new": 3}), Step::Done),
             (json!({}), json!({}), Step::Install),
         ] {
-            assert_eq!(next(&pool(keys.clone(), primary), "new"), expected, "{keys}");
+            assert_eq!(
+                next(&pool(keys.clone(), primary), "new"),
+                expected,
+                "{keys}"
+            );
         }
     }
 
     #[test]
     fn members_that_left_keep_the_old_key_too() {
         let pool = document(&json!({"Away": ["left", "down"]})).unwrap();
-        let critical = json!([{"CheckID": "serfHealth", "Node": "down"}, {"CheckID": "web", "Node": "fine"}]);
+        let critical =
+            json!([{"CheckID": "serfHealth", "Node": "down"}, {"CheckID": "web", "Node": "fine"}]);
         let critical: Vec<Check> = document(&critical).unwrap();
-        assert_eq!(away(&pool, &critical), ["down", "left"].map(str::to_owned).into());
-        assert_eq!(away(&Keyring::default(), &critical), ["down".to_owned()].into(), "as release 0.1.0 answers");
+        assert_eq!(
+            away(&pool, &critical),
+            ["down", "left"].map(str::to_owned).into()
+        );
+        assert_eq!(
+            away(&Keyring::default(), &critical),
+            ["down".to_owned()].into(),
+            "as release 0.1.0 answers"
+        );
     }
 
     #[test]
@@ -197,17 +252,37 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         let file = dir.join("keys.json");
-        let datacenters = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+        let datacenters = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>()
+        };
         let first = keys(&file, &datacenters(&["dc1", "dc2"])).unwrap();
         assert_ne!(first["dc1"], first["dc2"], "each site has its own");
-        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(keys(&file, &datacenters(&["dc1"])).unwrap(), first, "the same ones again");
+        assert_eq!(
+            std::fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            keys(&file, &datacenters(&["dc1"])).unwrap(),
+            first,
+            "the same ones again"
+        );
         let more = keys(&file, &datacenters(&["dc1", "dc3"])).unwrap();
         assert!(more.len() == 3 && more["dc1"] == first["dc1"]);
         std::fs::write(&file, "[1]").unwrap();
-        assert!(keys(&file, &[]).unwrap_err().contains("no file of new keys"));
+        assert!(
+            keys(&file, &[])
+                .unwrap_err()
+                .contains("no file of new keys")
+        );
         // A path that cannot be created.
         let nowhere = std::path::Path::new("/proc/no/such/place");
-        assert!(keys(nowhere, &datacenters(&["dc1"])).unwrap_err().contains("nothing was changed"));
+        assert!(
+            keys(nowhere, &datacenters(&["dc1"]))
+                .unwrap_err()
+                .contains("nothing was changed")
+        );
     }
 }

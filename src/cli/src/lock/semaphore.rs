@@ -1,4 +1,5 @@
-//! Semaphore: each contender holds `PREFIX/SESSION` by its session, and `PREFIX/.lock` lists the current holders.
+//! Semaphore: each contender holds `PREFIX/SESSION` by its session, and `PREFIX/.lock` lists the
+//! current holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,14 +39,25 @@ impl SemaphoreState {
             return Err(LockError::NoSemaphore);
         }
         let mut slots = match lock {
-            Some(pair) if !pair.value.is_empty() => {
-                serde_json::from_slice(&pair.value).map_err(|e| LockError::Garbled(e.to_string()))?
-            }
-            _ => Slots { limit, holders: BTreeMap::new() },
+            Some(pair) if !pair.value.is_empty() => serde_json::from_slice(&pair.value)
+                .map_err(|e| LockError::Garbled(e.to_string()))?,
+            _ => Slots {
+                limit,
+                holders: BTreeMap::new(),
+            },
         };
-        let alive: BTreeSet<&str> = pairs.iter().map(|p| p.session.as_str()).filter(|s| !s.is_empty()).collect();
-        slots.holders.retain(|holder, _| alive.contains(holder.as_str()));
-        Ok(Self { slots, modified: lock.map_or(0, |p| p.modified) })
+        let alive: BTreeSet<&str> = pairs
+            .iter()
+            .map(|p| p.session.as_str())
+            .filter(|s| !s.is_empty())
+            .collect();
+        slots
+            .holders
+            .retain(|holder, _| alive.contains(holder.as_str()));
+        Ok(Self {
+            slots,
+            modified: lock.map_or(0, |p| p.modified),
+        })
     }
 
     fn full(&self) -> bool {
@@ -53,7 +65,8 @@ impl SemaphoreState {
     }
 
     async fn write(&self, api: &Api, prefix: &str) -> Result<bool, LockError> {
-        let value = serde_json::to_vec(&self.slots).map_err(|e| LockError::Garbled(e.to_string()))?;
+        let value =
+            serde_json::to_vec(&self.slots).map_err(|e| LockError::Garbled(e.to_string()))?;
         let key = join(&[prefix, super::KEY]);
         let written = store::put(api, &key, FLAGS, Condition::Unchanged(self.modified), value);
         written.await.map_err(|e| LockError::Api("update lock", e))
@@ -66,7 +79,9 @@ async fn read_state(
     limit: u64,
     when: BlockingOptions,
 ) -> Result<(SemaphoreState, u64), LockError> {
-    let (pairs, index) = store::list(api, prefix, when).await.map_err(|e| LockError::Api("read prefix", e))?;
+    let (pairs, index) = store::list(api, prefix, when)
+        .await
+        .map_err(|e| LockError::Api("read prefix", e))?;
     Ok((SemaphoreState::of(&pairs, prefix, limit)?, index))
 }
 
@@ -88,11 +103,25 @@ pub async fn acquire(
 
     let mut index = 0;
     for attempt in 0_u64.. {
-        let Some(wait) = options.wait(attempt, began.elapsed()) else { return Ok(None) };
-        let (mut state, now) =
-            read_state(api, prefix, limit, BlockingOptions { index, wait, consistent: false }).await?;
+        let Some(wait) = options.wait(attempt, began.elapsed()) else {
+            return Ok(None);
+        };
+        let (mut state, now) = read_state(
+            api,
+            prefix,
+            limit,
+            BlockingOptions {
+                index,
+                wait,
+                consistent: false,
+            },
+        )
+        .await?;
         if state.slots.limit != limit {
-            return Err(LockError::Limit { theirs: state.slots.limit, ours: limit });
+            return Err(LockError::Limit {
+                theirs: state.slots.limit,
+                ours: limit,
+            });
         }
         if state.full() {
             index = now;
@@ -129,7 +158,8 @@ pub async fn release(api: &Api, prefix: &str, limit: u64, session: &str) -> Resu
         }
     }
     let gone = store::delete(api, &join(&[prefix, session]), None).await;
-    gone.map(|_| ()).map_err(|e| LockError::Api("remove contender entry", e))
+    gone.map(|_| ())
+        .map_err(|e| LockError::Api("remove contender entry", e))
 }
 
 /// Deletes `PREFIX/.lock` if it has no holders.
@@ -153,7 +183,13 @@ mod tests {
     use super::*;
 
     fn pair(key: &str, value: &str, flags: u64, session: &str) -> Pair {
-        Pair { key: key.into(), value: value.into(), flags, session: session.into(), modified: 5 }
+        Pair {
+            key: key.into(),
+            value: value.into(),
+            flags,
+            session: session.into(),
+            modified: 5,
+        }
     }
 
     /// As written by Consul 1.8.7.
@@ -161,8 +197,11 @@ mod tests {
 
     #[test]
     fn holders_whose_session_is_gone_do_not_count() {
-        let mut pairs =
-            vec![pair("s/.lock", WRITTEN, FLAGS, ""), pair("s/a", "", FLAGS, "a"), pair("s/b", "", FLAGS, "b")];
+        let mut pairs = vec![
+            pair("s/.lock", WRITTEN, FLAGS, ""),
+            pair("s/a", "", FLAGS, "a"),
+            pair("s/b", "", FLAGS, "b"),
+        ];
         let state = SemaphoreState::of(&pairs, "s", 2).unwrap();
         assert!(state.full() && state.modified == 5);
         assert_eq!(serde_json::to_string(&state.slots).unwrap(), WRITTEN);
@@ -174,12 +213,26 @@ mod tests {
     #[test]
     fn what_is_there_already() {
         let empty = SemaphoreState::of(&[], "s", 3).unwrap();
-        assert_eq!((empty.modified, empty.slots.limit, empty.full()), (0, 3, false));
+        assert_eq!(
+            (empty.modified, empty.slots.limit, empty.full()),
+            (0, 3, false)
+        );
         let lock = [pair("s/.lock", "", super::super::mutex::FLAGS, "")];
-        assert!(matches!(SemaphoreState::of(&lock, "s", 3), Err(LockError::NoSemaphore)));
+        assert!(matches!(
+            SemaphoreState::of(&lock, "s", 3),
+            Err(LockError::NoSemaphore)
+        ));
         let garbled = [pair("s/.lock", "{", FLAGS, "")];
-        assert!(matches!(SemaphoreState::of(&garbled, "s", 3), Err(LockError::Garbled(_))));
+        assert!(matches!(
+            SemaphoreState::of(&garbled, "s", 3),
+            Err(LockError::Garbled(_))
+        ));
         // Another key with the same prefix is not the lock.
-        assert_eq!(SemaphoreState::of(&[pair("s/.lock2", "{", 0, "")], "s", 3).unwrap().modified, 0);
+        assert_eq!(
+            SemaphoreState::of(&[pair("s/.lock2", "{", 0, "")], "s", 3)
+                .unwrap()
+                .modified,
+            0
+        );
     }
 }

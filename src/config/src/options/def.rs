@@ -7,9 +7,11 @@ pub enum Support {
     Used,
     /// Supported and reloadable.
     Reloadable,
-    /// An option of Consul that has nothing to change here, or that Causeway always does: accepted without a warning.
+    /// An option of Consul that has nothing to change here, or that Causeway always does: accepted
+    /// without a warning.
     NoEffect,
-    /// An option of a feature that Causeway does not have (mesh, enterprise, cloud vendors): accepted with a warning.
+    /// An option of a feature that Causeway does not have (mesh, enterprise, cloud vendors):
+    /// accepted with a warning.
     Unsupported,
 }
 

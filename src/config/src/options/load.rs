@@ -32,7 +32,10 @@ const REMOVED_KEYS: [(&str, &str); 14] = [
 
 /// Hint for an unknown key.
 fn unknown_key_hint(key: &str) -> String {
-    match REMOVED_KEYS.iter().find(|(gone, _)| gone.eq_ignore_ascii_case(key)) {
+    match REMOVED_KEYS
+        .iter()
+        .find(|(gone, _)| gone.eq_ignore_ascii_case(key))
+    {
         Some((_, "")) => return "remove it: Consul has not had it since 1.0".to_owned(),
         Some((_, now)) => return format!("it is called {now:?} since Consul 1.0"),
         None => {}
@@ -56,7 +59,10 @@ pub struct ConfigError {
 impl ConfigError {
     /// An error in a file or flag. Secrets are removed from the URLs that it quotes.
     pub fn new(origin: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { origin: origin.into(), what: causeway_util::redact::text(&what.into()) }
+        Self {
+            origin: origin.into(),
+            what: causeway_util::redact::text(&what.into()),
+        }
     }
 }
 
@@ -88,11 +94,15 @@ impl Format {
 /// Reads a text file.
 pub fn read_text_file(path: &Path) -> Result<String, ConfigError> {
     let origin = || path.display().to_string();
-    let bytes = std::fs::read(path).map_err(|e| ConfigError::new(origin(), format!("cannot be read: {e}")))?;
-    text::decode(&bytes).map(str::to_owned).map_err(|e| ConfigError::new(origin(), e.to_string()))
+    let bytes = std::fs::read(path)
+        .map_err(|e| ConfigError::new(origin(), format!("cannot be read: {e}")))?;
+    text::decode(&bytes)
+        .map(str::to_owned)
+        .map_err(|e| ConfigError::new(origin(), e.to_string()))
 }
 
-/// Placeholder for the directory of the configuration file, so that a directory can be copied anywhere.
+/// Placeholder for the directory of the configuration file, so that a directory can be copied
+/// anywhere.
 pub const CONFIG_DIR: &str = "{{ ConfigDir }}";
 
 /// Parses a file; an empty one has no values.
@@ -110,8 +120,12 @@ fn parse_tree(origin: &str, text: &str, hcl: bool) -> Result<Value, ConfigError>
 fn substitute_config_dir(value: &mut Value, dir: &str) {
     match value {
         Value::String(text) if text.contains(CONFIG_DIR) => *text = text.replace(CONFIG_DIR, dir),
-        Value::Array(items) => items.iter_mut().for_each(|item| substitute_config_dir(item, dir)),
-        Value::Object(map) => map.values_mut().for_each(|item| substitute_config_dir(item, dir)),
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| substitute_config_dir(item, dir)),
+        Value::Object(map) => map
+            .values_mut()
+            .for_each(|item| substitute_config_dir(item, dir)),
         _ => {}
     }
 }
@@ -126,22 +140,40 @@ struct SourcedValue {
 /// ACL keys from before Consul 1.4, and their successors.
 const LEGACY_ACL_KEYS: [(&Def, &Def); 11] = [
     (&table::LEGACY_ACL_DATACENTER, &table::PRIMARY_DATACENTER),
-    (&table::LEGACY_ACL_DEFAULT_POLICY, &table::ACL_DEFAULT_POLICY),
+    (
+        &table::LEGACY_ACL_DEFAULT_POLICY,
+        &table::ACL_DEFAULT_POLICY,
+    ),
     (&table::LEGACY_ACL_DOWN_POLICY, &table::ACL_DOWN_POLICY),
     (&table::LEGACY_ACL_TOKEN, &table::ACL_TOKENS_DEFAULT),
     (&table::LEGACY_ACL_MASTER_TOKEN, &table::ACL_TOKENS_MASTER),
     (&table::LEGACY_ACL_AGENT_TOKEN, &table::ACL_TOKENS_AGENT),
-    (&table::LEGACY_ACL_AGENT_MASTER_TOKEN, &table::ACL_TOKENS_AGENT_MASTER),
-    (&table::LEGACY_ACL_REPLICATION_TOKEN, &table::ACL_TOKENS_REPLICATION),
+    (
+        &table::LEGACY_ACL_AGENT_MASTER_TOKEN,
+        &table::ACL_TOKENS_AGENT_MASTER,
+    ),
+    (
+        &table::LEGACY_ACL_REPLICATION_TOKEN,
+        &table::ACL_TOKENS_REPLICATION,
+    ),
     (&table::LEGACY_ACL_TTL, &table::ACL_TOKEN_TTL),
-    (&table::LEGACY_ACL_ENABLE_KEY_LIST_POLICY, &table::ACL_ENABLE_KEY_LIST_POLICY),
-    (&table::LEGACY_ENABLE_ACL_REPLICATION, &table::ACL_ENABLE_TOKEN_REPLICATION),
+    (
+        &table::LEGACY_ACL_ENABLE_KEY_LIST_POLICY,
+        &table::ACL_ENABLE_KEY_LIST_POLICY,
+    ),
+    (
+        &table::LEGACY_ENABLE_ACL_REPLICATION,
+        &table::ACL_ENABLE_TOKEN_REPLICATION,
+    ),
 ];
 
-/// Whether a skipped file looks like configuration, unlike certificates, keys and tokens, which are often in the same directory.
+/// Whether a skipped file looks like configuration, unlike certificates, keys and tokens, which are
+/// often in the same directory.
 fn looks_like_config(name: &str) -> bool {
     let ends = ["cfg", "conf", "hcl", "json", "toml", "yaml", "yml"];
-    name.split('.').skip(1).any(|part| ends.iter().any(|end| part.eq_ignore_ascii_case(end)))
+    name.split('.')
+        .skip(1)
+        .any(|part| ends.iter().any(|end| part.eq_ignore_ascii_case(end)))
 }
 
 /// Values from files and flags, checked by type. Defaults come from the table.
@@ -154,31 +186,44 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads a file, or the `.json` and `.hcl` files of a directory in lexical order, without subdirectories. `format` applies to files
-    /// without such an extension. Without it, other files of a directory are skipped, with a warning if they look like configuration.
+    /// Reads a file, or the `.json` and `.hcl` files of a directory in lexical order, without
+    /// subdirectories. `format` applies to files without such an extension. Without it, other files
+    /// of a directory are skipped, with a warning if they look like configuration.
     pub fn read(&mut self, path: &Path, format: Option<Format>) -> Result<(), ConfigError> {
         let origin = path.display().to_string();
-        let meta = std::fs::metadata(path).map_err(|e| ConfigError::new(&origin, format!("cannot be read: {e}")))?;
+        let meta = std::fs::metadata(path)
+            .map_err(|e| ConfigError::new(&origin, format!("cannot be read: {e}")))?;
         if !meta.is_dir() {
             return self.read_file(path, Format::of(path).or(format).unwrap_or(Format::Json));
         }
 
-        let listing =
-            std::fs::read_dir(path).map_err(|e| ConfigError::new(&origin, format!("cannot be listed: {e}")))?;
-        let mut files: Vec<PathBuf> =
-            listing.filter_map(|entry| entry.ok().map(|e| e.path())).filter(|path| path.is_file()).collect();
+        let listing = std::fs::read_dir(path)
+            .map_err(|e| ConfigError::new(&origin, format!("cannot be listed: {e}")))?;
+        let mut files: Vec<PathBuf> = listing
+            .filter_map(|entry| entry.ok().map(|e| e.path()))
+            .filter(|path| path.is_file())
+            .collect();
         files.sort();
 
         let mut skipped: Vec<String> = Vec::new();
         for file in files {
             // Case-sensitive, as in Consul.
-            let named = file.extension().and_then(|end| Format::parse(end.to_str()?));
+            let named = file
+                .extension()
+                .and_then(|end| Format::parse(end.to_str()?));
             // Excludes certificates and keys.
-            let is_config = || file.file_name().and_then(|name| name.to_str()).is_some_and(looks_like_config);
+            let is_config = || {
+                file.file_name()
+                    .and_then(|name| name.to_str())
+                    .is_some_and(looks_like_config)
+            };
             match named.or_else(|| format.filter(|_| is_config())) {
                 Some(format) => self.read_file(&file, format)?,
                 None => skipped.extend(
-                    file.file_name().and_then(|name| name.to_str()).filter(|n| looks_like_config(n)).map(str::to_owned),
+                    file.file_name()
+                        .and_then(|name| name.to_str())
+                        .filter(|n| looks_like_config(n))
+                        .map(str::to_owned),
                 ),
             }
         }
@@ -197,8 +242,9 @@ impl Settings {
         let text = read_text_file(path)?;
         let mut tree = parse_tree(&origin, &text, format == Format::Hcl)?;
         if text.contains(CONFIG_DIR) {
-            let whole = std::path::absolute(path)
-                .map_err(|e| ConfigError::new(&origin, format!("{CONFIG_DIR} is not known: {e}")))?;
+            let whole = std::path::absolute(path).map_err(|e| {
+                ConfigError::new(&origin, format!("{CONFIG_DIR} is not known: {e}"))
+            })?;
             let dir = whole.parent().unwrap_or(&whole).display().to_string();
             substitute_config_dir(&mut tree, dir.trim_end_matches('/'));
         }
@@ -216,7 +262,11 @@ impl Settings {
         };
         let mut unknown = Vec::new();
         self.read_object(origin, "", map, &mut unknown)?;
-        if unknown.is_empty() { Ok(()) } else { Err(ConfigError::new(origin, unknown.join("; "))) }
+        if unknown.is_empty() {
+            Ok(())
+        } else {
+            Err(ConfigError::new(origin, unknown.join("; ")))
+        }
     }
 
     fn read_object(
@@ -227,18 +277,26 @@ impl Settings {
         unknown: &mut Vec<String>,
     ) -> Result<(), ConfigError> {
         for (name, v) in map {
-            let key = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
+            let key = if prefix.is_empty() {
+                name.clone()
+            } else {
+                format!("{prefix}.{name}")
+            };
             if let Some(def) = find(&key) {
                 self.put(def, v, origin)?;
                 continue;
             }
             let inner = format!("{key}.");
-            let is_object = table::ALL
-                .iter()
-                .any(|d| d.key.get(..inner.len()).is_some_and(|start| start.eq_ignore_ascii_case(&inner)));
+            let is_object = table::ALL.iter().any(|d| {
+                d.key
+                    .get(..inner.len())
+                    .is_some_and(|start| start.eq_ignore_ascii_case(&inner))
+            });
             match v {
                 Value::Null if is_object => {}
-                Value::Object(object) if is_object => self.read_object(origin, &key, object, unknown)?,
+                Value::Object(object) if is_object => {
+                    self.read_object(origin, &key, object, unknown)?
+                }
                 // HCL blocks are parsed as lists.
                 Value::Array(items) if is_object && items.iter().all(Value::is_object) => {
                     for object in items.iter().filter_map(Value::as_object) {
@@ -246,9 +304,15 @@ impl Settings {
                     }
                 }
                 _ if is_object => {
-                    return Err(ConfigError::new(origin, format!("key {key:?} must be an object {{ ... }}")));
+                    return Err(ConfigError::new(
+                        origin,
+                        format!("key {key:?} must be an object {{ ... }}"),
+                    ));
                 }
-                _ => unknown.push(format!("invalid config key {key:?}; {}", unknown_key_hint(&key))),
+                _ => unknown.push(format!(
+                    "invalid config key {key:?}; {}",
+                    unknown_key_hint(&key)
+                )),
             }
         }
         Ok(())
@@ -258,8 +322,8 @@ impl Settings {
         if v.is_null() {
             return Ok(());
         }
-        let checked =
-            value::check(def.kind, v).map_err(|e| ConfigError::new(origin, format!("key {:?} {e}", def.key)))?;
+        let checked = value::check(def.kind, v)
+            .map_err(|e| ConfigError::new(origin, format!("key {:?} {e}", def.key)))?;
         self.merge(def, checked, origin);
         Ok(())
     }
@@ -267,7 +331,8 @@ impl Settings {
     /// Sets an option from a flag.
     pub fn set_flag(&mut self, def: &'static Def, text: &str) -> Result<(), ConfigError> {
         let origin = format!("flag -{}", def.flag.unwrap_or(def.key));
-        let checked = value::from_text(def.kind, text).map_err(|e| ConfigError::new(&origin, e.to_string()))?;
+        let checked = value::from_text(def.kind, text)
+            .map_err(|e| ConfigError::new(&origin, e.to_string()))?;
         self.merge(def, checked, &origin);
         Ok(())
     }
@@ -275,7 +340,10 @@ impl Settings {
     fn merge(&mut self, def: &'static Def, value: Value, origin: &str) {
         match def.support {
             Support::Unsupported => {
-                self.warn(format!("{origin}: key {:?} has no effect: {}", def.key, def.doc));
+                self.warn(format!(
+                    "{origin}: key {:?} has no effect: {}",
+                    def.key, def.doc
+                ));
             }
             Support::Used | Support::Reloadable | Support::NoEffect => {}
         }
@@ -284,25 +352,51 @@ impl Settings {
             return;
         }
         match (self.set.get_mut(def.key), value) {
-            (Some(SourcedValue { value: Value::Array(existing), .. }), Value::Array(more)) => existing.extend(more),
-            (Some(SourcedValue { value: Value::Object(existing), .. }), Value::Object(more)) => existing.extend(more),
+            (
+                Some(SourcedValue {
+                    value: Value::Array(existing),
+                    ..
+                }),
+                Value::Array(more),
+            ) => existing.extend(more),
+            (
+                Some(SourcedValue {
+                    value: Value::Object(existing),
+                    ..
+                }),
+                Value::Object(more),
+            ) => existing.extend(more),
             (_, value) => {
-                self.set.insert(def.key, SourcedValue { value, origin: origin.to_owned() });
+                self.set.insert(
+                    def.key,
+                    SourcedValue {
+                        value,
+                        origin: origin.to_owned(),
+                    },
+                );
             }
         }
     }
 
-    /// Applies ACL keys from before Consul 1.4 where the new key is not set, as Consul 1.8 does, with a warning. `acl_datacenter` also
-    /// enables access control.
+    /// Applies ACL keys from before Consul 1.4 where the new key is not set, as Consul 1.8 does,
+    /// with a warning. `acl_datacenter` also enables access control.
     pub fn with_legacy_keys_applied(&self) -> Self {
         let mut new = self.clone();
         for (old, now) in LEGACY_ACL_KEYS {
-            let Some(set) = self.set.get(old.key) else { continue };
-            new.warn(format!("{}: key {:?} is the old spelling of {:?}", set.origin, old.key, now.key));
+            let Some(set) = self.set.get(old.key) else {
+                continue;
+            };
+            new.warn(format!(
+                "{}: key {:?} is the old spelling of {:?}",
+                set.origin, old.key, now.key
+            ));
             new.set.entry(now.key).or_insert_with(|| set.clone());
         }
         if let Some(SourcedValue { origin, .. }) = self.set.get(table::LEGACY_ACL_DATACENTER.key) {
-            let on = SourcedValue { value: Value::Bool(true), origin: origin.clone() };
+            let on = SourcedValue {
+                value: Value::Bool(true),
+                origin: origin.clone(),
+            };
             new.set.entry(table::ACL_ENABLED.key).or_insert(on);
         }
         new
@@ -323,11 +417,19 @@ impl Settings {
     /// Options that differ in `new` and need a restart.
     pub fn changes_needing_restart(&self, new: &Self) -> Vec<&'static Def> {
         let differs = |def: &Def| match def.kind {
-            Kind::Raw => !self.raw(def).map(|(v, _)| v).eq(new.raw(def).map(|(v, _)| v)),
+            Kind::Raw => !self
+                .raw(def)
+                .map(|(v, _)| v)
+                .eq(new.raw(def).map(|(v, _)| v)),
             _ => self.get(def) != new.get(def),
         };
         let at_start = |def: &&&'static Def| def.support == Support::Used;
-        table::ALL.iter().filter(at_start).copied().filter(|def| differs(def)).collect()
+        table::ALL
+            .iter()
+            .filter(at_start)
+            .copied()
+            .filter(|def| differs(def))
+            .collect()
     }
 
     /// Whether a file or flag sets the option.
@@ -338,7 +440,12 @@ impl Settings {
     /// An error about an option's value, with its key and origin.
     pub fn error(&self, def: &Def, what: impl std::fmt::Display) -> ConfigError {
         let set = self.set.get(def.key).map(|s| s.origin.as_str());
-        let raw = || self.raw.iter().find(|(key, ..)| *key == def.key).map(|(.., origin)| origin.as_str());
+        let raw = || {
+            self.raw
+                .iter()
+                .find(|(key, ..)| *key == def.key)
+                .map(|(.., origin)| origin.as_str())
+        };
         let origin = set.or_else(raw).unwrap_or("default");
         ConfigError::new(origin, format!("key {:?} {what}", def.key))
     }
@@ -363,12 +470,15 @@ impl Settings {
 
     /// A string; the default if empty.
     pub fn string_or_default(&self, def: &Def) -> String {
-        self.optional_string(def).unwrap_or_else(|| def.default.to_owned())
+        self.optional_string(def)
+            .unwrap_or_else(|| def.default.to_owned())
     }
 
     /// Of several spellings of an option, the one that is set (for error messages), or the first.
     pub fn first_set<const N: usize>(&self, defs: [&'static Def; N]) -> &'static Def {
-        defs.into_iter().find(|def| self.optional_string(def).is_some()).unwrap_or(defs[0])
+        defs.into_iter()
+            .find(|def| self.optional_string(def).is_some())
+            .unwrap_or(defs[0])
     }
 
     /// A boolean.
@@ -387,12 +497,23 @@ impl Settings {
     }
 
     /// An integer within bounds, or an error with the bounds.
-    pub fn integer_in(&self, def: &Def, range: std::ops::RangeInclusive<i64>) -> Result<i64, ConfigError> {
+    pub fn integer_in(
+        &self,
+        def: &Def,
+        range: std::ops::RangeInclusive<i64>,
+    ) -> Result<i64, ConfigError> {
         let n = self.integer(def);
         if range.contains(&n) {
             return Ok(n);
         }
-        Err(self.error(def, format!("is {n}; it must be from {} to {}", range.start(), range.end())))
+        Err(self.error(
+            def,
+            format!(
+                "is {n}; it must be from {} to {}",
+                range.start(),
+                range.end()
+            ),
+        ))
     }
 
     /// A duration.
@@ -403,7 +524,10 @@ impl Settings {
     /// A list of strings.
     pub fn list(&self, def: &Def) -> Vec<String> {
         match self.get(def) {
-            Value::Array(items) => items.iter().filter_map(|v| v.as_str().map(str::to_owned)).collect(),
+            Value::Array(items) => items
+                .iter()
+                .filter_map(|v| v.as_str().map(str::to_owned))
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -411,8 +535,9 @@ impl Settings {
     /// A list of networks in CIDR notation.
     pub fn networks(&self, def: &Def) -> Result<Vec<Network>, ConfigError> {
         let read = |text: String| {
-            network::parse(&text)
-                .ok_or_else(|| self.error(def, format!("holds {text:?}; write networks as 10.0.0.0/8")))
+            network::parse(&text).ok_or_else(|| {
+                self.error(def, format!("holds {text:?}; write networks as 10.0.0.0/8"))
+            })
         };
         self.list(def).into_iter().map(read).collect()
     }
@@ -420,14 +545,20 @@ impl Settings {
     /// A map of strings.
     pub fn map(&self, def: &Def) -> BTreeMap<String, String> {
         match self.get(def) {
-            Value::Object(map) => map.iter().filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned()))).collect(),
+            Value::Object(map) => map
+                .iter()
+                .filter_map(|(k, v)| Some((k.clone(), v.as_str()?.to_owned())))
+                .collect(),
             _ => BTreeMap::new(),
         }
     }
 
     /// The values of a raw option, each with its file.
     pub fn raw<'a>(&'a self, def: &'a Def) -> impl Iterator<Item = (&'a Value, &'a str)> + 'a {
-        self.raw.iter().filter(|(key, ..)| *key == def.key).map(|(_, v, origin)| (v, origin.as_str()))
+        self.raw
+            .iter()
+            .filter(|(key, ..)| *key == def.key)
+            .map(|(_, v, origin)| (v, origin.as_str()))
     }
 }
 
@@ -438,13 +569,28 @@ mod tests {
     /// Typical contents of users' files, with the results of Consul.
     #[test]
     fn files_as_they_are_saved() {
-        let utf16: Vec<u8> = "\u{feff}{}".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = "\u{feff}{}"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
         for (name, bytes, expected) in [
-            ("bom.json", b"\xef\xbb\xbf{\"datacenter\":\"a\"}".to_vec(), Ok("a")),
-            ("bom.hcl", b"\xef\xbb\xbfdatacenter = \"a\"".to_vec(), Ok("a")),
+            (
+                "bom.json",
+                b"\xef\xbb\xbf{\"datacenter\":\"a\"}".to_vec(),
+                Ok("a"),
+            ),
+            (
+                "bom.hcl",
+                b"\xef\xbb\xbfdatacenter = \"a\"".to_vec(),
+                Ok("a"),
+            ),
             ("CONSUL.HCL", b"datacenter = \"a\"".to_vec(), Ok("a")),
             ("no-ending", b"datacenter = \"a\"".to_vec(), Ok("a")),
-            ("null.json", b"{\"datacenter\":\"a\",\"acl\":null,\"ports\":{\"http\":8500.0}}".to_vec(), Ok("a")),
+            (
+                "null.json",
+                b"{\"datacenter\":\"a\",\"acl\":null,\"ports\":{\"http\":8500.0}}".to_vec(),
+                Ok("a"),
+            ),
             ("utf16.json", utf16, Err("is UTF-16: save it as UTF-8")),
             (
                 "ansi.json",
@@ -456,8 +602,14 @@ mod tests {
             let path = dir.path().join(name);
             std::fs::write(&path, bytes).unwrap();
             let mut settings = Settings::default();
-            let read = settings.read(&path, Some(Format::Hcl)).map(|()| settings.string(&table::DATACENTER));
-            assert_eq!(read.map_err(|e| e.what), expected.map(str::to_owned).map_err(str::to_owned), "{name}");
+            let read = settings
+                .read(&path, Some(Format::Hcl))
+                .map(|()| settings.string(&table::DATACENTER));
+            assert_eq!(
+                read.map_err(|e| e.what),
+                expected.map(str::to_owned).map_err(str::to_owned),
+                "{name}"
+            );
         }
     }
 
@@ -465,19 +617,43 @@ mod tests {
     #[test]
     fn a_file_can_name_its_directory() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("a.json"), r#"{"data_dir":"{{ ConfigDir }}/data"}"#).unwrap();
-        std::fs::write(dir.path().join("b.hcl"), "watches = [{ args = [\"{{ ConfigDir }}/run\"] }]").unwrap();
+        std::fs::write(
+            dir.path().join("a.json"),
+            r#"{"data_dir":"{{ ConfigDir }}/data"}"#,
+        )
+        .unwrap();
+        std::fs::write(
+            dir.path().join("b.hcl"),
+            "watches = [{ args = [\"{{ ConfigDir }}/run\"] }]",
+        )
+        .unwrap();
         let mut settings = Settings::default();
         settings.read(dir.path(), None).unwrap();
-        assert_eq!(settings.string(&table::DATA_DIR), dir.path().join("data").display().to_string());
+        assert_eq!(
+            settings.string(&table::DATA_DIR),
+            dir.path().join("data").display().to_string()
+        );
         let (watch, _) = settings.raw(&table::WATCHES).next().unwrap();
-        assert!(watch.to_string().contains(&dir.path().join("run").display().to_string()), "{watch}");
+        assert!(
+            watch
+                .to_string()
+                .contains(&dir.path().join("run").display().to_string()),
+            "{watch}"
+        );
     }
 
     #[test]
     fn files_of_a_directory_that_are_passed_over_are_named() {
         let dir = tempfile::tempdir().unwrap();
-        for name in ["a.json", "api.JSON", "ca.pem", "db.yaml", "env", "token", "web.json.txt"] {
+        for name in [
+            "a.json",
+            "api.JSON",
+            "ca.pem",
+            "db.yaml",
+            "env",
+            "token",
+            "web.json.txt",
+        ] {
             std::fs::write(dir.path().join(name), "{}").unwrap();
         }
         std::fs::create_dir(dir.path().join("below")).unwrap();
@@ -527,32 +703,65 @@ mod tests {
 
     #[test]
     fn errors_name_file_key_and_mend() {
-        let e = read(&[("x.json", r#"{"datacentre":"a"}"#)]).unwrap_err().to_string();
-        assert_eq!(e, r#"x.json: invalid config key "datacentre"; did you mean "datacenter"?"#);
-        let e = read(&[("x.json", r#"{"ports":{"dns":"abc"}}"#)]).unwrap_err().to_string();
-        assert_eq!(e, r#"x.json: key "ports.dns" must be a whole number, not "abc""#);
-        let e = read(&[("x.json", r#"{"ports":3}"#)]).unwrap_err().to_string();
+        let e = read(&[("x.json", r#"{"datacentre":"a"}"#)])
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            e,
+            r#"x.json: invalid config key "datacentre"; did you mean "datacenter"?"#
+        );
+        let e = read(&[("x.json", r#"{"ports":{"dns":"abc"}}"#)])
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            e,
+            r#"x.json: key "ports.dns" must be a whole number, not "abc""#
+        );
+        let e = read(&[("x.json", r#"{"ports":3}"#)])
+            .unwrap_err()
+            .to_string();
         assert_eq!(e, r#"x.json: key "ports" must be an object { ... }"#);
         let e = read(&[("x.json", "{")]).unwrap_err().to_string();
         assert!(e.starts_with("x.json: is not JSON"), "{e}");
         let e = read(&[("x.hcl", "a = = b")]).unwrap_err().to_string();
-        assert!(e.starts_with("x.hcl: is not HCL") && !e.contains('\n'), "{e}");
+        assert!(
+            e.starts_with("x.hcl: is not HCL") && !e.contains('\n'),
+            "{e}"
+        );
         assert!(read(&[("empty.json", " \n")]).is_ok());
     }
 
     #[test]
     fn keys_of_consul_that_have_no_effect_load() {
         for (text, warnings) in [
-            (r#"{"enable_central_service_config":true,"snapshot_agent":{"log":{"level":"x"}}}"#, 2),
-            (r#"{"acl":{"msp_disable_bootstrap":true},"sync_coordinate_rate_target":64.5}"#, 1),
+            (
+                r#"{"enable_central_service_config":true,"snapshot_agent":{"log":{"level":"x"}}}"#,
+                2,
+            ),
+            (
+                r#"{"acl":{"msp_disable_bootstrap":true},"sync_coordinate_rate_target":64.5}"#,
+                1,
+            ),
             (
                 r#"{"sync_coordinate_interval_min":"15s","check_reap_interval":"30s","ae_interval":"1m","version":"1"}"#,
                 3,
             ),
-            (r#"{"version_prerelease":"","revision":"x","segment_limit":64,"segment_name_limit":64}"#, 4),
-            (r#"{"check_deregister_interval_min":"1m","advertise_reconnect_timeout":"15m"}"#, 2),
-            (r#"{"telemetry":{"retry_failed_connection":true},"reporting":{"license":{"enabled":false}}}"#, 1),
-            (r#"{"locality":{"region":"x"},"default_intention_policy":"allow"}"#, 1),
+            (
+                r#"{"version_prerelease":"","revision":"x","segment_limit":64,"segment_name_limit":64}"#,
+                4,
+            ),
+            (
+                r#"{"check_deregister_interval_min":"1m","advertise_reconnect_timeout":"15m"}"#,
+                2,
+            ),
+            (
+                r#"{"telemetry":{"retry_failed_connection":true},"reporting":{"license":{"enabled":false}}}"#,
+                1,
+            ),
+            (
+                r#"{"locality":{"region":"x"},"default_intention_policy":"allow"}"#,
+                1,
+            ),
             // No warning for options that have nothing to change.
             (
                 r#"{"verify_outgoing":true,"verify_server_hostname":true,"disable_update_check":false,"ports":{"serf_wan":-1}}"#,
@@ -566,8 +775,18 @@ mod tests {
 
     #[test]
     fn the_case_of_keys_does_not_matter() {
-        let s = read(&[("a.json", r#"{"Datacenter":"x","Ports":{"DNS":1},"Service":{"Name":"a"}}"#)]).unwrap();
-        assert_eq!((s.string(&table::DATACENTER).as_str(), s.integer(&table::PORTS_DNS)), ("x", 1));
+        let s = read(&[(
+            "a.json",
+            r#"{"Datacenter":"x","Ports":{"DNS":1},"Service":{"Name":"a"}}"#,
+        )])
+        .unwrap();
+        assert_eq!(
+            (
+                s.string(&table::DATACENTER).as_str(),
+                s.integer(&table::PORTS_DNS)
+            ),
+            ("x", 1)
+        );
         assert_eq!(s.raw(&table::SERVICE).count(), 1);
     }
 

@@ -14,17 +14,27 @@ pub fn page() -> String {
 
 /// A table of selected options, in Markdown.
 pub fn rows(is_selected: impl Fn(&Def) -> bool) -> String {
-    let mut page = String::from("| key | type | default | flag | description |\n|---|---|---|---|---|\n");
+    let mut page =
+        String::from("| key | type | default | flag | description |\n|---|---|---|---|---|\n");
     for def in table::ALL.iter().filter(|def| is_selected(def)) {
         let flag = def.flag.map(|f| format!("`-{f}`")).unwrap_or_default();
-        let default = if def.default.is_empty() { String::new() } else { format!("`{}`", def.default) };
+        let default = if def.default.is_empty() {
+            String::new()
+        } else {
+            format!("`{}`", def.default)
+        };
         let note = match def.support {
             Support::Used => "",
             Support::Reloadable => " Reloadable.",
             Support::NoEffect => " *No effect.*",
             Support::Unsupported => " *Accepted with a warning; not supported.*",
         };
-        page.push_str(&format!("| `{}` | {} | {default} | {flag} | {}{note} |\n", def.key, def.kind.as_str(), def.doc));
+        page.push_str(&format!(
+            "| `{}` | {} | {default} | {flag} | {}{note} |\n",
+            def.key,
+            def.kind.as_str(),
+            def.doc
+        ));
     }
     page
 }
@@ -44,8 +54,16 @@ pub fn flags() -> Vec<&'static str> {
 pub fn help() -> Vec<(String, String)> {
     let row = |def: &&&'static Def| {
         let flag = def.flag?;
-        let name = if def.kind == Kind::Flag { format!("-{flag}") } else { format!("-{flag}=<{}>", def.kind.as_str()) };
-        let default = if def.default.is_empty() { String::new() } else { format!(" Default: {}.", def.default) };
+        let name = if def.kind == Kind::Flag {
+            format!("-{flag}")
+        } else {
+            format!("-{flag}=<{}>", def.kind.as_str())
+        };
+        let default = if def.default.is_empty() {
+            String::new()
+        } else {
+            format!(" Default: {}.", def.default)
+        };
         Some((name, format!("{} ({}){default}", def.doc, def.key)))
     };
     table::ALL.iter().filter_map(|def| row(&def)).collect()

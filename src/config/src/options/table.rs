@@ -6,7 +6,9 @@ use super::def::{Def, Kind, Support};
 
 /// Looks an option up by key, case-insensitively as Consul does.
 pub fn find(key: &str) -> Option<&'static Def> {
-    ALL.iter().copied().find(|def| def.key.eq_ignore_ascii_case(key))
+    ALL.iter()
+        .copied()
+        .find(|def| def.key.eq_ignore_ascii_case(key))
 }
 
 /// Looks an option up by flag.

@@ -33,28 +33,36 @@ pub enum ValueError {
     NotAFlag,
 }
 
-/// Checks the type of a value from a file, and normalises it (durations to nanoseconds, lists to arrays).
+/// Checks the type of a value from a file, and normalises it (durations to nanoseconds, lists to
+/// arrays).
 pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
     match (kind, value) {
         (Kind::Raw, v) => Ok(v.clone()),
         (Kind::Text, Value::String(_)) | (Kind::Flag, Value::Bool(_)) => Ok(value.clone()),
         (Kind::Text, Value::Number(n)) => Ok(Value::String(n.to_string())),
         (Kind::Flag, Value::String(s)) => from_text(Kind::Flag, s),
-        (Kind::Number, Value::Number(n)) => {
-            to_integer(n).map(Value::from).ok_or_else(|| ValueError::Fraction(n.clone()))
-        }
+        (Kind::Number, Value::Number(n)) => to_integer(n)
+            .map(Value::from)
+            .ok_or_else(|| ValueError::Fraction(n.clone())),
         (Kind::Number, Value::String(s)) => from_text(Kind::Number, s),
         (Kind::Duration, Value::Number(n)) => match to_integer(n) {
             Some(ns) if ns == 0 || ns >= MIN_DURATION_NANOS => Ok(Value::from(ns)),
             _ => Err(ValueError::NoUnit(n.clone())),
         },
         (Kind::Duration, Value::String(s)) => from_text(Kind::Duration, s),
-        (Kind::List, Value::String(text)) if !holds_several(text) => Ok(Value::Array(vec![value.clone()])),
+        (Kind::List, Value::String(text)) if !holds_several(text) => {
+            Ok(Value::Array(vec![value.clone()]))
+        }
         (Kind::List, Value::String(text)) => {
-            let items: Vec<&str> = text.split([',', ' ', '\t', '\n']).filter(|item| !item.is_empty()).collect();
+            let items: Vec<&str> = text
+                .split([',', ' ', '\t', '\n'])
+                .filter(|item| !item.is_empty())
+                .collect();
             Err(ValueError::SeveralInOne(Value::from(items)))
         }
-        (Kind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(value.clone()),
+        (Kind::List, Value::Array(items)) if items.iter().all(Value::is_string) => {
+            Ok(value.clone())
+        }
         (Kind::Map, Value::Object(map)) => {
             let mut out = serde_json::Map::new();
             for (k, v) in map {
@@ -71,17 +79,28 @@ pub fn check(kind: Kind, value: &Value) -> Result<Value, ValueError> {
         }
         // A single HCL block is parsed as a list of one object.
         (Kind::Map, Value::Array(items)) if items.len() == 1 => check(Kind::Map, &items[0]),
-        (kind, v) => Err(ValueError::Type { expected: kind, found: describe(v) }),
+        (kind, v) => Err(ValueError::Type {
+            expected: kind,
+            found: describe(v),
+        }),
     }
 }
 
-/// Minimum for durations given as numbers: a millisecond. Smaller ones are most likely in another unit.
+/// Minimum for durations given as numbers: a millisecond. Smaller ones are most likely in another
+/// unit.
 const MIN_DURATION_NANOS: i64 = 1_000_000;
 
 /// An integer, written with or without a decimal point.
 fn to_integer(n: &Number) -> Option<i64> {
-    #[allow(clippy::cast_possible_truncation, reason = "checked: beyond 2^53 a float does not say which number it is")]
-    let of_float = || n.as_f64().filter(|n| n.fract() == 0.0 && n.abs() < 9e15).map(|n| n as i64);
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "checked: beyond 2^53 a float does not say which number it is"
+    )]
+    let of_float = || {
+        n.as_f64()
+            .filter(|n| n.fract() == 0.0 && n.abs() < 9e15)
+            .map(|n| n as i64)
+    };
     n.as_i64().or_else(of_float)
 }
 
@@ -94,7 +113,9 @@ fn holds_several(text: &str) -> bool {
         rest = after.split_once("}}").map_or("", |(_, after)| after);
     }
     plain.push_str(rest);
-    plain.trim().contains(|c: char| c == ',' || c.is_whitespace())
+    plain
+        .trim()
+        .contains(|c: char| c == ',' || c.is_whitespace())
 }
 
 fn describe(v: &Value) -> String {
@@ -110,9 +131,17 @@ fn describe(v: &Value) -> String {
 pub fn from_text(kind: Kind, text: &str) -> Result<Value, ValueError> {
     match kind {
         Kind::Text => Ok(Value::String(text.to_owned())),
-        Kind::Flag => boolean::parse(text).map(Value::Bool).ok_or_else(|| ValueError::Boolean(text.to_owned())),
-        Kind::Number => text.trim().parse::<i64>().map(Value::from).map_err(|_| ValueError::Integer(text.to_owned())),
-        Kind::Duration => duration(text).map(|d| Value::from(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX))),
+        Kind::Flag => boolean::parse(text)
+            .map(Value::Bool)
+            .ok_or_else(|| ValueError::Boolean(text.to_owned())),
+        Kind::Number => text
+            .trim()
+            .parse::<i64>()
+            .map(Value::from)
+            .map_err(|_| ValueError::Integer(text.to_owned())),
+        Kind::Duration => {
+            duration(text).map(|d| Value::from(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
+        }
         Kind::List => Ok(Value::Array(vec![Value::String(text.to_owned())])),
         Kind::Map => match text.split_once(':') {
             Some((k, v)) => Ok(serde_json::json!({ k: v })),
@@ -133,9 +162,14 @@ mod tests {
 
     #[test]
     fn durations() {
-        for (text, ms) in
-            [("10s", 10_000), ("500ms", 500), ("1h30m", 5_400_000), ("1.5s", 1500), ("0", 0), ("+2m", 120_000)]
-        {
+        for (text, ms) in [
+            ("10s", 10_000),
+            ("500ms", 500),
+            ("1h30m", 5_400_000),
+            ("1.5s", 1500),
+            ("0", 0),
+            ("+2m", 120_000),
+        ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         for bad in ["", "10", "s", "10x", "-1s", "1s2", "9999999999h"] {
@@ -145,14 +179,26 @@ mod tests {
 
     #[test]
     fn types() {
-        assert_eq!(check(Kind::List, &Value::from("a")), Ok(serde_json::json!(["a"])));
-        assert_eq!(check(Kind::Map, &serde_json::json!([{"a": 1}])), Ok(serde_json::json!({"a": "1"})));
-        assert_eq!(check(Kind::Map, &serde_json::json!({"rack": null})), Ok(serde_json::json!({})));
+        assert_eq!(
+            check(Kind::List, &Value::from("a")),
+            Ok(serde_json::json!(["a"]))
+        );
+        assert_eq!(
+            check(Kind::Map, &serde_json::json!([{"a": 1}])),
+            Ok(serde_json::json!({"a": "1"}))
+        );
+        assert_eq!(
+            check(Kind::Map, &serde_json::json!({"rack": null})),
+            Ok(serde_json::json!({}))
+        );
         assert!(check(Kind::Number, &Value::from("x")).is_err());
         assert!(check(Kind::Number, &serde_json::json!(1.5)).is_err());
         assert!(check(Kind::Flag, &Value::from(3)).is_err());
         assert!(check(Kind::Text, &serde_json::json!(["a"])).is_err());
-        assert_eq!(check(Kind::Number, &serde_json::json!(8500.0)), Ok(Value::from(8500)));
+        assert_eq!(
+            check(Kind::Number, &serde_json::json!(8500.0)),
+            Ok(Value::from(8500))
+        );
     }
 
     #[test]
@@ -160,12 +206,25 @@ mod tests {
         for (number, expected) in [
             (serde_json::json!(0), Ok(0)),
             (serde_json::json!(1_000_000_000), Ok(1_000_000_000)),
-            (serde_json::json!(30), Err("is 30 without a unit; write \"30s\" for seconds")),
-            (serde_json::json!(1.5), Err("is 1.5 without a unit; write \"1.5s\" for seconds")),
-            (serde_json::json!(-5), Err("is -5 without a unit; write \"-5s\" for seconds")),
+            (
+                serde_json::json!(30),
+                Err("is 30 without a unit; write \"30s\" for seconds"),
+            ),
+            (
+                serde_json::json!(1.5),
+                Err("is 1.5 without a unit; write \"1.5s\" for seconds"),
+            ),
+            (
+                serde_json::json!(-5),
+                Err("is -5 without a unit; write \"-5s\" for seconds"),
+            ),
         ] {
             let expected = expected.map(Value::from).map_err(str::to_owned);
-            assert_eq!(check(Kind::Duration, &number).map_err(|e| e.to_string()), expected, "{number}");
+            assert_eq!(
+                check(Kind::Duration, &number).map_err(|e| e.to_string()),
+                expected,
+                "{number}"
+            );
         }
     }
 
@@ -183,7 +242,11 @@ mod tests {
                 None => Ok(serde_json::json!([text])),
                 Some(list) => Err(format!("is one text, and a list is wanted: write {list}")),
             };
-            assert_eq!(check(Kind::List, &Value::from(text)).map_err(|e| e.to_string()), expected, "{text}");
+            assert_eq!(
+                check(Kind::List, &Value::from(text)).map_err(|e| e.to_string()),
+                expected,
+                "{text}"
+            );
         }
     }
 }

@@ -10,8 +10,12 @@ use crate::options::{ConfigError, Def, Settings, table as t};
 pub fn host_name() -> String {
     let from_file = std::fs::read_to_string("/etc/hostname").ok();
     let from_proc = || std::fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let from_command =
-        || std::process::Command::new("hostname").output().ok().and_then(|o| String::from_utf8(o.stdout).ok());
+    let from_command = || {
+        std::process::Command::new("hostname")
+            .output()
+            .ok()
+            .and_then(|o| String::from_utf8(o.stdout).ok())
+    };
     from_proc()
         .or(from_file)
         .or_else(from_command)
@@ -25,8 +29,11 @@ pub fn expand(s: &Settings, def: &Def, text: &str) -> Result<String, ConfigError
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    sockaddr::expand(text, &sockaddr::host(advertise::default_route_sources().first().copied()))
-        .map_err(|e| s.error(def, format!("({text}) {e}")))
+    sockaddr::expand(
+        text,
+        &sockaddr::host(advertise::default_route_sources().first().copied()),
+    )
+    .map_err(|e| s.error(def, format!("({text}) {e}")))
 }
 
 /// Reads options with addresses and ports.
@@ -38,7 +45,10 @@ impl Checker<'_> {
         let text = expand(self.0, def, &self.0.string(def))?;
         let read = |text: &str| {
             let ip = text.trim_matches(['[', ']']).parse();
-            ip.map_err(|_| self.0.error(def, format!("is {text:?}, which is no IP address")))
+            ip.map_err(|_| {
+                self.0
+                    .error(def, format!("is {text:?}, which is no IP address"))
+            })
         };
         text.split_whitespace().map(read).collect()
     }
@@ -53,7 +63,10 @@ impl Checker<'_> {
         let ip = self.ip(def)?;
         if ip.is_some_and(|ip| ip.is_ipv4() != v4) {
             let kind = if v4 { "IPv4" } else { "IPv6" };
-            return Err(self.0.error(def, format!("is {:?}, which is no {kind} address", self.0.string(def))));
+            return Err(self.0.error(
+                def,
+                format!("is {:?}, which is no {kind} address", self.0.string(def)),
+            ));
         }
         Ok(ip)
     }
@@ -63,28 +76,43 @@ impl Checker<'_> {
         if n == -1 {
             return Ok(None);
         }
-        u16::try_from(n)
-            .map(Some)
-            .map_err(|_| self.0.error(def, format!("is {n}; a port is from 0 to 65535, or -1 for none")))
+        u16::try_from(n).map(Some).map_err(|_| {
+            self.0.error(
+                def,
+                format!("is {n}; a port is from 0 to 65535, or -1 for none"),
+            )
+        })
     }
 
-    /// Listeners by `addresses.x`, or else `client_addr`: IP addresses or, where allowed, paths after `unix://`.
-    pub(super) fn listen(&self, def: &Def, port: Option<u16>, unix: bool) -> Result<Vec<Listen>, ConfigError> {
-        let used = if self.0.is_set(def) { def } else { &t::CLIENT_ADDR };
+    /// Listeners by `addresses.x`, or else `client_addr`: IP addresses or, where allowed, paths
+    /// after `unix://`.
+    pub(super) fn listen(
+        &self,
+        def: &Def,
+        port: Option<u16>,
+        unix: bool,
+    ) -> Result<Vec<Listen>, ConfigError> {
+        let used = if self.0.is_set(def) {
+            def
+        } else {
+            &t::CLIENT_ADDR
+        };
         let mut out = Vec::new();
         for text in expand(self.0, used, &self.0.string(used))?.split_whitespace() {
             if let Some(path) = text.strip_prefix("unix://") {
                 if !unix {
-                    return Err(self.0.error(used, "names a UNIX socket, which only HTTP can listen on"));
+                    return Err(self
+                        .0
+                        .error(used, "names a UNIX socket, which only HTTP can listen on"));
                 }
                 out.push(Listen::Unix(PathBuf::from(path)));
                 continue;
             }
             let Some(port) = port else { continue };
-            let ip: IpAddr = text
-                .trim_matches(['[', ']'])
-                .parse()
-                .map_err(|_| self.0.error(used, format!("is {text:?}, which is no IP address")))?;
+            let ip: IpAddr = text.trim_matches(['[', ']']).parse().map_err(|_| {
+                self.0
+                    .error(used, format!("is {text:?}, which is no IP address"))
+            })?;
             out.push(Listen::Tcp(SocketAddr::new(ip, port)));
         }
 
@@ -96,7 +124,11 @@ impl Checker<'_> {
         Ok(out)
     }
 
-    pub(super) fn sockets(&self, def: &Def, port: Option<u16>) -> Result<Vec<SocketAddr>, ConfigError> {
+    pub(super) fn sockets(
+        &self,
+        def: &Def,
+        port: Option<u16>,
+    ) -> Result<Vec<SocketAddr>, ConfigError> {
         let listens = self.listen(def, port, false)?;
         Ok(listens
             .into_iter()

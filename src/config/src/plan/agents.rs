@@ -25,8 +25,8 @@ pub struct CertificateRequest {
     pub file: PathBuf,
 }
 
-/// The certificate to request; `None`: the agent has one, or does not use `auto_encrypt`. Also returns a warning if it cannot request
-/// one.
+/// The certificate to request; `None`: the agent has one, or does not use `auto_encrypt`. Also
+/// returns a warning if it cannot request one.
 pub fn certificate_request(
     s: &Settings,
     server: bool,
@@ -38,22 +38,34 @@ pub fn certificate_request(
         return Ok((None, None));
     }
     if server {
-        return Err(
-            s.error(&t::AUTO_ENCRYPT_TLS, "is for agents that are no servers: a server needs cert_file and key_file")
-        );
+        return Err(s.error(
+            &t::AUTO_ENCRYPT_TLS,
+            "is for agents that are no servers: a server needs cert_file and key_file",
+        ));
     }
     let names = s.list(&t::AUTO_ENCRYPT_DNS_SAN);
     let ips = s.list(&t::AUTO_ENCRYPT_IP_SAN);
-    agents::subject(datacenter, domain, &names, &ips).map_err(|e| ConfigError::new("configuration", e.to_string()))?;
-    let (Some(dir), None) = (data_dir, &files.cert) else { return Ok((None, None)) };
+    agents::subject(datacenter, domain, &names, &ips)
+        .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
+    let (Some(dir), None) = (data_dir, &files.cert) else {
+        return Ok((None, None));
+    };
     if files.ca.is_empty() {
         let text = "needs \"ca_file\" (or \"ca_path\"), by which the servers are known: no certificate is asked for";
         return Ok((None, Some(s.error(&t::AUTO_ENCRYPT_TLS, text).to_string())));
     }
-    Ok((Some(CertificateRequest { names, ips, file: dir.join(FILE) }), None))
+    Ok((
+        Some(CertificateRequest {
+            names,
+            ips,
+            file: dir.join(FILE),
+        }),
+        None,
+    ))
 }
 
-/// Lifetime of the certificates that a server issues; `None`: it issues none. Also returns a warning if it cannot.
+/// Lifetime of the certificates that a server issues; `None`: it issues none. Also returns a
+/// warning if it cannot.
 pub fn agent_certificate_ttl(
     s: &Settings,
     server: bool,
@@ -70,11 +82,18 @@ pub fn agent_certificate_ttl(
     }
     let ttl = s.duration(&t::AUTO_ENCRYPT_CERTIFICATE_TTL);
     if !CERTIFICATE_TTL_RANGE.contains(&ttl) {
-        return Err(s.error(&t::AUTO_ENCRYPT_CERTIFICATE_TTL, "must be from 10s to 8760h"));
+        return Err(s.error(
+            &t::AUTO_ENCRYPT_CERTIFICATE_TTL,
+            "must be from 10s to 8760h",
+        ));
     }
     if !tls {
-        let text = "needs \"ca_file\", \"cert_file\" and \"key_file\": agents are given no certificates";
-        return Ok((None, Some(s.error(&t::AUTO_ENCRYPT_ALLOW_TLS, text).to_string())));
+        let text =
+            "needs \"ca_file\", \"cert_file\" and \"key_file\": agents are given no certificates";
+        return Ok((
+            None,
+            Some(s.error(&t::AUTO_ENCRYPT_ALLOW_TLS, text).to_string()),
+        ));
     }
     Ok((Some(ttl), None))
 }

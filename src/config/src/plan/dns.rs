@@ -23,8 +23,13 @@ pub struct EncryptedDns {
     pub files: Files,
 }
 
-/// Reads the settings; `None`: no port is set. `common`: the agent's certificate; `asks`: the servers issue it.
-pub(super) fn encrypted(check: &Checker<'_>, common: &Files, asks: bool) -> Result<Option<EncryptedDns>, ConfigError> {
+/// Reads the settings; `None`: no port is set. `common`: the agent's certificate; `asks`: the
+/// servers issue it.
+pub(super) fn encrypted(
+    check: &Checker<'_>,
+    common: &Files,
+    asks: bool,
+) -> Result<Option<EncryptedDns>, ConfigError> {
     let s = check.0;
     let ports: [&'static Def; 3] = [&t::PORTS_DNS_TLS, &t::PORTS_DNS_HTTPS, &t::PORTS_DNS_QUIC];
     let listen = |port: &Def| check.sockets(&t::ADDRESSES_DNS, check.port(port)?);
@@ -33,16 +38,35 @@ pub(super) fn encrypted(check: &Checker<'_>, common: &Files, asks: bool) -> Resu
     let files = match (path(&t::TLS_DNS_CERT_FILE), path(&t::TLS_DNS_KEY_FILE)) {
         (None, None) => common.clone(),
         // Any authority may have issued it, as long as clients trust it.
-        (cert @ Some(_), key @ Some(_)) => Files { ca: Vec::new(), cert, key },
-        _ => return Err(s.error(&t::TLS_DNS_CERT_FILE, "and \"tls.dns.key_file\" go together: set both or none")),
+        (cert @ Some(_), key @ Some(_)) => Files {
+            ca: Vec::new(),
+            cert,
+            key,
+        },
+        _ => {
+            return Err(s.error(
+                &t::TLS_DNS_CERT_FILE,
+                "and \"tls.dns.key_file\" go together: set both or none",
+            ));
+        }
     };
-    let open = [&tls, &https, &quic].into_iter().zip(ports).find(|(addrs, _)| !addrs.is_empty());
-    let Some((_, port)) = open else { return Ok(None) };
+    let open = [&tls, &https, &quic]
+        .into_iter()
+        .zip(ports)
+        .find(|(addrs, _)| !addrs.is_empty());
+    let Some((_, port)) = open else {
+        return Ok(None);
+    };
     if files.cert.is_none() && !asks {
         let needs = "needs \"cert_file\" and \"key_file\", or \"tls.dns.cert_file\" and \"tls.dns.key_file\"";
         return Err(s.error(port, needs));
     }
-    Ok(Some(EncryptedDns { tls, https, quic, files }))
+    Ok(Some(EncryptedDns {
+        tls,
+        https,
+        quic,
+        files,
+    }))
 }
 
 /// A block of `dns_config.zones`.
@@ -65,12 +89,17 @@ impl Plan {
                 let reader = Reader::new(origin, t::DNS_ZONES.key, object);
                 reader.reject_unknown_keys(&["name", "file"])?;
                 let required = |key: &str| match reader.string(key)? {
-                    text if text.is_empty() => {
-                        Err(reader.error(key, r#"is missing: write { name = "corp.example", file = "corp.zone" }"#))
-                    }
+                    text if text.is_empty() => Err(reader.error(
+                        key,
+                        r#"is missing: write { name = "corp.example", file = "corp.zone" }"#,
+                    )),
                     text => Ok(text),
                 };
-                zones.push(ZoneFile { name: required("name")?, file: required("file")?.into(), origin: origin.into() });
+                zones.push(ZoneFile {
+                    name: required("name")?,
+                    file: required("file")?.into(),
+                    origin: origin.into(),
+                });
                 Ok(())
             })?;
         }

@@ -33,7 +33,8 @@ pub(super) struct Encryption {
     pub(super) verify_incoming_rpc: bool,
     pub(super) verify_incoming_https: bool,
     pub(super) rpc_may_be_clear: bool,
-    /// `auto_encrypt`: the certificate that this agent requests, and the lifetime of those that this server issues.
+    /// `auto_encrypt`: the certificate that this agent requests, and the lifetime of those that
+    /// this server issues.
     pub(super) certificate_request: Option<CertificateRequest>,
     pub(super) agent_certificate_ttl: Option<Duration>,
     /// Settings that could not be applied.
@@ -57,25 +58,40 @@ pub(super) fn encryption(
 
     let (common, rpc_files, https_files) = tls::files(s)?;
     let https = check.sockets(&t::ADDRESSES_HTTPS, check.port(&t::PORTS_HTTPS)?)?;
-    let (certificate_request, request_warning) = agents::certificate_request(s, server, of, &rpc_files, data_dir)?;
-    let (agent_certificate_ttl, signing_warning) =
-        agents::agent_certificate_ttl(s, server, !rpc_files.ca.is_empty() && rpc_files.cert.is_some())?;
-    let (https, no_https) = https_with(check, https, https_files.cert.is_some() || certificate_request.is_some())?;
+    let (certificate_request, request_warning) =
+        agents::certificate_request(s, server, of, &rpc_files, data_dir)?;
+    let (agent_certificate_ttl, signing_warning) = agents::agent_certificate_ttl(
+        s,
+        server,
+        !rpc_files.ca.is_empty() && rpc_files.cert.is_some(),
+    )?;
+    let (https, no_https) = https_with(
+        check,
+        https,
+        https_files.cert.is_some() || certificate_request.is_some(),
+    )?;
     let dns = dns::encrypted(check, &common, certificate_request.is_some())?;
 
     // Without authorities a certificate suffices only for HTTPS and DNS.
-    let only_https =
-        (!https.is_empty() || dns.is_some()) && !s.bool(&t::VERIFY_OUTGOING) && !s.bool(&t::VERIFY_SERVER_HOSTNAME);
+    let only_https = (!https.is_empty() || dns.is_some())
+        && !s.bool(&t::VERIFY_OUTGOING)
+        && !s.bool(&t::VERIFY_SERVER_HOSTNAME);
     if common.cert.is_some() && rpc_files.ca.is_empty() && !only_https {
         let def = s.first_set([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
-        return Err(s.error(def, "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with"));
+        return Err(s.error(
+            def,
+            "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with",
+        ));
     }
 
     let (verify_incoming_rpc, verify_incoming_https) = verify_incoming(s);
     let unverifiable = (verify_incoming_rpc && rpc_files.ca.is_empty())
         || (verify_incoming_https && !https.is_empty() && https_files.ca.is_empty());
     if unverifiable {
-        return Err(s.error(&t::VERIFY_INCOMING, "needs \"ca_file\" (or \"ca_path\") to verify with"));
+        return Err(s.error(
+            &t::VERIFY_INCOMING,
+            "needs \"ca_file\" (or \"ca_path\") to verify with",
+        ));
     }
 
     let authorities = rpc_files.ca.clone();
@@ -89,7 +105,10 @@ pub(super) fn encryption(
     Ok(Encryption {
         tls,
         authorities,
-        https_tls: (!https.is_empty()).then_some(HttpsPlan { files: https_files, rules }),
+        https_tls: (!https.is_empty()).then_some(HttpsPlan {
+            files: https_files,
+            rules,
+        }),
         https,
         dns,
         verify_incoming_rpc: verify_incoming_rpc || verifies_by_default(s),
@@ -97,14 +116,24 @@ pub(super) fn encryption(
         rpc_may_be_clear,
         certificate_request,
         agent_certificate_ttl,
-        warnings: [request_warning, signing_warning, plaintext_warning, no_https].into_iter().flatten().collect(),
+        warnings: [
+            request_warning,
+            signing_warning,
+            plaintext_warning,
+            no_https,
+        ]
+        .into_iter()
+        .flatten()
+        .collect(),
     })
 }
 
 /// Whether a block has `enabled = true`.
 fn is_enabled(block: &serde_json::Value) -> bool {
     match block {
-        serde_json::Value::Object(map) => map.iter().any(|(k, v)| k.eq_ignore_ascii_case("enabled") && *v == true),
+        serde_json::Value::Object(map) => map
+            .iter()
+            .any(|(k, v)| k.eq_ignore_ascii_case("enabled") && *v == true),
         serde_json::Value::Array(items) => items.iter().any(is_enabled),
         _ => false,
     }
@@ -124,11 +153,20 @@ fn https_with(
         return Err(check.0.error(&t::PORTS_HTTPS, text));
     }
     // Consul would listen and refuse every client.
-    Ok((Vec::new(), Some(check.0.error(&t::PORTS_HTTPS, format!("{text}: there is no HTTPS")).to_string())))
+    Ok((
+        Vec::new(),
+        Some(
+            check
+                .0
+                .error(&t::PORTS_HTTPS, format!("{text}: there is no HTTPS"))
+                .to_string(),
+        ),
+    ))
 }
 
-/// Whether `gateway.lan_port` requires certificates although no option says so. The gateway of a Consul datacenter has no servers or agents
-/// that would call it, so an open port only lends its identity to strangers.
+/// Whether `gateway.lan_port` requires certificates although no option says so. The gateway of a
+/// Consul datacenter has no servers or agents that would call it, so an open port only lends its
+/// identity to strangers.
 fn verifies_by_default(s: &Settings) -> bool {
     let options = [
         &t::VERIFY_INCOMING,
@@ -136,7 +174,8 @@ fn verifies_by_default(s: &Settings) -> bool {
         &t::TLS_DEFAULTS_VERIFY_INCOMING,
         &t::TLS_INTERNAL_RPC_VERIFY_INCOMING,
     ];
-    s.optional_string(&t::GATEWAY_CONSUL).is_some() && options.iter().all(|def| s.optional_bool(def).is_none())
+    s.optional_string(&t::GATEWAY_CONSUL).is_some()
+        && options.iter().all(|def| s.optional_bool(def).is_none())
 }
 
 /// Whether RPC and HTTPS require client certificates.
@@ -145,20 +184,34 @@ fn verify_incoming(s: &Settings) -> (bool, bool) {
     // The newer, specific options take precedence over the general ones.
     let verifies = |own: &Def, old: &Def| s.optional_bool(own).unwrap_or(verify) || s.bool(old);
     (
-        verifies(&t::TLS_INTERNAL_RPC_VERIFY_INCOMING, &t::VERIFY_INCOMING_RPC),
+        verifies(
+            &t::TLS_INTERNAL_RPC_VERIFY_INCOMING,
+            &t::VERIFY_INCOMING_RPC,
+        ),
         verifies(&t::TLS_HTTPS_VERIFY_INCOMING, &t::VERIFY_INCOMING_HTTPS),
     )
 }
 
-/// The certificates of RPC. A server with only authorities does not encrypt, with a warning, unless an option requires TLS.
-fn rpc(s: &Settings, server: bool, verify: bool, files: Files) -> Result<(Option<Files>, Option<String>), ConfigError> {
+/// The certificates of RPC. A server with only authorities does not encrypt, with a warning, unless
+/// an option requires TLS.
+fn rpc(
+    s: &Settings,
+    server: bool,
+    verify: bool,
+    files: Files,
+) -> Result<(Option<Files>, Option<String>), ConfigError> {
     if files.ca.is_empty() {
         return Ok((None, None));
     }
     if !server || files.cert.is_some() {
         return Ok((Some(files), None));
     }
-    let ca = s.first_set([&t::CA_FILE, &t::CA_PATH, &t::TLS_DEFAULTS_CA_FILE, &t::TLS_DEFAULTS_CA_PATH]);
+    let ca = s.first_set([
+        &t::CA_FILE,
+        &t::CA_PATH,
+        &t::TLS_DEFAULTS_CA_FILE,
+        &t::TLS_DEFAULTS_CA_PATH,
+    ]);
     if verify || VERIFIED_OUTGOING.iter().any(|def| s.bool(def)) {
         return Err(s.error(ca, "is set on a server without \"cert_file\" and \"key_file\": make them with `causeway tls cert create -server`"));
     }

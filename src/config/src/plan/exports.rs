@@ -33,7 +33,8 @@ const IMPORT_KEYS: &[&str] = &["from", "services"];
 /// Keys of a block in `kv_replication`.
 const KV_REPLICATION_KEYS: &[&str] = &["from", "prefix", "to_prefix", "token"];
 
-/// Permissions of other datacenters. Without configuration they may do everything but administer this one, as in Consul (see [`Policy`]).
+/// Permissions of other datacenters. Without configuration they may do everything but administer
+/// this one, as in Consul (see [`Policy`]).
 pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
     let mut policy = Policy::default();
     for (v, origin) in s.raw(&t::EXPORTS) {
@@ -55,17 +56,26 @@ pub fn exports(s: &Settings, datacenter: &str) -> Result<Policy, ConfigError> {
 }
 
 /// Parses a block into permissions for calls and for connections.
-fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<Connect>), ConfigError> {
+fn block(
+    reader: &Reader<'_>,
+    datacenter: &str,
+) -> Result<(Option<Rule>, Option<Connect>), ConfigError> {
     reader.reject_unknown_keys(EXPORT_KEYS)?;
     let caller = match reader.string("to")?.as_str() {
-        "" => return Err(reader.error("to", "is missing: name a datacenter, or \"*\" for every one")),
+        "" => {
+            return Err(reader.error(
+                "to",
+                "is missing: name a datacenter, or \"*\" for every one",
+            ));
+        }
         "*" => "*".to_owned(),
         text => name::datacenter(text).map_err(|e| reader.error("to", e))?,
     };
     if caller == datacenter {
-        return Err(
-            reader.error("to", format!("is {caller:?}, this datacenter itself: what it asks of itself is not limited"))
-        );
+        return Err(reader.error(
+            "to",
+            format!("is {caller:?}, this datacenter itself: what it asks of itself is not limited"),
+        ));
     }
 
     let services = reader.list("services")?;
@@ -78,7 +88,9 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             other if other.ends_with('*') => {
                 return Err(reader.error(
                     "kv",
-                    format!("holds {other:?}; a beginning of keys needs no * (\"*\" alone is every key)"),
+                    format!(
+                        "holds {other:?}; a beginning of keys needs no * (\"*\" alone is every key)"
+                    ),
                 ));
             }
             _ => {}
@@ -93,7 +105,12 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
             "read" => read = true,
             "write" => write = true,
             CONNECT => connect = true,
-            _ => return Err(reader.error("operations", format!("holds {text:?}; known are read, write and connect"))),
+            _ => {
+                return Err(reader.error(
+                    "operations",
+                    format!("holds {text:?}; known are read, write and connect"),
+                ));
+            }
         }
     }
 
@@ -101,33 +118,56 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
     for text in reader.list("methods")? {
         methods.push(Family::parse(&text).ok_or_else(|| {
             let known = || Family::ALL.iter().map(|f| f.as_str());
-            let hint = closest_match(&text, known()).map(|k| format!("; did you mean {k:?}?")).unwrap_or_default();
-            reader
-                .error("methods", format!("holds {text:?}; known are {}{hint}", known().collect::<Vec<_>>().join(", ")))
+            let hint = closest_match(&text, known())
+                .map(|k| format!("; did you mean {k:?}?"))
+                .unwrap_or_default();
+            reader.error(
+                "methods",
+                format!(
+                    "holds {text:?}; known are {}{hint}",
+                    known().collect::<Vec<_>>().join(", ")
+                ),
+            )
         })?);
     }
 
     let sessions = reader.bool("sessions")?;
     let rate = u32::try_from(reader.integer("rate", 1..=1_000_000)?).unwrap_or(0);
     if connect && services.is_empty() {
-        return Err(reader.error("services", "is missing: name what may be connected to (\"*\": every service)"));
+        return Err(reader.error(
+            "services",
+            "is missing: name what may be connected to (\"*\": every service)",
+        ));
     }
 
     let ports = |key| -> Result<Vec<u16>, ConfigError> {
-        Ok(reader.integers(key, 1..=65_535)?.into_iter().filter_map(|port| u16::try_from(port).ok()).collect())
+        Ok(reader
+            .integers(key, 1..=65_535)?
+            .into_iter()
+            .filter_map(|port| u16::try_from(port).ok())
+            .collect())
     };
     let parse_network = |text: &String| {
-        network::parse(text)
-            .ok_or_else(|| reader.error("networks", format!("holds {text:?}; write networks as 10.0.0.0/8")))
+        network::parse(text).ok_or_else(|| {
+            reader.error(
+                "networks",
+                format!("holds {text:?}; write networks as 10.0.0.0/8"),
+            )
+        })
     };
     let connections = Connect {
         datacenter: caller.clone(),
         services: services.clone(),
         ports: ports("ports")?,
         udp_ports: ports("udp_ports")?,
-        networks: reader.list("networks")?.iter().map(parse_network).collect::<Result<_, _>>()?,
+        networks: reader
+            .list("networks")?
+            .iter()
+            .map(parse_network)
+            .collect::<Result<_, _>>()?,
         flows: u32::try_from(reader.integer("flows", 1..=1_000_000)?).unwrap_or(0),
-        flows_per_client: u32::try_from(reader.integer("flows_per_client", 1..=1_000_000)?).unwrap_or(0),
+        flows_per_client: u32::try_from(reader.integer("flows_per_client", 1..=1_000_000)?)
+            .unwrap_or(0),
         rate,
         proxy_protocol: reader.bool("proxy_protocol")?,
     };
@@ -146,7 +186,11 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
 
     let connects = connect.then_some(connections);
     if connect && !read && !write {
-        let unused = [("kv", !kv.is_empty()), ("sessions", sessions), ("methods", !methods.is_empty())];
+        let unused = [
+            ("kv", !kv.is_empty()),
+            ("sessions", sessions),
+            ("methods", !methods.is_empty()),
+        ];
         if let Some((key, _)) = unused.iter().find(|(_, set)| *set) {
             return Err(reader
                 .error(key, "has no effect where \"operations\" is connect alone: write a block of its own for it"));
@@ -156,17 +200,29 @@ fn block(reader: &Reader<'_>, datacenter: &str) -> Result<(Option<Rule>, Option<
 
     // The default is read access.
     Ok((
-        Some(Rule { datacenter: caller, services, kv, sessions, read: read || !write, write, methods, rate }),
+        Some(Rule {
+            datacenter: caller,
+            services,
+            kv,
+            sessions,
+            read: read || !write,
+            write,
+            methods,
+            rate,
+        }),
         connects,
     ))
 }
 
 fn check_services(reader: &Reader<'_>, services: &[String]) -> Result<(), ConfigError> {
-    let bad = |text: &&String| text.is_empty() || text.trim_end_matches('*').contains('*') || text.ends_with("**");
+    let bad = |text: &&String| {
+        text.is_empty() || text.trim_end_matches('*').contains('*') || text.ends_with("**")
+    };
     match services.iter().find(bad) {
-        Some(text) => {
-            Err(reader.error("services", format!("holds {text:?}; write a name, or its beginning and one *")))
-        }
+        Some(text) => Err(reader.error(
+            "services",
+            format!("holds {text:?}; write a name, or its beginning and one *"),
+        )),
         None => Ok(()),
     }
 }
@@ -181,7 +237,12 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
             let reader = Reader::new(origin, t::IMPORTS.key, object);
             reader.reject_unknown_keys(IMPORT_KEYS)?;
             let from = match reader.string("from")?.as_str() {
-                "" => return Err(reader.error("from", "is missing: name a datacenter, or \"*\" for every one")),
+                "" => {
+                    return Err(reader.error(
+                        "from",
+                        "is missing: name a datacenter, or \"*\" for every one",
+                    ));
+                }
                 "*" => "*".to_owned(),
                 text => name::datacenter(text).map_err(|e| reader.error("from", e))?,
             };
@@ -205,20 +266,30 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
             let reader = Reader::new(origin, t::KV_REPLICATION.key, object);
             reader.reject_unknown_keys(KV_REPLICATION_KEYS)?;
             let from = match reader.string("from")?.as_str() {
-                "" => return Err(reader.error("from", "is missing: name the datacenter that has the keys")),
+                "" => {
+                    return Err(
+                        reader.error("from", "is missing: name the datacenter that has the keys")
+                    );
+                }
                 text => name::datacenter(text).map_err(|e| reader.error("from", e))?,
             };
             if from == datacenter {
-                return Err(
-                    reader.error("from", format!("is {from:?}, this datacenter itself: keys are copied from others"))
-                );
+                return Err(reader.error(
+                    "from",
+                    format!("is {from:?}, this datacenter itself: keys are copied from others"),
+                ));
             }
 
             let source = reader.string("prefix")?;
             if source.is_empty() {
-                return Err(reader.error("prefix", "is missing: write the beginning of the keys, such as \"shared/\""));
+                return Err(reader.error(
+                    "prefix",
+                    "is missing: write the beginning of the keys, such as \"shared/\"",
+                ));
             }
-            let target = Some(reader.string("to_prefix")?).filter(|p| !p.is_empty()).unwrap_or_else(|| source.clone());
+            let target = Some(reader.string("to_prefix")?)
+                .filter(|p| !p.is_empty())
+                .unwrap_or_else(|| source.clone());
             if let Some(other) = jobs.iter().find(|other| overlap(&other.target, &target)) {
                 let text = format!(
                     "copies to {target:?}, which overlaps {:?}, the copy from {}: each key can have one source",
@@ -231,28 +302,44 @@ pub fn kv_replication(s: &Settings, datacenter: &str) -> Result<Vec<Job>, Config
             if !Secret::is_valid(&token) {
                 return Err(reader.error("token", "holds characters that a token cannot have"));
             }
-            jobs.push(Job { from, source, target, token: token.into() });
+            jobs.push(Job {
+                from,
+                source,
+                target,
+                token: token.into(),
+            });
             Ok(())
         })?;
     }
     Ok(jobs)
 }
 
-/// Rejects these options on agents, where they would have no effect and give a false sense of security.
+/// Rejects these options on agents, where they would have no effect and give a false sense of
+/// security.
 pub fn servers_only(s: &Settings, server: bool) -> Result<(), ConfigError> {
-    let set = |def: &'static Def| s.raw(def).next().map(|(_, origin)| (def, origin.to_owned()));
+    let set = |def: &'static Def| {
+        s.raw(def)
+            .next()
+            .map(|(_, origin)| (def, origin.to_owned()))
+    };
     // The gateway of a Consul datacenter applies `exports` in place of servers.
     let is_consuls = s.optional_string(&t::GATEWAY_CONSUL).is_some();
     if is_consuls && !exports(s, "")?.connect.is_empty() {
-        let text =
-            "allows \"connect\", but the gateway of a Consul datacenter carries no connections: remove that operation";
+        let text = "allows \"connect\", but the gateway of a Consul datacenter carries no connections: remove that operation";
         return Err(s.error(&t::EXPORTS, text));
     }
 
-    match set(&t::EXPORTS).filter(|_| !is_consuls).or_else(|| set(&t::IMPORTS)).or_else(|| set(&t::KV_REPLICATION)) {
+    match set(&t::EXPORTS)
+        .filter(|_| !is_consuls)
+        .or_else(|| set(&t::IMPORTS))
+        .or_else(|| set(&t::KV_REPLICATION))
+    {
         Some((def, origin)) if !server => Err(ConfigError::new(
             origin,
-            format!("key {:?} has its effect on servers only: set it on every server of this datacenter", def.key),
+            format!(
+                "key {:?} has its effect on servers only: set it on every server of this datacenter",
+                def.key
+            ),
         )),
         _ => Ok(()),
     }
@@ -264,7 +351,9 @@ mod tests {
 
     fn settings(text: &str) -> Settings {
         let mut settings = Settings::default();
-        settings.read_text("x", text, !text.starts_with('{')).unwrap();
+        settings
+            .read_text("x", text, !text.starts_with('{'))
+            .unwrap();
         settings
     }
 
@@ -291,37 +380,80 @@ mod tests {
             },
         ];
         for text in [json, hcl] {
-            assert_eq!(exports(&settings(text), "dc1").unwrap().rules.as_ref(), Some(&want), "{text}");
+            assert_eq!(
+                exports(&settings(text), "dc1").unwrap().rules.as_ref(),
+                Some(&want),
+                "{text}"
+            );
         }
         assert_eq!(exports(&settings("{}"), "dc1").unwrap(), Policy::default());
-        assert_eq!(exports(&settings(r#"{"exports":[]}"#), "dc1").unwrap().rules, Some(Vec::new()), "closed");
+        assert_eq!(
+            exports(&settings(r#"{"exports":[]}"#), "dc1")
+                .unwrap()
+                .rules,
+            Some(Vec::new()),
+            "closed"
+        );
     }
 
     #[test]
     fn connections_are_exported_apart_from_questions() {
         let read = |text: &str| exports(&settings(text), "dc1").map_err(|e| e.to_string());
-        let connect = vec![Connect { datacenter: "dc2".into(), services: vec!["db".into()], ..Connect::default() }];
-        let alone = "exports {\n to = \"dc2\"\n services = [\"db\"]\n operations = [\"connect\"]\n}\n";
-        assert_eq!(read(alone), Ok(Policy { rules: None, connect: connect.clone() }), "closes nothing");
+        let connect = vec![Connect {
+            datacenter: "dc2".into(),
+            services: vec!["db".into()],
+            ..Connect::default()
+        }];
+        let alone =
+            "exports {\n to = \"dc2\"\n services = [\"db\"]\n operations = [\"connect\"]\n}\n";
+        assert_eq!(
+            read(alone),
+            Ok(Policy {
+                rules: None,
+                connect: connect.clone()
+            }),
+            "closes nothing"
+        );
         let both = read(&alone.replace("connect", "connect\", \"read")).unwrap();
-        assert_eq!((both.rules.map(|rules| rules.len()), &both.connect), (Some(1), &connect));
+        assert_eq!(
+            (both.rules.map(|rules| rules.len()), &both.connect),
+            (Some(1), &connect)
+        );
         let beside = read(&format!("{alone}exports {{\n to = \"dc3\"\n}}\n")).unwrap();
-        assert_eq!((beside.rules.map(|rules| rules.len()), &beside.connect), (Some(1), &connect));
+        assert_eq!(
+            (beside.rules.map(|rules| rules.len()), &beside.connect),
+            (Some(1), &connect)
+        );
         let nothing = read(r#"{"exports":{"to":"dc2","operations":["connect"]}}"#).unwrap_err();
-        assert!(nothing.contains("name what may be connected to"), "{nothing}");
-        let unused = read(r#"{"exports":{"to":"dc2","services":["db"],"kv":["a"],"operations":["connect"]}}"#);
+        assert!(
+            nothing.contains("name what may be connected to"),
+            "{nothing}"
+        );
+        let unused = read(
+            r#"{"exports":{"to":"dc2","services":["db"],"kv":["a"],"operations":["connect"]}}"#,
+        );
         assert!(unused.is_err_and(|e| e.contains("exports.kv") && e.contains("has no effect")));
         let more = " ports = [4567, 4568]\n flows = 200\n flows_per_client = 20\n rate = 50\n}";
         let galera = read(&alone.replace('}', more)).unwrap();
-        let expected =
-            Connect { ports: vec![4567, 4568], flows: 200, flows_per_client: 20, rate: 50, ..connect[0].clone() };
+        let expected = Connect {
+            ports: vec![4567, 4568],
+            flows: 200,
+            flows_per_client: 20,
+            rate: 50,
+            ..connect[0].clone()
+        };
         assert_eq!(galera.connect, [expected]);
         let idle = read(r#"{"exports":{"to":"dc2","services":["db"],"ports":[4567]}}"#);
         assert!(idle.is_err_and(|e| e.contains("exports.ports") && e.contains("has no effect")));
         let external = read(&alone.replace('}', " networks = [\"10.2.0.0/16\"]\n}")).unwrap();
-        assert_eq!(external.connect[0].networks, [network::parse("10.2.0.0/16").unwrap()]);
+        assert_eq!(
+            external.connect[0].networks,
+            [network::parse("10.2.0.0/16").unwrap()]
+        );
         let host = read(&alone.replace('}', " networks = [\"10.2.0.7\"]\n}"));
-        assert!(host.is_err_and(|e| e.contains("exports.networks") && e.contains("write networks as")));
+        assert!(
+            host.is_err_and(|e| e.contains("exports.networks") && e.contains("write networks as"))
+        );
         let none = read(&alone.replace('}', " ports = [0]\n}"));
         assert!(none.is_err_and(|e| e.contains("it must be from 1 to 65535")));
     }
@@ -329,32 +461,71 @@ mod tests {
     #[test]
     fn errors_name_the_key_and_the_mend() {
         for (text, expected) in [
-            (r#"{"services":["web"]}"#, r#"key "exports.to" is missing: name a datacenter, or "*" for every one"#),
+            (
+                r#"{"services":["web"]}"#,
+                r#"key "exports.to" is missing: name a datacenter, or "*" for every one"#,
+            ),
             (r#"{"to":"dc1"}"#, "this datacenter itself"),
             (r#"{"to":"d c"}"#, "only a-z"),
-            (r#"{"to":"*","service":["web"]}"#, r#"invalid config key "exports.service"; did you mean "services"?"#),
-            (r#"{"to":"*","services":["*web"]}"#, "its beginning and one *"),
+            (
+                r#"{"to":"*","service":["web"]}"#,
+                r#"invalid config key "exports.service"; did you mean "services"?"#,
+            ),
+            (
+                r#"{"to":"*","services":["*web"]}"#,
+                "its beginning and one *",
+            ),
             (r#"{"to":"*","kv":["a/*"]}"#, "needs no *"),
-            (r#"{"to":"*","operations":["all"]}"#, "known are read, write and connect"),
+            (
+                r#"{"to":"*","operations":["all"]}"#,
+                "known are read, write and connect",
+            ),
             (r#"{"to":"*","rate":-1}"#, "it must be from 1"),
-            (r#"{"to":"*","methods":["heath"]}"#, r#"did you mean "health"?"#),
+            (
+                r#"{"to":"*","methods":["heath"]}"#,
+                r#"did you mean "health"?"#,
+            ),
         ] {
-            let error = exports(&settings(&format!(r#"{{"exports":{text}}}"#)), "dc1").unwrap_err().to_string();
+            let error = exports(&settings(&format!(r#"{{"exports":{text}}}"#)), "dc1")
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
         for (text, expected) in [
-            (r#"[{"prefix":"a/"}]"#, r#"key "kv_replication.from" is missing"#),
-            (r#"[{"from":"DC1","prefix":"a/"}]"#, "this datacenter itself"),
-            (r#"[{"from":"dc2"}]"#, r#"key "kv_replication.prefix" is missing"#),
-            (r#"[{"from":"dc2","prefix":"a/"},{"from":"dc3","prefix":"a/b/"}]"#, "each key can have one source"),
-            (r#"[{"from":"dc2","prefix":"a/","token":"a b"}]"#, "characters that a token cannot have"),
-            (r#"[{"from":"dc2","prefix":"a/"},{"from":"dc3","prefix":"b/","to_prefix":"a/"}]"#, "overlaps \"a/\""),
+            (
+                r#"[{"prefix":"a/"}]"#,
+                r#"key "kv_replication.from" is missing"#,
+            ),
+            (
+                r#"[{"from":"DC1","prefix":"a/"}]"#,
+                "this datacenter itself",
+            ),
+            (
+                r#"[{"from":"dc2"}]"#,
+                r#"key "kv_replication.prefix" is missing"#,
+            ),
+            (
+                r#"[{"from":"dc2","prefix":"a/"},{"from":"dc3","prefix":"a/b/"}]"#,
+                "each key can have one source",
+            ),
+            (
+                r#"[{"from":"dc2","prefix":"a/","token":"a b"}]"#,
+                "characters that a token cannot have",
+            ),
+            (
+                r#"[{"from":"dc2","prefix":"a/"},{"from":"dc3","prefix":"b/","to_prefix":"a/"}]"#,
+                "overlaps \"a/\"",
+            ),
         ] {
             let error =
-                kv_replication(&settings(&format!(r#"{{"kv_replication":{text}}}"#)), "dc1").unwrap_err().to_string();
+                kv_replication(&settings(&format!(r#"{{"kv_replication":{text}}}"#)), "dc1")
+                    .unwrap_err()
+                    .to_string();
             assert!(error.contains(expected), "{error}");
         }
-        let error = servers_only(&settings(r#"{"exports":[]}"#), false).unwrap_err().to_string();
+        let error = servers_only(&settings(r#"{"exports":[]}"#), false)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("on servers only"), "{error}");
     }
 
@@ -362,17 +533,33 @@ mod tests {
     fn imports_name_datacenters_and_services() {
         let read = |text: &str| imports(&settings(text), "dc1").map_err(|e| e.to_string());
         assert_eq!(read("{}"), Ok(None));
-        assert_eq!(read(r#"{"imports":[]}"#), Ok(Some(Imports::default())), "from nowhere");
-        let rules = vec![Import { from: "dc2".into(), services: vec!["web".into(), "api-*".into()] }];
+        assert_eq!(
+            read(r#"{"imports":[]}"#),
+            Ok(Some(Imports::default())),
+            "from nowhere"
+        );
+        let rules = vec![Import {
+            from: "dc2".into(),
+            services: vec!["web".into(), "api-*".into()],
+        }];
         assert_eq!(
             read("imports {\n from = \"DC2\"\n services = [\"web\", \"api-*\"]\n}"),
             Ok(Some(Imports { rules }))
         );
         for (text, expected) in [
-            (r#"{"services":["web"]}"#, r#"key "imports.from" is missing"#),
+            (
+                r#"{"services":["web"]}"#,
+                r#"key "imports.from" is missing"#,
+            ),
             (r#"{"from":"dc1"}"#, "this datacenter itself"),
-            (r#"{"from":"*","services":["*web"]}"#, "its beginning and one *"),
-            (r#"{"from":"*","kv":["a"]}"#, r#"invalid config key "imports.kv""#),
+            (
+                r#"{"from":"*","services":["*web"]}"#,
+                "its beginning and one *",
+            ),
+            (
+                r#"{"from":"*","kv":["a"]}"#,
+                r#"invalid config key "imports.kv""#,
+            ),
         ] {
             let error = read(&format!(r#"{{"imports":{text}}}"#)).unwrap_err();
             assert!(error.contains(expected), "{error}");
@@ -383,7 +570,10 @@ mod tests {
     fn copies_keep_or_change_the_name() {
         let text = r#"{"kv_replication":[{"from":"dc2","prefix":"a/"},{"from":"dc2","prefix":"b/","to_prefix":"from-dc2/b/"}]}"#;
         let jobs = kv_replication(&settings(text), "dc1").unwrap();
-        assert_eq!((jobs[0].target.as_str(), jobs[1].target.as_str()), ("a/", "from-dc2/b/"));
+        assert_eq!(
+            (jobs[0].target.as_str(), jobs[1].target.as_str()),
+            ("a/", "from-dc2/b/")
+        );
         assert_eq!(jobs[0].token.get(), None);
     }
 

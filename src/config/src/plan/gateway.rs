@@ -34,7 +34,8 @@ pub struct GatewayPlan {
     pub relay: bool,
     /// Directory for qlog traces of QUIC links.
     pub qlog_dir: Option<PathBuf>,
-    /// Datacenters of an older release that receive tokens instead of derived ones; `None`: those that were already known.
+    /// Datacenters of an older release that receive tokens instead of derived ones; `None`: those
+    /// that were already known.
     pub send_tokens_to: Option<BTreeSet<String>>,
     /// The gateway's certificate, key and authorities.
     pub tls: Files,
@@ -74,12 +75,18 @@ fn tokens_to(s: &Settings) -> Result<Option<BTreeSet<String>>, ConfigError> {
         return Ok(None);
     }
     let names = s.list(def);
-    let names = names.iter().map(|name| name::datacenter(name).map_err(|e| s.error(def, e.to_string())));
+    let names = names
+        .iter()
+        .map(|name| name::datacenter(name).map_err(|e| s.error(def, e.to_string())));
     names.collect::<Result<_, _>>().map(Some)
 }
 
 /// Reads the settings; `None`: absent or disabled.
-pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Result<Option<GatewayPlan>, ConfigError> {
+pub(super) fn plan(
+    s: &Settings,
+    advertise: IpAddr,
+    tls: Option<&Files>,
+) -> Result<Option<GatewayPlan>, ConfigError> {
     let keys = [
         &t::GATEWAY_ENABLED,
         &t::GATEWAY_LISTEN,
@@ -100,14 +107,22 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         &t::GATEWAY_SEND_TOKENS_TO,
     ];
 
-    let Some(first) = keys.into_iter().find(|def| s.is_set(def)) else { return Ok(None) };
+    let Some(first) = keys.into_iter().find(|def| s.is_set(def)) else {
+        return Ok(None);
+    };
     if !s.bool(&t::GATEWAY_ENABLED) {
         return Ok(None);
     }
 
-    let mut files = tls.cloned().unwrap_or(Files { ca: Vec::new(), cert: None, key: None });
-    if let (Some(cert), Some(key)) = (s.optional_string(&t::GATEWAY_CERT_FILE), s.optional_string(&t::GATEWAY_KEY_FILE))
-    {
+    let mut files = tls.cloned().unwrap_or(Files {
+        ca: Vec::new(),
+        cert: None,
+        key: None,
+    });
+    if let (Some(cert), Some(key)) = (
+        s.optional_string(&t::GATEWAY_CERT_FILE),
+        s.optional_string(&t::GATEWAY_KEY_FILE),
+    ) {
         files.cert = Some(cert.into());
         files.key = Some(key.into());
     }
@@ -128,14 +143,24 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
     if let Some(listen) = listen
         && advertised.is_empty()
     {
-        let ip = if listen.ip().is_unspecified() { advertise } else { listen.ip() };
+        let ip = if listen.ip().is_unspecified() {
+            advertise
+        } else {
+            listen.ip()
+        };
         advertised.push(SocketAddr::new(ip, listen.port()).to_string());
     }
 
     let peers = s.list(&t::GATEWAY_PEERS);
-    for (def, list) in [(&t::GATEWAY_PEERS, &peers), (&t::GATEWAY_ADVERTISE, &advertised)] {
+    for (def, list) in [
+        (&t::GATEWAY_PEERS, &peers),
+        (&t::GATEWAY_ADVERTISE, &advertised),
+    ] {
         for peer in list {
-            if peer.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
+            if peer
+                .rsplit_once(':')
+                .is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err())
+            {
                 return Err(s.error(def, format!("holds {peer:?}; write host:port")));
             }
         }
@@ -143,7 +168,10 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
 
     let congestion = s.string(&t::GATEWAY_CONGESTION);
     if !matches!(congestion.as_str(), "bbr" | "cubic") {
-        return Err(s.error(&t::GATEWAY_CONGESTION, format!("is {congestion:?}; it must be bbr or cubic")));
+        return Err(s.error(
+            &t::GATEWAY_CONGESTION,
+            format!("is {congestion:?}; it must be bbr or cubic"),
+        ));
     }
 
     let proxy = match s.optional_string(&t::GATEWAY_PROXY).as_deref() {
@@ -158,27 +186,52 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
 
     let consul = match s.optional_string(&t::GATEWAY_CONSUL) {
         Some(_) if s.bool(&t::SERVER) => {
-            return Err(
-                s.error(&t::GATEWAY_CONSUL, "speaks for a datacenter without servers of Causeway, and this is one")
-            );
+            return Err(s.error(
+                &t::GATEWAY_CONSUL,
+                "speaks for a datacenter without servers of Causeway, and this is one",
+            ));
         }
         Some(address) => {
             let token = s.string(&t::GATEWAY_CONSUL_TOKEN);
             // Reports errors at startup, not at the first call.
-            Consul::new("", &address, Some(token.as_str()).filter(|token| !token.is_empty())).map_err(|e| match e {
-                AddressError::Address => s.error(&t::GATEWAY_CONSUL, format!("is {address:?}; {e}")),
-                AddressError::Token => s.error(&t::GATEWAY_CONSUL_TOKEN, "has characters that no token has"),
+            Consul::new(
+                "",
+                &address,
+                Some(token.as_str()).filter(|token| !token.is_empty()),
+            )
+            .map_err(|e| match e {
+                AddressError::Address => {
+                    s.error(&t::GATEWAY_CONSUL, format!("is {address:?}; {e}"))
+                }
+                AddressError::Token => {
+                    s.error(&t::GATEWAY_CONSUL_TOKEN, "has characters that no token has")
+                }
             })?;
             let remote = |name: String| {
-                name.parse::<Remote>().map_err(|e| s.error(&t::GATEWAY_CONSUL_SERVICES, format!("holds {name:?}; {e}")))
+                name.parse::<Remote>().map_err(|e| {
+                    s.error(&t::GATEWAY_CONSUL_SERVICES, format!("holds {name:?}; {e}"))
+                })
             };
-            let services = s.list(&t::GATEWAY_CONSUL_SERVICES).into_iter().map(remote).collect::<Result<_, _>>()?;
-            Some(ConsulPlan { address, token: Secret(token), services })
+            let services = s
+                .list(&t::GATEWAY_CONSUL_SERVICES)
+                .into_iter()
+                .map(remote)
+                .collect::<Result<_, _>>()?;
+            Some(ConsulPlan {
+                address,
+                token: Secret(token),
+                services,
+            })
         }
         None => {
-            let alone = [&t::GATEWAY_CONSUL_TOKEN, &t::GATEWAY_CONSUL_SERVICES].into_iter().find(|def| s.is_set(def));
+            let alone = [&t::GATEWAY_CONSUL_TOKEN, &t::GATEWAY_CONSUL_SERVICES]
+                .into_iter()
+                .find(|def| s.is_set(def));
             if let Some(def) = alone {
-                return Err(s.error(def, "is for the agent that gateway.consul names, which is not set"));
+                return Err(s.error(
+                    def,
+                    "is for the agent that gateway.consul names, which is not set",
+                ));
             }
             None
         }
@@ -189,14 +242,19 @@ pub(super) fn plan(s: &Settings, advertise: IpAddr, tls: Option<&Files>) -> Resu
         advertise: advertised,
         peers,
         lan_port: u16::try_from(s.integer_in(&t::GATEWAY_LAN_PORT, 0..=65535)?).unwrap_or(0),
-        connect_from: s.is_set(&t::GATEWAY_CONNECT_FROM).then(|| s.networks(&t::GATEWAY_CONNECT_FROM)).transpose()?,
+        connect_from: s
+            .is_set(&t::GATEWAY_CONNECT_FROM)
+            .then(|| s.networks(&t::GATEWAY_CONNECT_FROM))
+            .transpose()?,
         connect_without_token: s.bool(&t::GATEWAY_CONNECT_WITHOUT_TOKEN),
         bbr: congestion == "bbr",
         relay: s.bool(&t::GATEWAY_RELAY),
         qlog_dir: s.optional_string(&t::GATEWAY_QLOG_DIR).map(PathBuf::from),
         send_tokens_to: tokens_to(s)?,
         tls: files,
-        ca_key: s.optional_string(&t::GATEWAY_CA_KEY_FILE).map(PathBuf::from),
+        ca_key: s
+            .optional_string(&t::GATEWAY_CA_KEY_FILE)
+            .map(PathBuf::from),
         proxy,
         consul,
     }))

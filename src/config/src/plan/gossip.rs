@@ -9,13 +9,22 @@ use super::address::expand;
 use crate::options::{ConfigError, Def, Settings, table as t};
 
 pub(super) fn keys(s: &Settings) -> Result<Vec<Vec<u8>>, ConfigError> {
-    let Some(text) = s.optional_string(&t::ENCRYPT) else { return Ok(Vec::new()) };
-    let key = base64::decode(text.trim())
-        .map_err(|_| s.error(&t::ENCRYPT, "is not base64: make a key with `causeway keygen`"))?;
+    let Some(text) = s.optional_string(&t::ENCRYPT) else {
+        return Ok(Vec::new());
+    };
+    let key = base64::decode(text.trim()).map_err(|_| {
+        s.error(
+            &t::ENCRYPT,
+            "is not base64: make a key with `causeway keygen`",
+        )
+    })?;
     if !matches!(key.len(), 16 | 24 | 32) {
         return Err(s.error(
             &t::ENCRYPT,
-            format!("holds {} bytes; a key has 16, 24 or 32: make one with `causeway keygen`", key.len()),
+            format!(
+                "holds {} bytes; a key has 16, 24 or 32: make one with `causeway keygen`",
+                key.len()
+            ),
         ));
     }
     Ok(vec![key])
@@ -29,7 +38,8 @@ pub(super) fn timing(s: &Settings) -> Result<Timing, ConfigError> {
         }
         Ok(d)
     };
-    let small = |def: &Def| Ok::<u32, ConfigError>(u32::try_from(s.integer_in(def, 1..=100)?).unwrap_or(1));
+    let small =
+        |def: &Def| Ok::<u32, ConfigError>(u32::try_from(s.integer_in(def, 1..=100)?).unwrap_or(1));
 
     Ok(Timing {
         gossip_interval: positive(&t::GOSSIP_LAN_GOSSIP_INTERVAL)?,
@@ -50,14 +60,20 @@ pub(super) fn join(s: &Settings) -> Result<(Vec<String>, Vec<String>), ConfigErr
     let mut warnings = Vec::new();
     for def in [&t::START_JOIN, &t::RETRY_JOIN] {
         for text in s.list(def) {
-            if text.split_whitespace().any(|word| word.starts_with("provider=")) {
+            if text
+                .split_whitespace()
+                .any(|word| word.starts_with("provider="))
+            {
                 let e = s.error(def, "asks a cloud provider, which Causeway does not do: name addresses or a DNS name");
                 warnings.push(e.to_string());
                 continue;
             }
             let expanded = expand(s, def, &text)?;
             if expanded.contains(',') {
-                return Err(s.error(def, format!("holds {text:?}: write each address as a text of its own")));
+                return Err(s.error(
+                    def,
+                    format!("holds {text:?}: write each address as a text of its own"),
+                ));
             }
             join.extend(expanded.split_whitespace().map(str::to_owned));
         }

@@ -21,42 +21,67 @@ pub(super) struct Identity {
 }
 
 pub(super) fn identity(s: &Settings) -> Result<Identity, ConfigError> {
-    let datacenter = name::own_datacenter(&s.string(&t::DATACENTER)).map_err(|e| s.error(&t::DATACENTER, e))?;
+    let datacenter =
+        name::own_datacenter(&s.string(&t::DATACENTER)).map_err(|e| s.error(&t::DATACENTER, e))?;
     let node_name = s.optional_string(&t::NODE_NAME).unwrap_or_else(host_name);
     name::node(&node_name).map_err(|e| s.error(&t::NODE_NAME, e))?;
-    let node_id = s.optional_string(&t::NODE_ID).map(|id| id.to_ascii_lowercase());
+    let node_id = s
+        .optional_string(&t::NODE_ID)
+        .map(|id| id.to_ascii_lowercase());
     if let Some(id) = &node_id
         && !uuid::is_valid(id)
     {
-        return Err(s.error(&t::NODE_ID, format!("is {id:?}; it must be a UUID of 36 characters")));
+        return Err(s.error(
+            &t::NODE_ID,
+            format!("is {id:?}; it must be a UUID of 36 characters"),
+        ));
     }
-    let data_dir = s.optional_string(&t::DATA_DIR).map(|dir| own_directory(dir.into()));
+    let data_dir = s
+        .optional_string(&t::DATA_DIR)
+        .map(|dir| own_directory(dir.into()));
     if data_dir.is_none() && !s.bool(&t::DEV_MODE) {
         return Err(ConfigError::new(
             "configuration",
             "key \"data_dir\" is missing: say where state is kept (-data-dir DIR)",
         ));
     }
-    Ok(Identity { datacenter, node_name, node_id, data_dir })
+    Ok(Identity {
+        datacenter,
+        node_name,
+        node_id,
+        data_dir,
+    })
 }
 
-/// The directory for this node's state. In the data directory of a Consul agent it is a subdirectory, since both programs use the same
-/// file names, and a rollback needs Consul's files unchanged.
+/// The directory for this node's state. In the data directory of a Consul agent it is a
+/// subdirectory, since both programs use the same file names, and a rollback needs Consul's files
+/// unchanged.
 fn own_directory(configured: PathBuf) -> PathBuf {
     let inner = configured.join("causeway");
     // The directory of a Consul server is refused later.
     if configured.join("identity").exists() || configured.join("raft/raft.db").exists() {
         return configured;
     }
-    if inner.join("taken-over").exists() || is_of_consul(&configured) { inner } else { configured }
+    if inner.join("taken-over").exists() || is_of_consul(&configured) {
+        inner
+    } else {
+        configured
+    }
 }
 
 /// Whether a directory has files that only Consul writes.
 fn is_of_consul(dir: &Path) -> bool {
     let is_json = |file: fs::DirEntry| {
         let mut first = [0];
-        fs::File::open(file.path()).and_then(|mut file| file.read_exact(&mut first)).is_ok() && first == *b"{"
+        fs::File::open(file.path())
+            .and_then(|mut file| file.read_exact(&mut first))
+            .is_ok()
+            && first == *b"{"
     };
-    let has_json = |name: &str| fs::read_dir(dir.join(name)).is_ok_and(|files| files.flatten().any(is_json));
-    dir.join("serf/local.snapshot").exists() || ["services", "checks", "checks/state"].into_iter().any(has_json)
+    let has_json =
+        |name: &str| fs::read_dir(dir.join(name)).is_ok_and(|files| files.flatten().any(is_json));
+    dir.join("serf/local.snapshot").exists()
+        || ["services", "checks", "checks/state"]
+            .into_iter()
+            .any(has_json)
 }

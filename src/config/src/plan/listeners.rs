@@ -31,13 +31,21 @@ impl Plan {
         let mut all = Vec::new();
         let mut add = |key, addrs: &[SocketAddr], protocols: &[Protocol]| {
             for &addr in addrs {
-                all.extend(protocols.iter().map(|&protocol| Listener { key, addr, protocol }));
+                all.extend(protocols.iter().map(|&protocol| Listener {
+                    key,
+                    addr,
+                    protocol,
+                }));
             }
         };
 
         add("ports.serf_lan", &[self.gossip_bind], &[Tcp, Udp]);
         if self.server {
-            add("ports.server", &[SocketAddr::new(self.bind, self.rpc_port)], &[Tcp]);
+            add(
+                "ports.server",
+                &[SocketAddr::new(self.bind, self.rpc_port)],
+                &[Tcp],
+            );
         }
 
         add("ports.dns", &self.dns, &[Tcp, Udp]);
@@ -55,7 +63,11 @@ impl Plan {
         add("ports.https", &self.https, &[Tcp]);
 
         if let Some(gateway) = &self.gateway {
-            add("gateway.lan_port", &[SocketAddr::new(self.bind, gateway.lan_port)], &[Tcp]);
+            add(
+                "gateway.lan_port",
+                &[SocketAddr::new(self.bind, gateway.lan_port)],
+                &[Tcp],
+            );
             add("gateway.listen", gateway.listen.as_slice(), &[Udp, Tcp]);
         }
         all

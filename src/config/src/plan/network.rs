@@ -28,7 +28,11 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
     let bind = bind(check)?;
 
     let mut tagged_addresses = s.map(&t::TAGGED_ADDRESSES);
-    let lan = [&t::ADVERTISE_ADDR, &t::ADVERTISE_ADDR_IPV4, &t::ADVERTISE_ADDR_IPV6];
+    let lan = [
+        &t::ADVERTISE_ADDR,
+        &t::ADVERTISE_ADDR_IPV4,
+        &t::ADVERTISE_ADDR_IPV6,
+    ];
     let configured = advertised(check, lan, "lan", &mut tagged_addresses)?;
     let advertise = match configured {
         Some(advertise) => advertise,
@@ -42,17 +46,26 @@ pub(super) fn network(check: &Checker<'_>) -> Result<Network, ConfigError> {
 
     // A socket on 0.0.0.0 would not receive packets to an advertised IPv6 address.
     let bind = match advertise {
-        IpAddr::V6(_) if bind.is_unspecified() && !s.is_set(&t::BIND_ADDR) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        IpAddr::V6(_) if bind.is_unspecified() && !s.is_set(&t::BIND_ADDR) => {
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED)
+        }
         _ => bind,
     };
 
-    let wan = [&t::ADVERTISE_ADDR_WAN, &t::ADVERTISE_ADDR_WAN_IPV4, &t::ADVERTISE_ADDR_WAN_IPV6];
+    let wan = [
+        &t::ADVERTISE_ADDR_WAN,
+        &t::ADVERTISE_ADDR_WAN_IPV4,
+        &t::ADVERTISE_ADDR_WAN_IPV6,
+    ];
     let advertise_wan = advertised(check, wan, "wan", &mut tagged_addresses)?.unwrap_or(advertise);
 
     let gossip_ip = check.ip(&t::SERF_LAN)?.unwrap_or(bind);
-    let serf_port = check
-        .port(&t::PORTS_SERF_LAN)?
-        .ok_or_else(|| s.error(&t::PORTS_SERF_LAN, "cannot be -1: members find each other there"))?;
+    let serf_port = check.port(&t::PORTS_SERF_LAN)?.ok_or_else(|| {
+        s.error(
+            &t::PORTS_SERF_LAN,
+            "cannot be -1: members find each other there",
+        )
+    })?;
 
     Ok(Network {
         bind,
@@ -73,15 +86,22 @@ fn bind(check: &Checker<'_>) -> Result<IpAddr, ConfigError> {
         [ip] => *ip,
         several => {
             let several: Vec<String> = several.iter().map(IpAddr::to_string).collect();
-            return Err(s.error(&t::BIND_ADDR, format!("names {}; it must be one address", several.join(", "))));
+            return Err(s.error(
+                &t::BIND_ADDR,
+                format!("names {}; it must be one address", several.join(", ")),
+            ));
         }
     };
     let is_local = s.bool(&t::DEV_MODE) && !s.is_set(&t::BIND_ADDR);
-    Ok(if is_local { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { bind })
+    Ok(if is_local {
+        IpAddr::V4(Ipv4Addr::LOCALHOST)
+    } else {
+        bind
+    })
 }
 
-/// The configured address to advertise, from the options for any family, IPv4 and IPv6. The last two also become tagged addresses, such
-/// as `lan_ipv4`.
+/// The configured address to advertise, from the options for any family, IPv4 and IPv6. The last
+/// two also become tagged addresses, such as `lan_ipv4`.
 fn advertised(
     check: &Checker<'_>,
     [any, of_v4, of_v6]: [&Def; 3],

@@ -1,5 +1,6 @@
-//! Address templates of Consul (go-sockaddr): `{{ GetPrivateIP }}`, `{{ GetAllInterfaces | include "network" "10.0.0.0/8" | attr
-//! "address" }}`. The addresses are an argument; [`host`] returns those of this machine.
+//! Address templates of Consul (go-sockaddr): `{{ GetPrivateIP }}`, `{{ GetAllInterfaces | include
+//! "network" "10.0.0.0/8" | attr "address" }}`. The addresses are an argument; [`host`] returns
+//! those of this machine.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -53,7 +54,10 @@ pub fn host(outward: Option<IpAddr>) -> Vec<Interface> {
         })
         .collect();
 
-    let name = found.iter().find(|i| Some(i.ip) == outward).map(|i| i.name.clone());
+    let name = found
+        .iter()
+        .find(|i| Some(i.ip) == outward)
+        .map(|i| i.name.clone());
     for interface in &mut found {
         interface.default = Some(&interface.name) == name.as_ref();
     }
@@ -69,8 +73,15 @@ pub fn expand(text: &str, interfaces: &[Interface]) -> Result<String, TemplateEr
     }
     let out = out.trim();
     if text.contains("{{") && out.is_empty() {
-        let all: Vec<String> = interfaces.iter().map(|i| format!("{} ({})", i.ip, i.name)).collect();
-        return Err(TemplateError::Nothing(if all.is_empty() { "none".to_owned() } else { all.join(", ") }));
+        let all: Vec<String> = interfaces
+            .iter()
+            .map(|i| format!("{} ({})", i.ip, i.name))
+            .collect();
+        return Err(TemplateError::Nothing(if all.is_empty() {
+            "none".to_owned()
+        } else {
+            all.join(", ")
+        }));
     }
     Ok(out.to_owned())
 }
@@ -78,7 +89,8 @@ pub fn expand(text: &str, interfaces: &[Interface]) -> Result<String, TemplateEr
 /// Maximum nesting of `range`.
 const MAX_DEPTH: usize = 4;
 
-/// Expands templates up to the matching `end`; returns the text after it, or `None` at the end of the text. `dot`: value of `.`.
+/// Expands templates up to the matching `end`; returns the text after it, or `None` at the end of
+/// the text. `dot`: value of `.`.
 fn expand_until_end<'a>(
     text: &'a str,
     all: &[Interface],
@@ -89,20 +101,27 @@ fn expand_until_end<'a>(
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         out.push_str(before);
-        let Some((inner, after)) = after.split_once("}}") else { return invalid("has a {{ without }}") };
+        let Some((inner, after)) = after.split_once("}}") else {
+            return invalid("has a {{ without }}");
+        };
         let inner = inner.trim_matches('-').trim();
         rest = after;
         if inner == "end" {
             return Ok(Some(rest));
         }
 
-        let Some(of) = inner.strip_prefix("range").filter(|of| of.starts_with(char::is_whitespace)) else {
+        let Some(of) = inner
+            .strip_prefix("range")
+            .filter(|of| of.starts_with(char::is_whitespace))
+        else {
             out.push_str(&evaluate_to_text(inner, all, dot)?);
             continue;
         };
 
         if depth >= MAX_DEPTH {
-            return invalid(format!("has more than {MAX_DEPTH} {{{{ range }}}} in each other"));
+            return invalid(format!(
+                "has more than {MAX_DEPTH} {{{{ range }}}} in each other"
+            ));
         }
         let Some(Item::Interfaces(each)) = evaluate(of, all, dot)? else {
             return invalid("ranges over a text: it can be over interfaces");
@@ -110,7 +129,8 @@ fn expand_until_end<'a>(
 
         let open = || TemplateError::Wrong("has a {{ range }} without its {{ end }}".to_owned());
         // A dry run finds the end, since there may be no interface.
-        let behind = expand_until_end(rest, all, &[], depth + 1, &mut String::new())?.ok_or_else(open)?;
+        let behind =
+            expand_until_end(rest, all, &[], depth + 1, &mut String::new())?.ok_or_else(open)?;
         for one in each {
             expand_until_end(rest, all, &[one], depth + 1, out)?;
         }
@@ -127,7 +147,11 @@ enum Item {
     Text(String),
 }
 
-fn evaluate(text: &str, all: &[Interface], dot: &[Interface]) -> Result<Option<Item>, TemplateError> {
+fn evaluate(
+    text: &str,
+    all: &[Interface],
+    dot: &[Interface],
+) -> Result<Option<Item>, TemplateError> {
     let mut item = None;
     for words in commands(text)? {
         item = Some(command(&words, item, all, dot)?);
@@ -135,7 +159,11 @@ fn evaluate(text: &str, all: &[Interface], dot: &[Interface]) -> Result<Option<I
     Ok(item)
 }
 
-fn evaluate_to_text(text: &str, all: &[Interface], dot: &[Interface]) -> Result<String, TemplateError> {
+fn evaluate_to_text(
+    text: &str,
+    all: &[Interface],
+    dot: &[Interface],
+) -> Result<String, TemplateError> {
     match evaluate(text, all, dot)? {
         Some(Item::Text(text)) => Ok(text),
         Some(Item::Interfaces(_)) => {
@@ -173,7 +201,9 @@ fn commands(text: &str) -> Result<Vec<Vec<String>>, TemplateError> {
             }
             c => {
                 let mut word = String::from(c);
-                while let Some(c) = chars.next_if(|c| !c.is_whitespace() && !matches!(c, '|' | '"' | '`')) {
+                while let Some(c) =
+                    chars.next_if(|c| !c.is_whitespace() && !matches!(c, '|' | '"' | '`'))
+                {
                     word.push(c);
                 }
                 last.push(word);
@@ -183,15 +213,24 @@ fn commands(text: &str) -> Result<Vec<Vec<String>>, TemplateError> {
     Ok(out)
 }
 
-fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Interface]) -> Result<Item, TemplateError> {
+fn command(
+    words: &[String],
+    input: Option<Item>,
+    all: &[Interface],
+    dot: &[Interface],
+) -> Result<Item, TemplateError> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let ips = |list: Vec<Interface>| Item::Text(join(&list, |i| i.ip.to_string(), " "));
-    let first = |list: Vec<Interface>| Item::Text(list.first().map(|i| i.ip.to_string()).unwrap_or_default());
+    let first = |list: Vec<Interface>| {
+        Item::Text(list.first().map(|i| i.ip.to_string()).unwrap_or_default())
+    };
 
     let source = match *words.as_slice() {
         ["GetAllInterfaces"] => Some(Item::Interfaces(all.to_vec())),
         ["."] => Some(Item::Interfaces(dot.to_vec())),
-        ["GetDefaultInterfaces"] => Some(Item::Interfaces(all.iter().filter(|i| i.default).cloned().collect())),
+        ["GetDefaultInterfaces"] => Some(Item::Interfaces(
+            all.iter().filter(|i| i.default).cloned().collect(),
+        )),
         ["GetPrivateInterfaces"] => Some(Item::Interfaces(forwardable_interfaces(all, true))),
         ["GetPublicInterfaces"] => Some(Item::Interfaces(forwardable_interfaces(all, false))),
         ["GetPrivateIP"] => Some(first(forwardable_interfaces(all, true))),
@@ -204,16 +243,33 @@ fn command(words: &[String], input: Option<Item>, all: &[Interface], dot: &[Inte
         _ => None,
     };
     if let Some(source) = source {
-        return if input.is_none() { Ok(source) } else { invalid(format!("has {} after a |", words.join(" "))) };
+        return if input.is_none() {
+            Ok(source)
+        } else {
+            invalid(format!("has {} after a |", words.join(" ")))
+        };
     }
 
     let mut list = match input {
         Some(Item::Interfaces(list)) => list,
-        Some(Item::Text(_)) => return invalid(format!("gives text to {}, which takes interfaces", words.join(" "))),
-        None => return invalid(format!("begins with {}, which Causeway does not know", words.join(" "))),
+        Some(Item::Text(_)) => {
+            return invalid(format!(
+                "gives text to {}, which takes interfaces",
+                words.join(" ")
+            ));
+        }
+        None => {
+            return invalid(format!(
+                "begins with {}, which Causeway does not know",
+                words.join(" ")
+            ));
+        }
     };
 
-    let count = |n: &str| n.parse::<usize>().map_err(|_| TemplateError::Wrong(format!("has {n:?} for a number")));
+    let count = |n: &str| {
+        n.parse::<usize>()
+            .map_err(|_| TemplateError::Wrong(format!("has {n:?} for a number")))
+    };
     Ok(Item::Interfaces(match *words.as_slice() {
         ["attr", name] => {
             let attribute = attribute(name)?;
@@ -260,31 +316,51 @@ fn join(list: &[Interface], what: impl Fn(&Interface) -> String, between: &str) 
     list.iter().map(what).collect::<Vec<_>>().join(between)
 }
 
-/// Forwardable addresses, either private or public. Sorted by default route, IPv4 before IPv6, large networks first.
+/// Forwardable addresses, either private or public. Sorted by default route, IPv4 before IPv6,
+/// large networks first.
 fn forwardable_interfaces(all: &[Interface], private: bool) -> Vec<Interface> {
-    let is_match = |i: &&Interface| i.up && forwardable(i.ip) && is_reserved_by("6890", i.ip) == Some(private);
+    let is_match =
+        |i: &&Interface| i.up && forwardable(i.ip) && is_reserved_by("6890", i.ip) == Some(private);
     let mut list: Vec<Interface> = all.iter().filter(is_match).cloned().collect();
     list.sort_by(|a, b| {
-        b.default.cmp(&a.default).then(a.ip.is_ipv6().cmp(&b.ip.is_ipv6())).then_with(|| by_size(a, b))
+        b.default
+            .cmp(&a.default)
+            .then(a.ip.is_ipv6().cmp(&b.ip.is_ipv6()))
+            .then_with(|| by_size(a, b))
     });
     list
 }
 
 fn interfaces_named(all: &[Interface], name: &str) -> Result<Vec<Interface>, TemplateError> {
     let matcher = pattern(name)?;
-    let mut list: Vec<Interface> =
-        all.iter().filter(|i| matcher.is_match(&i.name) && forwardable_or_only(all, i, &matcher)).cloned().collect();
-    list.sort_by(|a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()).then_with(|| by_size(a, b)));
+    let mut list: Vec<Interface> = all
+        .iter()
+        .filter(|i| matcher.is_match(&i.name) && forwardable_or_only(all, i, &matcher))
+        .cloned()
+        .collect();
+    list.sort_by(|a, b| {
+        a.ip.is_ipv6()
+            .cmp(&b.ip.is_ipv6())
+            .then_with(|| by_size(a, b))
+    });
     Ok(list)
 }
 
-/// Excludes addresses that are not forwardable, unless the interface has no others, such as loopback.
+/// Excludes addresses that are not forwardable, unless the interface has no others, such as
+/// loopback.
 fn forwardable_or_only(all: &[Interface], one: &Interface, matcher: &regex::Regex) -> bool {
-    forwardable(one.ip) || !all.iter().any(|i| matcher.is_match(&i.name) && forwardable(i.ip))
+    forwardable(one.ip)
+        || !all
+            .iter()
+            .any(|i| matcher.is_match(&i.name) && forwardable(i.ip))
 }
 
 fn by_size(a: &Interface, b: &Interface) -> Ordering {
-    if a.ip.is_ipv4() == b.ip.is_ipv4() { a.bits.cmp(&b.bits) } else { Ordering::Equal }
+    if a.ip.is_ipv4() == b.ip.is_ipv4() {
+        a.bits.cmp(&b.bits)
+    } else {
+        Ordering::Equal
+    }
 }
 
 fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
@@ -296,9 +372,13 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
         });
     }
 
-    // Addresses and sizes have an order only within a family. So families go first, since `sort_by` may panic without a total order.
-    let first =
-        |keys: &[&str]| names.iter().position(|(_, name)| keys.iter().any(|key| name.eq_ignore_ascii_case(key)));
+    // Addresses and sizes have an order only within a family. So families go first, since `sort_by`
+    // may panic without a total order.
+    let first = |keys: &[&str]| {
+        names
+            .iter()
+            .position(|(_, name)| keys.iter().any(|key| name.eq_ignore_ascii_case(key)))
+    };
     let family = first(&["type"]);
     let within = first(&["address", "size"]);
     if let Some(at) = within.filter(|at| family.is_none_or(|family| family > *at)) {
@@ -308,20 +388,33 @@ fn sort(list: &mut [Interface], by: &str) -> Result<(), TemplateError> {
 
     let mut keys = Vec::new();
     for (down, name) in names {
-        let compare: fn(&Interface, &Interface) -> Ordering = match name.to_ascii_lowercase().as_str() {
-            "address" => |a, b| if a.ip.is_ipv4() == b.ip.is_ipv4() { a.ip.cmp(&b.ip) } else { Ordering::Equal },
-            "default" => |a, b| b.default.cmp(&a.default),
-            "name" => |a, b| a.name.cmp(&b.name),
-            "private" => |a, b| is_reserved_by("6890", b.ip).cmp(&is_reserved_by("6890", a.ip)),
-            "size" => by_size,
-            "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
-            _ => return invalid(format!("sorts by {name:?}; it can be address, default, name, private, size or type")),
-        };
+        let compare: fn(&Interface, &Interface) -> Ordering =
+            match name.to_ascii_lowercase().as_str() {
+                "address" => |a, b| {
+                    if a.ip.is_ipv4() == b.ip.is_ipv4() {
+                        a.ip.cmp(&b.ip)
+                    } else {
+                        Ordering::Equal
+                    }
+                },
+                "default" => |a, b| b.default.cmp(&a.default),
+                "name" => |a, b| a.name.cmp(&b.name),
+                "private" => |a, b| is_reserved_by("6890", b.ip).cmp(&is_reserved_by("6890", a.ip)),
+                "size" => by_size,
+                "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
+                _ => {
+                    return invalid(format!(
+                        "sorts by {name:?}; it can be address, default, name, private, size or type"
+                    ));
+                }
+            };
         keys.push((down, compare));
     }
 
     list.sort_by(|a, b| {
-        let each = keys.iter().map(|(down, compare)| if *down { compare(b, a) } else { compare(a, b) });
+        let each = keys
+            .iter()
+            .map(|(down, compare)| if *down { compare(b, a) } else { compare(a, b) });
         each.fold(Ordering::Equal, Ordering::then)
     });
     Ok(())
@@ -335,9 +428,17 @@ fn attribute(name: &str) -> Result<Attribute, TemplateError> {
         "name" => |i| i.name.clone(),
         "type" => |i| if i.ip.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned(),
         "mask_bits" => |i| i.bits.to_string(),
-        "network" => |i| Network::new(i.ip, i.bits).map(|own| own.trunc().to_string()).unwrap_or_default(),
+        "network" => |i| {
+            Network::new(i.ip, i.bits)
+                .map(|own| own.trunc().to_string())
+                .unwrap_or_default()
+        },
         "string" => |i| format!("{}/{}", i.ip, i.bits),
-        _ => return invalid(format!("asks for {name:?}; it can be address, name, network, mask_bits, string or type")),
+        _ => {
+            return invalid(format!(
+                "asks for {name:?}; it can be address, name, network, mask_bits, string or type"
+            ));
+        }
     })
 }
 
@@ -352,7 +453,10 @@ fn selector(by: &str, what: &str) -> Result<Selector, TemplateError> {
         }
         "address" => {
             let matcher = pattern(what)?;
-            Box::new(move |i| matcher.is_match(&format!("{}/{}", i.ip, i.bits)) || matcher.is_match(&i.ip.to_string()))
+            Box::new(move |i| {
+                matcher.is_match(&format!("{}/{}", i.ip, i.bits))
+                    || matcher.is_match(&i.ip.to_string())
+            })
         }
         "network" => {
             let nets: Vec<Network> = each().map(|net| network(&net)).collect::<Result<_, _>>()?;
@@ -361,27 +465,45 @@ fn selector(by: &str, what: &str) -> Result<Selector, TemplateError> {
         "rfc" | "rfcs" => {
             let rfcs: Vec<String> = each().collect();
             if let Some(unknown) = rfcs.iter().find(|rfc| networks_of(rfc).is_none()) {
-                return invalid(format!("names RFC {unknown:?}; it can be 1918, 3927, 4193, 6598 or 6890"));
+                return invalid(format!(
+                    "names RFC {unknown:?}; it can be 1918, 3927, 4193, 6598 or 6890"
+                ));
             }
-            Box::new(move |i| rfcs.iter().any(|rfc| is_reserved_by(rfc, i.ip) == Some(true)))
+            Box::new(move |i| {
+                rfcs.iter()
+                    .any(|rfc| is_reserved_by(rfc, i.ip) == Some(true))
+            })
         }
         "type" => {
             let types: Vec<String> = each().collect();
-            if let Some(unknown) = types.iter().find(|t| !matches!(t.as_str(), "ip" | "ipv4" | "ipv6" | "unix")) {
-                return invalid(format!("names the type {unknown:?}; it can be ip, ipv4 or ipv6"));
+            if let Some(unknown) = types
+                .iter()
+                .find(|t| !matches!(t.as_str(), "ip" | "ipv4" | "ipv6" | "unix"))
+            {
+                return invalid(format!(
+                    "names the type {unknown:?}; it can be ip, ipv4 or ipv6"
+                ));
             }
             let own = |i: &Interface| if i.ip.is_ipv4() { "ipv4" } else { "ipv6" };
             Box::new(move |i| types.iter().any(|t| t == "ip" || t == own(i)))
         }
         "size" => {
-            let bits: u8 = what.parse().or_else(|_| invalid(format!("has {what:?} for the bits of a network")))?;
+            let bits: u8 = what
+                .parse()
+                .or_else(|_| invalid(format!("has {what:?} for the bits of a network")))?;
             Box::new(move |i| i.bits == bits)
         }
         "flag" | "flags" => {
-            let tests = each().map(|flag| flag_test(&flag)).collect::<Result<Vec<_>, _>>()?;
+            let tests = each()
+                .map(|flag| flag_test(&flag))
+                .collect::<Result<Vec<_>, _>>()?;
             Box::new(move |i| tests.iter().any(|test| test(i)))
         }
-        _ => return invalid(format!("selects by {by:?}; it can be address, flag, name, network, rfc, size or type")),
+        _ => {
+            return invalid(format!(
+                "selects by {by:?}; it can be address, flag, name, network, rfc, size or type"
+            ));
+        }
     })
 }
 
@@ -392,9 +514,12 @@ fn flag_test(flag: &str) -> Result<fn(&Interface) -> bool, TemplateError> {
         "loopback" => |i| i.ip.is_loopback(),
         "forwardable" => |i| forwardable(i.ip),
         "link-local unicast" => |i| link_local(i.ip),
-        "global unicast" => {
-            |i| !(i.ip.is_loopback() || i.ip.is_unspecified() || i.ip.is_multicast() || link_local(i.ip))
-        }
+        "global unicast" => |i| {
+            !(i.ip.is_loopback()
+                || i.ip.is_unspecified()
+                || i.ip.is_multicast()
+                || link_local(i.ip))
+        },
         _ => {
             return invalid(format!(
                 "names the flag {flag:?}; it can be up, down, loopback, forwardable, global unicast or link-local unicast"
@@ -414,12 +539,16 @@ fn pattern(text: &str) -> Result<regex::Regex, TemplateError> {
 fn network(text: &str) -> Result<Network, TemplateError> {
     let alone = text.parse::<IpAddr>().ok().map(Network::from);
     let found = alone.or_else(|| causeway_util::network::parse(text));
-    found.ok_or_else(|| TemplateError::Wrong(format!("has {text:?}; write a network as \"10.0.0.0/8\"")))
+    found.ok_or_else(|| {
+        TemplateError::Wrong(format!("has {text:?}; write a network as \"10.0.0.0/8\""))
+    })
 }
 
 /// Whether an address is private (RFC 1918, RFC 4193).
 pub fn is_private(ip: IpAddr) -> bool {
-    ["1918", "4193"].iter().any(|rfc| is_reserved_by(rfc, ip) == Some(true))
+    ["1918", "4193"]
+        .iter()
+        .any(|rfc| is_reserved_by(rfc, ip) == Some(true))
 }
 
 /// Whether an address is link-local.
@@ -488,7 +617,10 @@ fn networks_of(rfc: &str) -> Option<&'static [&'static str]> {
 }
 
 fn is_in_any(networks: &[&str], ip: IpAddr) -> bool {
-    networks.iter().filter_map(|net| network(net).ok()).any(|net| net.contains(&ip))
+    networks
+        .iter()
+        .filter_map(|net| network(net).ok())
+        .any(|net| net.contains(&ip))
 }
 
 fn forwardable(ip: IpAddr) -> bool {
@@ -530,10 +662,23 @@ mod tests {
     /// The standard library panics on an inconsistent order, but only for more than twenty items.
     #[test]
     fn many_addresses_of_both_families_are_sorted() {
-        let ip = |n: u8| if n.is_multiple_of(2) { format!("10.0.{}.1", n % 37) } else { format!("fd00::{}", n % 41) };
-        let many = (0..100_u8).map(|n| Interface { ip: ip(n).parse().unwrap(), ..machine()[0].clone() });
+        let ip = |n: u8| {
+            if n.is_multiple_of(2) {
+                format!("10.0.{}.1", n % 37)
+            } else {
+                format!("fd00::{}", n % 41)
+            }
+        };
+        let many = (0..100_u8).map(|n| Interface {
+            ip: ip(n).parse().unwrap(),
+            ..machine()[0].clone()
+        });
         let many: Vec<_> = many.collect();
-        for (by, first) in [("address", "10.0.0.1"), ("-address", "10.0.36.1"), ("-address,-type", "fd00::40")] {
+        for (by, first) in [
+            ("address", "10.0.0.1"),
+            ("-address", "10.0.36.1"),
+            ("-address,-type", "fd00::40"),
+        ] {
             let template = format!("{{{{ GetAllInterfaces | sort {by:?} | attr \"address\" }}}}");
             assert_eq!(expand(&template, &many), Ok(first.to_owned()), "{by}");
         }
@@ -545,14 +690,26 @@ mod tests {
             ("10.0.0.1", "10.0.0.1"),
             ("{{ GetPrivateIP }}", "10.1.2.3"),
             ("{{GetPublicIP}}", "8.8.4.4"),
-            ("{{ GetPrivateIPs }}", "10.1.2.3 fd00::3 172.17.0.1 192.168.7.3"),
+            (
+                "{{ GetPrivateIPs }}",
+                "10.1.2.3 fd00::3 172.17.0.1 192.168.7.3",
+            ),
             ("127.0.0.1 {{ GetPrivateIP }}", "127.0.0.1 10.1.2.3"),
             (r#"{{ GetInterfaceIP "eth0" }}"#, "10.1.2.3"),
             (r#"{{ GetInterfaceIPs "eth0" }}"#, "10.1.2.3 fd00::3"),
             (r#"{{ GetInterfaceIP "lo" }}"#, "127.0.0.1"),
-            (r#"{{ GetAllInterfaces | include "network" "192.168.0.0/16" | attr "address" }}"#, "192.168.7.3"),
-            (r#"{{ GetAllInterfaces | include "name" "^eth1$" | attr "address" }}"#, "192.168.7.3"),
-            (r#"{{ GetAllInterfaces | include "name" `^docker\d` | attr "name" }}"#, "docker0"),
+            (
+                r#"{{ GetAllInterfaces | include "network" "192.168.0.0/16" | attr "address" }}"#,
+                "192.168.7.3",
+            ),
+            (
+                r#"{{ GetAllInterfaces | include "name" "^eth1$" | attr "address" }}"#,
+                "192.168.7.3",
+            ),
+            (
+                r#"{{ GetAllInterfaces | include "name" `^docker\d` | attr "name" }}"#,
+                "docker0",
+            ),
             (
                 r#"{{ GetPrivateInterfaces | exclude "name" "docker.*" | join "address" " " }}"#,
                 "10.1.2.3 fd00::3 192.168.7.3",
@@ -565,20 +722,33 @@ mod tests {
                 r#"{{ GetPrivateInterfaces | exclude "type" "ipv6" | sort "-address" | offset 1 | attr "address" }}"#,
                 "172.17.0.1",
             ),
-            (r#"{{ GetDefaultInterfaces | include "rfc" "1918|6598" | attr "network" }}"#, "10.1.0.0/16"),
+            (
+                r#"{{ GetDefaultInterfaces | include "rfc" "1918|6598" | attr "network" }}"#,
+                "10.1.0.0/16",
+            ),
             (
                 r#"{{ GetAllInterfaces | include "flags" "loopback" | sort "type,name" | attr "string" }}"#,
                 "127.0.0.1/8",
             ),
-            (r#"{{ GetAllInterfaces | exclude "flag" "forwardable" | unique "name" | join "name" "," }}"#, "lo,eth0"),
+            (
+                r#"{{ GetAllInterfaces | exclude "flag" "forwardable" | unique "name" | join "name" "," }}"#,
+                "lo,eth0",
+            ),
             (r#"{{ . | include "size" "29" | attr "mask_bits" }}"#, "29"),
             (
                 r#"{{range GetPrivateInterfaces | include "type" "IPv4" }}{{. | attr "address" }} {{end}}"#,
                 "10.1.2.3 172.17.0.1 192.168.7.3",
             ),
-            (r#"a {{ range GetPublicInterfaces }}{{ range . }}{{ . | attr "name" }}{{ end }}{{ end }} b"#, "a eth2 b"),
+            (
+                r#"a {{ range GetPublicInterfaces }}{{ range . }}{{ . | attr "name" }}{{ end }}{{ end }} b"#,
+                "a eth2 b",
+            ),
         ] {
-            assert_eq!(expand(template, &machine()).as_deref(), Ok(expected), "{template}");
+            assert_eq!(
+                expand(template, &machine()).as_deref(),
+                Ok(expected),
+                "{template}"
+            );
         }
     }
 
@@ -590,8 +760,14 @@ mod tests {
             ("{{ GetFoo }}", "GetFoo"),
             ("{{ GetAllInterfaces }}", "attr"),
             (r#"{{ GetAllInterfaces | include "nme" "x" }}"#, "nme"),
-            (r#"{{ GetAllInterfaces | include "name" "(" }}"#, "regular expression"),
-            (r#"{{ GetAllInterfaces | include "network" "10.0.0.0/40" }}"#, "10.0.0.0/8"),
+            (
+                r#"{{ GetAllInterfaces | include "name" "(" }}"#,
+                "regular expression",
+            ),
+            (
+                r#"{{ GetAllInterfaces | include "network" "10.0.0.0/40" }}"#,
+                "10.0.0.0/8",
+            ),
             (r#"{{ GetAllInterfaces | include "rfc" "1" }}"#, "1918"),
             (r#"{{ GetAllInterfaces | sort "x" }}"#, "default"),
             (r#"{{ GetAllInterfaces | limit x }}"#, "number"),
@@ -605,9 +781,17 @@ mod tests {
             (r#"{{ GetInterfaceIP "eth9" }}"#, "10.1.2.3 (eth0)"),
         ] {
             let error = expand(template, &machine()).unwrap_err().to_string();
-            assert!(error.contains(expected) && !error.contains('\n'), "{template}: {error}");
+            assert!(
+                error.contains(expected) && !error.contains('\n'),
+                "{template}: {error}"
+            );
         }
-        assert!(expand("{{ GetPublicIP }}", &[]).unwrap_err().to_string().ends_with("has none"));
+        assert!(
+            expand("{{ GetPublicIP }}", &[])
+                .unwrap_err()
+                .to_string()
+                .ends_with("has none")
+        );
     }
 
     #[test]

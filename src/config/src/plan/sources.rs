@@ -36,7 +36,9 @@ impl Sources {
             }
         }
         if self.partial && !settings.is_set(&table::DATA_DIR) {
-            settings.warn("key \"data_dir\" is not set: an agent needs it, here or as -data-dir".to_owned());
+            settings.warn(
+                "key \"data_dir\" is not set: an agent needs it, here or as -data-dir".to_owned(),
+            );
             settings.set_flag(&table::DATA_DIR, "elsewhere")?;
         }
         plan(&settings)

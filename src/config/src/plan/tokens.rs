@@ -14,8 +14,9 @@ const KEYS: &[&str] = &["name", "secret", "rules", "datacenters"];
 /// Reads the blocks. Names and secrets must be unique.
 pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
     let mut all: Vec<InitialToken> = Vec::new();
-    let first =
-        [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER].into_iter().find_map(|def| s.optional_string(def));
+    let first = [&t::ACL_TOKENS_INITIAL_MANAGEMENT, &t::ACL_TOKENS_MASTER]
+        .into_iter()
+        .find_map(|def| s.optional_string(def));
     for (v, origin) in s.raw(&t::ACL_INITIAL_TOKENS) {
         for_each_object(v, origin, t::ACL_INITIAL_TOKENS.key, &mut |object| {
             let reader = Reader::new(origin, t::ACL_INITIAL_TOKENS.key, object);
@@ -25,9 +26,10 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
             let secret = reader.string("secret")?;
             let rules = reader.string("rules")?;
             if !is_name(&name, 128) || all.iter().any(|other| other.name == name) {
-                return Err(
-                    reader.error("name", "is missing, in use already, or has more than letters, digits, - and _")
-                );
+                return Err(reader.error(
+                    "name",
+                    "is missing, in use already, or has more than letters, digits, - and _",
+                ));
             }
             if !uuid::is_valid(&secret)
                 || first.as_ref() == Some(&secret)
@@ -35,12 +37,20 @@ pub fn initial(s: &Settings) -> Result<Vec<InitialToken>, ConfigError> {
             {
                 return Err(reader.error("secret", "must be a UUID that no other token has"));
             }
-            Ruleset::parse(&rules).map_err(|e| reader.error("rules", format!("make no sense: {e}")))?;
+            Ruleset::parse(&rules)
+                .map_err(|e| reader.error("rules", format!("make no sense: {e}")))?;
 
             let datacenters = reader.list("datacenters")?;
             let datacenters = datacenters.iter().map(|dc| name::datacenter(dc));
-            let datacenters = datacenters.collect::<Result<_, _>>().map_err(|e| reader.error("datacenters", e))?;
-            all.push(InitialToken { name, secret: Secret(secret), rules, datacenters });
+            let datacenters = datacenters
+                .collect::<Result<_, _>>()
+                .map_err(|e| reader.error("datacenters", e))?;
+            all.push(InitialToken {
+                name,
+                secret: Secret(secret),
+                rules,
+                datacenters,
+            });
             Ok(())
         })?;
     }
@@ -60,28 +70,49 @@ mod tests {
 
     fn read(tokens: &str, more: &str) -> Result<Vec<InitialToken>, String> {
         let mut settings = Settings::default();
-        settings.read_text("x.json", &format!(r#"{{"acl":{{"initial_tokens":{tokens}{more}}}}}"#), false).unwrap();
+        settings
+            .read_text(
+                "x.json",
+                &format!(r#"{{"acl":{{"initial_tokens":{tokens}{more}}}}}"#),
+                false,
+            )
+            .unwrap();
         initial(&settings).map_err(|e| e.to_string())
     }
 
     #[test]
     fn initial_tokens_are_read_or_refused_by_name() {
-        const FIRST: &str = r#","tokens":{"initial_management":"9f2b7c1e-0000-4000-8000-000000000001"}"#;
+        const FIRST: &str =
+            r#","tokens":{"initial_management":"9f2b7c1e-0000-4000-8000-000000000001"}"#;
         let one = r#"{"name":"dc2","secret":"9f2b7c1e-0000-4000-8000-000000000002","rules":"acl = \"write\"","datacenters":["DC2"]}"#;
         let made = read(&format!("[{one}]"), FIRST).unwrap();
-        assert_eq!((made[0].name.as_str(), made[0].datacenters.as_slice()), ("dc2", &["dc2".to_owned()][..]));
+        assert_eq!(
+            (made[0].name.as_str(), made[0].datacenters.as_slice()),
+            ("dc2", &["dc2".to_owned()][..])
+        );
         assert!(!format!("{made:?}").contains("9f2b"), "{made:?}");
         let same = one.replace("0002", "0001");
         let unread = one.replace("acl = ", "acl ");
         for (tokens, more, expected) in [
-            (format!("[{one}]"), "", "needs acl.tokens.initial_management"),
+            (
+                format!("[{one}]"),
+                "",
+                "needs acl.tokens.initial_management",
+            ),
             (format!("[{one},{one}]"), FIRST, "acl.initial_tokens.name"),
             (format!("[{same}]"), FIRST, "acl.initial_tokens.secret"),
             (format!("[{unread}]"), FIRST, "acl.initial_tokens.rules"),
-            (r#"[{"name":"a","token":"b"}]"#.to_owned(), FIRST, "acl.initial_tokens.token"),
+            (
+                r#"[{"name":"a","token":"b"}]"#.to_owned(),
+                FIRST,
+                "acl.initial_tokens.token",
+            ),
         ] {
             let error = read(&tokens, more).unwrap_err();
-            assert!(error.contains(expected) && !error.contains("9f2b"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("9f2b"),
+                "{error}"
+            );
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Keeps the registered external services up to date.
-#![allow(clippy::disallowed_methods, reason = "looks every two seconds, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "looks every two seconds, under deadlines"
+)]
 
 use std::time::{Duration, Instant};
 
@@ -20,13 +23,15 @@ const CATALOG_READ_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the first view of a service.
 const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Keeps the instances of these services registered in Consul's catalog, and removes earlier registrations of others. Ends only if there
-/// is nothing to do.
+/// Keeps the instances of these services registered in Consul's catalog, and removes earlier
+/// registrations of others. Ends only if there is nothing to do.
 pub async fn run(consul: Consul, views: Views, services: Vec<Remote>) {
     let mut current: Option<(Instant, Entries)> = None;
     let mut last_error = String::new();
     loop {
-        let known = current.take().filter(|(read, _)| read.elapsed() < CATALOG_READ_INTERVAL);
+        let known = current
+            .take()
+            .filter(|(read, _)| read.elapsed() < CATALOG_READ_INTERVAL);
         match sync_once(&consul, &views, &services, known).await {
             Ok(_) if services.is_empty() => return,
             Ok(now) => {
@@ -58,15 +63,32 @@ async fn sync_once(
     };
 
     let mut entries = Entries::new();
-    for Remote { service, datacenter } in services {
-        match views.service(Some(datacenter), service, Instant::now() + FIRST_VIEW_TIMEOUT).await {
-            Ok(view) => entries.extend(view.value.instances.iter().filter_map(|i| entry(datacenter, i))),
+    for Remote {
+        service,
+        datacenter,
+    } in services
+    {
+        match views
+            .service(
+                Some(datacenter),
+                service,
+                Instant::now() + FIRST_VIEW_TIMEOUT,
+            )
+            .await
+        {
+            Ok(view) => entries.extend(
+                view.value
+                    .instances
+                    .iter()
+                    .filter_map(|i| entry(datacenter, i)),
+            ),
             // Currently unknown: keeps the registered instances.
             Err(error) => {
                 tracing::debug!(service, datacenter, %error, "no view of an external service");
                 let is_it = |name: &str| name.eq_ignore_ascii_case(service);
                 let same = current.iter().filter(|(_, entry)| {
-                    entry.datacenter == *datacenter && entry.service.as_ref().is_some_and(|s| is_it(&s.name))
+                    entry.datacenter == *datacenter
+                        && entry.service.as_ref().is_some_and(|s| is_it(&s.name))
                 });
                 entries.extend(same.map(|(key, entry)| (key.clone(), entry.clone())));
             }
@@ -83,12 +105,21 @@ async fn sync_once(
 /// Reads the entries registered earlier.
 async fn read(consul: &Consul) -> Result<Entries, Status> {
     let ours = Query::default().add("node-meta", &format!("{}:{}", SOURCE.0, SOURCE.1));
-    let nodes: ConsulResponse<Vec<Node>> = consul.get("/v1/catalog/nodes", ours, &Meta::default()).await?;
+    let nodes: ConsulResponse<Vec<Node>> = consul
+        .get("/v1/catalog/nodes", ours, &Meta::default())
+        .await?;
     let mut current = Entries::new();
     for node in nodes.content.into_iter().map(catalog::Node::from) {
         let path = format!("/v1/catalog/node/{}", escape(&node.name, false));
-        let found: ConsulResponse<NodeServices> = consul.get(&path, Query::default(), &Meta::default()).await?;
-        let services: Vec<catalog::Service> = found.content.services.into_values().map(Into::into).collect();
+        let found: ConsulResponse<NodeServices> = consul
+            .get(&path, Query::default(), &Meta::default())
+            .await?;
+        let services: Vec<catalog::Service> = found
+            .content
+            .services
+            .into_values()
+            .map(Into::into)
+            .collect();
         current.extend(registered(&node, &services));
     }
     Ok(current)

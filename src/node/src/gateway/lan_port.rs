@@ -1,4 +1,5 @@
-//! Checks at `gateway.lan_port` for the requests that no server has authorised: agents have certificates for this port too.
+//! Checks at `gateway.lan_port` for the requests that no server has authorised: agents have
+//! certificates for this port too.
 
 use std::sync::Arc;
 
@@ -8,13 +9,19 @@ use causeway_proto::peer::{Peer, Role};
 use causeway_proto::rejection::Reason;
 use causeway_proto::tunnel;
 
-/// Sends flows to `tunnel_admission`, which admits them, and keeps the diagnosis of links for servers, which have checked its token.
+/// Sends flows to `tunnel_admission`, which admits them, and keeps the diagnosis of links for
+/// servers, which have checked its token.
 pub(super) fn guarded(gateway: Channel, tunnel_admission: Channel, datacenter: &str) -> Channel {
     let datacenter: Arc<str> = datacenter.into();
-    let refusal = Channel::closed(Reason::Denied.status("only servers may ask a gateway to diagnose its links"));
+    let refusal = Channel::closed(
+        Reason::Denied.status("only servers may ask a gateway to diagnose its links"),
+    );
     Channel::from_fn(move |request: Request| {
         let is_agent = |peer: &Peer| {
-            peer.verified && ![Role::Server, Role::Gateway].into_iter().any(|role| peer.has_role(role, &datacenter))
+            peer.verified
+                && ![Role::Server, Role::Gateway]
+                    .into_iter()
+                    .any(|role| peer.has_role(role, &datacenter))
         };
         let channel = match request.uri().path() {
             tunnel::OPEN => tunnel_admission.clone(),
@@ -34,8 +41,11 @@ mod tests {
 
     #[tokio::test]
     async fn agents_pass_no_check_by_calling_the_gateway_themselves() {
-        let channel =
-            guarded(Channel::closed(Reason::NoPath.status("")), Channel::closed(Reason::Overloaded.status("")), "dc1");
+        let channel = guarded(
+            Channel::closed(Reason::NoPath.status("")),
+            Channel::closed(Reason::Overloaded.status("")),
+            "dc1",
+        );
         for (role, path, expected) in [
             (Role::Agent, tunnel::OPEN, Reason::Overloaded),
             (Role::Agent, EXAMINE, Reason::Denied),
@@ -44,10 +54,23 @@ mod tests {
         ] {
             let mut request = Request::default();
             *request.uri_mut() = path.parse().unwrap();
-            let identities = vec![Identity { role, datacenter: "dc1".into(), domain: "consul".into() }];
-            request.extensions_mut().insert(Peer { identities, ..Peer::in_process() });
-            let status = tonic::Status::from_header_map(channel.call(request).await.unwrap().headers()).unwrap();
-            assert_eq!(Reason::from_status(&status), expected, "{role:?} calls {path}");
+            let identities = vec![Identity {
+                role,
+                datacenter: "dc1".into(),
+                domain: "consul".into(),
+            }];
+            request.extensions_mut().insert(Peer {
+                identities,
+                ..Peer::in_process()
+            });
+            let status =
+                tonic::Status::from_header_map(channel.call(request).await.unwrap().headers())
+                    .unwrap();
+            assert_eq!(
+                Reason::from_status(&status),
+                expected,
+                "{role:?} calls {path}"
+            );
         }
     }
 }

@@ -9,7 +9,9 @@ use causeway_agent::sync::{AntiEntropy, Writer};
 use causeway_agent::views::Views;
 use causeway_api::definition::{CheckDefinition, Secret, ServiceDefinition, Source, Status};
 use causeway_gossip::Gossip;
-use causeway_http::call::backend::{BackendError, CachedReads, CachedService, LocalMembers, LocalRegistry};
+use causeway_http::call::backend::{
+    BackendError, CachedReads, CachedService, LocalMembers, LocalRegistry,
+};
 use causeway_proto::coordinate::Coordinate;
 use causeway_proto::member::Members;
 use futures::future::BoxFuture;
@@ -25,10 +27,15 @@ pub struct RegistryAdapter {
 impl RegistryAdapter {
     /// Applies a change and waits until the catalog has it.
     async fn write<T, E>(&self, change: impl Future<Output = Result<T, E>>) -> Result<(), E> {
-        self.write_by(self.sync.writer(&self.registry), change).await
+        self.write_by(self.sync.writer(&self.registry), change)
+            .await
     }
 
-    async fn write_by<T, E>(&self, writer: Writer, change: impl Future<Output = Result<T, E>>) -> Result<(), E> {
+    async fn write_by<T, E>(
+        &self,
+        writer: Writer,
+        change: impl Future<Output = Result<T, E>>,
+    ) -> Result<(), E> {
         change.await?;
         writer.synced().await;
         Ok(())
@@ -44,9 +51,13 @@ fn register_error(e: RegisterError) -> BackendError {
 
 fn change_error(e: ChangeError) -> BackendError {
     match e {
-        ChangeError::NoService(_) | ChangeError::NoCheck(_) => BackendError::NotFound(e.to_string()),
+        ChangeError::NoService(_) | ChangeError::NoCheck(_) => {
+            BackendError::NotFound(e.to_string())
+        }
         ChangeError::NotRun(_) => BackendError::Invalid(e.to_string()),
-        ChangeError::NoTtl(_) | ChangeError::Running(_) | ChangeError::Disk(_) => BackendError::Failed(e.to_string()),
+        ChangeError::NoTtl(_) | ChangeError::Running(_) | ChangeError::Disk(_) => {
+            BackendError::Failed(e.to_string())
+        }
     }
 }
 
@@ -63,35 +74,70 @@ impl LocalRegistry for RegistryAdapter {
         })
     }
 
-    fn add_service(&self, definition: ServiceDefinition, replace: bool) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn add_service(
+        &self,
+        definition: ServiceDefinition,
+        replace: bool,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            let id = if definition.id.is_empty() { &definition.name } else { &definition.id };
-            let writer = self.sync.writer(&self.registry).registers_service(id.clone());
-            self.write_by(writer, self.registry.add_service(definition, Source::Api, replace))
+            let id = if definition.id.is_empty() {
+                &definition.name
+            } else {
+                &definition.id
+            };
+            let writer = self
+                .sync
+                .writer(&self.registry)
+                .registers_service(id.clone());
+            self.write_by(
+                writer,
+                self.registry.add_service(definition, Source::Api, replace),
+            )
+            .await
+            .map_err(register_error)
+        })
+    }
+
+    fn remove_service(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(async move {
+            self.write(self.registry.remove_service(&id))
+                .await
+                .map_err(change_error)
+        })
+    }
+
+    fn add_check(&self, definition: CheckDefinition) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(async move {
+            let id = if definition.id.is_empty() {
+                &definition.name
+            } else {
+                &definition.id
+            };
+            let writer = self.sync.writer(&self.registry).registers_check(id.clone());
+            self.write_by(writer, self.registry.add_check(definition, Source::Api))
                 .await
                 .map_err(register_error)
         })
     }
 
-    fn remove_service(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.write(self.registry.remove_service(&id)).await.map_err(change_error) })
-    }
-
-    fn add_check(&self, definition: CheckDefinition) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn remove_check(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            let id = if definition.id.is_empty() { &definition.name } else { &definition.id };
-            let writer = self.sync.writer(&self.registry).registers_check(id.clone());
-            self.write_by(writer, self.registry.add_check(definition, Source::Api)).await.map_err(register_error)
+            self.write(self.registry.remove_check(&id))
+                .await
+                .map_err(change_error)
         })
     }
 
-    fn remove_check(&self, id: String) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.write(self.registry.remove_check(&id)).await.map_err(change_error) })
-    }
-
-    fn update_ttl(&self, id: String, status: Status, output: String) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn update_ttl(
+        &self,
+        id: String,
+        status: Status,
+        output: String,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
-            self.write(async { self.registry.update_ttl(&id, status, &output) }).await.map_err(change_error)
+            self.write(async { self.registry.update_ttl(&id, status, &output) })
+                .await
+                .map_err(change_error)
         })
     }
 
@@ -99,10 +145,19 @@ impl LocalRegistry for RegistryAdapter {
         Box::pin(async move { self.registry.run_check(&id).await.map_err(change_error) })
     }
 
-    fn node_maintenance(&self, reason: Option<String>, token: Secret) -> BoxFuture<'_, Result<(), BackendError>> {
+    fn node_maintenance(
+        &self,
+        reason: Option<String>,
+        token: Secret,
+    ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             let text = reason.as_deref().unwrap_or_default();
-            self.write(self.registry.set_node_maintenance(reason.is_some(), text, token)).await.map_err(change_error)
+            self.write(
+                self.registry
+                    .set_node_maintenance(reason.is_some(), text, token),
+            )
+            .await
+            .map_err(change_error)
         })
     }
 
@@ -114,7 +169,9 @@ impl LocalRegistry for RegistryAdapter {
     ) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move {
             let text = reason.as_deref().unwrap_or_default();
-            let change = self.registry.set_service_maintenance(&id, reason.is_some(), text, token);
+            let change = self
+                .registry
+                .set_service_maintenance(&id, reason.is_some(), text, token);
             self.write(change).await.map_err(change_error)
         })
     }
@@ -130,21 +187,39 @@ impl LocalMembers for MembersAdapter {
 
     fn changed<'a>(&'a self, since: &'a Members) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if self.0.members().wait_for(|now| !Arc::ptr_eq(now, since)).await.is_err() {
+            if self
+                .0
+                .members()
+                .wait_for(|now| !Arc::ptr_eq(now, since))
+                .await
+                .is_err()
+            {
                 // Gossip has stopped, so there are no more changes.
                 std::future::pending().await
             }
         })
     }
 
-    fn join(&self, addresses: Vec<String>, deadline: Duration) -> BoxFuture<'_, Result<usize, BackendError>> {
-        Box::pin(
-            async move { self.0.join(&addresses, deadline).await.map_err(|e| BackendError::Failed(e.to_string())) },
-        )
+    fn join(
+        &self,
+        addresses: Vec<String>,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<usize, BackendError>> {
+        Box::pin(async move {
+            self.0
+                .join(&addresses, deadline)
+                .await
+                .map_err(|e| BackendError::Failed(e.to_string()))
+        })
     }
 
     fn force_leave(&self, node: String, prune: bool) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.0.force_leave(&node, prune).await.map_err(|e| BackendError::Failed(e.to_string())) })
+        Box::pin(async move {
+            self.0
+                .force_leave(&node, prune)
+                .await
+                .map_err(|e| BackendError::Failed(e.to_string()))
+        })
     }
 
     fn coordinate(&self) -> Option<Coordinate> {
@@ -170,11 +245,20 @@ impl CachedReads for ViewsAdapter {
         Box::pin(async move {
             let dc = datacenter.unwrap_or_else(|| self.0.datacenter());
             let hit = self.0.peek_service(dc, service).is_some();
-            let fresh = self.0.service(datacenter, service, Instant::now() + deadline).await;
+            let fresh = self
+                .0
+                .service(datacenter, service, Instant::now() + deadline)
+                .await;
             let fresh = fresh.map_err(|e| e.reason().status(e.to_string()))?;
             let instances = fresh.value.instances.clone();
             let index = fresh.index;
-            Ok(CachedService { instances, index, age: fresh.age, down: fresh.down, hit })
+            Ok(CachedService {
+                instances,
+                index,
+                age: fresh.age,
+                down: fresh.down,
+                hit,
+            })
         })
     }
 

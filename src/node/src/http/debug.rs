@@ -11,7 +11,10 @@ use serde_json::Value;
 const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("ACLDisabledTTL", &t::ACL_DISABLED_TTL),
     ("ACLEnableKeyListPolicy", &t::ACL_ENABLE_KEY_LIST_POLICY),
-    ("ACLEnableTokenPersistence", &t::ACL_ENABLE_TOKEN_PERSISTENCE),
+    (
+        "ACLEnableTokenPersistence",
+        &t::ACL_ENABLE_TOKEN_PERSISTENCE,
+    ),
     ("ACLPolicyTTL", &t::ACL_POLICY_TTL),
     ("ACLRoleTTL", &t::ACL_ROLE_TTL),
     ("ACLTokenReplication", &t::ACL_ENABLE_TOKEN_REPLICATION),
@@ -21,14 +24,32 @@ const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("AutoEncryptDNSSAN", &t::AUTO_ENCRYPT_DNS_SAN),
     ("AutoEncryptIPSAN", &t::AUTO_ENCRYPT_IP_SAN),
     ("AutoEncryptTLS", &t::AUTO_ENCRYPT_TLS),
-    ("AutopilotCleanupDeadServers", &t::AUTOPILOT_CLEANUP_DEAD_SERVERS),
-    ("AutopilotDisableUpgradeMigration", &t::AUTOPILOT_DISABLE_UPGRADE_MIGRATION),
-    ("AutopilotLastContactThreshold", &t::AUTOPILOT_LAST_CONTACT_THRESHOLD),
+    (
+        "AutopilotCleanupDeadServers",
+        &t::AUTOPILOT_CLEANUP_DEAD_SERVERS,
+    ),
+    (
+        "AutopilotDisableUpgradeMigration",
+        &t::AUTOPILOT_DISABLE_UPGRADE_MIGRATION,
+    ),
+    (
+        "AutopilotLastContactThreshold",
+        &t::AUTOPILOT_LAST_CONTACT_THRESHOLD,
+    ),
     ("AutopilotMaxTrailingLogs", &t::AUTOPILOT_MAX_TRAILING_LOGS),
     ("AutopilotMinQuorum", &t::AUTOPILOT_MIN_QUORUM),
-    ("AutopilotRedundancyZoneTag", &t::AUTOPILOT_REDUNDANCY_ZONE_TAG),
-    ("AutopilotServerStabilizationTime", &t::AUTOPILOT_SERVER_STABILIZATION_TIME),
-    ("AutopilotUpgradeVersionTag", &t::AUTOPILOT_UPGRADE_VERSION_TAG),
+    (
+        "AutopilotRedundancyZoneTag",
+        &t::AUTOPILOT_REDUNDANCY_ZONE_TAG,
+    ),
+    (
+        "AutopilotServerStabilizationTime",
+        &t::AUTOPILOT_SERVER_STABILIZATION_TIME,
+    ),
+    (
+        "AutopilotUpgradeVersionTag",
+        &t::AUTOPILOT_UPGRADE_VERSION_TAG,
+    ),
     ("CAFile", &t::CA_FILE),
     ("CAPath", &t::CA_PATH),
     ("CertFile", &t::CERT_FILE),
@@ -50,14 +71,20 @@ const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("DNSUseCache", &t::DNS_USE_CACHE),
     ("DefaultQueryTime", &t::DEFAULT_QUERY_TIME),
     ("DisableCoordinates", &t::DISABLE_COORDINATES),
-    ("DisableHTTPUnprintableCharFilter", &t::DISABLE_HTTP_UNPRINTABLE),
+    (
+        "DisableHTTPUnprintableCharFilter",
+        &t::DISABLE_HTTP_UNPRINTABLE,
+    ),
     ("DisableHostNodeID", &t::DISABLE_HOST_NODE_ID),
     ("DisableKeyringFile", &t::DISABLE_KEYRING_FILE),
     ("DisableRemoteExec", &t::DISABLE_REMOTE_EXEC),
     ("DiscardCheckOutput", &t::DISCARD_CHECK_OUTPUT),
     ("DiscoveryMaxStale", &t::DISCOVERY_MAX_STALE),
     ("EnableAgentTLSForChecks", &t::ENABLE_AGENT_TLS_FOR_CHECKS),
-    ("EnableCentralServiceConfig", &t::ENABLE_CENTRAL_SERVICE_CONFIG),
+    (
+        "EnableCentralServiceConfig",
+        &t::ENABLE_CENTRAL_SERVICE_CONFIG,
+    ),
     ("EnableDebug", &t::ENABLE_DEBUG),
     ("EnableUI", &t::UI_ENABLED),
     ("EncryptVerifyIncoming", &t::ENCRYPT_VERIFY_INCOMING),
@@ -77,7 +104,10 @@ const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("GossipWANRetransmitMult", &t::GOSSIP_WAN_RETRANSMIT_MULT),
     ("GossipWANSuspicionMult", &t::GOSSIP_WAN_SUSPICION_MULT),
     ("HTTPBlockEndpoints", &t::HTTP_BLOCK_ENDPOINTS),
-    ("HTTPMaxConnsPerClient", &t::LIMITS_HTTP_MAX_CONNS_PER_CLIENT),
+    (
+        "HTTPMaxConnsPerClient",
+        &t::LIMITS_HTTP_MAX_CONNS_PER_CLIENT,
+    ),
     ("HTTPResponseHeaders", &t::HTTP_RESPONSE_HEADERS),
     ("HTTPSHandshakeTimeout", &t::LIMITS_HTTPS_HANDSHAKE_TIMEOUT),
     ("HTTPUseCache", &t::HTTP_USE_CACHE),
@@ -111,7 +141,10 @@ const OPTION_FIELDS: &[(&str, &Def)] = &[
     ("StartJoinAddrsLAN", &t::START_JOIN),
     ("StartJoinAddrsWAN", &t::START_JOIN_WAN),
     ("TLSMinVersion", &t::TLS_MIN_VERSION),
-    ("TLSPreferServerCipherSuites", &t::TLS_PREFER_SERVER_CIPHER_SUITES),
+    (
+        "TLSPreferServerCipherSuites",
+        &t::TLS_PREFER_SERVER_CIPHER_SUITES,
+    ),
     ("TranslateWANAddrs", &t::TRANSLATE_WAN_ADDRS),
     ("TxnMaxReqLen", &t::LIMITS_TXN_MAX_REQ_LEN),
     ("UIContentPath", &t::UI_CONTENT_PATH),
@@ -141,7 +174,10 @@ const UNSUPPORTED_FIELDS: &[(&str, Setting)] = &[
     ("Cache", Setting::Map(Vec::new())),
     ("ConnectCAConfig", Setting::Map(Vec::new())),
     ("ConnectCAProvider", Setting::Text(String::new())),
-    ("ConnectMeshGatewayWANFederationEnabled", Setting::Bool(false)),
+    (
+        "ConnectMeshGatewayWANFederationEnabled",
+        Setting::Bool(false),
+    ),
     ("EnterpriseRuntimeConfig", Setting::Map(Vec::new())),
     ("Revision", Setting::Text(String::new())),
     ("SegmentLimit", Setting::Int(0)),
@@ -158,12 +194,18 @@ const CIRCONUS: &[(&str, &Def)] = &[
     ("CirconusBrokerID", &t::CIRCONUS_BROKER_ID),
     ("CirconusBrokerSelectTag", &t::CIRCONUS_BROKER_SELECT_TAG),
     ("CirconusCheckDisplayName", &t::CIRCONUS_CHECK_DISPLAY_NAME),
-    ("CirconusCheckForceMetricActivation", &t::CIRCONUS_CHECK_FORCE_METRIC_ACTIVATION),
+    (
+        "CirconusCheckForceMetricActivation",
+        &t::CIRCONUS_CHECK_FORCE_METRIC_ACTIVATION,
+    ),
     ("CirconusCheckID", &t::CIRCONUS_CHECK_ID),
     ("CirconusCheckInstanceID", &t::CIRCONUS_CHECK_INSTANCE_ID),
     ("CirconusCheckSearchTag", &t::CIRCONUS_CHECK_SEARCH_TAG),
     ("CirconusCheckTags", &t::CIRCONUS_CHECK_TAGS),
-    ("CirconusSubmissionInterval", &t::CIRCONUS_SUBMISSION_INTERVAL),
+    (
+        "CirconusSubmissionInterval",
+        &t::CIRCONUS_SUBMISSION_INTERVAL,
+    ),
 ];
 
 fn value(settings: &Settings, def: &Def) -> Setting {
@@ -171,8 +213,20 @@ fn value(settings: &Settings, def: &Def) -> Setting {
         Kind::Flag => Setting::Bool(settings.bool(def)),
         Kind::Number => Setting::Int(settings.integer(def)),
         Kind::Duration => Setting::Text(causeway_util::duration::format(settings.duration(def))),
-        Kind::List => Setting::List(settings.list(def).iter().map(|item| text(redact::setting(item))).collect()),
-        Kind::Map => Setting::Map(settings.map(def).into_iter().map(|(k, v)| (k, Setting::Text(v))).collect()),
+        Kind::List => Setting::List(
+            settings
+                .list(def)
+                .iter()
+                .map(|item| text(redact::setting(item)))
+                .collect(),
+        ),
+        Kind::Map => Setting::Map(
+            settings
+                .map(def)
+                .into_iter()
+                .map(|(k, v)| (k, Setting::Text(v)))
+                .collect(),
+        ),
         Kind::Text | Kind::Raw => text(redact::setting(&settings.string(def))),
     }
 }
@@ -201,18 +255,32 @@ fn from_json(value: &Value) -> Setting {
         Value::Number(n) => n.as_i64().map_or_else(|| text(n.to_string()), Setting::Int),
         Value::String(s) => text(s),
         Value::Array(all) => Setting::List(all.iter().map(from_json).collect()),
-        Value::Object(all) => Setting::Map(all.iter().map(|(k, v)| (k.clone(), from_json(v))).collect()),
+        Value::Object(all) => {
+            Setting::Map(all.iter().map(|(k, v)| (k.clone(), from_json(v))).collect())
+        }
     }
 }
 
-/// A config entry as it may be shown. Only resolvers are known to have no secrets; of the others, kind and name remain.
+/// A config entry as it may be shown. Only resolvers are known to have no secrets; of the others,
+/// kind and name remain.
 fn config_entry(entry: &Value) -> Value {
-    let Value::Object(fields) = entry else { return Value::Null };
-    let is_resolver =
-        fields.iter().any(|(key, value)| key.eq_ignore_ascii_case("kind") && *value == "service-resolver");
+    let Value::Object(fields) = entry else {
+        return Value::Null;
+    };
+    let is_resolver = fields
+        .iter()
+        .any(|(key, value)| key.eq_ignore_ascii_case("kind") && *value == "service-resolver");
     let field = |(key, value): (&String, &Value)| {
-        let is_harmless = is_resolver || key.eq_ignore_ascii_case("kind") || key.eq_ignore_ascii_case("name");
-        (key.clone(), if is_harmless { value.clone() } else { "hidden".into() })
+        let is_harmless =
+            is_resolver || key.eq_ignore_ascii_case("kind") || key.eq_ignore_ascii_case("name");
+        (
+            key.clone(),
+            if is_harmless {
+                value.clone()
+            } else {
+                "hidden".into()
+            },
+        )
     };
     Value::Object(fields.iter().map(field).collect())
 }
@@ -231,15 +299,27 @@ fn blocks(settings: &Settings, def: &Def, shown: fn(&Value) -> Value) -> Setting
 
 fn check(check: &CheckDefinition) -> Setting {
     map(vec![
-        ("DeregisterCriticalServiceAfter", go_duration(check.deregister_critical_service_after)),
-        ("FailuresBeforeCritical", Setting::Int(check.failures_before_critical.into())),
+        (
+            "DeregisterCriticalServiceAfter",
+            go_duration(check.deregister_critical_service_after),
+        ),
+        (
+            "FailuresBeforeCritical",
+            Setting::Int(check.failures_before_critical.into()),
+        ),
         ("ID", text(&check.id)),
         ("Interval", go_duration(check.interval)),
         ("Name", text(&check.name)),
         ("Notes", text(&check.notes)),
-        ("OutputMaxSize", Setting::Int(i64::try_from(check.output_max_size).unwrap_or(i64::MAX))),
+        (
+            "OutputMaxSize",
+            Setting::Int(i64::try_from(check.output_max_size).unwrap_or(i64::MAX)),
+        ),
         ("ServiceID", text(&check.service_id)),
-        ("SuccessBeforePassing", Setting::Int(check.success_before_passing.into())),
+        (
+            "SuccessBeforePassing",
+            Setting::Int(check.success_before_passing.into()),
+        ),
         ("TTL", go_duration(check.ttl)),
         ("Timeout", go_duration(check.timeout)),
         ("Token", text("hidden")),
@@ -247,11 +327,21 @@ fn check(check: &CheckDefinition) -> Setting {
 }
 
 fn service(service: &ServiceDefinition) -> Setting {
-    let pairs = service.meta.iter().map(|(k, v)| (k.clone(), text(v))).collect();
+    let pairs = service
+        .meta
+        .iter()
+        .map(|(k, v)| (k.clone(), text(v)))
+        .collect();
     map(vec![
         ("Address", text(&service.address)),
-        ("Checks", Setting::List(service.checks.iter().map(check).collect())),
-        ("EnableTagOverride", Setting::Bool(service.enable_tag_override)),
+        (
+            "Checks",
+            Setting::List(service.checks.iter().map(check).collect()),
+        ),
+        (
+            "EnableTagOverride",
+            Setting::Bool(service.enable_tag_override),
+        ),
         ("ID", text(&service.id)),
         ("Kind", text(&service.kind)),
         ("Meta", Setting::Map(pairs)),
@@ -265,56 +355,126 @@ fn service(service: &ServiceDefinition) -> Setting {
 /// Adds all other fields to `rows`, sorted by name.
 pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting)> {
     let s = &plan.settings;
-    let mut all: std::collections::BTreeMap<String, Setting> =
-        OPTION_FIELDS.iter().map(|(name, def)| ((*name).to_owned(), value(s, def))).collect();
-    all.extend(SECRET_FIELDS.iter().map(|name| ((*name).to_owned(), Setting::Text("hidden".into()))));
-    all.extend(UNSUPPORTED_FIELDS.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
+    let mut all: std::collections::BTreeMap<String, Setting> = OPTION_FIELDS
+        .iter()
+        .map(|(name, def)| ((*name).to_owned(), value(s, def)))
+        .collect();
+    all.extend(
+        SECRET_FIELDS
+            .iter()
+            .map(|name| ((*name).to_owned(), Setting::Text("hidden".into()))),
+    );
+    all.extend(
+        UNSUPPORTED_FIELDS
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone())),
+    );
 
-    let named = |pairs: &[(&'static str, &Def)]| map(pairs.iter().map(|(k, def)| (*k, value(s, def))).collect());
-    let tcp = |ip: std::net::IpAddr, port: u16| text(format!("tcp://{}", std::net::SocketAddr::new(ip, port)));
+    let named = |pairs: &[(&'static str, &Def)]| {
+        map(pairs.iter().map(|(k, def)| (*k, value(s, def))).collect())
+    };
+    let tcp = |ip: std::net::IpAddr, port: u16| {
+        text(format!("tcp://{}", std::net::SocketAddr::new(ip, port)))
+    };
 
     // As in the catalog: `lan` and `wan`, and both by address family.
     let mut tagged = std::collections::BTreeMap::new();
     for (name, ip) in [("lan", plan.advertise), ("wan", plan.advertise_wan)] {
         tagged.insert(name.to_owned(), text(ip.to_string()));
-        tagged.insert(format!("{name}_ipv{}", if ip.is_ipv4() { 4 } else { 6 }), text(ip.to_string()));
+        tagged.insert(
+            format!("{name}_ipv{}", if ip.is_ipv4() { 4 } else { 6 }),
+            text(ip.to_string()),
+        );
     }
-    tagged.extend(plan.tagged_addresses.iter().map(|(k, v)| (k.clone(), text(v))));
+    tagged.extend(
+        plan.tagged_addresses
+            .iter()
+            .map(|(k, v)| (k.clone(), text(v))),
+    );
 
     // Prefixes of metrics are no secrets.
     let filters = s.list(&t::TELEMETRY_PREFIX_FILTER);
-    let filtered =
-        |sign: char| texts(&filters.iter().filter_map(|f| f.strip_prefix(sign).map(str::to_owned)).collect::<Vec<_>>());
-    let meta = plan.node_meta.iter().map(|(k, v)| (k.clone(), text(v))).collect();
-    let mut telemetry: Vec<(&str, Setting)> = CIRCONUS.iter().map(|(name, def)| (*name, value(s, def))).collect();
+    let filtered = |sign: char| {
+        texts(
+            &filters
+                .iter()
+                .filter_map(|f| f.strip_prefix(sign).map(str::to_owned))
+                .collect::<Vec<_>>(),
+        )
+    };
+    let meta = plan
+        .node_meta
+        .iter()
+        .map(|(k, v)| (k.clone(), text(v)))
+        .collect();
+    let mut telemetry: Vec<(&str, Setting)> = CIRCONUS
+        .iter()
+        .map(|(name, def)| (*name, value(s, def)))
+        .collect();
     telemetry.extend([
         ("AllowedPrefixes", filtered('+')),
         ("BlockedPrefixes", filtered('-')),
         ("CirconusAPIToken", text("hidden")),
-        ("CirconusSubmissionURL", text(redact::origin(&s.string(&t::CIRCONUS_SUBMISSION_URL)))),
+        (
+            "CirconusSubmissionURL",
+            text(redact::origin(&s.string(&t::CIRCONUS_SUBMISSION_URL))),
+        ),
         ("Disable", Setting::Bool(false)),
         ("DisableHostname", value(s, &t::TELEMETRY_DISABLE_HOSTNAME)),
         ("DogstatsdAddr", value(s, &t::TELEMETRY_DOGSTATSD_ADDR)),
         ("DogstatsdTags", value(s, &t::TELEMETRY_DOGSTATSD_TAGS)),
-        ("FilterDefault", Setting::Bool(s.optional_bool(&t::TELEMETRY_FILTER_DEFAULT).unwrap_or(true))),
+        (
+            "FilterDefault",
+            Setting::Bool(
+                s.optional_bool(&t::TELEMETRY_FILTER_DEFAULT)
+                    .unwrap_or(true),
+            ),
+        ),
         ("MetricsPrefix", text("consul")),
-        ("PrometheusRetentionTime", value(s, &t::TELEMETRY_PROMETHEUS_RETENTION_TIME)),
+        (
+            "PrometheusRetentionTime",
+            value(s, &t::TELEMETRY_PROMETHEUS_RETENTION_TIME),
+        ),
         ("StatsdAddr", value(s, &t::TELEMETRY_STATSD_ADDRESS)),
         ("StatsiteAddr", value(s, &t::TELEMETRY_STATSITE_ADDRESS)),
     ]);
     telemetry.sort_by_key(|(name, _)| *name);
 
     let more = [
-        ("ACLDatacenter", text(plan.primary_datacenter.clone().unwrap_or_else(|| plan.datacenter.clone()))),
+        (
+            "ACLDatacenter",
+            text(
+                plan.primary_datacenter
+                    .clone()
+                    .unwrap_or_else(|| plan.datacenter.clone()),
+            ),
+        ),
         ("ACLDefaultPolicy", value(s, &t::ACL_DEFAULT_POLICY)),
         ("ACLDownPolicy", value(s, &t::ACL_DOWN_POLICY)),
         ("AEInterval", text("1m0s")),
         ("CheckDeregisterIntervalMin", text("1m0s")),
         ("CheckReapInterval", text("30s")),
-        ("Checks", Setting::List(plan.definitions.checks.iter().map(check).collect())),
-        ("ClientAddrs", Setting::List(s.string(&t::CLIENT_ADDR).split_whitespace().map(text).collect())),
-        ("ConfigEntryBootstrap", blocks(s, &t::CONFIG_ENTRIES, config_entry)),
-        ("DNSAltDomain", text(plan.alt_domain.clone().unwrap_or_default())),
+        (
+            "Checks",
+            Setting::List(plan.definitions.checks.iter().map(check).collect()),
+        ),
+        (
+            "ClientAddrs",
+            Setting::List(
+                s.string(&t::CLIENT_ADDR)
+                    .split_whitespace()
+                    .map(text)
+                    .collect(),
+            ),
+        ),
+        (
+            "ConfigEntryBootstrap",
+            blocks(s, &t::CONFIG_ENTRIES, config_entry),
+        ),
+        (
+            "DNSAltDomain",
+            text(plan.alt_domain.clone().unwrap_or_default()),
+        ),
         (
             "DNSSOA",
             named(&[
@@ -326,7 +486,9 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
         ),
         (
             "RPCRateLimit",
-            s.string(&t::LIMITS_RPC_RATE).parse().map_or_else(|_| value(s, &t::LIMITS_RPC_RATE), Setting::Int),
+            s.string(&t::LIMITS_RPC_RATE)
+                .parse()
+                .map_or_else(|_| value(s, &t::LIMITS_RPC_RATE), Setting::Int),
         ),
         ("DevMode", Setting::Bool(s.bool(&t::DEV_MODE))),
         ("DisableAnonymousSignature", Setting::Bool(true)),
@@ -348,30 +510,68 @@ pub fn config(plan: &Plan, rows: Vec<(String, Setting)>) -> Vec<(String, Setting
             ]),
         ),
         ("NodeMeta", Setting::Map(meta)),
-        ("PrimaryDatacenter", text(plan.primary_datacenter.clone().unwrap_or_else(|| plan.datacenter.clone()))),
+        (
+            "PrimaryDatacenter",
+            text(
+                plan.primary_datacenter
+                    .clone()
+                    .unwrap_or_else(|| plan.datacenter.clone()),
+            ),
+        ),
         ("RPCAdvertiseAddr", tcp(plan.advertise, plan.rpc_port)),
         ("RPCBindAddr", tcp(plan.bind, plan.rpc_port)),
         ("RPCProtocol", Setting::Int(2)),
-        ("SerfAdvertiseAddrLAN", tcp(plan.advertise, plan.gossip_bind.port())),
-        ("SerfBindAddrLAN", text(format!("tcp://{}", plan.gossip_bind))),
+        (
+            "SerfAdvertiseAddrLAN",
+            tcp(plan.advertise, plan.gossip_bind.port()),
+        ),
+        (
+            "SerfBindAddrLAN",
+            text(format!("tcp://{}", plan.gossip_bind)),
+        ),
         ("SerfPortWAN", Setting::Int(-1)),
-        ("Services", Setting::List(plan.definitions.services.iter().map(service).collect())),
+        (
+            "Services",
+            Setting::List(plan.definitions.services.iter().map(service).collect()),
+        ),
         // As in Consul, shown as 0 if unset, though the default is 10 s.
-        ("SessionTTLMin", if s.is_set(&t::SESSION_TTL_MIN) { value(s, &t::SESSION_TTL_MIN) } else { text("0s") }),
+        (
+            "SessionTTLMin",
+            if s.is_set(&t::SESSION_TTL_MIN) {
+                value(s, &t::SESSION_TTL_MIN)
+            } else {
+                text("0s")
+            },
+        ),
         ("SkipLeaveOnInt", Setting::Bool(!plan.leave_on_interrupt)),
         (
             "TLSCipherSuites",
-            Setting::List(s.string(&t::TLS_CIPHER_SUITES).split(',').filter(|n| !n.is_empty()).map(text).collect()),
+            Setting::List(
+                s.string(&t::TLS_CIPHER_SUITES)
+                    .split(',')
+                    .filter(|n| !n.is_empty())
+                    .map(text)
+                    .collect(),
+            ),
         ),
-        ("TaggedAddresses", Setting::Map(tagged.into_iter().collect())),
+        (
+            "TaggedAddresses",
+            Setting::Map(tagged.into_iter().collect()),
+        ),
         ("Telemetry", map(telemetry)),
-        ("VerifyIncomingHTTPS", Setting::Bool(plan.verify_incoming_https)),
+        (
+            "VerifyIncomingHTTPS",
+            Setting::Bool(plan.verify_incoming_https),
+        ),
         ("Version", text(causeway_config::version::CONSUL)),
         ("VersionPrerelease", text("")),
         ("Watches", blocks(s, &t::WATCHES, watches::redacted)),
     ];
 
-    all.extend(more.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    all.extend(
+        more.into_iter()
+            .map(|(name, value)| (name.to_owned(), value)),
+    );
     all.extend(rows);
     all.into_iter().collect()
 }
@@ -437,10 +637,15 @@ mod tests {
     #[test]
     fn consuls_names_are_there() {
         let shown = shown(r#"{"node_name": "n", "data_dir": "/none", "bind_addr": "127.0.0.1"}"#);
-        let missing: Vec<&str> =
-            CONSULS.split_whitespace().filter(|name| !shown.iter().any(|(known, _)| known == name)).collect();
+        let missing: Vec<&str> = CONSULS
+            .split_whitespace()
+            .filter(|name| !shown.iter().any(|(known, _)| known == name))
+            .collect();
         assert_eq!(missing, WITHOUT);
-        assert!(shown.windows(2).all(|pair| pair[0].0 < pair[1].0), "sorted, each once");
+        assert!(
+            shown.windows(2).all(|pair| pair[0].0 < pair[1].0),
+            "sorted, each once"
+        );
     }
 
     #[test]
@@ -456,8 +661,13 @@ mod tests {
                 "telemetry": {"circonus_submission_url": "https://trap.example/1/s3cret", "prefix_filter": ["+a", "-b"]}, "gossip_lan": {"probe_interval": "2s"},
                 "service": {"name": "web", "port": 80, "token": "s3cret", "check": {"ttl": "10s"}}}"#,
         );
-        let of =
-            |name: &str| shown.iter().find(|(known, _)| known == name).map(|(_, value)| format!("{value:?}")).unwrap();
+        let of = |name: &str| {
+            shown
+                .iter()
+                .find(|(known, _)| known == name)
+                .map(|(_, value)| format!("{value:?}"))
+                .unwrap()
+        };
         for (name, fragment) in [
             ("EncryptKey", "hidden"),
             ("SessionTTLMin", "20s"),

@@ -17,7 +17,10 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
     let text = |v: String| Setting::Text(v);
     let go = |d: Duration| Setting::Text(causeway_util::duration::format(d));
     let listens = |list: &[SocketAddr], protos: &[&str]| {
-        let all = protos.iter().flat_map(|proto| list.iter().map(move |a| Setting::Text(format!("{proto}://{a}"))));
+        let all = protos.iter().flat_map(|proto| {
+            list.iter()
+                .map(move |a| Setting::Text(format!("{proto}://{a}")))
+        });
         Setting::List(all.collect())
     };
     let port = |list: &[SocketAddr]| Setting::Int(list.first().map_or(-1, |a| i64::from(a.port())));
@@ -37,27 +40,63 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
         ("AdvertiseAddrWAN", text(plan.advertise_wan.to_string())),
         ("BindAddr", text(plan.bind.to_string())),
         // Consul shows `bootstrap_expect = 1` as `bootstrap`.
-        ("Bootstrap", Setting::Bool(plan.bootstrap || plan.bootstrap_expect == 1)),
-        ("BootstrapExpect", Setting::Int(if plan.bootstrap_expect == 1 { 0 } else { plan.bootstrap_expect as i64 })),
-        ("CheckOutputMaxSize", Setting::Int(s.integer(&t::CHECK_OUTPUT_MAX_SIZE))),
-        ("CheckUpdateInterval", go(s.duration(&t::CHECK_UPDATE_INTERVAL))),
+        (
+            "Bootstrap",
+            Setting::Bool(plan.bootstrap || plan.bootstrap_expect == 1),
+        ),
+        (
+            "BootstrapExpect",
+            Setting::Int(if plan.bootstrap_expect == 1 {
+                0
+            } else {
+                plan.bootstrap_expect as i64
+            }),
+        ),
+        (
+            "CheckOutputMaxSize",
+            Setting::Int(s.integer(&t::CHECK_OUTPUT_MAX_SIZE)),
+        ),
+        (
+            "CheckUpdateInterval",
+            go(s.duration(&t::CHECK_UPDATE_INTERVAL)),
+        ),
         ("ConnectEnabled", Setting::Bool(false)),
         ("DNSAddrs", listens(&plan.dns, &["tcp", "udp"])),
         ("DNSDomain", text(format!("{}.", plan.domain))),
         ("DNSPort", port(&plan.dns)),
-        ("DataDir", text(plan.data_dir.as_ref().map(|d| d.display().to_string()).unwrap_or_default())),
+        (
+            "DataDir",
+            text(
+                plan.data_dir
+                    .as_ref()
+                    .map(|d| d.display().to_string())
+                    .unwrap_or_default(),
+            ),
+        ),
         ("Datacenter", text(plan.datacenter.clone())),
-        ("EnableLocalScriptChecks", Setting::Bool(s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS))),
-        ("EnableRemoteScriptChecks", Setting::Bool(s.bool(&t::ENABLE_SCRIPT_CHECKS))),
+        (
+            "EnableLocalScriptChecks",
+            Setting::Bool(s.bool(&t::ENABLE_LOCAL_SCRIPT_CHECKS)),
+        ),
+        (
+            "EnableRemoteScriptChecks",
+            Setting::Bool(s.bool(&t::ENABLE_SCRIPT_CHECKS)),
+        ),
         ("GRPCPort", Setting::Int(-1)),
         ("HTTPAddrs", listens(&http, &["tcp"])),
         ("HTTPSAddrs", listens(&plan.https, &["tcp"])),
         ("HTTPPort", port(&http)),
         ("HTTPSPort", port(&plan.https)),
-        ("KVMaxValueSize", Setting::Int(s.integer(&t::LIMITS_KV_MAX_VALUE_SIZE))),
+        (
+            "KVMaxValueSize",
+            Setting::Int(s.integer(&t::LIMITS_KV_MAX_VALUE_SIZE)),
+        ),
         ("NodeID", text(node_id.to_owned())),
         ("NodeName", text(plan.node_name.clone())),
-        ("SerfPortLAN", Setting::Int(i64::from(plan.gossip_bind.port()))),
+        (
+            "SerfPortLAN",
+            Setting::Int(i64::from(plan.gossip_bind.port())),
+        ),
         ("ServerMode", Setting::Bool(plan.server)),
         ("ServerPort", Setting::Int(i64::from(plan.rpc_port))),
         ("VerifyIncomingRPC", Setting::Bool(plan.verify_incoming_rpc)),
@@ -81,18 +120,28 @@ pub fn info(plan: &Plan, node_id: &str) -> Info {
             String::new()
         },
         mesh_is_off: mesh_is_off(s),
-        debug_config: super::debug::config(plan, rows.into_iter().map(|(k, v)| (k.to_owned(), v)).collect()),
+        debug_config: super::debug::config(
+            plan,
+            rows.into_iter().map(|(k, v)| (k.to_owned(), v)).collect(),
+        ),
     }
 }
 
 /// Whether `connect` has `enabled = false`; the last file wins.
 fn mesh_is_off(settings: &Settings) -> bool {
-    let blocks = settings.raw(&t::CONNECT).flat_map(|(value, _)| match value {
-        Value::Array(blocks) => blocks.as_slice(),
-        block => std::slice::from_ref(block),
-    });
-    let enabled = blocks.filter_map(Value::as_object).flatten().filter(|(key, _)| key.eq_ignore_ascii_case("enabled"));
-    enabled.last().is_some_and(|(_, on)| *on == Value::Bool(false))
+    let blocks = settings
+        .raw(&t::CONNECT)
+        .flat_map(|(value, _)| match value {
+            Value::Array(blocks) => blocks.as_slice(),
+            block => std::slice::from_ref(block),
+        });
+    let enabled = blocks
+        .filter_map(Value::as_object)
+        .flatten()
+        .filter(|(key, _)| key.eq_ignore_ascii_case("enabled"));
+    enabled
+        .last()
+        .is_some_and(|(_, on)| *on == Value::Bool(false))
 }
 
 #[cfg(test)]
@@ -104,11 +153,25 @@ mod tests {
         for (files, off) in [
             (&["{}"][..], false),
             (&[r#"{"connect":{"enabled":false}}"#][..], true),
-            (&[r#"{"connect":{"enabled":false}}"#, r#"{"connect":{"enabled":true}}"#][..], false),
-            (&[r#"{"connect":[{"Enabled":false}]}"#, r#"{"connect":{"ca_provider":"consul"}}"#][..], true),
+            (
+                &[
+                    r#"{"connect":{"enabled":false}}"#,
+                    r#"{"connect":{"enabled":true}}"#,
+                ][..],
+                false,
+            ),
+            (
+                &[
+                    r#"{"connect":[{"Enabled":false}]}"#,
+                    r#"{"connect":{"ca_provider":"consul"}}"#,
+                ][..],
+                true,
+            ),
         ] {
             let mut settings = Settings::default();
-            files.iter().for_each(|text| settings.read_text("x.json", text, false).unwrap());
+            files
+                .iter()
+                .for_each(|text| settings.read_text("x.json", text, false).unwrap());
             assert_eq!(mesh_is_off(&settings), off, "{files:?}");
         }
     }

@@ -7,10 +7,14 @@ use std::path::Path;
 
 use causeway_config::plan::UnixPlan;
 
-/// Removes a socket that a killed process left behind. Other files and sockets in use stay, and binding reports them.
+/// Removes a socket that a killed process left behind. Other files and sockets in use stay, and
+/// binding reports them.
 pub fn remove_stale(path: &Path) {
     let is_socket = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+    if is_socket
+        && UnixStream::connect(path)
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    {
         // Binding reports a socket that could not be removed.
         let _ = std::fs::remove_file(path);
     }
@@ -18,7 +22,10 @@ pub fn remove_stale(path: &Path) {
 
 /// Resolves the configured user and group; fails if one does not exist.
 pub fn owner(plan: &UnixPlan) -> Result<(Option<u32>, Option<u32>)> {
-    Ok((id(&plan.user, "/etc/passwd", "user")?, id(&plan.group, "/etc/group", "group")?))
+    Ok((
+        id(&plan.user, "/etc/passwd", "user")?,
+        id(&plan.group, "/etc/group", "group")?,
+    ))
 }
 
 /// Sets the owner, group and mode of a socket.
@@ -43,14 +50,20 @@ fn id(name: &str, file: &str, what: &str) -> Result<Option<u32>> {
         return Ok(Some(id));
     }
     let found = find(&std::fs::read_to_string(file)?, name);
-    found.map(Some).ok_or_else(|| Error::other(format!("{file} has no {what} {name:?}; give its number")))
+    found
+        .map(Some)
+        .ok_or_else(|| Error::other(format!("{file} has no {what} {name:?}; give its number")))
 }
 
 /// Returns the third field of the line that starts with the name.
 fn find(text: &str, name: &str) -> Option<u32> {
     text.lines().find_map(|line| {
         let mut fields = line.split(':');
-        if fields.next() == Some(name) { fields.nth(1)?.parse().ok() } else { None }
+        if fields.next() == Some(name) {
+            fields.nth(1)?.parse().ok()
+        } else {
+            None
+        }
     })
 }
 
@@ -62,13 +75,21 @@ mod tests {
     fn names_and_numbers() {
         let text = "root:x:0:0:root:/root:/bin/sh\nconsul:x:112:118::/:/bin/false\nodd\n";
         assert_eq!(
-            (find(text, "consul"), find(text, "root"), find(text, "con"), find(text, "odd")),
+            (
+                find(text, "consul"),
+                find(text, "root"),
+                find(text, "con"),
+                find(text, "odd")
+            ),
             (Some(112), Some(0), None, None)
         );
         assert_eq!(id("", "/nowhere", "user").unwrap(), None);
         assert_eq!(id("1000", "/nowhere", "user").unwrap(), Some(1000));
         assert!(
-            id("nobody-of-this-name", "/etc/passwd", "user").unwrap_err().to_string().contains("nobody-of-this-name")
+            id("nobody-of-this-name", "/etc/passwd", "user")
+                .unwrap_err()
+                .to_string()
+                .contains("nobody-of-this-name")
         );
     }
 
@@ -93,8 +114,18 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("http.sock");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-        set_owner_and_mode(&path, &UnixPlan { mode: Some(0o702), ..UnixPlan::default() }).unwrap();
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777, 0o702);
+        set_owner_and_mode(
+            &path,
+            &UnixPlan {
+                mode: Some(0o702),
+                ..UnixPlan::default()
+            },
+        )
+        .unwrap();
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o7777,
+            0o702
+        );
         drop(listener);
     }
 }

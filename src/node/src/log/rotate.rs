@@ -1,6 +1,10 @@
-//! The log file and its rotation, as in Consul: `log_file` is a prefix, each file name has its creation time in nanoseconds, and a new
-//! file starts when the current one exceeds its size or age.
-#![allow(clippy::disallowed_methods, reason = "files of the log and the clock that names them")]
+//! The log file and its rotation, as in Consul: `log_file` is a prefix, each file name has its
+//! creation time in nanoseconds, and a new file starts when the current one exceeds its size or
+//! age.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "files of the log and the clock that names them"
+)]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -27,27 +31,39 @@ struct Names {
 }
 
 impl Names {
-    /// Parses the setting: `/var/log/` gives `/var/log/consul-TIME.log`, `/var/log/x.txt` gives `/var/log/x-TIME.txt`.
+    /// Parses the setting: `/var/log/` gives `/var/log/consul-TIME.log`, `/var/log/x.txt` gives
+    /// `/var/log/x-TIME.txt`.
     fn of(setting: &str) -> Self {
-        let (dir, name) = setting.rsplit_once('/').map_or((".", setting), |(dir, name)| match dir {
-            "" => ("/", name),
-            dir => (dir, name),
-        });
+        let (dir, name) =
+            setting
+                .rsplit_once('/')
+                .map_or((".", setting), |(dir, name)| match dir {
+                    "" => ("/", name),
+                    dir => (dir, name),
+                });
         let name = if name.is_empty() { "consul" } else { name };
         let (stem, extension) = match name.rsplit_once('.') {
             Some((stem, extension)) => (stem, format!(".{extension}")),
             None => (name, ".log".to_owned()),
         };
-        Self { dir: dir.into(), stem: stem.to_owned(), extension }
+        Self {
+            dir: dir.into(),
+            stem: stem.to_owned(),
+            extension,
+        }
     }
 
     fn path(&self, time: u128) -> PathBuf {
-        self.dir.join(format!("{}-{time}{}", self.stem, self.extension))
+        self.dir
+            .join(format!("{}-{time}{}", self.stem, self.extension))
     }
 
     /// The time in a file name; `None`: not a log file.
     fn time(&self, name: &str) -> Option<u128> {
-        let time = name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(&self.extension)?;
+        let time = name
+            .strip_prefix(&self.stem)?
+            .strip_prefix('-')?
+            .strip_suffix(&self.extension)?;
         time.parse().ok()
     }
 
@@ -89,9 +105,21 @@ impl LogFile {
         let names = Names::of(setting);
         std::fs::create_dir_all(&names.dir)?;
         let created_at = SystemTime::now();
-        let path = names.path(created_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
+        let path = names.path(
+            created_at
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_nanos(),
+        );
         let file = create(&path)?;
-        let this = Self { names, rotation, file, path, written: 0, created_at };
+        let this = Self {
+            names,
+            rotation,
+            file,
+            path,
+            written: 0,
+            created_at,
+        };
         this.prune();
         Ok(this)
     }
@@ -103,7 +131,11 @@ impl LogFile {
 
     /// Starts the next file; if that fails, the current one continues.
     fn rotate(&mut self, now: SystemTime) {
-        let path = self.names.path(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos());
+        let path = self.names.path(
+            now.duration_since(UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_nanos(),
+        );
         let Ok(file) = create(&path) else { return };
         self.file = file;
         self.path = path;
@@ -114,7 +146,9 @@ impl LogFile {
 
     /// Removes old files beyond the configured number.
     fn prune(&self) {
-        let (Some(keep), Ok(all)) = (self.rotation.keep, self.names.list()) else { return };
+        let (Some(keep), Ok(all)) = (self.rotation.keep, self.names.list()) else {
+            return;
+        };
         let old: Vec<_> = all.into_iter().filter(|path| *path != self.path).collect();
         for path in old.iter().take(old.len().saturating_sub(keep)) {
             let _ = std::fs::remove_file(path);
@@ -154,7 +188,10 @@ mod tests {
             let names = Names::of(setting);
             let path = names.path(7);
             assert_eq!(path, Path::new(shown), "{setting}");
-            assert_eq!(names.time(path.file_name().unwrap().to_str().unwrap()), Some(7));
+            assert_eq!(
+                names.time(path.file_name().unwrap().to_str().unwrap()),
+                Some(7)
+            );
         }
         assert_eq!(Names::of("/x.log").time("x-y.log"), None);
     }
@@ -164,14 +201,22 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
         let setting = dir.join("deep/x.log");
-        let rotation = |keep| Rotation { bytes: Some(10), age: Duration::from_secs(3600), keep };
+        let rotation = |keep| Rotation {
+            bytes: Some(10),
+            age: Duration::from_secs(3600),
+            keep,
+        };
         let files = || Names::of(setting.to_str().unwrap()).list().unwrap();
         let mut log = LogFile::open(setting.to_str().unwrap(), rotation(Some(2))).unwrap();
         for _ in 0..5 {
             log.write_all(b"twelve bytes").unwrap();
         }
         assert_eq!(files().len(), 3, "two old ones and the present one");
-        assert!(files().iter().all(|path| std::fs::metadata(path).unwrap().len() == 12));
+        assert!(
+            files()
+                .iter()
+                .all(|path| std::fs::metadata(path).unwrap().len() == 12)
+        );
         drop(log);
         let mut log = LogFile::open(setting.to_str().unwrap(), rotation(Some(0))).unwrap();
         log.write_all(b"x").unwrap();

@@ -1,5 +1,5 @@
-//! Streams the log to followers (`agent/monitor`), each with its own level. A slow follower loses lines and is told how many; the log
-//! never waits. Without followers there is no cost.
+//! Streams the log to followers (`agent/monitor`), each with its own level. A slow follower loses
+//! lines and is told how many; the log never waits. Without followers there is no cost.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -79,7 +79,12 @@ impl Tap {
             if all.len() >= MAX_FOLLOWERS {
                 return None;
             }
-            all.push(Follower { level, json, lines, dropped: AtomicU64::new(0) });
+            all.push(Follower {
+                level,
+                json,
+                lines,
+                dropped: AtomicU64::new(0),
+            });
         }
         self.remove_closed();
         Some(follower)
@@ -90,7 +95,10 @@ impl Tap {
         let max_rank = {
             let mut all = self.0.all.write();
             all.retain(|follower| !follower.lines.is_closed());
-            all.iter().map(|follower| rank(follower.level)).max().unwrap_or(0)
+            all.iter()
+                .map(|follower| rank(follower.level))
+                .max()
+                .unwrap_or(0)
         };
         if self.0.max_rank.swap(max_rank, Ordering::AcqRel) != max_rank {
             // Each call site caches whether it is enabled.
@@ -137,7 +145,10 @@ impl<S: Subscriber> Layer<S> for Tap {
         let mut text = None;
         let mut json = None;
         let all = self.0.all.read();
-        for follower in all.iter().filter(|follower| wants(rank(follower.level), event.metadata())) {
+        for follower in all
+            .iter()
+            .filter(|follower| wants(rank(follower.level), event.metadata()))
+        {
             let line = if follower.json {
                 json.get_or_insert_with(|| Line::of(event).json())
             } else {
@@ -159,7 +170,11 @@ impl Follower {
                 message: "lines were dropped, this follower is too slow".into(),
                 fields: vec![("count", serde_json::Value::from(lost))],
             };
-            let warning = if self.json { warning.json() } else { warning.text() };
+            let warning = if self.json {
+                warning.json()
+            } else {
+                warning.text()
+            };
             if self.lines.capacity() < 2 || self.lines.try_send(warning).is_err() {
                 self.dropped.fetch_add(1, Ordering::AcqRel);
                 return;
@@ -205,15 +220,21 @@ impl Visit for Line {
 impl Line {
     fn of(event: &Event<'_>) -> Self {
         let meta = event.metadata();
-        let mut line =
-            Self { level: *meta.level(), target: meta.target().into(), message: String::new(), fields: Vec::new() };
+        let mut line = Self {
+            level: *meta.level(),
+            target: meta.target().into(),
+            message: String::new(),
+            fields: Vec::new(),
+        };
         event.record(&mut line);
         line
     }
 
     fn put(&mut self, field: &Field, value: serde_json::Value) {
         if field.name() == "message" {
-            self.message = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            self.message = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
         } else {
             self.fields.push((field.name(), value));
         }
@@ -239,11 +260,18 @@ impl Line {
             Level::TRACE => "[TRACE]",
         };
 
-        let mut out = format!("{} {level} {}: {}", Self::time(), self.module_name(), self.message.trim_end());
+        let mut out = format!(
+            "{} {level} {}: {}",
+            Self::time(),
+            self.module_name(),
+            self.message.trim_end()
+        );
         for (at, (name, value)) in self.fields.iter().enumerate() {
             let before = if at == 0 { ":" } else { "" };
             let _ = match value.as_str() {
-                Some(text) if !text.contains([' ', '"', '\n']) => write!(out, "{before} {name}={text}"),
+                Some(text) if !text.contains([' ', '"', '\n']) => {
+                    write!(out, "{before} {name}={text}")
+                }
                 _ => write!(out, "{before} {name}={value}"),
             };
         }
@@ -256,7 +284,10 @@ impl Line {
 
     fn json(&self) -> Bytes {
         let mut map = serde_json::Map::new();
-        map.insert("@level".into(), self.level.to_string().to_lowercase().into());
+        map.insert(
+            "@level".into(),
+            self.level.to_string().to_lowercase().into(),
+        );
         map.insert("@message".into(), self.message.as_str().into());
         map.insert("@module".into(), self.module_name().into());
         map.insert("@timestamp".into(), Self::time().into());
@@ -291,10 +322,16 @@ mod tests {
             tracing::info!(target: "causeway::a::b", site = "dc 2", ok = true, "the link\nis up");
             tracing::debug!(target: "h2::codec", "of a library");
             let line = text(info.try_recv().unwrap());
-            assert!(line.ends_with(" [INFO]  causeway.a.b: the link\\nis up: site=\"dc 2\" ok=true\n"), "{line}");
+            assert!(
+                line.ends_with(" [INFO]  causeway.a.b: the link\\nis up: site=\"dc 2\" ok=true\n"),
+                "{line}"
+            );
             assert!(info.try_recv().is_err());
             let json: serde_json::Value = serde_json::from_slice(&all.try_recv().unwrap()).unwrap();
-            assert_eq!((&json["@level"], &json["@message"], &json["n"]), (&"debug".into(), &"low".into(), &3.into()));
+            assert_eq!(
+                (&json["@level"], &json["@message"], &json["n"]),
+                (&"debug".into(), &"low".into(), &3.into())
+            );
             assert!(json["@timestamp"].as_str().unwrap().ends_with('Z'));
             assert!(text(all.try_recv().unwrap()).contains("causeway.a.b"));
             assert!(all.try_recv().is_err());
@@ -302,7 +339,11 @@ mod tests {
             assert!(text(info.try_recv().unwrap()).ends_with(": seen: name=web\\rforged\n"));
             drop((info, all));
             tap.upkeep();
-            assert_eq!(tap.0.max_rank.load(Ordering::Acquire), 0, "nothing is computed for nobody");
+            assert_eq!(
+                tap.0.max_rank.load(Ordering::Acquire),
+                0,
+                "nothing is computed for nobody"
+            );
         });
     }
 
@@ -322,9 +363,14 @@ mod tests {
             assert_eq!(seen, MAX_QUEUED_LINES);
             tracing::info!(target: "causeway::slow", "again");
             let warning = text(slow.try_recv().unwrap());
-            assert!(warning.contains("[WARN]") && warning.ends_with("count=7\n"), "{warning}");
+            assert!(
+                warning.contains("[WARN]") && warning.ends_with("count=7\n"),
+                "{warning}"
+            );
             assert!(text(slow.try_recv().unwrap()).ends_with("causeway.slow: again\n"));
-            let followers: Vec<_> = (0..MAX_FOLLOWERS).map(|_| tap.follow(Level::INFO, false)).collect();
+            let followers: Vec<_> = (0..MAX_FOLLOWERS)
+                .map(|_| tap.follow(Level::INFO, false))
+                .collect();
             assert!(followers.last().unwrap().is_none() && followers[MAX_FOLLOWERS - 2].is_some());
         });
     }

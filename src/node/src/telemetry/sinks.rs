@@ -1,7 +1,8 @@
 //! Sends metrics to collectors once an interval: StatsD, Statsite and DogStatsD.
 //!
-//! A counter has its increase in the interval; a timer the mean, with a sampling rate that makes the receiver count all samples. Consul
-//! sends each event separately, which costs a packet for every few calls.
+//! A counter has its increase in the interval; a timer the mean, with a sampling rate that makes
+//! the receiver count all samples. Consul sends each event separately, which costs a packet for
+//! every few calls.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -39,13 +40,24 @@ pub struct Sinks {
 impl Sinks {
     /// Reads and validates the configuration.
     pub fn of(s: &Settings) -> Result<Self, ConfigError> {
-        let named = |text: &str| text.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let named = |text: &str| {
+            text.rsplit_once(':')
+                .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+        };
         let address = |def: &Def| match s.optional_string(def) {
-            Some(text) if !named(&text) => Err(s.error(def, format!("is {text:?}; write host:port"))),
+            Some(text) if !named(&text) => {
+                Err(s.error(def, format!("is {text:?}; write host:port")))
+            }
             text => Ok(text),
         };
         let dogstatsd = match s.optional_string(&t::TELEMETRY_DOGSTATSD_ADDR) {
-            Some(text) if text.strip_prefix(UNIX_PREFIX).is_some_and(|path| path.starts_with('/')) => Some(text),
+            Some(text)
+                if text
+                    .strip_prefix(UNIX_PREFIX)
+                    .is_some_and(|path| path.starts_with('/')) =>
+            {
+                Some(text)
+            }
             Some(text) if !named(&text) => {
                 let text = format!("is {text:?}; write host:port or unix:///path");
                 return Err(s.error(&t::TELEMETRY_DOGSTATSD_ADDR, text));
@@ -68,11 +80,20 @@ impl Sinks {
             send_logged("telemetry.statsd_address", to, send_datagrams(to, &plain())).await;
         }
         if let Some(to) = &self.dogstatsd {
-            send_logged("telemetry.dogstatsd_addr", to, send_datagrams(to, &lines(measured, Style::Tags, &self.tags)))
-                .await;
+            send_logged(
+                "telemetry.dogstatsd_addr",
+                to,
+                send_datagrams(to, &lines(measured, Style::Tags, &self.tags)),
+            )
+            .await;
         }
         if let Some(to) = &self.statsite {
-            send_logged("telemetry.statsite_address", to, send_stream(to, plain().concat())).await;
+            send_logged(
+                "telemetry.statsite_address",
+                to,
+                send_stream(to, plain().concat()),
+            )
+            .await;
         }
     }
 }
@@ -93,7 +114,10 @@ async fn send_datagrams(to: &str, lines: &[String]) -> std::io::Result<()> {
         }
         return Ok(());
     }
-    let to = lookup_host(to).await?.next().ok_or(std::io::ErrorKind::NotFound)?;
+    let to = lookup_host(to)
+        .await?
+        .next()
+        .ok_or(std::io::ErrorKind::NotFound)?;
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).await?;
     for packet in packets(lines) {
@@ -122,13 +146,24 @@ fn packets(lines: &[String]) -> Vec<String> {
 
 /// Replaces characters that are invalid in names, as Consul does.
 fn clean(name: &str) -> String {
-    name.chars().map(|c| if matches!(c, ':' | ' ' | '|' | '\n') { '_' } else { c }).collect()
+    name.chars()
+        .map(|c| {
+            if matches!(c, ':' | ' ' | '|' | '\n') {
+                '_'
+            } else {
+                c
+            }
+        })
+        .collect()
 }
 
 /// Replaces characters that would end a tag's value, and start another tag or metric.
 fn tag(value: &str) -> String {
     let ends = |c: char| matches!(c, ':' | ',' | '|' | '#') || c.is_control();
-    value.chars().map(|c| if ends(c) { '_' } else { c }).collect()
+    value
+        .chars()
+        .map(|c| if ends(c) { '_' } else { c })
+        .collect()
 }
 
 fn lines(measured: &[Measurement], style: Style, tags: &[String]) -> Vec<String> {
@@ -137,7 +172,11 @@ fn lines(measured: &[Measurement], style: Style, tags: &[String]) -> Vec<String>
 
 #[allow(clippy::cast_precision_loss, reason = "a mean needs no more")]
 fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
-    let mut name = if style == Style::Tags { one.plain.clone() } else { one.name.clone() };
+    let mut name = if style == Style::Tags {
+        one.plain.clone()
+    } else {
+        one.name.clone()
+    };
     // Timers are sent in milliseconds; Consul's own already are.
     let seconds = one.kind == Kind::Sample && name.ends_with("_seconds");
     if seconds {
@@ -146,10 +185,13 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
     }
 
     if style == Style::Plain {
-        one.labels.values().for_each(|value| name.push_str(&format!(".{value}")));
+        one.labels
+            .values()
+            .for_each(|value| name.push_str(&format!(".{value}")));
     }
     let mut line = clean(&name);
-    // StatsD reads a signed gauge as a change, so a negative value must follow a reset to zero. DogStatsD has no such changes.
+    // StatsD reads a signed gauge as a change, so a negative value must follow a reset to zero.
+    // DogStatsD has no such changes.
     if one.kind == Kind::Gauge && one.sum < 0.0 && style == Style::Plain {
         line = format!("{line}:0|g\n{line}");
     }
@@ -160,13 +202,20 @@ fn line(one: &Measurement, style: Style, tags: &[String]) -> String {
         Kind::Counter => write!(line, ":{:.6}|c", one.sum),
         Kind::Sample => {
             let mean = one.sum / one.count.max(1) as f64 * if seconds { 1e3 } else { 1.0 };
-            let rate = if one.count > 1 { format!("|@{:.9}", 1.0 / one.count as f64) } else { String::new() };
+            let rate = if one.count > 1 {
+                format!("|@{:.9}", 1.0 / one.count as f64)
+            } else {
+                String::new()
+            };
             write!(line, ":{mean:.6}|ms{rate}")
         }
     };
 
     if style == Style::Tags {
-        let own = one.labels.iter().map(|(name, value)| format!("{name}:{}", tag(value)));
+        let own = one
+            .labels
+            .iter()
+            .map(|(name, value)| format!("{name}:{}", tag(value)));
         let all: Vec<String> = own.chain(tags.iter().cloned()).collect();
         if !all.is_empty() {
             let _ = write!(line, "|#{}", all.join(","));
@@ -190,7 +239,10 @@ mod tests {
         let text = "# TYPE consul_raft_apply counter\nconsul_raft_apply 3\n# TYPE consul_raft_last_index gauge\nconsul_raft_last_index 7\n\
             # TYPE causeway_x_seconds summary\ncauseway_x_seconds_sum{a=\"b c\"} 0.5\ncauseway_x_seconds_count{a=\"b c\"} 5\n";
         let text = Arc::new(Mutex::new(text.to_owned()));
-        let naming = MetricNames { host: "h".into(), ..MetricNames::default() };
+        let naming = MetricNames {
+            host: "h".into(),
+            ..MetricNames::default()
+        };
         Metrics::new(Arc::new(move || text.lock().unwrap().clone()), naming, 0).tick(10)
     }
 
@@ -218,10 +270,20 @@ mod tests {
     fn gauges_below_zero_are_values_and_no_changes() {
         let skew = |style| {
             let text = "# TYPE causeway_skew gauge\ncauseway_skew -1.5\n";
-            let naming = MetricNames { host: String::new(), ..MetricNames::default() };
-            lines(&Metrics::new(Arc::new(|| text.to_owned()), naming, 0).tick(10), style, &[])
+            let naming = MetricNames {
+                host: String::new(),
+                ..MetricNames::default()
+            };
+            lines(
+                &Metrics::new(Arc::new(|| text.to_owned()), naming, 0).tick(10),
+                style,
+                &[],
+            )
         };
-        assert_eq!(skew(Style::Plain), ["causeway_skew:0|g\ncauseway_skew:-1.500000|g\n"]);
+        assert_eq!(
+            skew(Style::Plain),
+            ["causeway_skew:0|g\ncauseway_skew:-1.500000|g\n"]
+        );
         assert_eq!(skew(Style::Tags), ["causeway_skew:-1.500000|g\n"]);
     }
 
@@ -232,27 +294,48 @@ mod tests {
         let socket = UnixDatagram::bind(&path).unwrap();
         let of = |address: &str| {
             let mut settings = Settings::default();
-            settings.set_flag(&t::TELEMETRY_DOGSTATSD_ADDR, address).unwrap();
+            settings
+                .set_flag(&t::TELEMETRY_DOGSTATSD_ADDR, address)
+                .unwrap();
             Sinks::of(&settings).map_err(|e| e.to_string())
         };
-        of(&format!("unix://{}", path.display())).unwrap().send(&measured()).await;
+        of(&format!("unix://{}", path.display()))
+            .unwrap()
+            .send(&measured())
+            .await;
         let mut packet = [0; 2048];
-        let length = tokio::time::timeout(Duration::from_secs(60), socket.recv(&mut packet)).await.unwrap().unwrap();
+        let length = tokio::time::timeout(Duration::from_secs(60), socket.recv(&mut packet))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(packet[..length].starts_with(b"consul.raft.last_index:7.000000|g\n"));
-        assert!(of("nowhere").unwrap_err().ends_with("is \"nowhere\"; write host:port or unix:///path"));
+        assert!(
+            of("nowhere")
+                .unwrap_err()
+                .ends_with("is \"nowhere\"; write host:port or unix:///path")
+        );
     }
 
     #[test]
     fn values_of_labels_make_no_tags() {
         let mut one = measured().remove(0);
-        one.labels = [("from".to_owned(), "a|c|#host:evil,env:prod\nb:1|c".to_owned())].into();
+        one.labels = [(
+            "from".to_owned(),
+            "a|c|#host:evil,env:prod\nb:1|c".to_owned(),
+        )]
+        .into();
         let line = line(&one, Style::Tags, &[]);
-        assert!(line.ends_with("|#from:a_c__host_evil_env_prod_b_1_c\n"), "{line}");
+        assert!(
+            line.ends_with("|#from:a_c__host_evil_env_prod_b_1_c\n"),
+            "{line}"
+        );
     }
 
     #[test]
     fn datagrams_are_full_and_no_fuller() {
-        let lines: Vec<String> = (0..100).map(|n| format!("consul.raft.apply.number.{n:04}:1.000000|c\n")).collect();
+        let lines: Vec<String> = (0..100)
+            .map(|n| format!("consul.raft.apply.number.{n:04}:1.000000|c\n"))
+            .collect();
         let packets = packets(&lines);
         let fewest = lines.concat().len().div_ceil(MAX_DATAGRAM_BYTES);
         assert!(
@@ -266,10 +349,16 @@ mod tests {
     #[tokio::test]
     async fn a_collector_gets_them() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let sinks = Sinks { statsd: Some(socket.local_addr().unwrap().to_string()), ..Sinks::default() };
+        let sinks = Sinks {
+            statsd: Some(socket.local_addr().unwrap().to_string()),
+            ..Sinks::default()
+        };
         sinks.send(&measured()).await;
         let mut packet = [0; 2048];
-        let length = tokio::time::timeout(Duration::from_secs(60), socket.recv(&mut packet)).await.unwrap().unwrap();
+        let length = tokio::time::timeout(Duration::from_secs(60), socket.recv(&mut packet))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(packet[..length].starts_with(b"consul.h.raft.last_index:7.000000|g\n"));
     }
 }

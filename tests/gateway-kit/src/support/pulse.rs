@@ -1,5 +1,5 @@
-//! Detects when this machine stalled the runtimes of tests. Gateways rightly give up a silent peer, so tests judge links and calls only
-//! where no runtime stalled.
+//! Detects when this machine stalled the runtimes of tests. Gateways rightly give up a silent peer,
+//! so tests judge links and calls only where no runtime stalled.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -22,7 +22,10 @@ pub struct StallMonitor(Arc<Mutex<StallLog>>);
 impl StallMonitor {
     /// Watches the current runtime.
     pub fn start() -> Self {
-        let beats = Arc::new(Mutex::new(StallLog { last: Instant::now(), late: Vec::new() }));
+        let beats = Arc::new(Mutex::new(StallLog {
+            last: Instant::now(),
+            late: Vec::new(),
+        }));
         ALL.lock().unwrap().push(Arc::downgrade(&beats));
         let own = Arc::clone(&beats);
         tokio::spawn(async move {
@@ -44,7 +47,12 @@ impl StallMonitor {
     pub fn longest_stall(&self, since: Instant) -> Duration {
         let beats = self.0.lock().unwrap();
         let now = beats.last.elapsed().saturating_sub(BEAT_INTERVAL);
-        beats.late.iter().filter(|(at, _)| *at >= since).map(|(_, late)| *late).fold(now, Duration::max)
+        beats
+            .late
+            .iter()
+            .filter(|(at, _)| *at >= since)
+            .map(|(_, late)| *late)
+            .fold(now, Duration::max)
     }
 }
 
@@ -52,5 +60,9 @@ impl StallMonitor {
 pub fn longest_stall(since: Instant) -> Duration {
     let mut all = ALL.lock().unwrap();
     all.retain(|beats| beats.strong_count() > 0);
-    all.iter().filter_map(Weak::upgrade).map(|beats| StallMonitor(beats).longest_stall(since)).max().unwrap_or_default()
+    all.iter()
+        .filter_map(Weak::upgrade)
+        .map(|beats| StallMonitor(beats).longest_stall(since))
+        .max()
+        .unwrap_or_default()
 }

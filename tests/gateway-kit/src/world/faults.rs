@@ -61,11 +61,16 @@ impl World {
 
     /// Stops a gateway gracefully: it informs the others first.
     pub fn stop(&mut self, i: usize, leave: bool, back: Option<Duration>) {
-        let ends: Vec<(usize, usize)> = self.gateways[i].connections.values().map(|h| (h.wire, h.end)).collect();
+        let ends: Vec<(usize, usize)> = self.gateways[i]
+            .connections
+            .values()
+            .map(|h| (h.wire, h.end))
+            .collect();
         if leave {
             self.gateways[i].directory.leave();
         }
-        let last = Rc::new(self.gateways[i].frame_of(vec![self.gateways[i].directory.own().clone()]));
+        let last =
+            Rc::new(self.gateways[i].frame_of(vec![self.gateways[i].directory.own().clone()]));
         for (wire, end) in ends {
             if leave {
                 let load = Payload::Frame(Rc::clone(&last));
@@ -74,7 +79,11 @@ impl World {
             self.send(wire, 1 - end, Payload::Drain, 0);
             self.schedule(
                 self.now + Duration::from_millis(600),
-                SimEvent::Arrive { wire, to: 1 - end, load: Payload::Gone(Some(CloseCode::Stopping)) },
+                SimEvent::Arrive {
+                    wire,
+                    to: 1 - end,
+                    load: Payload::Gone(Some(CloseCode::Stopping)),
+                },
             );
         }
         self.kill(i, back);
@@ -84,8 +93,17 @@ impl World {
     pub fn remove(&mut self, i: usize, by: usize) {
         let datacenter = self.gateways[i].plan.datacenter.clone();
         let gateways = self.gateways.iter().enumerate();
-        self.removed.extend(gateways.filter(|(_, it)| it.plan.datacenter == datacenter).map(|(i, _)| i));
-        let notice = Notice { datacenter, removed: true, version: 1, ..Notice::default() };
+        self.removed.extend(
+            gateways
+                .filter(|(_, it)| it.plan.datacenter == datacenter)
+                .map(|(i, _)| i),
+        );
+        let notice = Notice {
+            datacenter,
+            removed: true,
+            version: 1,
+            ..Notice::default()
+        };
         self.gateways[by].apply_removals(self.now, &[notice]);
         self.settle(by);
     }
@@ -97,7 +115,8 @@ impl World {
         self.kill(i, None);
     }
 
-    /// Replaces a gateway that is down by another machine with a new name and no files. Its servers tell it the removals.
+    /// Replaces a gateway that is down by another machine with a new name and no files. Its servers
+    /// tell it the removals.
     #[allow(dead_code, reason = "for tests/federation")]
     pub fn replace(&mut self, i: usize, name: &str) {
         let gateway = &mut self.gateways[i];
@@ -115,11 +134,17 @@ impl World {
         let incarnation = old.incarnation + 1;
         let clock = old.clock;
         let membership = old.membership.clone();
-        let disk = if self.rng.random_bool(0.7) { old.disk.clone() } else { Vec::new() };
+        let disk = if self.rng.random_bool(0.7) {
+            old.disk.clone()
+        } else {
+            Vec::new()
+        };
         let wall = EPOCH_MS + clock + i64::try_from((self.now - self.start).as_millis()).unwrap();
         let seed = self.rng.random();
         self.gateways[i] = SimGateway::new(plan, self.now, wall, incarnation, seed, disk);
-        self.gateways[i].directory.forget_hearsay_from(&membership.removed());
+        self.gateways[i]
+            .directory
+            .forget_hearsay_from(&membership.removed());
         self.gateways[i].clock = clock;
         self.gateways[i].membership = membership;
         self.wakes[i] = Some(self.now);

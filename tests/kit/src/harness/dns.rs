@@ -37,21 +37,38 @@ pub fn query(port: u16, name: &str, kind: RecordType) -> Result<Reply, String> {
 }
 
 /// As [`query`], with this timeout.
-pub fn query_within(port: u16, name: &str, kind: RecordType, timeout: Duration) -> Result<Reply, String> {
+pub fn query_within(
+    port: u16,
+    name: &str,
+    kind: RecordType,
+    timeout: Duration,
+) -> Result<Reply, String> {
     query_at(([127, 0, 0, 1], port).into(), name, kind, timeout)
 }
 
 /// As [`query_within`], to any local address.
-pub fn query_at(at: SocketAddr, name: &str, kind: RecordType, timeout: Duration) -> Result<Reply, String> {
+pub fn query_at(
+    at: SocketAddr,
+    name: &str,
+    kind: RecordType,
+    timeout: Duration,
+) -> Result<Reply, String> {
     let fail = |e: &dyn std::fmt::Display| e.to_string();
     let id = std::process::id() as u16 ^ at.port();
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
-    message.add_query(Query::query(Name::from_str(name).map_err(|e| fail(&e))?, kind));
+    message.add_query(Query::query(
+        Name::from_str(name).map_err(|e| fail(&e))?,
+        kind,
+    ));
     let socket = UdpSocket::bind(("127.0.0.1", 0)).map_err(|e| fail(&e))?;
-    socket.set_read_timeout(Some(timeout)).map_err(|e| fail(&e))?;
+    socket
+        .set_read_timeout(Some(timeout))
+        .map_err(|e| fail(&e))?;
     socket.connect(at).map_err(|e| fail(&e))?;
-    socket.send(&message.to_vec().map_err(|e| fail(&e))?).map_err(|e| fail(&e))?;
+    socket
+        .send(&message.to_vec().map_err(|e| fail(&e))?)
+        .map_err(|e| fail(&e))?;
     let mut buffer = [0u8; 65_535];
     let n = socket.recv(&mut buffer).map_err(|e| fail(&e))?;
     let reply = Message::from_vec(&buffer[..n]).map_err(|e| fail(&e))?;
@@ -60,5 +77,9 @@ pub fn query_at(at: SocketAddr, name: &str, kind: RecordType, timeout: Duration)
     }
     let ttl = reply.answers.first().map(|record| record.ttl);
     let answers = reply.answers.iter().map(|r| r.data.clone()).collect();
-    Ok(Reply { code: reply.metadata.response_code, answers, ttl })
+    Ok(Reply {
+        code: reply.metadata.response_code,
+        answers,
+        ttl,
+    })
 }

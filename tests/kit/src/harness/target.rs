@@ -17,8 +17,12 @@ pub struct Target {
 
 /// Resident memory of a node's process; 0 where it is unknown.
 pub fn resident_kib(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap_or_default();
+    let status =
+        std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap_or_default();
+    let line = status
+        .lines()
+        .find_map(|l| l.strip_prefix("VmRSS:"))
+        .unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
@@ -42,7 +46,11 @@ impl Target {
         }
         node.write_config(&config);
         node.start_quietly();
-        let mut target = Self { node, resident_kib: 0, _dir: dir };
+        let mut target = Self {
+            node,
+            resident_kib: 0,
+            _dir: dir,
+        };
         target.answers();
         target.resident_kib = resident_kib(&target.node);
         target
@@ -53,22 +61,36 @@ impl Target {
         wait("a write and a read", TEST_TIMEOUT, || {
             self.node.put("/v1/kv/alive", "yes").ok()?;
             let read = self.node.get("/v1/kv/alive?raw").ok()?;
-            if read.body == b"yes" { Ok(()) } else { Err(read.text()) }
+            if read.body == b"yes" {
+                Ok(())
+            } else {
+                Err(read.text())
+            }
         });
-        wait("the node by DNS", TEST_TIMEOUT, || match self.node.dig("one.node.consul.", RecordType::A)? {
-            reply if reply.answers.len() == 1 => Ok(()),
-            reply => Err(format!("{reply:?}")),
+        wait("the node by DNS", TEST_TIMEOUT, || {
+            match self.node.dig("one.node.consul.", RecordType::A)? {
+                reply if reply.answers.len() == 1 => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            }
         });
         wait("the node among its members", TEST_TIMEOUT, || {
             let members = self.node.get("/v1/agent/members").json()?;
-            if members.as_array().map(Vec::len) == Some(1) { Ok(()) } else { Err(members.to_string()) }
+            if members.as_array().map(Vec::len) == Some(1) {
+                Ok(())
+            } else {
+                Err(members.to_string())
+            }
         });
     }
 
-    /// Asserts that the process still runs, did not panic and answers, and that its memory returns to at most `more_mib` above the start.
+    /// Asserts that the process still runs, did not panic and answers, and that its memory returns
+    /// to at most `more_mib` above the start.
     pub fn stands(&mut self, more_mib: u64) {
         assert!(
-            matches!(self.node.child.as_mut().map(std::process::Child::try_wait), Some(Ok(None))),
+            matches!(
+                self.node.child.as_mut().map(std::process::Child::try_wait),
+                Some(Ok(None))
+            ),
             "{}",
             self.node.log()
         );
@@ -76,12 +98,16 @@ impl Target {
         assert!(!self.node.log().contains("panicked"), "{}", self.node.log());
         let before = self.resident_kib;
         // The allocator returns freed memory to the system with a delay.
-        wait("memory is given back", TEST_TIMEOUT, || match resident_kib(&self.node) {
-            // Unknown on this system.
-            0 => Ok(()),
-            now if now <= before + (more_mib << 10) => Ok(()),
-            now => Err(format!("{before} KiB before, {now} KiB now")),
-        });
+        wait(
+            "memory is given back",
+            TEST_TIMEOUT,
+            || match resident_kib(&self.node) {
+                // Unknown on this system.
+                0 => Ok(()),
+                now if now <= before + (more_mib << 10) => Ok(()),
+                now => Err(format!("{before} KiB before, {now} KiB now")),
+            },
+        );
     }
 
     pub fn tcp(&self, port: u16) -> TcpStream {

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "serves streams of links, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "serves streams of links, under deadlines"
+)]
 //! Serves calls that arrive over a link.
 
 use std::collections::BTreeSet;
@@ -38,7 +41,8 @@ use crate::transport::traffic::Traffic;
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// Concurrent calls from the peer, once it uses the initial limit.
 const MAX_STREAMS: u32 = 8192;
-/// Streams accepted before the task yields. Otherwise calls of other datacenters queue behind all streams that a limit kept waiting.
+/// Streams accepted before the task yields. Otherwise calls of other datacenters queue behind all
+/// streams that a limit kept waiting.
 const STREAMS_PER_YIELD: u32 = 16;
 /// Timeout for the head of a call.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,7 +106,8 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
             Ok((send, recv)) => {
                 let serving = ServedCall::new(&link);
                 let handler = handler.clone();
-                if !busy && link.serving.load(Ordering::Relaxed) >= INITIAL_MAX_STREAMS as usize / 2 {
+                if !busy && link.serving.load(Ordering::Relaxed) >= INITIAL_MAX_STREAMS as usize / 2
+                {
                     busy = true;
                     link.conn.allow_streams(MAX_STREAMS);
                 }
@@ -112,7 +117,9 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
                     let _serving = serving;
                     match permit {
                         Ok(_permit) => serve(handler, send, recv).await,
-                        Err(status) => refuse(Outgoing::new(send, 0, handler.traffic), &status).await,
+                        Err(status) => {
+                            refuse(Outgoing::new(send, 0, handler.traffic), &status).await
+                        }
                     }
                 });
             }
@@ -125,7 +132,9 @@ pub(crate) async fn calls(link: Arc<Link>, handler: CallHandler, tasks: Tasks) -
 async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     let mut incoming = Incoming::new(recv, Arc::clone(&handler.traffic));
     let out = Outgoing::new(send, 0, Arc::clone(&handler.traffic));
-    let Ok(Ok(Some(Item::Head { path, mut headers, .. }))) = tokio::time::timeout(HEAD_TIMEOUT, incoming.next()).await
+    let Ok(Ok(Some(Item::Head {
+        path, mut headers, ..
+    }))) = tokio::time::timeout(HEAD_TIMEOUT, incoming.next()).await
     else {
         metrics::counter!("causeway_gateway_garbage_total", "datacenter" => handler.from.to_string()).increment(1);
         tracing::debug!(datacenter = %handler.from, "closed a stream that carries no call");
@@ -137,7 +146,10 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         return Box::pin(relay::streams::serve(relay, &headers, incoming, out)).await;
     }
     if path == causeway_proto::tunnel::OPEN {
-        return handler.flows.serve(&handler.from, &headers, incoming, out).await;
+        return handler
+            .flows
+            .serve(&handler.from, &headers, incoming, out)
+            .await;
     }
 
     let class = match check(&handler.own, &handler.from, &path, &mut headers) {
@@ -145,20 +157,25 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         Err(status) => return refuse(out, &status).await,
     };
     credentials::mark_secrets(&mut headers, &handler.from, &handler.secrets.load());
-    let _permit = match handler.budget.call(Instant::now().into_std(), class.kind == Kind::Stream) {
+    let _permit = match handler
+        .budget
+        .call(Instant::now().into_std(), class.kind == Kind::Stream)
+    {
         Ok(permit) => permit,
         Err(status) => return refuse(out, &status).await,
     };
 
-    // The calling gateway enforces the same deadline, and informs its caller; this is for one that does not. It ends later, since a reset
-    // before that would look like a broken link.
-    let until = admission::time_limit(class.kind, &headers).map(|limit| Instant::now() + limit + DEADLINE_GRACE);
+    // The calling gateway enforces the same deadline, and informs its caller; this is for one that
+    // does not. It ends later, since a reset before that would look like a broken link.
+    let until = admission::time_limit(class.kind, &headers)
+        .map(|limit| Instant::now() + limit + DEADLINE_GRACE);
     let mut request = match frame::request(path, headers) {
         Ok(head) => head.map(|()| body(incoming, handler.request_limit)),
         Err(error) => return refuse(out, &Reason::Invalid.status(error.to_string())).await,
     };
     request.extensions_mut().insert(handler.peer.clone());
-    metrics::counter!("causeway_gateway_calls_in_total", "datacenter" => handler.from.to_string()).increment(1);
+    metrics::counter!("causeway_gateway_calls_in_total", "datacenter" => handler.from.to_string())
+        .increment(1);
 
     let late = async {
         match until {
@@ -174,7 +191,8 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
         let id = trace.id();
         let own = trace.span();
         let method = request.uri().path();
-        span = tracing::debug_span!("accept", trace = %id, span = %own, method, from = %handler.from);
+        span =
+            tracing::debug_span!("accept", trace = %id, span = %own, method, from = %handler.from);
         span.in_scope(|| tracing::debug!("call from another datacenter"));
     }
 
@@ -197,8 +215,10 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
         Err(broken) => {
             tracing::debug!(datacenter = %handler.from, why = %broken, "no local server answered a call from another datacenter");
             let status = match class.kind {
-                Kind::Write => Reason::OutcomeUnknown
-                    .status(format!("{}; the write may or may not have happened", rejection::UNREACHABLE)),
+                Kind::Write => Reason::OutcomeUnknown.status(format!(
+                    "{}; the write may or may not have happened",
+                    rejection::UNREACHABLE
+                )),
                 _ => Reason::Unreachable.status(rejection::UNREACHABLE),
             };
             return refuse(out, &status).await;
@@ -207,7 +227,11 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
     let (parts, body) = response.into_parts();
     let mut body = pin!(body);
     let Ok(head) = frame::answer_head(parts.status, &parts.headers) else {
-        return refuse(out, &Reason::Internal.status("the response headers are too long to forward")).await;
+        return refuse(
+            out,
+            &Reason::Internal.status("the response headers are too long to forward"),
+        )
+        .await;
     };
 
     // The head is sent with the first piece of the body, if that is available.
@@ -224,7 +248,8 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
                             return;
                         }
                         if class.kind == Kind::Stream {
-                            sleep_unless_zero(handler.budget.view_delay(Instant::now().into_std())).await;
+                            sleep_unless_zero(handler.budget.view_delay(Instant::now().into_std()))
+                                .await;
                         }
                     }
                     next.await
@@ -252,7 +277,10 @@ async fn answer(handler: &CallHandler, request: Request, out: Outgoing, class: C
         };
 
         let full = chunks.iter().map(bytes::Bytes::len).sum::<usize>() >= 64 << 10;
-        if (last || full) && !chunks.is_empty() && out.write(&mut std::mem::take(&mut chunks)).await.is_err() {
+        if (last || full)
+            && !chunks.is_empty()
+            && out.write(&mut std::mem::take(&mut chunks)).await.is_err()
+        {
             return;
         }
         if last {
@@ -274,7 +302,10 @@ fn body(incoming: Incoming, limit: usize) -> Body {
         match incoming.next().await {
             Ok(Some(Item::Data(data))) => match allowed.checked_sub(data.len()) {
                 Some(left) => Some((Ok(Frame::data(data)), Some((incoming, left)))),
-                None => Some((Err(Reason::TooLarge.status("the request is too large to forward")), None)),
+                None => Some((
+                    Err(Reason::TooLarge.status("the request is too large to forward")),
+                    None,
+                )),
             },
             Ok(_) => None,
             Err(cut) => Some((Err(Status::cancelled(cut.to_string())), None)),
@@ -285,9 +316,14 @@ fn body(incoming: Incoming, limit: usize) -> Body {
 
 async fn refuse(mut out: Outgoing, status: &Status) {
     let response = status.clone().into_http::<()>();
-    let Ok(head) = frame::answer_head(response.status(), response.headers()) else { return };
+    let Ok(head) = frame::answer_head(response.status(), response.headers()) else {
+        return;
+    };
     // A refusal is small; if it cannot be written, the link is lost.
-    if tokio::time::timeout(HEAD_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+    if tokio::time::timeout(HEAD_TIMEOUT, out.write(&mut [head]))
+        .await
+        .is_ok_and(|w| w.is_ok())
+    {
         out.finish();
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "keeps a file, asks the servers, and waits between two questions")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "keeps a file, asks the servers, and waits between two questions"
+)]
 //! Saves the known releases of other datacenters, and asks our servers how they replicate tokens.
 
 use std::path::{Path, PathBuf};
@@ -25,12 +28,15 @@ fn file(dir: &Path) -> PathBuf {
     dir.join("federation").join("releases")
 }
 
-/// Loads the releases; `known`: the datacenters saved by the last run, for the first start after the upgrade. Blocks.
+/// Loads the releases; `known`: the datacenters saved by the last run, for the first start after
+/// the upgrade. Blocks.
 pub(crate) fn load(dir: &Path, known: impl IntoIterator<Item = String>) -> Releases {
     let path = file(dir);
     let read = match std::fs::read(&path) {
         Ok(bytes) => Releases::decode(bytes.as_slice()).map_err(std::io::Error::other),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Releases::first(known),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Releases::first(known);
+        }
         Err(error) => Err(error),
     };
     read.unwrap_or_else(|error| {
@@ -48,8 +54,8 @@ pub(crate) fn save(dir: &Path, releases: &Releases) -> std::io::Result<()> {
     files::replace(&file(dir), releases.encode_to_vec(), files::PRIVATE)
 }
 
-/// Reports whether our servers keep replicated tokens with their secrets, as an earlier release did, and each change of that. Ends when
-/// `report` returns `false`.
+/// Reports whether our servers keep replicated tokens with their secrets, as an earlier release
+/// did, and each change of that. Ends when `report` returns `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
     report: impl Fn(bool) -> F,
@@ -71,8 +77,16 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
             }
             known = says;
         }
-        let next = if says.is_some() { POLL_INTERVAL } else { RETRY_DELAY };
-        if stop.run_until_cancelled(tokio::time::sleep(next)).await.is_none() {
+        let next = if says.is_some() {
+            POLL_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        if stop
+            .run_until_cancelled(tokio::time::sleep(next))
+            .await
+            .is_none()
+        {
             return;
         }
     }

@@ -57,7 +57,11 @@ fn show(time: Duration) -> String {
 fn chosen(links: &[LinkSummary]) -> Option<&LinkSummary> {
     let usable = |l: &&LinkSummary| l.state == State::Up;
     let class = links.iter().filter(usable).map(|l| l.kind.class()).min();
-    links.iter().filter(usable).filter(|l| Some(l.kind.class()) == class).min_by_key(|l| l.rtt)
+    links
+        .iter()
+        .filter(usable)
+        .filter(|l| Some(l.kind.class()) == class)
+        .min_by_key(|l| l.rtt)
 }
 
 /// For each link, whether calls use it, and the reason.
@@ -70,13 +74,21 @@ pub fn usage(links: &[LinkSummary]) -> Vec<(bool, String)> {
             (State::Up, Some(c)) if is_chosen => match (c.kind, usable) {
                 (TransportKind::Quic, 1) => "the direct link".to_owned(),
                 (TransportKind::Quic, _) => "a direct link by QUIC, and the nearest".to_owned(),
-                (TransportKind::Tcp | TransportKind::Proxy, _) => "a direct link; none by QUIC works".to_owned(),
-                (TransportKind::Relay, _) => "no direct link works; this way has the least round trip".to_owned(),
+                (TransportKind::Tcp | TransportKind::Proxy, _) => {
+                    "a direct link; none by QUIC works".to_owned()
+                }
+                (TransportKind::Relay, _) => {
+                    "no direct link works; this way has the least round trip".to_owned()
+                }
             },
-            (State::Up, Some(c)) if c.kind.class() < link.kind.class() && c.kind == TransportKind::Quic => {
+            (State::Up, Some(c))
+                if c.kind.class() < link.kind.class() && c.kind == TransportKind::Quic =>
+            {
                 "stands by: a direct link by QUIC works".to_owned()
             }
-            (State::Up, Some(c)) if c.kind.class() < link.kind.class() => "stands by: a direct link works".to_owned(),
+            (State::Up, Some(c)) if c.kind.class() < link.kind.class() => {
+                "stands by: a direct link works".to_owned()
+            }
             (State::Up, Some(c)) if link.rtt > c.rtt + c.rtt / 4 + Duration::from_millis(2) => {
                 format!("farther: {} against {}", show(link.rtt), show(c.rtt))
             }
@@ -95,7 +107,11 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     let chosen = chosen(&facts.links);
     let mut out: Vec<Candidate> = Vec::new();
     for (link, (is_chosen, reason)) in facts.links.iter().zip(usage(&facts.links)) {
-        let hops = facts.routes.iter().find(|(r, _)| Some(&r.via) == link.via.as_ref()).map_or(2, |(r, _)| r.hops);
+        let hops = facts
+            .routes
+            .iter()
+            .find(|(r, _)| Some(&r.via) == link.via.as_ref())
+            .map_or(2, |(r, _)| r.hops);
         out.push(Candidate {
             path: link.path.clone(),
             via: link.via.clone().unwrap_or_default(),
@@ -109,15 +125,26 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     if facts.links.iter().all(|l| l.via.is_some()) {
         let reason = match (facts.refused, facts.dialable, facts.direct_error) {
             (Some(error), ..) => format!("it dials this gateway, and {error}"),
-            (None, false, _) => "it tells no address that could be dialled, and does not dial us now".to_owned(),
+            (None, false, _) => {
+                "it tells no address that could be dialled, and does not dial us now".to_owned()
+            }
             (None, true, "") => "not linked".to_owned(),
             (None, true, error) => error.to_owned(),
         };
-        out.push(Candidate { path: "direct".to_owned(), links: 1, reason, ..Candidate::default() });
+        out.push(Candidate {
+            path: "direct".to_owned(),
+            links: 1,
+            reason,
+            ..Candidate::default()
+        });
     }
 
     for (route, error) in &facts.routes {
-        if facts.links.iter().any(|l| l.via.as_ref() == Some(&route.via)) {
+        if facts
+            .links
+            .iter()
+            .any(|l| l.via.as_ref() == Some(&route.via))
+        {
             continue;
         }
         let reason = match (error, chosen) {
@@ -137,7 +164,10 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
     }
     for neighbour in &facts.neighbours {
         let known = facts.routes.iter().any(|(r, _)| r.via == *neighbour)
-            || facts.links.iter().any(|l| l.via.as_deref() == Some(*neighbour));
+            || facts
+                .links
+                .iter()
+                .any(|l| l.via.as_deref() == Some(*neighbour));
         if !known {
             out.push(Candidate {
                 path: format!("relay via {neighbour}"),
@@ -163,13 +193,30 @@ mod tests {
 
     fn seen(kind: TransportKind, via: Option<&str>, state: State, rtt: u64) -> LinkSummary {
         let path = via.map_or_else(|| kind.as_str().to_owned(), |v| format!("relay via {v}"));
-        LinkSummary { kind, path, gateway: "g".into(), via: via.map(str::to_owned), state, rtt: ms(rtt) }
+        LinkSummary {
+            kind,
+            path,
+            gateway: "g".into(),
+            via: via.map(str::to_owned),
+            state,
+            rtt: ms(rtt),
+        }
     }
 
     #[test]
     fn every_path_has_a_reason_and_one_is_chosen() {
-        let b = Route { conn: 1, via: "b".into(), cost: ms(20), hops: 2 };
-        let c = Route { conn: 2, via: "c".into(), cost: ms(60), hops: 2 };
+        let b = Route {
+            conn: 1,
+            via: "b".into(),
+            cost: ms(20),
+            hops: 2,
+        };
+        let c = Route {
+            conn: 2,
+            via: "c".into(),
+            cost: ms(60),
+            hops: 2,
+        };
         let facts = KnownPaths {
             links: vec![seen(TransportKind::Relay, Some("b"), State::Up, 21)],
             routes: vec![(&b, None), (&c, None)],
@@ -178,26 +225,55 @@ mod tests {
             refused: None,
             direct_error: "",
         };
-        let refused = KnownPaths { refused: Some("we reject its certificate"), ..facts.clone() };
-        let reason = candidates(&refused).into_iter().find(|c| c.path == "direct").map(|c| c.reason);
-        assert_eq!(reason.as_deref(), Some("it dials this gateway, and we reject its certificate"));
+        let refused = KnownPaths {
+            refused: Some("we reject its certificate"),
+            ..facts.clone()
+        };
+        let reason = candidates(&refused)
+            .into_iter()
+            .find(|c| c.path == "direct")
+            .map(|c| c.reason);
+        assert_eq!(
+            reason.as_deref(),
+            Some("it dials this gateway, and we reject its certificate")
+        );
 
         let listed = candidates(&facts);
-        let lines: Vec<_> = listed.iter().map(|c| (c.path.as_str(), c.chosen, c.reason.as_str())).collect();
+        let lines: Vec<_> = listed
+            .iter()
+            .map(|c| (c.path.as_str(), c.chosen, c.reason.as_str()))
+            .collect();
         assert_eq!(
             lines,
             [
-                ("relay via b", true, "no direct link works; this way has the least round trip"),
-                ("direct", false, "it tells no address that could be dialled, and does not dial us now"),
+                (
+                    "relay via b",
+                    true,
+                    "no direct link works; this way has the least round trip"
+                ),
+                (
+                    "direct",
+                    false,
+                    "it tells no address that could be dialled, and does not dial us now"
+                ),
                 ("relay via c", false, "not dialled: 60.0 ms against 21.0 ms"),
-                ("relay via d", false, "d tells of no way to it, or carries nothing for others"),
+                (
+                    "relay via d",
+                    false,
+                    "d tells of no way to it, or carries nothing for others"
+                ),
             ]
         );
     }
 
     #[test]
     fn direct_links_come_before_relayed_ones() {
-        let b = Route { conn: 1, via: "b".into(), cost: ms(20), hops: 2 };
+        let b = Route {
+            conn: 1,
+            via: "b".into(),
+            cost: ms(20),
+            hops: 2,
+        };
         let links = vec![
             seen(TransportKind::Relay, Some("b"), State::Up, 5),
             seen(TransportKind::Tcp, None, State::Up, 9),
@@ -205,9 +281,19 @@ mod tests {
         ];
         let routes = vec![(&b, None)];
         let neighbours = vec!["b"];
-        let facts = KnownPaths { links, routes, neighbours, dialable: true, refused: None, direct_error: "x" };
+        let facts = KnownPaths {
+            links,
+            routes,
+            neighbours,
+            dialable: true,
+            refused: None,
+            direct_error: "x",
+        };
         let listed = candidates(&facts);
-        let lines: Vec<_> = listed.iter().map(|c| (c.path.as_str(), c.reason.as_str())).collect();
+        let lines: Vec<_> = listed
+            .iter()
+            .map(|c| (c.path.as_str(), c.reason.as_str()))
+            .collect();
         assert_eq!(
             lines,
             [
@@ -220,9 +306,17 @@ mod tests {
 
     #[test]
     fn without_any_link_each_way_says_what_is_wrong() {
-        let b = Route { conn: 1, via: "b".into(), cost: ms(20), hops: 2 };
+        let b = Route {
+            conn: 1,
+            via: "b".into(),
+            cost: ms(20),
+            hops: 2,
+        };
         let facts = KnownPaths {
-            routes: vec![(&b, Some("b carries no links of other sites (gateway.relay)".to_owned()))],
+            routes: vec![(
+                &b,
+                Some("b carries no links of other sites (gateway.relay)".to_owned()),
+            )],
             neighbours: vec!["b"],
             dialable: true,
             direct_error: "quic: timed out",
@@ -231,6 +325,9 @@ mod tests {
         let listed = candidates(&facts);
         assert!(listed.iter().all(|c| !c.chosen));
         assert_eq!(listed[0].reason, "quic: timed out");
-        assert_eq!(listed[1].reason, "failed: b carries no links of other sites (gateway.relay)");
+        assert_eq!(
+            listed[1].reason,
+            "failed: b carries no links of other sites (gateway.relay)"
+        );
     }
 }

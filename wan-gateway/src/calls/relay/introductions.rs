@@ -1,8 +1,9 @@
 //! Selects datacenters known by hearsay only, to open a relayed link to them for proof.
 //!
-//! Gateways of the previous release do not sign records, and report the datacenters that they know, so a peer may invent some. A datacenter
-//! counts only once a gateway of its own has confirmed it: if it cannot be dialled, over a relayed link. A few are tried at a time, in
-//! turn, so that invented ones do not delay real ones for long.
+//! Gateways of the previous release do not sign records, and report the datacenters that they know,
+//! so a peer may invent some. A datacenter counts only once a gateway of its own has confirmed it:
+//! if it cannot be dialled, over a relayed link. A few are tried at a time, in turn, so that
+//! invented ones do not delay real ones for long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -25,14 +26,23 @@ pub(crate) struct Introductions {
 impl Introductions {
     /// Updates the datacenters that are known by hearsay only, and that a relay can reach.
     pub(crate) fn update(&mut self, now: Instant, strangers: &BTreeSet<String>) {
-        self.due.retain(|datacenter, until| now < *until && strangers.contains(datacenter));
-        let later = strangers.range::<str, _>((Bound::Excluded(self.last.as_str()), Bound::Unbounded));
-        let next = later.chain(strangers).filter(|datacenter| !self.due.contains_key(*datacenter));
-        let next: Vec<&String> = next.take(MAX_CONCURRENT_INTRODUCTIONS.saturating_sub(self.due.len())).collect();
+        self.due
+            .retain(|datacenter, until| now < *until && strangers.contains(datacenter));
+        let later =
+            strangers.range::<str, _>((Bound::Excluded(self.last.as_str()), Bound::Unbounded));
+        let next = later
+            .chain(strangers)
+            .filter(|datacenter| !self.due.contains_key(*datacenter));
+        let next: Vec<&String> = next
+            .take(MAX_CONCURRENT_INTRODUCTIONS.saturating_sub(self.due.len()))
+            .collect();
         if let Some(last) = next.last() {
             self.last = (*last).clone();
         }
-        self.due.extend(next.into_iter().map(|datacenter| (datacenter.clone(), now + INTRODUCTION_TIMEOUT)));
+        self.due.extend(
+            next.into_iter()
+                .map(|datacenter| (datacenter.clone(), now + INTRODUCTION_TIMEOUT)),
+        );
     }
 
     /// Datacenters being tried.

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "tests shake hands over streams in memory")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests shake hands over streams in memory"
+)]
 //! Checks that a relaying datacenter can neither read nor alter the data.
 
 use std::sync::Arc;
@@ -16,12 +19,20 @@ fn gateways(names: &[&str]) -> Vec<Tls> {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("data");
     let issued = issue_for_dev(&dir, "consul", names).unwrap();
-    issued.into_iter().map(|f| Tls::new(Material::load(f.gateway, "consul").unwrap(), "consul", None)).collect()
+    issued
+        .into_iter()
+        .map(|f| Tls::new(Material::load(f.gateway, "consul").unwrap(), "consul", None))
+        .collect()
 }
 
-async fn connect(tls: &Tls, io: DuplexStream) -> std::io::Result<tokio_rustls::client::TlsStream<DuplexStream>> {
+async fn connect(
+    tls: &Tls,
+    io: DuplexStream,
+) -> std::io::Result<tokio_rustls::client::TlsStream<DuplexStream>> {
     let name = ServerName::try_from("gateway.dc3.consul").unwrap();
-    TlsConnector::from(tls.relay_client("dc3")).connect(name, io).await
+    TlsConnector::from(tls.relay_client("dc3"))
+        .connect(name, io)
+        .await
 }
 
 #[tokio::test]
@@ -39,7 +50,8 @@ async fn a_middle_with_a_certificate_of_its_own_cannot_be_the_end() {
 
 #[tokio::test]
 async fn a_middle_sees_no_plaintext_and_can_alter_nothing() {
-    let [one, _two, three] = <[Tls; 3]>::try_from(gateways(&["dc1", "dc2", "dc3", "dc4"])[..3].to_vec()).unwrap();
+    let [one, _two, three] =
+        <[Tls; 3]>::try_from(gateways(&["dc1", "dc2", "dc3", "dc4"])[..3].to_vec()).unwrap();
     let secret = b"a catalogue that is nobody else's business";
     for alter in [false, true] {
         let (near, middle_near) = tokio::io::duplex(64 << 10);

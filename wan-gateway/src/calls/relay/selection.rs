@@ -64,14 +64,15 @@ const DIRECT_LINK_STABLE_TIME: Duration = Duration::from_secs(3);
 /// How long a failed path is avoided; doubles up to [`MAX_PATH_BACKOFF`].
 const MIN_PATH_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_PATH_BACKOFF: Duration = Duration::from_secs(10);
-/// Timeout for a dial. Four round trips are added, and the time for which its path was last avoided, so that a slow datacenter is linked in
-/// the end.
+/// Timeout for a dial. Four round trips are added, and the time for which its path was last
+/// avoided, so that a slow datacenter is linked in the end.
 const BASE_DIAL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Most that is added.
 const MAX_EXTRA_DIAL_TIME: Duration = Duration::from_secs(4);
 /// Time after its deadline when a dial without a result counts as failed.
 const DIAL_RESULT_GRACE: Duration = Duration::from_secs(1);
-/// Shortest time between two changes of path; doubles up to [`MAX_HOLD_DOWN`], and starts again after a pause as long as that.
+/// Shortest time between two changes of path; doubles up to [`MAX_HOLD_DOWN`], and starts again
+/// after a pause as long as that.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(2);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(60);
 /// Time for which two links must both work before one is closed.
@@ -192,13 +193,23 @@ impl RelayTarget {
         let routes: Vec<&Route> = routes.iter().filter(|r| !silent(&r.via)).copied().collect();
         let route = self.select_path(now, &routes).filter(|_| now >= since)?;
         let changes = count_change(now, since, changes);
-        self.bypass_hold_down = (now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes), changes);
+        self.bypass_hold_down = (
+            now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, changes),
+            changes,
+        );
         Some(route)
     }
 
     /// Selects the cheapest path that is not being avoided.
     fn select_path<'a>(&self, now: Instant, routes: &[&'a Route]) -> Option<&'a Route> {
-        routes.iter().find(|route| self.avoid.get(&route.via).is_none_or(|(until, _, _)| *until <= now)).copied()
+        routes
+            .iter()
+            .find(|route| {
+                self.avoid
+                    .get(&route.via)
+                    .is_none_or(|(until, _, _)| *until <= now)
+            })
+            .copied()
     }
 }
 
@@ -214,11 +225,16 @@ pub struct Relays {
 impl Relays {
     /// Starts without links. `own`: our datacenter.
     pub fn new(own: &str, rng: StdRng) -> Self {
-        Self { own: own.to_owned(), targets: BTreeMap::new(), attempts: FIRST_ATTEMPT, rng }
+        Self {
+            own: own.to_owned(),
+            targets: BTreeMap::new(),
+            attempts: FIRST_ATTEMPT,
+            rng,
+        }
     }
 
-    /// Returns the actions for now. `table`: paths over established direct links; `links`: relayed links in any state; `silent`: neighbours
-    /// with an overdue probe.
+    /// Returns the actions for now. `table`: paths over established direct links; `links`: relayed
+    /// links in any state; `silent`: neighbours with an overdue probe.
     pub fn next_actions(
         &mut self,
         now: Instant,
@@ -228,11 +244,14 @@ impl Relays {
     ) -> Vec<RelayAction> {
         // Track the datacenters that have a relayed link, or may need one.
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
-        self.targets.retain(|dc, _| table.contains_key(dc) || linked(dc));
+        self.targets
+            .retain(|dc, _| table.contains_key(dc) || linked(dc));
         for (dc, routes) in table {
             let relayed = routes.iter().all(|r| r.hops > 1);
             if (relayed || linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
-                self.targets.entry(dc.clone()).or_insert_with(|| RelayTarget::new(now));
+                self.targets
+                    .entry(dc.clone())
+                    .or_insert_with(|| RelayTarget::new(now));
             }
         }
 
@@ -246,8 +265,15 @@ impl Relays {
             let routes: Vec<&Route> = all.iter().filter(|r| r.hops > 1).collect();
             // Links that were given up are ignored.
             let is_closing = |l: &Relay| matches!(l.state, State::Draining | State::Closed);
-            let existing: Vec<&Relay> = links.iter().filter(|l| l.datacenter == *target && !is_closing(l)).collect();
-            let up: Vec<&Relay> = existing.iter().filter(|l| l.state == State::Up).copied().collect();
+            let existing: Vec<&Relay> = links
+                .iter()
+                .filter(|l| l.datacenter == *target && !is_closing(l))
+                .collect();
+            let up: Vec<&Relay> = existing
+                .iter()
+                .filter(|l| l.state == State::Up)
+                .copied()
+                .collect();
             for link in up.iter().filter(|l| l.ours) {
                 entry.avoid.remove(&link.via);
             }
@@ -258,15 +284,22 @@ impl Relays {
                 if silent.contains(target) {
                     entry.direct_since = Some(now);
                     let dial = existing.is_empty() && entry.attempt.is_none();
-                    if let Some(route) =
-                        dial.then(|| entry.path_around_silence(now, &routes, |via| silent.contains(via))).flatten()
+                    if let Some(route) = dial
+                        .then(|| {
+                            entry.path_around_silence(now, &routes, |via| silent.contains(via))
+                        })
+                        .flatten()
                     {
                         actions.push(start_dial(now, entry, &mut self.attempts, target, route));
                     }
                 } else if now.saturating_duration_since(since) >= DIRECT_LINK_STABLE_TIME {
                     entry.attempt = None;
                     entry.missing_since = None;
-                    actions.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
+                    actions.extend(
+                        up.iter()
+                            .filter(|l| l.ours)
+                            .map(|l| RelayAction::Retire(l.conn)),
+                    );
                 }
                 continue;
             }
@@ -275,30 +308,56 @@ impl Relays {
             // Give up a dial whose result is overdue.
             if entry.attempt.as_ref().is_some_and(|a| now >= a.until) {
                 let number = entry.attempt.as_ref().map_or(0, |a| a.number);
-                fail_dial(entry, now, number, "no answer from the dialler".to_owned(), &mut self.rng);
+                fail_dial(
+                    entry,
+                    now,
+                    number,
+                    "no answer from the dialler".to_owned(),
+                    &mut self.rng,
+                );
             }
             // The neighbour that was asked is gone: do not wait for it.
-            if entry.attempt.as_ref().is_some_and(|a| routes.iter().all(|r| r.via != a.via)) {
+            if entry
+                .attempt
+                .as_ref()
+                .is_some_and(|a| routes.iter().all(|r| r.via != a.via))
+            {
                 entry.attempt = None;
             }
 
             // With links on demand, close ours once no call uses or requests one.
             let has_lesser_name = self.own.as_str() < target.as_str();
-            let requested = entry.requested.is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT);
+            let requested = entry
+                .requested
+                .is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT);
             let idle = up.iter().all(|l| l.idle >= IDLE_TIMEOUT);
             if !is_eager && !requested && idle {
                 entry.missing_since = None;
-                actions.extend(up.iter().filter(|l| l.ours).map(|l| RelayAction::Retire(l.conn)));
+                actions.extend(
+                    up.iter()
+                        .filter(|l| l.ours)
+                        .map(|l| RelayAction::Retire(l.conn)),
+                );
                 continue;
             }
 
             // When a call requests a link, do not wait for the other end, which may not need one.
             entry.broke |= !is_eager && requested;
-            let to_dial =
-                path_to_dial(now, entry, has_lesser_name, &routes, &up, silent, existing.iter().any(|l| l.ours));
-            // Wait for a link that is being established, unless its relay is gone. Only one end waits for the other's.
+            let to_dial = path_to_dial(
+                now,
+                entry,
+                has_lesser_name,
+                &routes,
+                &up,
+                silent,
+                existing.iter().any(|l| l.ours),
+            );
+            // Wait for a link that is being established, unless its relay is gone. Only one end
+            // waits for the other's.
             let is_greeting = existing.iter().any(|l| {
-                l.state == State::Greeting && (l.ours || !has_lesser_name) && routes.iter().any(|r| r.via == l.via)
+                l.state == State::Greeting
+                    && (l.ours || !has_lesser_name)
+                    && routes.iter().any(|r| r.via == l.via)
             });
             if let (Some(route), None, false) = (to_dial, &entry.attempt, is_greeting) {
                 actions.push(start_dial(now, entry, &mut self.attempts, target, route));
@@ -307,7 +366,9 @@ impl Relays {
             // Once several links have worked for a while, the end with the lesser name keeps one.
             if up.len() < 2 {
                 entry.redundant_since = None;
-            } else if now.saturating_duration_since(*entry.redundant_since.get_or_insert(now)) >= SURPLUS_LINK_DELAY {
+            } else if now.saturating_duration_since(*entry.redundant_since.get_or_insert(now))
+                >= SURPLUS_LINK_DELAY
+            {
                 entry.redundant_since = None;
                 if has_lesser_name {
                     actions.extend(surplus_links(&routes, &up).map(RelayAction::Retire));
@@ -324,13 +385,17 @@ impl Relays {
         }
     }
 
-    /// Datacenters without a direct link that a relay may reach shortly, and whether no dial has failed since the last success. A single
-    /// failure says little, as on a busy machine, and the next dial follows at once.
+    /// Datacenters without a direct link that a relay may reach shortly, and whether no dial has
+    /// failed since the last success. A single failure says little, as on a busy machine, and the
+    /// next dial follows at once.
     pub fn promising(&self, now: Instant) -> impl Iterator<Item = (&str, bool)> {
-        let soon = move |(until, failures, _): &(Instant, u32, String)| *until <= now || *failures <= 1;
-        let open = move |entry: &RelayTarget| entry.attempt.is_some() || entry.avoid.values().all(soon);
+        let soon =
+            move |(until, failures, _): &(Instant, u32, String)| *until <= now || *failures <= 1;
+        let open =
+            move |entry: &RelayTarget| entry.attempt.is_some() || entry.avoid.values().all(soon);
         let far = self.targets.iter().filter(|(_, entry)| entry.relayed);
-        far.filter(move |(_, entry)| open(entry)).map(|(target, entry)| (target.as_str(), entry.avoid.is_empty()))
+        far.filter(move |(_, entry)| open(entry))
+            .map(|(target, entry)| (target.as_str(), entry.avoid.is_empty()))
     }
 
     /// Notes that a dial failed.
@@ -340,19 +405,22 @@ impl Relays {
         }
     }
 
-    /// Notes that the peer closed a new link, for instance because it rejects our certificate. Without a pause it would be dialled over and
-    /// over.
+    /// Notes that the peer closed a new link, for instance because it rejects our certificate.
+    /// Without a pause it would be dialled over and over.
     pub fn refused(&mut self, now: Instant, target: &str, via: &str, reason: String) {
         if let Some(entry) = self.targets.get_mut(target) {
             avoid_path(entry, now, via.to_owned(), reason, &mut self.rng);
         }
     }
 
-    /// Notes that a dial succeeded; the connection is passed to [`Relays::next_actions`] from now on. Returns the number of links on its
-    /// path, if known.
+    /// Notes that a dial succeeded; the connection is passed to [`Relays::next_actions`] from now
+    /// on. Returns the number of links on its path, if known.
     pub fn connected(&mut self, target: &str, attempt: u64) -> Option<u32> {
         let entry = self.targets.get_mut(target)?;
-        entry.attempt.take_if(|a| a.number == attempt).map(|dial| dial.hops)
+        entry
+            .attempt
+            .take_if(|a| a.number == attempt)
+            .map(|dial| dial.hops)
     }
 
     /// Error of the last dial through a neighbour, while that path is avoided.
@@ -377,29 +445,51 @@ impl Relays {
             let missing_since = entry.missing_since?;
             let polite = missing_since + PEER_DIALS_FIRST_DELAY;
             let again = entry.avoid.values().map(|(until, _, _)| *until).min();
-            [Some(polite), again].into_iter().flatten().filter(|at| *at > now).min()
+            [Some(polite), again]
+                .into_iter()
+                .flatten()
+                .filter(|at| *at > now)
+                .min()
         };
-        self.targets.values().filter(|entry| entry.attempt.is_none()).filter_map(next_dial).min()
+        self.targets
+            .values()
+            .filter(|entry| entry.attempt.is_none())
+            .filter_map(next_dial)
+            .min()
     }
 
-    /// Checks the invariants of the module comment. Simulations call it after every step; the product never does.
+    /// Checks the invariants of the module comment. Simulations call it after every step; the
+    /// product never does.
     ///
     /// # Panics
     ///
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
-        assert!(self.targets.len() <= MAX_TARGETS, "{} datacenters are tracked", self.targets.len());
+        assert!(
+            self.targets.len() <= MAX_TARGETS,
+            "{} datacenters are tracked",
+            self.targets.len()
+        );
 
         let mut numbers = BTreeSet::new();
         for (target, entry) in &self.targets {
             if let Some(Attempt { number, hops, .. }) = entry.attempt {
                 let was_issued = number > FIRST_ATTEMPT && number <= self.attempts;
-                assert!(was_issued && numbers.insert(number), "the dial to {target} has no number of its own");
+                assert!(
+                    was_issued && numbers.insert(number),
+                    "the dial to {target} has no number of its own"
+                );
                 assert!(hops > 1, "the dial to {target} is not relayed");
             }
-            assert!(!entry.relayed || entry.direct_since.is_none(), "{target} is both direct and relayed only");
+            assert!(
+                !entry.relayed || entry.direct_since.is_none(),
+                "{target} is both direct and relayed only"
+            );
             for (via, (_, failures, _)) in &entry.avoid {
-                assert!(*failures > 0, "the path to {target} through {via} is avoided without a failure");
+                assert!(
+                    *failures > 0,
+                    "the path to {target} through {via} is avoided without a failure"
+                );
             }
         }
     }
@@ -407,7 +497,11 @@ impl Relays {
 
 /// Number of changes after another one now. `since`: earliest time that was set for it.
 fn count_change(now: Instant, since: Instant, changes: u32) -> u32 {
-    if now.saturating_duration_since(since) > MAX_HOLD_DOWN { 1 } else { changes.saturating_add(1) }
+    if now.saturating_duration_since(since) > MAX_HOLD_DOWN {
+        1
+    } else {
+        changes.saturating_add(1)
+    }
 }
 
 /// How long a path is avoided after so many failures.
@@ -415,15 +509,34 @@ fn path_backoff(failures: u32) -> Duration {
     backoff::delay_without_jitter(MIN_PATH_BACKOFF, MAX_PATH_BACKOFF, failures)
 }
 
-fn start_dial(now: Instant, entry: &mut RelayTarget, attempts: &mut u64, target: &str, route: &Route) -> RelayAction {
+fn start_dial(
+    now: Instant,
+    entry: &mut RelayTarget,
+    attempts: &mut u64,
+    target: &str,
+    route: &Route,
+) -> RelayAction {
     *attempts += 1;
     // The cost is reported by others, so it is limited.
-    let avoided = entry.avoid.get(&route.via).map_or(Duration::ZERO, |(_, failures, _)| path_backoff(*failures));
+    let avoided = entry
+        .avoid
+        .get(&route.via)
+        .map_or(Duration::ZERO, |(_, failures, _)| path_backoff(*failures));
     let deadline = BASE_DIAL_TIMEOUT + (route.cost * 4 + avoided).min(MAX_EXTRA_DIAL_TIME);
     let number = *attempts;
     let until = now + deadline + DIAL_RESULT_GRACE;
-    entry.attempt = Some(Attempt { number, via: route.via.clone(), hops: route.hops, until });
-    RelayAction::Dial { target: target.to_owned(), via: route.via.clone(), attempt: number, deadline }
+    entry.attempt = Some(Attempt {
+        number,
+        via: route.via.clone(),
+        hops: route.hops,
+        until,
+    });
+    RelayAction::Dial {
+        target: target.to_owned(),
+        via: route.via.clone(),
+        attempt: number,
+        deadline,
+    }
 }
 
 /// Selects the path to dial now, if any.
@@ -441,10 +554,12 @@ fn path_to_dial<'a>(
     let best = entry.select_path(now, routes);
 
     if sound.is_empty() {
-        // No link works, or its path is gone and it will break: dial at once, but not from both ends.
+        // No link works, or its path is gone and it will break: dial at once, but not from both
+        // ends.
         let since = *entry.missing_since.get_or_insert(now);
         entry.broke |= ours;
-        let wait = !(has_lesser_name || entry.broke) && now.saturating_duration_since(since) < PEER_DIALS_FIRST_DELAY;
+        let wait = !(has_lesser_name || entry.broke)
+            && now.saturating_duration_since(since) < PEER_DIALS_FIRST_DELAY;
         return best.filter(|_| !wait);
     }
     entry.missing_since = None;
@@ -455,8 +570,9 @@ fn path_to_dial<'a>(
         if !(has_lesser_name || ours) {
             return None;
         }
-        return entry
-            .path_around_silence(now, routes, |via| silent.contains(via) || sound.iter().any(|l| l.via == via));
+        return entry.path_around_silence(now, routes, |via| {
+            silent.contains(via) || sound.iter().any(|l| l.via == via)
+        });
     }
 
     // A link works: only the end with the lesser name changes to a cheaper path.
@@ -469,35 +585,60 @@ fn path_to_dial<'a>(
     if !has_lesser_name || !cheaper(best.cost, current) || now < entry.hold_down_until {
         return None;
     }
-    // With two hops, the link takes the only path through its relay; extra time is spent at its ends.
+    // With two hops, the link takes the only path through its relay; extra time is spent at its
+    // ends.
     if sound.iter().any(|l| l.via == best.via && l.hops == Some(2)) {
         return None;
     }
 
     entry.changes = count_change(now, entry.hold_down_until, entry.changes);
-    entry.hold_down_until = now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, entry.changes);
+    entry.hold_down_until =
+        now + backoff::delay_without_jitter(MIN_HOLD_DOWN, MAX_HOLD_DOWN, entry.changes);
     Some(best)
 }
 
-/// Of several working links, all but one. The oldest stays, among those whose path still exists and that are about as near as the nearest.
+/// Of several working links, all but one. The oldest stays, among those whose path still exists and
+/// that are about as near as the nearest.
 fn surplus_links<'a>(routes: &[&Route], up: &'a [&'a Relay]) -> impl Iterator<Item = ConnId> + 'a {
     let sound = |l: &&&Relay| routes.iter().any(|route| route.via == l.via);
     let rtt = |l: &Relay| l.rtt.unwrap_or(Duration::MAX);
     let any_sound = up.iter().any(|l| sound(&l));
     let fit: Vec<&&Relay> = up.iter().filter(|l| sound(l) || !any_sound).collect();
     let nearest = fit.iter().map(|l| rtt(l)).min().unwrap_or_default();
-    let stays = fit.iter().filter(|l| rtt(l) == nearest || !cheaper(nearest, rtt(l))).map(|l| l.conn).min();
-    up.iter().map(|l| l.conn).filter(move |conn| Some(*conn) != stays)
+    let stays = fit
+        .iter()
+        .filter(|l| rtt(l) == nearest || !cheaper(nearest, rtt(l)))
+        .map(|l| l.conn)
+        .min();
+    up.iter()
+        .map(|l| l.conn)
+        .filter(move |conn| Some(*conn) != stays)
 }
 
-fn fail_dial(entry: &mut RelayTarget, now: Instant, attempt: u64, reason: String, rng: &mut StdRng) {
+fn fail_dial(
+    entry: &mut RelayTarget,
+    now: Instant,
+    attempt: u64,
+    reason: String,
+    rng: &mut StdRng,
+) {
     if let Some(failed) = entry.attempt.take_if(|a| a.number == attempt) {
         avoid_path(entry, now, failed.via, reason, rng);
     }
 }
 
-fn avoid_path(entry: &mut RelayTarget, now: Instant, via: String, reason: String, rng: &mut StdRng) {
-    let failures = entry.avoid.get(&via).map_or(0, |(_, failures, _)| *failures).saturating_add(1);
+fn avoid_path(
+    entry: &mut RelayTarget,
+    now: Instant,
+    via: String,
+    reason: String,
+    rng: &mut StdRng,
+) {
+    let failures = entry
+        .avoid
+        .get(&via)
+        .map_or(0, |(_, failures, _)| *failures)
+        .saturating_add(1);
     let until = now + path_backoff(failures).mul_f64(rng.random_range(0.6..1.0));
     entry.avoid.insert(via, (until, failures, reason));
 }

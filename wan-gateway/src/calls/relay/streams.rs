@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "moves bytes of relayed links, shakes hands inside them")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "moves bytes of relayed links, shakes hands inside them"
+)]
 //! Opens, forwards and accepts the streams of relayed links.
 
 use std::collections::BTreeSet;
@@ -67,7 +70,12 @@ pub(crate) struct RelayHandler {
 }
 
 /// Serves a request for a relayed link.
-pub(crate) async fn serve(handler: RelayHandler, headers: &HeaderMap, incoming: Incoming, out: Outgoing) {
+pub(crate) async fn serve(
+    handler: RelayHandler,
+    headers: &HeaderMap,
+    incoming: Incoming,
+    out: Outgoing,
+) {
     let out = out.with_priority(PRIORITY);
     match admit(&handler, headers) {
         Ok((RelayDecision::Ours, permit)) => accept(handler, incoming, out, permit).await,
@@ -82,24 +90,38 @@ pub(crate) async fn serve(handler: RelayHandler, headers: &HeaderMap, incoming: 
     }
 }
 
-fn admit(handler: &RelayHandler, headers: &HeaderMap) -> Result<(RelayDecision, OwnedSemaphorePermit), Refusal> {
+fn admit(
+    handler: &RelayHandler,
+    headers: &HeaderMap,
+) -> Result<(RelayDecision, OwnedSemaphorePermit), Refusal> {
     let relay_request = RelayRequest::read(headers)?;
     let removed = handler.removed.load();
-    if let Some(datacenter) =
-        relay_request.passed.iter().chain([&relay_request.target]).find(|datacenter| removed.contains(*datacenter))
+    if let Some(datacenter) = relay_request
+        .passed
+        .iter()
+        .chain([&relay_request.target])
+        .find(|datacenter| removed.contains(*datacenter))
     {
         return Err(Refusal::Removed(datacenter.clone()));
     }
     let own = &handler.config.datacenter;
     let verdict = relay_request.decide(own, &handler.from, handler.config.relay)?;
-    let permit = handler.budget.relay(Instant::now()).map_err(|status| Refusal::Full(status.message().to_owned()))?;
+    let permit = handler
+        .budget
+        .relay(Instant::now())
+        .map_err(|status| Refusal::Full(status.message().to_owned()))?;
     Ok((verdict, permit))
 }
 
 async fn refuse(mut out: Outgoing, status: &Status) {
     let response = status.clone().into_http::<()>();
-    let Ok(head) = frame::answer_head(response.status(), response.headers()) else { return };
-    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+    let Ok(head) = frame::answer_head(response.status(), response.headers()) else {
+        return;
+    };
+    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head]))
+        .await
+        .is_ok_and(|w| w.is_ok())
+    {
         out.finish();
     }
 }
@@ -112,23 +134,43 @@ async fn forward(
     out: Outgoing,
     _permit: OwnedSemaphorePermit,
 ) {
-    let next = handler.routes.load().next(&relay_request.target, &relay_request.passed);
+    let next = handler
+        .routes
+        .load()
+        .next(&relay_request.target, &relay_request.passed);
     let Some(link) = next else {
-        let sibling = handler.routes.load().relaying_sibling(&relay_request.target);
+        let sibling = handler
+            .routes
+            .load()
+            .relaying_sibling(&relay_request.target);
         if let Some(sibling) = sibling {
-            return Box::pin(pass_to_sibling(&handler, &sibling, relay_request, incoming, out)).await;
+            return Box::pin(pass_to_sibling(
+                &handler,
+                &sibling,
+                relay_request,
+                incoming,
+                out,
+            ))
+            .await;
         }
-        let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
+        let refusal = Refusal::NoPath {
+            own: handler.config.datacenter.clone(),
+            target: relay_request.target,
+        };
         tracing::debug!(from = %handler.from, %refusal, "refused a relayed link");
         return refuse(out, &refusal.status()).await;
     };
-    let (onward, back) = match tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await {
-        Ok(Ok(opened)) => opened,
-        _ => {
-            let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
-            return refuse(out, &refusal.status()).await;
-        }
-    };
+    let (onward, back) =
+        match tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await {
+            Ok(Ok(opened)) => opened,
+            _ => {
+                let refusal = Refusal::NoPath {
+                    own: handler.config.datacenter.clone(),
+                    target: relay_request.target,
+                };
+                return refuse(out, &refusal.status()).await;
+            }
+        };
 
     tracing::debug!(from = %handler.from, via = link.datacenter, target = relay_request.target, "relaying a link");
     let count = |from: &str, to: &str| metrics::counter!("causeway_gateway_relayed_bytes_total", "from" => from.to_owned(), "to" => to.to_owned());
@@ -145,8 +187,9 @@ async fn forward(
     }
 }
 
-/// Copies data in one direction, decoding only its frames. Ends after [`STALL_TIMEOUT`] without progress, so that a slow reader does not take up
-/// the flow control window of the link before. Both directions count towards the neighbour that requested the link.
+/// Copies data in one direction, decoding only its frames. Ends after [`STALL_TIMEOUT`] without
+/// progress, so that a slow reader does not take up the flow control window of the link before.
+/// Both directions count towards the neighbour that requested the link.
 async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: impl Fn(usize)) {
     let mut next = None;
     loop {
@@ -178,7 +221,9 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
                     Err(_) => return,
                 }
             }
-            Ok(Some(Item::Head { status, headers, .. })) => {
+            Ok(Some(Item::Head {
+                status, headers, ..
+            })) => {
                 let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
                 match frame::answer_head(status, &headers) {
                     Ok(head) => to.write(&mut [head]).await,
@@ -194,7 +239,8 @@ async fn copy(budget: &PeerBudget, mut from: Incoming, mut to: Outgoing, count: 
     }
 }
 
-/// Passes a stream to another gateway of our datacenter, which has the link to the next hop: see [`forward_for_sibling`].
+/// Passes a stream to another gateway of our datacenter, which has the link to the next hop: see
+/// [`forward_for_sibling`].
 async fn pass_to_sibling(
     handler: &RelayHandler,
     sibling: &Sibling,
@@ -202,38 +248,68 @@ async fn pass_to_sibling(
     incoming: Incoming,
     mut out: Outgoing,
 ) {
-    let Ok(headers) = relay_request.headers() else { return refuse(out, &Refusal::Malformed.status()).await };
+    let Ok(headers) = relay_request.headers() else {
+        return refuse(out, &Refusal::Malformed.status()).await;
+    };
     let budget = Arc::clone(&handler.budget);
     let delay = move |size: usize| budget.relay_delay(Instant::now(), size);
 
-    let opened = sibling.open_stream(PATH, headers, into_body(incoming, std::future::pending(), delay.clone()));
+    let opened = sibling.open_stream(
+        PATH,
+        headers,
+        into_body(incoming, std::future::pending(), delay.clone()),
+    );
     let Ok(Ok(response)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, opened).await else {
-        let refusal = Refusal::NoPath { own: handler.config.datacenter.clone(), target: relay_request.target };
+        let refusal = Refusal::NoPath {
+            own: handler.config.datacenter.clone(),
+            target: relay_request.target,
+        };
         return refuse(out, &refusal.status()).await;
     };
 
     let (response, body) = response.into_parts();
-    let Ok(head) = frame::answer_head(response.status, &response.headers) else { return };
-    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+    let Ok(head) = frame::answer_head(response.status, &response.headers) else {
+        return;
+    };
+    if tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head]))
+        .await
+        .is_ok_and(|written| written.is_ok())
+    {
         tracing::debug!(from = %handler.from, gateway = sibling.name, target = relay_request.target, "relaying a link through another gateway");
-        handler.context.stop.run_until_cancelled(Box::pin(write_body(body, out, delay))).await;
+        handler
+            .context
+            .stop
+            .run_until_cancelled(Box::pin(write_body(body, out, delay)))
+            .await;
     }
 }
 
-/// Forwards a stream that another gateway of our datacenter has admitted. That one applies the limits of the neighbour.
+/// Forwards a stream that another gateway of our datacenter has admitted. That one applies the
+/// limits of the neighbour.
 pub(crate) async fn forward_for_sibling(
     config: &Config,
     routes: &ArcSwap<Routes>,
     context: &TcpContext,
     request: Request,
 ) -> Result<Response, Status> {
-    let relay_request = RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
+    let relay_request =
+        RelayRequest::read(request.headers()).map_err(|refusal| refusal.status())?;
     if !config.relay {
         return Err(Refusal::Closed(config.datacenter.clone()).status());
     }
-    let no_path = || Refusal::NoPath { own: config.datacenter.clone(), target: relay_request.target.clone() }.status();
-    let link = routes.load().next(&relay_request.target, &relay_request.passed).ok_or_else(no_path)?;
-    let Ok(Ok((onward, mut back))) = tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await
+    let no_path = || {
+        Refusal::NoPath {
+            own: config.datacenter.clone(),
+            target: relay_request.target.clone(),
+        }
+        .status()
+    };
+    let link = routes
+        .load()
+        .next(&relay_request.target, &relay_request.passed)
+        .ok_or_else(no_path)?;
+    let Ok(Ok((onward, mut back))) =
+        tokio::time::timeout(OPEN_STREAM_TIMEOUT, open(&link, &relay_request)).await
     else {
         return Err(no_path());
     };
@@ -253,7 +329,9 @@ pub(crate) async fn forward_for_sibling(
         }
     });
 
-    let Ok(Ok(Some(Item::Head { headers, .. }))) = tokio::time::timeout(HANDSHAKE_TIMEOUT, back.next()).await else {
+    let Ok(Ok(Some(Item::Head { headers, .. }))) =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, back.next()).await
+    else {
         return Err(no_path());
     };
     let traffic = Arc::clone(&link.traffic);
@@ -274,8 +352,8 @@ fn is_lost(link: &Link) -> impl Future<Output = ()> + Send + use<> {
     }
 }
 
-/// Turns the data of a stream into a body that ends with `until` at the latest. `delay` gets the size of each piece, and says how long to
-/// hold it back.
+/// Turns the data of a stream into a body that ends with `until` at the latest. `delay` gets the
+/// size of each piece, and says how long to hold it back.
 fn into_body(
     incoming: Incoming,
     until: impl Future<Output = ()> + Send + 'static,
@@ -295,10 +373,13 @@ fn into_body(
     Body::new(StreamBody::new(chunks.take_until(until)))
 }
 
-/// Writes a body to a stream, which is reset after an error or [`STALL_TIMEOUT`] without progress. `delay`: see [`into_body`].
+/// Writes a body to a stream, which is reset after an error or [`STALL_TIMEOUT`] without progress.
+/// `delay`: see [`into_body`].
 async fn write_body(mut body: Body, mut out: Outgoing, delay: impl Fn(usize) -> Duration + Send) {
     while let Some(chunk) = body.frame().await {
-        let Ok(Ok(data)) = chunk.map(Frame::into_data) else { return };
+        let Ok(Ok(data)) = chunk.map(Frame::into_data) else {
+            return;
+        };
         sleep_unless_zero(delay(data.len())).await;
         if !tokio::time::timeout(STALL_TIMEOUT, out.write(&mut frame::data(data)))
             .await
@@ -329,7 +410,10 @@ enum OpenError {
 }
 
 /// Opens a stream to a neighbour, and sends the request for a relayed link on it.
-async fn open(link: &Link, relay_request: &RelayRequest) -> Result<(Outgoing, Incoming), OpenError> {
+async fn open(
+    link: &Link,
+    relay_request: &RelayRequest,
+) -> Result<(Outgoing, Incoming), OpenError> {
     let head = relay_request.head()?;
     let (send, recv) = link.conn.open_bi().await?;
     // Counted as relayed traffic by the caller, and not as calls.
@@ -340,16 +424,36 @@ async fn open(link: &Link, relay_request: &RelayRequest) -> Result<(Outgoing, In
 }
 
 /// Accepts a relayed link at its target; the TLS handshake inside identifies the requester.
-async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, permit: OwnedSemaphorePermit) {
-    let Ok(head) = frame::answer_head(StatusCode::OK, &HeaderMap::new()) else { return };
-    if !tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|w| w.is_ok()) {
+async fn accept(
+    handler: RelayHandler,
+    incoming: Incoming,
+    mut out: Outgoing,
+    permit: OwnedSemaphorePermit,
+) {
+    let Ok(head) = frame::answer_head(StatusCode::OK, &HeaderMap::new()) else {
+        return;
+    };
+    if !tokio::time::timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head]))
+        .await
+        .is_ok_and(|w| w.is_ok())
+    {
         return;
     }
-    let RelayHandler { tls, context, events, from, remote, .. } = handler;
+    let RelayHandler {
+        tls,
+        context,
+        events,
+        from,
+        remote,
+        ..
+    } = handler;
     let io = pipe(incoming, out, Arc::default(), Some(permit), &context);
     let began = Instant::now();
     let work = async {
-        let stream = TlsAcceptor::from(tls.relay_server()).accept(io).await.map_err(|e| e.to_string())?;
+        let stream = TlsAcceptor::from(tls.relay_server())
+            .accept(io)
+            .await
+            .map_err(|e| e.to_string())?;
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(RELAY_ALPN) {
             return Err("the peer is not a gateway".to_owned());
@@ -357,8 +461,22 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let via = Some(Arc::clone(&from));
         let handshake_time = Some(began.elapsed());
-        let peer = TcpPeer { remote, kind: TransportKind::Relay, via, dialler: false, handshake_time, chain };
-        Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop).await
+        let peer = TcpPeer {
+            remote,
+            kind: TransportKind::Relay,
+            via,
+            dialler: false,
+            handshake_time,
+            chain,
+        };
+        Tcp::start(
+            stream,
+            peer,
+            &context.settings,
+            &context.tasks,
+            &context.stop,
+        )
+        .await
     };
 
     let result = tokio::select! {
@@ -368,7 +486,9 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
     match result {
         Ok(Ok(tcp)) => {
             // Fails when the gateway stops.
-            let _ = events.send(LinkEvent::Accepted(Transport::Tcp(Box::new(tcp)))).await;
+            let _ = events
+                .send(LinkEvent::Accepted(Transport::Tcp(Box::new(tcp))))
+                .await;
         }
         Ok(Err(error)) => {
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
@@ -378,18 +498,34 @@ async fn accept(handler: RelayHandler, incoming: Incoming, mut out: Outgoing, pe
     }
 }
 
-/// Opens a relayed link to `target` through the neighbour at the other end of `link`. `own`: our datacenter.
-pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str) -> Result<Transport, String> {
-    let relay_request = RelayRequest { target: target.to_owned(), passed: vec![own.to_owned()] };
+/// Opens a relayed link to `target` through the neighbour at the other end of `link`. `own`: our
+/// datacenter.
+pub(crate) async fn dial(
+    dialler: &Dialler,
+    own: &str,
+    link: &Link,
+    target: &str,
+) -> Result<Transport, String> {
+    let relay_request = RelayRequest {
+        target: target.to_owned(),
+        passed: vec![own.to_owned()],
+    };
     let began = Instant::now();
-    let (out, incoming) = open(link, &relay_request).await.map_err(|e| e.to_string())?;
+    let (out, incoming) = open(link, &relay_request)
+        .await
+        .map_err(|e| e.to_string())?;
     let refused: Arc<OnceLock<String>> = Arc::default();
     let io = pipe(incoming, out, Arc::clone(&refused), None, &dialler.context);
-    let name = ServerName::try_from(format!("gateway.{target}.{}", dialler.context.settings.domain))
-        .map_err(|e| e.to_string())?;
+    let name = ServerName::try_from(format!(
+        "gateway.{target}.{}",
+        dialler.context.settings.domain
+    ))
+    .map_err(|e| e.to_string())?;
     let connector = TlsConnector::from(dialler.tls.relay_client(target));
-    let stream =
-        connector.connect(name, io).await.map_err(|e| refused.get().cloned().unwrap_or_else(|| e.to_string()))?;
+    let stream = connector
+        .connect(name, io)
+        .await
+        .map_err(|e| refused.get().cloned().unwrap_or_else(|| e.to_string()))?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(RELAY_ALPN) {
         return Err("the server at this address is not a gateway".to_owned());
@@ -406,9 +542,15 @@ pub(crate) async fn dial(dialler: &Dialler, own: &str, link: &Link, target: &str
     };
 
     let context = &dialler.context;
-    Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop)
-        .await
-        .map(|tcp| Transport::Tcp(Box::new(tcp)))
+    Tcp::start(
+        stream,
+        peer,
+        &context.settings,
+        &context.tasks,
+        &context.stop,
+    )
+    .await
+    .map(|tcp| Transport::Tcp(Box::new(tcp)))
 }
 
 /// A byte stream inside the frames of a call. `refused` receives the reason of a refusal.
@@ -434,7 +576,11 @@ fn pipe(
     near
 }
 
-async fn inward(mut incoming: Incoming, mut write: WriteHalf<DuplexStream>, refused: &OnceLock<String>) {
+async fn inward(
+    mut incoming: Incoming,
+    mut write: WriteHalf<DuplexStream>,
+    refused: &OnceLock<String>,
+) {
     loop {
         match incoming.next().await {
             Ok(Some(Item::Data(data))) => {
@@ -443,7 +589,9 @@ async fn inward(mut incoming: Incoming, mut write: WriteHalf<DuplexStream>, refu
                 }
             }
             Ok(Some(Item::Head { headers, .. })) => {
-                if let Some(status) = Status::from_header_map(&headers).filter(|s| s.code() != tonic::Code::Ok) {
+                if let Some(status) =
+                    Status::from_header_map(&headers).filter(|s| s.code() != tonic::Code::Ok)
+                {
                     let _ = refused.set(status.message().to_owned());
                     return;
                 }

@@ -28,29 +28,39 @@ pub(crate) enum Routed {
     Unsent(Request),
 }
 
-/// Passes a call to siblings. `siblings_for` returns those to try for a datacenter; `own`: our datacenter.
+/// Passes a call to siblings. `siblings_for` returns those to try for a datacenter; `own`: our
+/// datacenter.
 pub(crate) async fn call(
     siblings_for: impl FnOnce(&str) -> Vec<Arc<Sibling>>,
     own: &str,
     request_limit: usize,
     request: Request,
 ) -> Routed {
-    let Some(target) = Meta::read(request.headers()).datacenter else { return Routed::Unsent(request) };
+    let Some(target) = Meta::read(request.headers()).datacenter else {
+        return Routed::Unsent(request);
+    };
     let siblings = siblings_for(&target);
     if siblings.is_empty() || is_from_sibling(request.headers(), own) {
         return Routed::Unsent(request);
     }
-    let Ok(class) = admission::class(request.uri().path()) else { return Routed::Unsent(request) };
+    let Ok(class) = admission::class(request.uri().path()) else {
+        return Routed::Unsent(request);
+    };
 
     let (head, body) = request.into_parts();
     let call = match read_body(body, request_limit).await {
-        Ok(body) => BufferedCall { head, body, began: Instant::now() },
+        Ok(body) => BufferedCall {
+            head,
+            body,
+            began: Instant::now(),
+        },
         Err(status) => return Routed::Answered(status.into_http()),
     };
 
     for sibling in siblings {
         if let Some(response) = attempt(&sibling, &call, class.kind == Kind::Write).await {
-            metrics::counter!("causeway_gateway_sibling_calls_total", "datacenter" => target).increment(1);
+            metrics::counter!("causeway_gateway_sibling_calls_total", "datacenter" => target)
+                .increment(1);
             return Routed::Answered(response);
         }
     }
@@ -67,9 +77,13 @@ struct BufferedCall {
 impl BufferedCall {
     /// A copy of the request, with the current age of its idempotency key.
     fn request(&self) -> Request {
-        let mut request = Request::from_parts(self.head.clone(), Body::new(Full::new(self.body.clone())));
+        let mut request =
+            Request::from_parts(self.head.clone(), Body::new(Full::new(self.body.clone())));
         if let Some(key) = IdempotencyKey::from_headers(request.headers()) {
-            request.headers_mut().insert(IDEMPOTENCY_KEY, key.aged(self.began.elapsed()).header_value());
+            request.headers_mut().insert(
+                IDEMPOTENCY_KEY,
+                key.aged(self.began.elapsed()).header_value(),
+            );
         }
         request
     }
@@ -78,9 +92,9 @@ impl BufferedCall {
 async fn read_body(body: Body, limit: usize) -> Result<Bytes, Status> {
     match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            Err(Reason::TooLarge.status(format!("the request is too large to forward: {limit} bytes are allowed")))
-        }
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Reason::TooLarge.status(format!(
+            "the request is too large to forward: {limit} bytes are allowed"
+        ))),
         Ok(Err(error)) => Err(Status::cancelled(error.to_string())),
         Err(_) => Err(Reason::Deadline.status("the body of the request did not arrive in time")),
     }
@@ -107,8 +121,12 @@ async fn attempt(sibling: &Sibling, call: &BufferedCall, is_write: bool) -> Opti
         }
     };
 
-    let reason = Status::from_header_map(response.headers()).map(|status| Reason::from_status(&status));
-    if matches!(reason, Some(Reason::NoPath | Reason::Unreachable | Reason::Draining)) {
+    let reason =
+        Status::from_header_map(response.headers()).map(|status| Reason::from_status(&status));
+    if matches!(
+        reason,
+        Some(Reason::NoPath | Reason::Unreachable | Reason::Draining)
+    ) {
         return None;
     }
     Some(response.map(|body| Body::new(body.map_err(move |status| broken(status.message())))))
@@ -126,8 +144,14 @@ mod tests {
     const WRITE: &str = "/causeway.kv.v1.Kv/Apply";
 
     fn request(path: &str) -> Request {
-        let mut request = http::Request::post(path).body(Body::new(Full::new(Bytes::from("body")))).unwrap();
-        Meta { datacenter: Some("dc2".into()), ..Meta::default() }.write(request.headers_mut());
+        let mut request = http::Request::post(path)
+            .body(Body::new(Full::new(Bytes::from("body"))))
+            .unwrap();
+        Meta {
+            datacenter: Some("dc2".into()),
+            ..Meta::default()
+        }
+        .write(request.headers_mut());
         request
     }
 
@@ -135,16 +159,22 @@ mod tests {
         Channel::from_fn(move |_| std::future::ready(Err(error.clone())))
     }
 
-    /// The reason in the response; `None`: the request is left to our own links, with its whole body.
+    /// The reason in the response; `None`: the request is left to our own links, with its whole
+    /// body.
     async fn outcome(channels: &[Channel], request: Request) -> Option<Reason> {
-        let siblings: Vec<_> =
-            channels.iter().map(|channel| Sibling::new("other", "dc1", || channel.clone())).collect();
+        let siblings: Vec<_> = channels
+            .iter()
+            .map(|channel| Sibling::new("other", "dc1", || channel.clone()))
+            .collect();
         match call(|_| siblings, "dc1", 1024, request).await {
-            Routed::Answered(response) => {
-                Some(Reason::from_status(&Status::from_header_map(response.headers()).unwrap()))
-            }
+            Routed::Answered(response) => Some(Reason::from_status(
+                &Status::from_header_map(response.headers()).unwrap(),
+            )),
             Routed::Unsent(request) => {
-                assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "body");
+                assert_eq!(
+                    request.into_body().collect().await.unwrap().to_bytes(),
+                    "body"
+                );
                 None
             }
         }
@@ -156,16 +186,39 @@ mod tests {
         for (path, first, expected) in [
             (READ, answering(Reason::Unreachable), Reason::NotFound),
             (READ, answering(Reason::Denied), Reason::Denied),
-            (READ, failing(TransportError::in_flight("reset")), Reason::NotFound),
+            (
+                READ,
+                failing(TransportError::in_flight("reset")),
+                Reason::NotFound,
+            ),
             (WRITE, answering(Reason::NoPath), Reason::NotFound),
-            (WRITE, answering(Reason::OutcomeUnknown), Reason::OutcomeUnknown),
-            (WRITE, failing(TransportError::unsent("refused")), Reason::NotFound),
-            (WRITE, failing(TransportError::in_flight("reset")), Reason::OutcomeUnknown),
+            (
+                WRITE,
+                answering(Reason::OutcomeUnknown),
+                Reason::OutcomeUnknown,
+            ),
+            (
+                WRITE,
+                failing(TransportError::unsent("refused")),
+                Reason::NotFound,
+            ),
+            (
+                WRITE,
+                failing(TransportError::in_flight("reset")),
+                Reason::OutcomeUnknown,
+            ),
         ] {
             let siblings = [first, answering(Reason::NotFound)];
-            assert_eq!(outcome(&siblings, request(path)).await, Some(expected), "{path}");
+            assert_eq!(
+                outcome(&siblings, request(path)).await,
+                Some(expected),
+                "{path}"
+            );
         }
-        assert_eq!(outcome(&[answering(Reason::Draining)], request(WRITE)).await, None);
+        assert_eq!(
+            outcome(&[answering(Reason::Draining)], request(WRITE)).await,
+            None
+        );
     }
 
     #[tokio::test]
@@ -177,9 +230,15 @@ mod tests {
             std::future::ready(Ok(Reason::NotFound.status("").into_http()))
         })];
 
-        assert_eq!(outcome(&siblings, request(READ)).await, Some(Reason::NotFound));
+        assert_eq!(
+            outcome(&siblings, request(READ)).await,
+            Some(Reason::NotFound)
+        );
         let passed = received.lock().unwrap().pop().unwrap();
-        assert!(!is_from_sibling(passed.headers(), "dc2"), "the mark is valid in one datacenter");
+        assert!(
+            !is_from_sibling(passed.headers(), "dc2"),
+            "the mark is valid in one datacenter"
+        );
         assert_eq!(outcome(&siblings, passed).await, None);
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "dials, serves streams under deadlines, and owns their tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "dials, serves streams under deadlines, and owns their tasks"
+)]
 //! Connections of the tunnel between two gateways, and the streams of flows on them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,11 +53,13 @@ use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
 
 /// Stream priority of flows on a link, below that of calls.
 const PRIORITY: i32 = -5;
-/// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a link.
+/// Timeout for a dial. Agents wait for an answer a little longer, in which flows may begin over a
+/// link.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for the other end's dial.
 const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Head start of QUIC over TCP beyond two round trips; a lost first packet is retransmitted in that time.
+/// Head start of QUIC over TCP beyond two round trips; a lost first packet is retransmitted in that
+/// time.
 const TCP_DIAL_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for opening a stream, and for writing a response head.
 const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,23 +67,26 @@ const OPEN_STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONNECTIONS: usize = 16;
 /// Pending dials requested by one datacenter: one for each of its gateways.
 const MAX_REQUESTED_DIALS: usize = 16;
-/// TCP connections to one datacenter. Several, since a lost packet blocks all flows on its connection.
+/// TCP connections to one datacenter. Several, since a lost packet blocks all flows on its
+/// connection.
 const MAX_TCP_CONNECTIONS: usize = 4;
-/// Initial and highest limit of concurrent streams; quinn allocates a table entry for each in advance.
+/// Initial and highest limit of concurrent streams; quinn allocates a table entry for each in
+/// advance.
 const INITIAL_MAX_STREAMS: usize = 1024;
 const MAX_STREAMS: usize = 32_768;
 /// Delay after a refused stream, for each connection of its datacenter.
 const REFUSAL_DELAY: Duration = Duration::from_millis(1);
 /// Flow control window of a connection, in bytes.
 const WIDE_WINDOW_BYTES: u32 = 64 << 20;
-/// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep the initial window.
+/// Connections of one datacenter with large windows, over UDP and over TCP each. Further ones keep
+/// the initial window.
 const MAX_WIDE_CONNECTIONS: usize = 4;
-/// Interval at which connections are checked, and time without an acknowledgement after which one is closed; its flows continue over
-/// another. Where only UDP is lost, [`is_dead`] tells sooner.
+/// Interval at which connections are checked, and time without an acknowledgement after which one
+/// is closed; its flows continue over another. Where only UDP is lost, [`is_dead`] tells sooner.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// A link over TCP works if it received something at this check or the last. Its state proves less: in a blackout it stays up longer than
-/// one over UDP.
+/// A link over TCP works if it received something at this check or the last. Its state proves less:
+/// in a blackout it stays up longer than one over UDP.
 const MAX_WORKING_TCP_SILENCE: Duration = Duration::from_millis(375);
 /// Interval at which certificates are checked for expiry.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -159,20 +167,29 @@ struct Peer {
 }
 
 impl Peer {
-    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless all [`MAX_CONNECTIONS`] are wanted.
+    /// The best connection, if there are at least `enough`. Over QUIC a single one will do, unless
+    /// all [`MAX_CONNECTIONS`] are wanted.
     fn best(&self, enough: usize) -> Option<Arc<Connection>> {
         let up = || self.connections.iter().filter(|c| c.transport.is_open());
         let cost = |c: &&Arc<Connection>| match c.transport.kind() {
             TransportKind::Quic => (0, 0, c.transport.rtt()),
             _ => (1, c.busy.load(Ordering::Relaxed), c.transport.rtt()),
         };
-        let will_do = |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < MAX_CONNECTIONS;
-        up().min_by_key(cost).filter(|best| will_do(best) || up().count() >= enough).cloned()
+        let will_do =
+            |best: &&Arc<Connection>| best.transport.kind().is_quic() && enough < MAX_CONNECTIONS;
+        up().min_by_key(cost)
+            .filter(|best| will_do(best) || up().count() >= enough)
+            .cloned()
     }
 
-    /// How many connections are enough, if one is to be dialled now beside a link of this kind. `is_busy`: whether the best one, over
-    /// TCP, carries flows.
-    fn desired_connections(&mut self, now: Instant, link: TransportKind, is_busy: bool) -> Option<usize> {
+    /// How many connections are enough, if one is to be dialled now beside a link of this kind.
+    /// `is_busy`: whether the best one, over TCP, carries flows.
+    fn desired_connections(
+        &mut self,
+        now: Instant,
+        link: TransportKind,
+        is_busy: bool,
+    ) -> Option<usize> {
         let enough = match link {
             TransportKind::Quic => MAX_CONNECTIONS,
             _ if is_busy => MAX_TCP_CONNECTIONS,
@@ -262,7 +279,9 @@ struct ActiveFlow(Option<Arc<Connection>>);
 
 impl ActiveFlow {
     fn new(path: &FlowPath) -> Self {
-        let FlowPath::Own(connection) = path else { return Self(None) };
+        let FlowPath::Own(connection) = path else {
+            return Self(None);
+        };
         connection.busy.fetch_add(1, Ordering::Relaxed);
         Self(Some(Arc::clone(connection)))
     }
@@ -278,19 +297,27 @@ impl Drop for ActiveFlow {
 
 impl Tunnel {
     pub(crate) fn new(parts: Parts) -> Self {
-        Self(Arc::new(Inner { parts, peers: Mutex::default(), requested_dials: Arc::default() }))
+        Self(Arc::new(Inner {
+            parts,
+            peers: Mutex::default(),
+            requested_dials: Arc::default(),
+        }))
     }
 
     /// Opens a flow to another datacenter, for an agent of our own.
     pub(crate) async fn call(&self, request: Request) -> Response {
-        Box::pin(self.0.open(request)).await.unwrap_or_else(Status::into_http)
+        Box::pin(self.0.open(request))
+            .await
+            .unwrap_or_else(Status::into_http)
     }
 
     /// Forwards messages of our agents that end flows.
     pub(crate) async fn end_here(&self, request: Request) -> Result<Response, TransportError> {
         match &self.0.parts.services {
             Some(services) => services.call(request).await,
-            None => Ok(Reason::Refused.status("this gateway does not accept flows").into_http()),
+            None => Ok(Reason::Refused
+                .status("this gateway does not accept flows")
+                .into_http()),
         }
     }
 
@@ -304,21 +331,34 @@ impl Tunnel {
         }
     }
 
-    /// Closes the connections of a datacenter whose name belongs to another one, and ends its flows.
+    /// Closes the connections of a datacenter whose name belongs to another one, and ends its
+    /// flows.
     pub(crate) fn cut_off(&self, datacenter: &str) {
-        for connection in self.0.peers().get(datacenter).into_iter().flat_map(|peer| &peer.connections) {
+        for connection in self
+            .0
+            .peers()
+            .get(datacenter)
+            .into_iter()
+            .flat_map(|peer| &peer.connections)
+        {
             connection.transport.close(CloseCode::NameTaken);
         }
         let inner = Arc::clone(&self.0);
         let datacenter = datacenter.to_owned();
-        self.0.parts.tasks.spawn(async move { inner.end_flows(&datacenter).await });
+        self.0
+            .parts
+            .tasks
+            .spawn(async move { inner.end_flows(&datacenter).await });
     }
 
     /// Dials a connection for flows beside a link that we dialled, at the peer's request.
     pub(crate) fn dial_for(&self, link: Arc<Link>) {
-        let Some(quota) =
-            self.0.requested_dials.try_reserve(link.datacenter.clone(), 1, MAX_REQUESTED_DIALS, usize::MAX)
-        else {
+        let Some(quota) = self.0.requested_dials.try_reserve(
+            link.datacenter.clone(),
+            1,
+            MAX_REQUESTED_DIALS,
+            usize::MAX,
+        ) else {
             return peer_limits::count(&link.datacenter, Bound::Dials);
         };
         let inner = Arc::clone(&self.0);
@@ -326,23 +366,41 @@ impl Tunnel {
         self.0.parts.tasks.spawn(async move {
             let connecting = Box::pin(inner.connection_beside(&link, MAX_CONNECTIONS));
             if let Some(Err(reason)) = stop.run_until_cancelled(connecting).await {
-                tracing::debug!(datacenter = link.datacenter, why = reason.to_string(), "cannot connect for flows");
+                tracing::debug!(
+                    datacenter = link.datacenter,
+                    why = reason.to_string(),
+                    "cannot connect for flows"
+                );
             }
             drop(quota);
         });
     }
 
-    /// Ends the flows of a datacenter whose gateway is no longer trusted, unless they find another connection.
+    /// Ends the flows of a datacenter whose gateway is no longer trusted, unless they find another
+    /// connection.
     pub(crate) fn end_untrusted(&self, datacenter: &str) {
         let inner = Arc::clone(&self.0);
         let stop = self.0.parts.stop.clone();
         let datacenter = datacenter.to_owned();
-        self.0.parts.tasks.spawn(async move { stop.run_until_cancelled(inner.end_flows(&datacenter)).await });
+        self.0
+            .parts
+            .tasks
+            .spawn(async move { stop.run_until_cancelled(inner.end_flows(&datacenter)).await });
     }
 
     /// Serves a flow that arrives over a link, for lack of another connection.
-    pub(crate) async fn serve(&self, from: &str, headers: &HeaderMap, incoming: Incoming, out: Outgoing) {
-        Box::pin(self.0.serve(from, headers, incoming, out.with_priority(PRIORITY))).await;
+    pub(crate) async fn serve(
+        &self,
+        from: &str,
+        headers: &HeaderMap,
+        incoming: Incoming,
+        out: Outgoing,
+    ) {
+        Box::pin(
+            self.0
+                .serve(from, headers, incoming, out.with_priority(PRIORITY)),
+        )
+        .await;
     }
 }
 
@@ -354,16 +412,31 @@ impl Inner {
     async fn open(self: &Arc<Self>, request: Request) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let own = &self.parts.config.datacenter;
-        let target = Meta::read(&parts.headers).datacenter.filter(|target| target != own);
-        let target = target.ok_or_else(|| Reason::Invalid.status("flows go to other datacenters only"))?;
-        let unreachable = |reason: String| Reason::Unreachable.status(format!("no path to {target}: {reason}"));
+        let target = Meta::read(&parts.headers)
+            .datacenter
+            .filter(|target| target != own);
+        let target =
+            target.ok_or_else(|| Reason::Invalid.status("flows go to other datacenters only"))?;
+        let unreachable =
+            |reason: String| Reason::Unreachable.status(format!("no path to {target}: {reason}"));
         let mut headers = HeaderMap::new();
-        Meta { datacenter: Some(target.clone()), ..Meta::default() }.write(&mut headers);
-        if let Some(sibling) = self.sibling_for(&target).filter(|_| !is_from_sibling(&parts.headers, own)) {
-            return sibling.open_stream(tunnel::OPEN, headers, body).await.map_err(|error| unreachable(error.text));
+        Meta {
+            datacenter: Some(target.clone()),
+            ..Meta::default()
+        }
+        .write(&mut headers);
+        if let Some(sibling) = self
+            .sibling_for(&target)
+            .filter(|_| !is_from_sibling(&parts.headers, own))
+        {
+            return sibling
+                .open_stream(tunnel::OPEN, headers, body)
+                .await
+                .map_err(|error| unreachable(error.text));
         }
 
-        let head = frame::request_head(tunnel::OPEN, &headers).map_err(|e| Reason::Invalid.status(e.to_string()))?;
+        let head = frame::request_head(tunnel::OPEN, &headers)
+            .map_err(|e| Reason::Invalid.status(e.to_string()))?;
         let path = self.select_path(&target).await?;
         let busy = ActiveFlow::new(&path);
         let (send, recv, traffic) = timeout(OPEN_STREAM_TIMEOUT, path.open())
@@ -372,7 +445,9 @@ impl Inner {
             .map_err(|e| unreachable(e.to_string()))?;
 
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
-        out.write(&mut [head]).await.map_err(|e| unreachable(e.to_string()))?;
+        out.write(&mut [head])
+            .await
+            .map_err(|e| unreachable(e.to_string()))?;
         let cancelled = out.cancelled();
         let stop = self.parts.stop.clone();
         let abandoned = path.abandoned(&self.parts.routes);
@@ -393,9 +468,12 @@ impl Inner {
             () = &mut abandoned => return Err(unreachable(pass::SILENT.to_owned())),
         };
         match head {
-            Ok(Some(Item::Head { status, headers, .. })) => {
+            Ok(Some(Item::Head {
+                status, headers, ..
+            })) => {
                 let mut response = Response::new(pass::body(incoming, abandoned, hold));
-                *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
+                *response.status_mut() =
+                    StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
                 *response.headers_mut() = headers;
                 Ok(response)
             }
@@ -404,9 +482,16 @@ impl Inner {
         }
     }
 
-    /// The gateway of our datacenter that carries new flows to a datacenter, if this one has neither a connection nor a link.
+    /// The gateway of our datacenter that carries new flows to a datacenter, if this one has
+    /// neither a connection nor a link.
     fn sibling_for(&self, datacenter: &str) -> Option<Arc<Sibling>> {
-        let sibling = self.parts.routes.load().siblings(datacenter).first().cloned();
+        let sibling = self
+            .parts
+            .routes
+            .load()
+            .siblings(datacenter)
+            .first()
+            .cloned();
         sibling.filter(|_| self.best_connection(datacenter, 1).is_none())
     }
 
@@ -420,15 +505,22 @@ impl Inner {
         if connection.transport.kind().is_quic() {
             return;
         }
-        let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else { return };
+        let Some(link) = self.parts.routes.load().pick(datacenter, &[]) else {
+            return;
+        };
         let is_busy = connection.busy.load(Ordering::Relaxed) > 0;
-        let desired = |peer: &mut Peer| peer.desired_connections(Instant::now(), link.conn.kind(), is_busy);
-        let Some(enough) = self.peers().get_mut(datacenter).and_then(desired) else { return };
+        let desired =
+            |peer: &mut Peer| peer.desired_connections(Instant::now(), link.conn.kind(), is_busy);
+        let Some(enough) = self.peers().get_mut(datacenter).and_then(desired) else {
+            return;
+        };
         let inner = Arc::clone(self);
         let stop = self.parts.stop.clone();
         self.parts.tasks.spawn(async move {
             // An error leaves the flows on the existing one.
-            let _ = stop.run_until_cancelled(Box::pin(inner.connection_beside(&link, enough))).await;
+            let _ = stop
+                .run_until_cancelled(Box::pin(inner.connection_beside(&link, enough)))
+                .await;
         });
     }
 
@@ -460,7 +552,10 @@ impl Inner {
 
     /// Whether new flows use links, since the last dial failed.
     fn uses_links(&self, datacenter: &str) -> bool {
-        let over_links = self.peers().get(datacenter).and_then(|peer| peer.over_links);
+        let over_links = self
+            .peers()
+            .get(datacenter)
+            .and_then(|peer| peer.over_links);
         over_links.is_some_and(|until| Instant::now() < until)
     }
 
@@ -483,12 +578,13 @@ impl Inner {
                 table.replaced().await;
             }
         };
-        let late = || Reason::Unreachable.status(format!("the links to {datacenter} do not answer"));
+        let late =
+            || Reason::Unreachable.status(format!("the links to {datacenter} do not answer"));
         timeout(DIAL_TIMEOUT, found).await.map_err(|_| late())?
     }
 
-    /// Returns a connection for flows between the gateways of this link. Unless there are `enough`, the end that can dial opens another
-    /// one.
+    /// Returns a connection for flows between the gateways of this link. Unless there are `enough`,
+    /// the end that can dial opens another one.
     async fn connection_beside(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -510,7 +606,10 @@ impl Inner {
         }
         let connected = self.connect_beside(link, &arrived).await;
         if connected.is_err() && enough == 1 {
-            self.peers().entry(datacenter.clone()).or_default().over_links = Some(Instant::now() + REDIAL_DELAY);
+            self.peers()
+                .entry(datacenter.clone())
+                .or_default()
+                .over_links = Some(Instant::now() + REDIAL_DELAY);
         }
         connected
     }
@@ -537,8 +636,9 @@ impl Inner {
                     over_tcp.await
                 }
             };
-            let transport =
-                timeout(DIAL_TIMEOUT, Box::pin(dialled)).await.map_err(|_| ConnectError::Timeout(addr))??;
+            let transport = timeout(DIAL_TIMEOUT, Box::pin(dialled))
+                .await
+                .map_err(|_| ConnectError::Timeout(addr))??;
             return self.add_connection(transport, datacenter.clone());
         }
 
@@ -548,7 +648,8 @@ impl Inner {
             arrival.await;
         };
         let _ = timeout(PEER_DIAL_TIMEOUT, request).await;
-        self.best_connection(datacenter, 1).ok_or(ConnectError::PeerDidNotDial)
+        self.best_connection(datacenter, 1)
+            .ok_or(ConnectError::PeerDidNotDial)
     }
 
     async fn dial(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, ConnectError> {
@@ -557,23 +658,57 @@ impl Inner {
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(quic::endpoint::connection(&self.parts.settings, None));
         let name = format!("gateway.{datacenter}.{}", self.parts.settings.domain);
-        let connecting =
-            self.parts.endpoint.connect_with(client, addr, &name).map_err(|e| ConnectError::Setup(e.into()))?;
-        connecting.await.map(Transport::Quic).map_err(|e| ConnectError::Dial(addr, e.into()))
+        let connecting = self
+            .parts
+            .endpoint
+            .connect_with(client, addr, &name)
+            .map_err(|e| ConnectError::Setup(e.into()))?;
+        connecting
+            .await
+            .map(Transport::Quic)
+            .map_err(|e| ConnectError::Dial(addr, e.into()))
     }
 
-    async fn dial_tcp(&self, addr: SocketAddr, datacenter: &str) -> Result<Transport, ConnectError> {
-        let Parts { settings, tls, tasks, stop, .. } = &self.parts;
+    async fn dial_tcp(
+        &self,
+        addr: SocketAddr,
+        datacenter: &str,
+    ) -> Result<Transport, ConnectError> {
+        let Parts {
+            settings,
+            tls,
+            tasks,
+            stop,
+            ..
+        } = &self.parts;
         let name = format!("gateway.{datacenter}.{}", settings.domain);
         let name = ServerName::try_from(name).map_err(|e| ConnectError::Setup(e.into()))?;
-        let stream = connect(addr).await.map_err(|e| ConnectError::Dial(addr, e.into()))?;
+        let stream = connect(addr)
+            .await
+            .map_err(|e| ConnectError::Dial(addr, e.into()))?;
         tune_for_flows(&SockRef::from(&stream));
         let connecting = TlsConnector::from(tls.flows_client(datacenter)).connect(name, stream);
-        let stream = connecting.await.map_err(|e| ConnectError::Dial(addr, e.into()))?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let stream = connecting
+            .await
+            .map_err(|e| ConnectError::Dial(addr, e.into()))?;
+        let chain = stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .unwrap_or_default()
+            .to_vec();
         let kind = TransportKind::Tcp;
-        let peer = TcpPeer { remote: addr, kind, via: None, dialler: true, handshake_time: None, chain };
-        let tcp = Tcp::start(stream, peer, settings, tasks, stop).await.map_err(|e| ConnectError::Setup(e.into()))?;
+        let peer = TcpPeer {
+            remote: addr,
+            kind,
+            via: None,
+            dialler: true,
+            handshake_time: None,
+            chain,
+        };
+        let tcp = Tcp::start(stream, peer, settings, tasks, stop)
+            .await
+            .map_err(|e| ConnectError::Setup(e.into()))?;
         Ok(Transport::Tcp(Box::new(tcp)))
     }
 
@@ -591,9 +726,9 @@ impl Inner {
         let stream_permits = {
             let mut peers = self.peers();
             let stream_permits = &mut peers.entry(datacenter.clone()).or_default().stream_permits;
-            Arc::clone(
-                stream_permits.get_or_insert_with(|| Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))),
-            )
+            Arc::clone(stream_permits.get_or_insert_with(|| {
+                Arc::new(Semaphore::new(self.parts.config.limits.flow_streams))
+            }))
         };
 
         let connection = Arc::new(Connection {
@@ -611,7 +746,10 @@ impl Inner {
             if peer.connections.len() >= MAX_CONNECTIONS {
                 connection.transport.close(CloseCode::Full);
                 if connection.transport.dialled().is_none() {
-                    self.parts.slowed.refused(Instant::now().into_std(), connection.transport.remote().ip());
+                    self.parts.slowed.refused(
+                        Instant::now().into_std(),
+                        connection.transport.remote().ip(),
+                    );
                 }
                 peer_limits::count(&datacenter, Bound::FlowLinks);
                 return Err(ConnectError::TooManyConnections(datacenter));
@@ -656,7 +794,12 @@ impl Inner {
     fn widen(&self, peer: &Peer) {
         let is_quic = |connection: &Arc<Connection>| connection.transport.kind().is_quic();
         let kinds: Vec<bool> = peer.connections.iter().map(is_quic).collect();
-        for (connection, _) in peer.connections.iter().zip(wide(&kinds)).filter(|(_, wide)| *wide) {
+        for (connection, _) in peer
+            .connections
+            .iter()
+            .zip(wide(&kinds))
+            .filter(|(_, wide)| *wide)
+        {
             connection.transport.widen(if is_quic(connection) {
                 WIDE_WINDOW_BYTES
             } else {
@@ -669,9 +812,13 @@ impl Inner {
     async fn accept(self: &Arc<Self>, connection: &Arc<Connection>) {
         let mut allowed = INITIAL_MAX_STREAMS;
         while let Ok((send, recv)) = connection.transport.accept_bi().await {
-            if connection.serving.fetch_add(1, Ordering::Relaxed) >= allowed / 2 && allowed < MAX_STREAMS {
+            if connection.serving.fetch_add(1, Ordering::Relaxed) >= allowed / 2
+                && allowed < MAX_STREAMS
+            {
                 allowed = (allowed * 4).min(MAX_STREAMS);
-                connection.transport.allow_streams(u32::try_from(allowed).unwrap_or(u32::MAX));
+                connection
+                    .transport
+                    .allow_streams(u32::try_from(allowed).unwrap_or(u32::MAX));
             }
             let inner = Arc::clone(self);
             let connection = Arc::clone(connection);
@@ -679,7 +826,10 @@ impl Inner {
             let permit = Arc::clone(&connection.stream_permits).try_acquire_owned();
             if permit.is_err() {
                 // Immediate retries after refusals would keep this gateway busy.
-                let connections = self.peers().get(&connection.datacenter).map_or(1, |peer| peer.connections.len());
+                let connections = self
+                    .peers()
+                    .get(&connection.datacenter)
+                    .map_or(1, |peer| peer.connections.len());
                 sleep(refusal_delay(connections)).await;
             }
 
@@ -691,14 +841,17 @@ impl Inner {
                     if permit.is_err() {
                         let datacenter = &connection.datacenter;
                         peer_limits::count(datacenter, Bound::FlowStreams);
-                        let refused = limit_reached(datacenter, Bound::FlowStreams.as_str(), "gateway");
+                        let refused =
+                            limit_reached(datacenter, Bound::FlowStreams.as_str(), "gateway");
                         return inner.answer(refused.into_http(), out).await;
                     }
                     if let Ok(Ok(Some(Item::Head { path, headers, .. }))) =
                         timeout(OPEN_STREAM_TIMEOUT, incoming.next()).await
                         && path == tunnel::OPEN
                     {
-                        inner.serve(&connection.datacenter, &headers, incoming, out).await;
+                        inner
+                            .serve(&connection.datacenter, &headers, incoming, out)
+                            .await;
                     }
                 };
                 let _ = stop.run_until_cancelled(Box::pin(work)).await;
@@ -723,7 +876,9 @@ impl Inner {
                 let routes = self.parts.routes.load();
                 let datacenter = &connection.datacenter;
                 let before = std::mem::replace(&mut packets, connection.transport.packets());
-                if is_bulk(packets - before, LIVENESS_INTERVAL) && are_far(routes.round_trips_over_udp()) {
+                if is_bulk(packets - before, LIVENESS_INTERVAL)
+                    && are_far(routes.round_trips_over_udp())
+                {
                     self.parts.udp.moderate(LIVENESS_INTERVAL * 2);
                 }
                 let silence = own.measure(now, connection.transport.progress());
@@ -741,19 +896,28 @@ impl Inner {
                 review_at = now + CERTIFICATE_CHECK_INTERVAL;
                 let material = self.parts.tls.material();
                 let chain = connection.transport.chain();
-                if verify_gateway(material, &chain, &connection.datacenter, UnixTime::now()).is_err() {
+                if verify_gateway(material, &chain, &connection.datacenter, UnixTime::now())
+                    .is_err()
+                {
                     return CloseCode::Distrusted;
                 }
             }
         }
     }
 
-    /// Ends the flows of a datacenter that find no other connection, for which its gateways need a valid certificate.
+    /// Ends the flows of a datacenter that find no other connection, for which its gateways need a
+    /// valid certificate.
     async fn end_flows(&self, datacenter: &str) {
-        let Some(services) = &self.parts.services else { return };
+        let Some(services) = &self.parts.services else {
+            return;
+        };
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(tunnel::END);
-        Meta { from: Some(datacenter.to_owned()), ..Meta::default() }.write(request.headers_mut());
+        Meta {
+            from: Some(datacenter.to_owned()),
+            ..Meta::default()
+        }
+        .write(request.headers_mut());
         // Fails when this process stops, which ends all flows.
         let _ = services.call(request).await;
     }
@@ -764,16 +928,23 @@ impl Inner {
         let refused = match (Meta::read(headers).datacenter, &self.parts.services) {
             (Some(target), Some(services)) if target == *own => {
                 // The caller abandons a silent link.
-                let mut request = Request::new(pass::body(incoming, Box::pin(std::future::pending()), hold));
+                let mut request =
+                    Request::new(pass::body(incoming, Box::pin(std::future::pending()), hold));
                 *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);
                 // The caller is the datacenter in the certificate, regardless of the headers.
-                Meta { from: Some(from.to_owned()), ..Meta::default() }.write(request.headers_mut());
+                Meta {
+                    from: Some(from.to_owned()),
+                    ..Meta::default()
+                }
+                .write(request.headers_mut());
                 match services.call(request).await {
                     Ok(response) => return self.answer(response, out).await,
                     Err(broken) => Reason::Unreachable.status(broken.text),
                 }
             }
-            (Some(target), Some(_)) => Reason::NoPath.status(format!("a flow for {target} reached a gateway of {own}")),
+            (Some(target), Some(_)) => {
+                Reason::NoPath.status(format!("a flow for {target} reached a gateway of {own}"))
+            }
             (_, _) => Reason::Refused.status(format!("{own} does not accept flows")),
         };
         self.answer(refused.into_http(), out).await;
@@ -781,8 +952,13 @@ impl Inner {
 
     async fn answer(&self, response: Response, mut out: Outgoing) {
         let (parts, body) = response.into_parts();
-        let Ok(head) = frame::answer_head(parts.status, &parts.headers) else { return };
-        if !timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head])).await.is_ok_and(|written| written.is_ok()) {
+        let Ok(head) = frame::answer_head(parts.status, &parts.headers) else {
+            return;
+        };
+        if !timeout(OPEN_STREAM_TIMEOUT, out.write(&mut [head]))
+            .await
+            .is_ok_and(|written| written.is_ok())
+        {
             return;
         }
         let cancelled = out.cancelled();
@@ -801,7 +977,10 @@ struct Silence {
 
 impl Silence {
     fn new(now: Instant) -> Self {
-        Self { progress: 0, last_progress: now }
+        Self {
+            progress: 0,
+            last_progress: now,
+        }
     }
 
     fn measure(&mut self, now: Instant, progress: u64) -> Duration {
@@ -817,14 +996,16 @@ fn hold() -> Sleep {
     sleep(PARTIAL_FRAME_TIMEOUT)
 }
 
-/// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing answer to a keepalive is enough.
-/// `only_tcp`: the silence of the links over TCP, if no others are up.
+/// Whether a QUIC connection is dead that was silent for this time. If UDP is lost, a missing
+/// answer to a keepalive is enough. `only_tcp`: the silence of the links over TCP, if no others are
+/// up.
 fn is_dead(silence: Duration, rtt: Duration, only_tcp: Option<Duration>) -> bool {
     let is_udp_lost = only_tcp.is_some_and(|silence| silence < MAX_WORKING_TCP_SILENCE);
     silence > SILENCE_TIMEOUT || silence > KEEP_ALIVE_INTERVAL + rtt * 3 && is_udp_lost
 }
 
-/// Returns the first connection that is established. The second dial starts after `head_start`, or once the first one has failed.
+/// Returns the first connection that is established. The second dial starts after `head_start`, or
+/// once the first one has failed.
 async fn first_to_connect<T>(
     first: impl Future<Output = Result<T, ConnectError>>,
     second: impl Future<Output = Result<T, ConnectError>>,
@@ -850,12 +1031,14 @@ async fn first_to_connect<T>(
     }
 }
 
-/// Delay after a refused stream: with more connections, a datacenter is refused no more streams in a second.
+/// Delay after a refused stream: with more connections, a datacenter is refused no more streams in
+/// a second.
 fn refusal_delay(connections: usize) -> Duration {
     REFUSAL_DELAY * u32::try_from(connections.max(1)).unwrap_or(u32::MAX)
 }
 
-/// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses QUIC.
+/// Which connections may have large windows; the oldest first. `are_quic`: whether each one uses
+/// QUIC.
 fn wide(are_quic: &[bool]) -> Vec<bool> {
     let mut remaining = [MAX_WIDE_CONNECTIONS; 2];
     let is_wide = |is_quic: &bool| {

@@ -51,7 +51,11 @@ struct Batch {
 
 impl Batch {
     fn new(first: Bytes, expected: usize) -> Self {
-        Self { capacity: first.len() + expected.min(MAX_BATCH_BYTES), first, all: BytesMut::new() }
+        Self {
+            capacity: first.len() + expected.min(MAX_BATCH_BYTES),
+            first,
+            all: BytesMut::new(),
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -60,21 +64,27 @@ impl Batch {
 
     fn push(&mut self, more: &[u8]) {
         if self.all.is_empty() {
-            self.all.reserve(self.capacity.max(self.first.len() + more.len()));
+            self.all
+                .reserve(self.capacity.max(self.first.len() + more.len()));
             self.all.extend_from_slice(&std::mem::take(&mut self.first));
         }
         self.all.extend_from_slice(more);
     }
 
     fn into_bytes(self) -> Bytes {
-        if self.all.is_empty() { self.first } else { self.all.freeze() }
+        if self.all.is_empty() {
+            self.first
+        } else {
+            self.all.freeze()
+        }
     }
 }
 
-/// Reads a frame, or what arrives of it before `hold` completes, and what is available beyond it; `None`: the end.
+/// Reads a frame, or what arrives of it before `hold` completes, and what is available beyond it;
+/// `None`: the end.
 ///
-/// Streams take turns packet by packet, and forwarding a packet costs almost as much as forwarding a frame. The last byte that a program
-/// wrote ends a frame, so it never waits.
+/// Streams take turns packet by packet, and forwarding a packet costs almost as much as forwarding
+/// a frame. The last byte that a program wrote ends a frame, so it never waits.
 async fn gather<H: Future<Output = ()>>(
     incoming: &mut Incoming,
     hold: fn() -> H,
@@ -85,7 +95,8 @@ async fn gather<H: Future<Output = ()>>(
         Err(error) => return Err(error),
     };
 
-    // An error or end found here is dropped. The next read reports the end, which the ends of a flow treat as a broken stream.
+    // An error or end found here is dropped. The next read reports the end, which the ends of a
+    // flow treat as a broken stream.
     if incoming.missing() > 0 {
         let mut timer = pin!(hold());
         while batch.has_room() && incoming.missing() > 0 {
@@ -108,7 +119,8 @@ async fn gather<H: Future<Output = ()>>(
     Ok(Some(batch.into_bytes()))
 }
 
-/// Writes a body to a stream, all available data as one frame. On an error the stream is dropped, which resets it at the peer.
+/// Writes a body to a stream, all available data as one frame. On an error the stream is dropped,
+/// which resets it at the peer.
 pub(super) async fn write(mut body: Body, mut out: Outgoing) {
     let mut next = body.frame().await;
     while let Some(frame) = next {
@@ -123,7 +135,11 @@ pub(super) async fn write(mut body: Body, mut out: Outgoing) {
                 None => break,
             }
         }
-        if out.write(&mut frame::data(batch.into_bytes())).await.is_err() {
+        if out
+            .write(&mut frame::data(batch.into_bytes()))
+            .await
+            .is_err()
+        {
             return;
         }
         next = match last {

@@ -26,32 +26,53 @@ pub(super) struct LastKnown<T> {
 
 impl<T: Clone> LastKnown<T> {
     pub(super) fn new(max_views: usize, max_bytes: usize) -> Self {
-        Self { ended: HashMap::new(), bytes: 0, max_views, max_bytes }
+        Self {
+            ended: HashMap::new(),
+            bytes: 0,
+            max_views,
+            max_bytes,
+        }
     }
 
-    /// Stores the last content of a view. An empty one only removes the previous content; names that do not exist are not kept.
+    /// Stores the last content of a view. An empty one only removes the previous content; names
+    /// that do not exist are not kept.
     pub(super) fn insert(&mut self, key: ViewKey, content: T, bytes: usize, confirmed_at: Instant) {
         self.forget(&key);
         if bytes <= MAX_EMPTY_SNAPSHOT_BYTES {
             return;
         }
         self.bytes += bytes;
-        self.ended.insert(key, StoredView { content, bytes, confirmed_at });
+        self.ended.insert(
+            key,
+            StoredView {
+                content,
+                bytes,
+                confirmed_at,
+            },
+        );
         while self.ended.len() > self.max_views || self.bytes > self.max_bytes {
-            let Some(key) = self.oldest_of_largest() else { return };
+            let Some(key) = self.oldest_of_largest() else {
+                return;
+            };
             self.forget(&key);
         }
     }
 
-    /// The oldest view of the datacenter with most bytes, so that a large datacenter evicts its own views.
+    /// The oldest view of the datacenter with most bytes, so that a large datacenter evicts its own
+    /// views.
     fn oldest_of_largest(&self) -> Option<ViewKey> {
         let mut each: BTreeMap<&str, usize> = BTreeMap::new();
         for (key, ended) in &self.ended {
             *each.entry(&key.datacenter).or_default() += ended.bytes + 1;
         }
         let (largest, _) = each.into_iter().max_by_key(|(_, bytes)| *bytes)?;
-        let of_largest = self.ended.iter().filter(|(key, _)| key.datacenter == largest);
-        of_largest.min_by_key(|(_, ended)| ended.confirmed_at).map(|(key, _)| key.clone())
+        let of_largest = self
+            .ended
+            .iter()
+            .filter(|(key, _)| key.datacenter == largest);
+        of_largest
+            .min_by_key(|(_, ended)| ended.confirmed_at)
+            .map(|(key, _)| key.clone())
     }
 
     pub(super) fn forget(&mut self, key: &ViewKey) {
@@ -61,7 +82,12 @@ impl<T: Clone> LastKnown<T> {
     }
 
     /// Returns the content and its age, unless that exceeds `max_age`.
-    pub(super) fn recall(&self, key: &ViewKey, now: Instant, max_age: Duration) -> Option<(T, Duration)> {
+    pub(super) fn recall(
+        &self,
+        key: &ViewKey,
+        now: Instant,
+        max_age: Duration,
+    ) -> Option<(T, Duration)> {
         let ended = self.ended.get(key)?;
         let age = now.saturating_duration_since(ended.confirmed_at);
         (age <= max_age).then(|| (ended.content.clone(), age))
@@ -76,7 +102,10 @@ mod tests {
     use super::*;
 
     fn key(datacenter: &str, topic: &str) -> ViewKey {
-        let meta = Meta { datacenter: Some(datacenter.to_owned()), ..Meta::default() };
+        let meta = Meta {
+            datacenter: Some(datacenter.to_owned()),
+            ..Meta::default()
+        };
         ViewKey::of(&meta, &format!("\0\0\0\0\0{topic}").into()).unwrap()
     }
 
@@ -91,21 +120,42 @@ mod tests {
         last.insert(key("dc3", "c"), 4, 400, at(3));
 
         let recall = |last: &LastKnown<i32>, datacenter: &str, topic: &str, max_age| {
-            let found = last.recall(&key(datacenter, topic), at(10), Duration::from_secs(max_age));
+            let found = last.recall(
+                &key(datacenter, topic),
+                at(10),
+                Duration::from_secs(max_age),
+            );
             found.map(|(content, age)| (content, age.as_secs()))
         };
         assert_eq!(recall(&last, "dc3", "a", 60), None);
         assert_eq!(recall(&last, "dc3", "b", 60), Some((3, 8)));
-        assert_eq!((recall(&last, "dc2", "web", 10), recall(&last, "dc2", "web", 9)), (Some((1, 10)), None));
+        assert_eq!(
+            (
+                recall(&last, "dc2", "web", 10),
+                recall(&last, "dc2", "web", 9)
+            ),
+            (Some((1, 10)), None)
+        );
 
         last.insert(key("dc2", "web"), 5, 100, at(9));
-        assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (Some((5, 1)), 900));
+        assert_eq!(
+            (recall(&last, "dc2", "web", 60), last.bytes),
+            (Some((5, 1)), 900)
+        );
         last.forget(&key("dc2", "web"));
         assert_eq!((recall(&last, "dc2", "web", 60), last.bytes), (None, 800));
 
         last.insert(key("dc4", "all"), 6, 1001, at(9));
-        assert_eq!((recall(&last, "dc4", "all", 60), last.bytes), (None, 800), "more than all may have");
+        assert_eq!(
+            (recall(&last, "dc4", "all", 60), last.bytes),
+            (None, 800),
+            "more than all may have"
+        );
         last.insert(key("dc3", "b"), 7, MAX_EMPTY_SNAPSHOT_BYTES, at(9));
-        assert_eq!((recall(&last, "dc3", "b", 60), last.bytes), (None, 400), "all instances went since");
+        assert_eq!(
+            (recall(&last, "dc3", "b", 60), last.bytes),
+            (None, 400),
+            "all instances went since"
+        );
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "owns the tasks that follow remote streams, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "owns the tasks that follow remote streams, under deadlines"
+)]
 //! Multiplexes remote views: one stream for all subscribers of a topic.
 
 use std::collections::HashMap;
@@ -68,7 +71,13 @@ struct ViewMemory {
 
 impl ViewMemory {
     /// Updates the size of a view; returns an error if a limit is exceeded.
-    fn change(&mut self, datacenter: &str, before: usize, now: usize, max: usize) -> Option<Status> {
+    fn change(
+        &mut self,
+        datacenter: &str,
+        before: usize,
+        now: usize,
+        max: usize,
+    ) -> Option<Status> {
         let each = self.each.entry(datacenter.to_owned()).or_default();
         *each = *each - before + now;
         self.all = self.all - before + now;
@@ -84,7 +93,10 @@ impl ViewMemory {
             self.each.remove(datacenter);
         }
         (self.all > max).then(|| {
-            Reason::Overloaded.status(format!("views of other datacenters take up the {} MiB allowed", max >> 20))
+            Reason::Overloaded.status(format!(
+                "views of other datacenters take up the {} MiB allowed",
+                max >> 20
+            ))
         })
     }
 }
@@ -120,7 +132,9 @@ impl Shared {
     /// Another remote stream continues the topic, after a response with these headers.
     fn reopened(&self, now: Instant, headers: &HeaderMap) {
         self.topic().reopened();
-        self.freshness.lock().reopened(now, ResponseMeta::read(headers).last_contact);
+        self.freshness
+            .lock()
+            .reopened(now, ResponseMeta::read(headers).last_contact);
     }
 
     fn finish(&self, status: Status) {
@@ -156,7 +170,9 @@ pub(crate) struct ViewMultiplexer(Arc<Inner>);
 
 impl std::fmt::Debug for ViewMultiplexer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ViewMultiplexer").field("topics", &self.0.topics.lock().len()).finish_non_exhaustive()
+        f.debug_struct("ViewMultiplexer")
+            .field("topics", &self.0.topics.lock().len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -181,7 +197,14 @@ impl ViewMultiplexer {
         tasks: Tasks,
         stop: CancellationToken,
     ) -> Self {
-        Self::with_clock(away, servers, bounds, tasks, stop, causeway_util::boot_clock::now)
+        Self::with_clock(
+            away,
+            servers,
+            bounds,
+            tasks,
+            stop,
+            causeway_util::boot_clock::now,
+        )
     }
 
     fn with_clock(
@@ -198,7 +221,10 @@ impl ViewMultiplexer {
             topics: Mutex::default(),
             subscribers: AtomicUsize::new(0),
             bytes: Mutex::default(),
-            last_known: Mutex::new(LastKnown::new(bounds.topics, bounds.bytes / MEMORY_SHARE_DIVISOR)),
+            last_known: Mutex::new(LastKnown::new(
+                bounds.topics,
+                bounds.bytes / MEMORY_SHARE_DIVISOR,
+            )),
             bounds,
             tasks,
             stop,
@@ -208,7 +234,9 @@ impl ViewMultiplexer {
 
     /// Subscribes to a view at another datacenter.
     pub(crate) async fn call(&self, request: Request) -> Response {
-        self.subscribe(request).await.unwrap_or_else(Status::into_http)
+        self.subscribe(request)
+            .await
+            .unwrap_or_else(Status::into_http)
     }
 
     async fn subscribe(&self, request: Request) -> Result<Response, Status> {
@@ -216,27 +244,47 @@ impl ViewMultiplexer {
         let (head, body) = request.into_parts();
         let meta = Meta::read(&head.headers);
         admission::hops(&meta)?;
-        let request_body =
-            match tokio::time::timeout(REQUEST_BODY_TIMEOUT, Limited::new(body, MAX_REQUEST_BYTES).collect()).await {
-                Ok(Ok(body)) => body.to_bytes(),
-                Ok(Err(error)) => {
-                    return Err(Reason::TooLarge.status(format!("cannot accept the request for a view: {error}")));
-                }
-                Err(_) => return Err(Reason::Deadline.status("the request for a view timed out")),
-            };
-        let alone = async |request_body: &Bytes| {
-            let request = http::Request::from_parts(head.clone(), Body::new(Full::new(request_body.clone())));
-            inner.away.call(request).await.map_err(|broken| Reason::Internal.status(broken.to_string()))
+        let request_body = match tokio::time::timeout(
+            REQUEST_BODY_TIMEOUT,
+            Limited::new(body, MAX_REQUEST_BYTES).collect(),
+        )
+        .await
+        {
+            Ok(Ok(body)) => body.to_bytes(),
+            Ok(Err(error)) => {
+                return Err(Reason::TooLarge
+                    .status(format!("cannot accept the request for a view: {error}")));
+            }
+            Err(_) => return Err(Reason::Deadline.status("the request for a view timed out")),
         };
-        let Some(mut key) = ViewKey::of(&meta, &request_body) else { return alone(&request_body).await };
+        let alone = async |request_body: &Bytes| {
+            let request =
+                http::Request::from_parts(head.clone(), Body::new(Full::new(request_body.clone())));
+            inner
+                .away
+                .call(request)
+                .await
+                .map_err(|broken| Reason::Internal.status(broken.to_string()))
+        };
+        let Some(mut key) = ViewKey::of(&meta, &request_body) else {
+            return alone(&request_body).await;
+        };
         if let Some(servers) = &inner.servers {
             key.version = Box::pin(token::resolve(servers, meta.token.as_deref())).await;
         }
 
-        let Some((subscription, is_new)) = inner.subscribe(&key)? else { return alone(&request_body).await };
+        let Some((subscription, is_new)) = inner.subscribe(&key)? else {
+            return alone(&request_body).await;
+        };
         let content_with = meta.last_known.map(|max| (key.clone(), max));
         if is_new {
-            let follow = follow(Arc::clone(inner), key, Arc::clone(&subscription.shared), head.clone(), request_body);
+            let follow = follow(
+                Arc::clone(inner),
+                key,
+                Arc::clone(&subscription.shared),
+                head.clone(),
+                request_body,
+            );
             inner.tasks.spawn(follow);
         } else {
             tracing::debug!(
@@ -259,23 +307,35 @@ impl ViewMultiplexer {
                 (subscription, headers, None)
             }
             Err(status) => {
-                let (subscription, headers) = inner.recall(content_with, &status).ok_or_else(|| status.clone())?;
+                let (subscription, headers) = inner
+                    .recall(content_with, &status)
+                    .ok_or_else(|| status.clone())?;
                 (subscription, headers, Some(status))
             }
         };
 
         let changed = subscription.shared.changed.subscribe();
         let position = subscription.shared.topic().subscribe();
-        // In place of the heartbeats before that position, and of what the server reported to the first subscriber.
-        headers.insert(LAST_CONTACT, in_ms(subscription.shared.freshness.lock().last_contact));
-        let subscriber = Subscriber { subscription, position, changed, end };
+        // In place of the heartbeats before that position, and of what the server reported to the
+        // first subscriber.
+        headers.insert(
+            LAST_CONTACT,
+            in_ms(subscription.shared.freshness.lock().last_contact),
+        );
+        let subscriber = Subscriber {
+            subscription,
+            position,
+            changed,
+            end,
+        };
         let stream = futures::stream::unfold(Some(subscriber), |subscriber| async move {
             let mut subscriber = subscriber?;
             match subscriber.next().await {
                 Ok(event) => Some((Ok::<_, Status>(Frame::data(event)), Some(subscriber))),
                 Err(status) => {
                     let mut trailers = HeaderMap::new();
-                    // Fails only for a text that is not valid in a header; gRPC treats a missing status as an error too.
+                    // Fails only for a text that is not valid in a header; gRPC treats a missing
+                    // status as an error too.
                     let _ = status.add_header(&mut trailers);
                     Some((Ok(Frame::trailers(trailers)), None))
                 }
@@ -301,7 +361,8 @@ impl Inner {
         (self.clock)()
     }
 
-    /// Subscribes to a topic; the flag tells whether a stream has to be started. `None`: the limit of topics is reached.
+    /// Subscribes to a topic; the flag tells whether a stream has to be started. `None`: the limit
+    /// of topics is reached.
     fn subscribe(self: &Arc<Self>, key: &ViewKey) -> Result<Option<(Subscription, bool)>, Status> {
         if self.stop.is_cancelled() {
             return Err(stopping());
@@ -310,7 +371,14 @@ impl Inner {
         let (shared, is_new) = match topics.get(key) {
             Some(shared) => (Arc::clone(shared), false),
             None if topics.len() >= self.bounds.topics => return Ok(None),
-            None => (Arc::clone(topics.entry(key.clone()).or_insert_with(|| Arc::new(Shared::new(self.now())))), true),
+            None => (
+                Arc::clone(
+                    topics
+                        .entry(key.clone())
+                        .or_insert_with(|| Arc::new(Shared::new(self.now()))),
+                ),
+                true,
+            ),
         };
 
         if self.subscribers.fetch_add(1, Ordering::Relaxed) >= self.bounds.subscribers {
@@ -318,35 +386,51 @@ impl Inner {
             if is_new {
                 topics.remove(key);
             }
-            return Err(
-                Reason::Overloaded.status("too many views of other datacenters at this gateway; try again later")
-            );
+            return Err(Reason::Overloaded
+                .status("too many views of other datacenters at this gateway; try again later"));
         }
         shared.subscribers.send_modify(|n| *n += 1);
         self.show(&topics);
         drop(topics);
-        Ok(Some((Subscription { inner: Arc::clone(self), shared }, is_new)))
+        Ok(Some((
+            Subscription {
+                inner: Arc::clone(self),
+                shared,
+            },
+            is_new,
+        )))
     }
 
-    /// Last content of a view that cannot be followed because of `reason`, if the subscriber accepts stale data.
+    /// Last content of a view that cannot be followed because of `reason`, if the subscriber
+    /// accepts stale data.
     fn recall(
         self: &Arc<Self>,
         content_with: Option<(ViewKey, Duration)>,
         reason: &Status,
     ) -> Option<(Subscription, HeaderMap)> {
-        let (key, max) = content_with.filter(|_| Reason::from_status(reason) == Reason::Unreachable)?;
+        let (key, max) =
+            content_with.filter(|_| Reason::from_status(reason) == Reason::Unreachable)?;
         let (shared, age) = self.last_known.lock().recall(&key, self.now(), max)?;
         let mut headers = shared.head.borrow().clone()?.ok()?;
         // At least a millisecond, since 0 would mean current.
         headers.insert(LAST_KNOWN, in_ms(age.max(Duration::from_millis(1))));
         self.subscribers.fetch_add(1, Ordering::Relaxed);
         shared.subscribers.send_modify(|n| *n += 1);
-        Some((Subscription { inner: Arc::clone(self), shared }, headers))
+        Some((
+            Subscription {
+                inner: Arc::clone(self),
+                shared,
+            },
+            headers,
+        ))
     }
 
     fn remove(&self, key: &ViewKey, shared: &Arc<Shared>) {
         let mut topics = self.topics.lock();
-        if topics.get(key).is_some_and(|existing| Arc::ptr_eq(existing, shared)) {
+        if topics
+            .get(key)
+            .is_some_and(|existing| Arc::ptr_eq(existing, shared))
+        {
             topics.remove(key);
         }
         self.show(&topics);
@@ -354,7 +438,8 @@ impl Inner {
 
     fn show(&self, topics: &HashMap<ViewKey, Arc<Shared>>) {
         metrics::gauge!("causeway_gateway_views").set(topics.len() as f64);
-        metrics::gauge!("causeway_gateway_view_subscribers").set(self.subscribers.load(Ordering::Relaxed) as f64);
+        metrics::gauge!("causeway_gateway_view_subscribers")
+            .set(self.subscribers.load(Ordering::Relaxed) as f64);
         metrics::gauge!("causeway_gateway_view_bytes").set(self.bytes.lock().all as f64);
     }
 
@@ -364,7 +449,10 @@ impl Inner {
         loop {
             // The sender lives as long as `shared`.
             let _ = subscribers.wait_for(|n| *n == 0).await;
-            if tokio::time::timeout(LINGER_TIME, subscribers.wait_for(|n| *n > 0)).await.is_ok() {
+            if tokio::time::timeout(LINGER_TIME, subscribers.wait_for(|n| *n > 0))
+                .await
+                .is_ok()
+            {
                 continue;
             }
             let mut topics = self.topics.lock();
@@ -405,8 +493,14 @@ impl Subscriber {
             self.changed.mark_unchanged();
             let next = self.subscription.shared.topic().next(&mut self.position);
             match next {
-                Next::Event { bytes, complete: None } => return Ok(bytes),
-                Next::Event { bytes, complete: Some(complete) } => return Ok(wire::with_complete(&bytes, complete)),
+                Next::Event {
+                    bytes,
+                    complete: None,
+                } => return Ok(bytes),
+                Next::Event {
+                    bytes,
+                    complete: Some(complete),
+                } => return Ok(wire::with_complete(&bytes, complete)),
                 Next::End(status) => return Err(self.end.take().unwrap_or(status)),
                 Next::Wait => {}
             }
@@ -418,22 +512,43 @@ impl Subscriber {
 }
 
 /// Follows a topic until it fails or has no subscribers.
-async fn follow(inner: Arc<Inner>, key: ViewKey, shared: Arc<Shared>, head: http::request::Parts, request_body: Bytes) {
-    let mut memory = ByteCount { inner: &inner, datacenter: &key.datacenter, bytes: 0 };
+async fn follow(
+    inner: Arc<Inner>,
+    key: ViewKey,
+    shared: Arc<Shared>,
+    head: http::request::Parts,
+    request_body: Bytes,
+) {
+    let mut memory = ByteCount {
+        inner: &inner,
+        datacenter: &key.datacenter,
+        bytes: 0,
+    };
     let status = tokio::select! {
         biased;
         () = inner.stop.cancelled() => stopping(),
         () = inner.until_unused(&key, &shared) => stopping(),
         status = Box::pin(follow_stream(&inner, &shared, &mut memory, head, request_body)) => status,
     };
-    tracing::debug!(datacenter = key.datacenter, why = status.message(), "view of another datacenter ended");
+    tracing::debug!(
+        datacenter = key.datacenter,
+        why = status.message(),
+        "view of another datacenter ended"
+    );
 
     match Reason::from_status(&status) {
         // It could not be told later whether such a token was deleted or changed.
         _ if key.version == TokenVersion::Unknown => {}
-        Reason::Unreachable | Reason::Draining | Reason::Deadline if shared.topic().has_content() => {
+        Reason::Unreachable | Reason::Draining | Reason::Deadline
+            if shared.topic().has_content() =>
+        {
             let confirmed_at = shared.freshness.lock().confirmed;
-            inner.last_known.lock().insert(key.clone(), Arc::clone(&shared), memory.bytes, confirmed_at);
+            inner.last_known.lock().insert(
+                key.clone(),
+                Arc::clone(&shared),
+                memory.bytes,
+                confirmed_at,
+            );
         }
         Reason::Denied | Reason::NoPath => inner.last_known.lock().forget(&key),
         _ => {}
@@ -454,7 +569,11 @@ impl ByteCount<'_> {
     /// Updates the size; returns an error if a limit is exceeded.
     fn set(&mut self, bytes: usize) -> Result<(), Status> {
         let before = std::mem::replace(&mut self.bytes, bytes);
-        let over = self.inner.bytes.lock().change(self.datacenter, before, bytes, self.inner.bounds.bytes);
+        let over =
+            self.inner
+                .bytes
+                .lock()
+                .change(self.datacenter, before, bytes, self.inner.bounds.bytes);
         over.map_or(Ok(()), |status| {
             peer_limits::count(self.datacenter, Bound::ViewBytes);
             Err(status)
@@ -465,7 +584,10 @@ impl ByteCount<'_> {
 impl Drop for ByteCount<'_> {
     fn drop(&mut self) {
         if self.bytes > 0 {
-            self.inner.bytes.lock().change(self.datacenter, self.bytes, 0, usize::MAX);
+            self.inner
+                .bytes
+                .lock()
+                .change(self.datacenter, self.bytes, 0, usize::MAX);
         }
     }
 }
@@ -481,7 +603,8 @@ async fn follow_stream(
     let mut stream = match open(inner, &head, &request_body).await {
         Ok((headers, stream)) => {
             // The response may have taken long, but its content is current.
-            *shared.freshness.lock() = Freshness::new(inner.now(), ResponseMeta::read(&headers).last_contact);
+            *shared.freshness.lock() =
+                Freshness::new(inner.now(), ResponseMeta::read(&headers).last_contact);
             shared.head.send_replace(Some(Ok(headers)));
             stream
         }
@@ -527,7 +650,8 @@ async fn follow_stream(
                 continue;
             }
             () = leaves => {
-                // The link is draining: the view moves to another one before it is closed, unnoticed by subscribers.
+                // The link is draining: the view moves to another one before it is closed,
+                // unnoticed by subscribers.
                 link = None;
                 refresh = Some(Box::pin(open(inner, &later, &request_body)));
                 continue;
@@ -544,7 +668,10 @@ async fn follow_stream(
                 if let Err(error) = topic.take(event) {
                     return Reason::Internal.status(error.to_string());
                 }
-                shared.freshness.lock().record_event(now, heartbeat, !topic.is_renewing());
+                shared
+                    .freshness
+                    .lock()
+                    .record_event(now, heartbeat, !topic.is_renewing());
                 let bytes = topic.bytes();
                 let long = topic.is_long();
                 let too_long = topic.is_too_long();
@@ -554,7 +681,8 @@ async fn follow_stream(
                     return status;
                 }
                 if too_long {
-                    return Reason::Draining.status("the view changes faster than it can be sent; subscribe again");
+                    return Reason::Draining
+                        .status("the view changes faster than it can be sent; subscribe again");
                 }
                 if long && refresh.is_none() && now >= not_before {
                     not_before = now + SNAPSHOT_REFRESH_INTERVAL;
@@ -563,7 +691,9 @@ async fn follow_stream(
                 continue;
             }
             Ok(Err(status)) => status,
-            Ok(Ok(_)) | Err(_) => Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out")),
+            Ok(Ok(_)) | Err(_) => {
+                Reason::Unreachable.status(format!("{UNREACHABLE}: the view stream timed out"))
+            }
         };
 
         // Another link or server may continue the view, unnoticed by subscribers.
@@ -574,7 +704,10 @@ async fn follow_stream(
 
         match tokio::time::timeout(REOPEN_TIMEOUT, open(inner, &later, &request_body)).await {
             Ok(Ok((headers, again))) => {
-                tracing::debug!(why = broken.message(), "view of another datacenter failed; resubscribing");
+                tracing::debug!(
+                    why = broken.message(),
+                    "view of another datacenter failed; resubscribing"
+                );
                 metrics::counter!("causeway_gateway_view_reopened_total").increment(1);
                 stream = again;
                 opened = inner.now();
@@ -612,7 +745,8 @@ impl Remote {
                     Ok(data) => self.splitter.push(&data),
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        let status = Status::from_header_map(&trailers).filter(|s| s.code() != tonic::Code::Ok);
+                        let status = Status::from_header_map(&trailers)
+                            .filter(|s| s.code() != tonic::Code::Ok);
                         return Err(status.unwrap_or_else(ended));
                     }
                 },
@@ -621,8 +755,13 @@ impl Remote {
     }
 }
 
-/// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old as the request.
-async fn open(inner: &Inner, head: &http::request::Parts, request_body: &Bytes) -> Result<(HeaderMap, Remote), Status> {
+/// Opens a remote stream. A late response is not used, since the snapshot behind it may be as old
+/// as the request.
+async fn open(
+    inner: &Inner,
+    head: &http::request::Parts,
+    request_body: &Bytes,
+) -> Result<(HeaderMap, Remote), Status> {
     for _ in 0..MAX_OPEN_ATTEMPTS {
         let requested_at = inner.now();
         let opened = open_once(&inner.away, subscription_request(head, request_body)).await?;
@@ -630,17 +769,28 @@ async fn open(inner: &Inner, head: &http::request::Parts, request_body: &Bytes) 
             return Ok(opened);
         }
     }
-    Err(Reason::Deadline.status("the other datacenter responds too slowly for a view; subscribe again"))
+    Err(Reason::Deadline
+        .status("the other datacenter responds too slowly for a view; subscribe again"))
 }
 
 async fn open_once(away: &Channel, request: Request) -> Result<(HeaderMap, Remote), Status> {
-    let response = away.call(request).await.map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
+    let response = away
+        .call(request)
+        .await
+        .map_err(|broken| Reason::Unreachable.status(broken.to_string()))?;
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }
     let (mut parts, body) = response.into_parts();
     let link = parts.extensions.remove::<LinkState>();
-    Ok((parts.headers, Remote { body, splitter: Splitter::default(), link }))
+    Ok((
+        parts.headers,
+        Remote {
+            body,
+            splitter: Splitter::default(),
+            link,
+        },
+    ))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Resolves a subscriber's token at the servers of this datacenter. The other datacenter checks a token only when a stream is opened, so
-//! it cannot decide who joins a stream later, or who gets the last content while it is unreachable.
+//! Resolves a subscriber's token at the servers of this datacenter. The other datacenter checks a
+//! token only when a stream is opened, so it cannot decide who joins a stream later, or who gets
+//! the last content while it is unreachable.
 
 use std::time::Duration;
 
@@ -20,18 +21,31 @@ pub(super) enum TokenVersion {
     Unchecked,
     /// See [`ResolvedToken::version`].
     Known(u64),
-    /// The token does not exist here, or no server answered. The other datacenter may still accept it.
+    /// The token does not exist here, or no server answered. The other datacenter may still accept
+    /// it.
     Unknown,
 }
 
-/// Asks the leader first: a follower may not have the change yet because of which an agent subscribes again.
+/// Asks the leader first: a follower may not have the change yet because of which an agent
+/// subscribes again.
 pub(super) async fn resolve(servers: &Channel, token: Option<&str>) -> TokenVersion {
     for consistency in [Consistency::Default, Consistency::Stale] {
-        let meta = Meta { token: token.map(str::to_owned), consistency, ..Meta::default() };
+        let meta = Meta {
+            token: token.map(str::to_owned),
+            consistency,
+            ..Meta::default()
+        };
         let mut client = AclClient::new(servers.clone());
-        match tokio::time::timeout(RESOLVE_TIMEOUT, client.resolve(meta.request(ResolveRequest::default()))).await {
+        match tokio::time::timeout(
+            RESOLVE_TIMEOUT,
+            client.resolve(meta.request(ResolveRequest::default())),
+        )
+        .await
+        {
             Ok(Ok(reply)) if !reply.get_ref().enabled => return TokenVersion::Unchecked,
-            Ok(Ok(reply)) => return TokenVersion::Known(ResolvedToken::new(reply.into_inner()).version()),
+            Ok(Ok(reply)) => {
+                return TokenVersion::Known(ResolvedToken::new(reply.into_inner()).version());
+            }
             Ok(Err(status)) if Reason::from_status(&status) == Reason::Denied => break,
             Ok(Err(_)) | Err(_) => {}
         }

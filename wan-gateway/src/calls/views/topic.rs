@@ -1,4 +1,5 @@
-//! Events of a remote topic: the last complete snapshot and the changes since. Has no clock and no tasks.
+//! Events of a remote topic: the last complete snapshot and the changes since. Has no clock and no
+//! tasks.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -27,8 +28,9 @@ pub enum Next {
     Event {
         /// Its bytes as received.
         bytes: Bytes,
-        /// Value for the event's field `complete`; `None`: unchanged. All kept events form one snapshot for a new subscriber, which must
-        /// not take the old snapshot for the current content.
+        /// Value for the event's field `complete`; `None`: unchanged. All kept events form one
+        /// snapshot for a new subscriber, which must not take the old snapshot for the current
+        /// content.
         complete: Option<bool>,
     },
     /// Nothing new.
@@ -64,7 +66,8 @@ impl Topic {
             return Ok(());
         }
         if mark.reset {
-            // An incomplete snapshot is discarded at once; a complete one is used until the next one is complete.
+            // An incomplete snapshot is discarded at once; a complete one is used until the next
+            // one is complete.
             if self.snapshot.is_none() {
                 self.begin(Vec::new(), 0);
                 self.coming = None;
@@ -134,19 +137,27 @@ impl Topic {
         self.bytes + self.coming.as_ref().map_or(0, |(_, size)| *size)
     }
 
-    /// Whether a new snapshot is worthwhile: it crosses the WAN with fewer bytes than the changes did.
+    /// Whether a new snapshot is worthwhile: it crosses the WAN with fewer bytes than the changes
+    /// did.
     pub fn is_long(&self) -> bool {
-        self.coming.is_none() && self.snapshot.is_some_and(|size| self.bytes > size + MIN_CHANGE_BYTES.max(size * 2))
+        self.coming.is_none()
+            && self
+                .snapshot
+                .is_some_and(|size| self.bytes > size + MIN_CHANGE_BYTES.max(size * 2))
     }
 
     /// Whether the log has grown too long without a new snapshot, so that the view must end.
     pub fn is_too_long(&self) -> bool {
-        self.snapshot.is_some_and(|size| self.bytes > size + 8 * MIN_CHANGE_BYTES.max(size * 2))
+        self.snapshot
+            .is_some_and(|size| self.bytes > size + 8 * MIN_CHANGE_BYTES.max(size * 2))
     }
 
     /// Position of a new subscriber: before the snapshot, after the last heartbeat.
     pub fn subscribe(&self) -> Position {
-        Position { beats: self.beats, ..Position::default() }
+        Position {
+            beats: self.beats,
+            ..Position::default()
+        }
     }
 
     /// Returns the next item at a position.
@@ -161,18 +172,27 @@ impl Topic {
             position.delivered += 1;
             let bytes = bytes.clone();
             if position.caught_up {
-                return Next::Event { bytes, complete: None };
+                return Next::Event {
+                    bytes,
+                    complete: None,
+                };
             }
             let complete = self.has_content() && position.delivered == self.log.len();
             position.caught_up = complete;
-            return Next::Event { bytes, complete: (complete != *says).then_some(complete) };
+            return Next::Event {
+                bytes,
+                complete: (complete != *says).then_some(complete),
+            };
         }
         if let Some(status) = &self.end {
             return Next::End(status.clone());
         }
         if position.beats < self.beats {
             position.beats = self.beats;
-            return Next::Event { bytes: self.heartbeat.clone(), complete: None };
+            return Next::Event {
+                bytes: self.heartbeat.clone(),
+                complete: None,
+            };
         }
         Next::Wait
     }
@@ -191,11 +211,22 @@ mod tests {
     use super::*;
 
     fn event(reset: bool, complete: bool, text: &str) -> Event {
-        Event { mark: EventFlags { reset, complete, heartbeat: None }, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+        Event {
+            mark: EventFlags {
+                reset,
+                complete,
+                heartbeat: None,
+            },
+            bytes: Bytes::copy_from_slice(text.as_bytes()),
+        }
     }
     fn beat() -> Event {
         Event {
-            mark: EventFlags { reset: false, complete: false, heartbeat: Some(Duration::ZERO) },
+            mark: EventFlags {
+                reset: false,
+                complete: false,
+                heartbeat: Some(Duration::ZERO),
+            },
             bytes: Bytes::from_static(b"beat"),
         }
     }
@@ -229,7 +260,11 @@ mod tests {
         t.take(beat()).unwrap();
         let mut late = t.subscribe();
         assert_eq!(all(&t, &mut early), ["b~", "+c", "beat"]);
-        assert_eq!(all(&t, &mut late), ["a", "b~", "+c"], "whole with the change, not before it");
+        assert_eq!(
+            all(&t, &mut late),
+            ["a", "b~", "+c"],
+            "whole with the change, not before it"
+        );
         t.take(event(false, true, "-c")).unwrap();
         t.finish(Reason::Unreachable.status("gone"));
         for position in [&mut early, &mut late] {
@@ -252,7 +287,11 @@ mod tests {
         t.take(event(false, true, "B")).unwrap();
         t.take(event(false, true, "+c")).unwrap();
         assert_eq!(all(&t, &mut quick), ["A", "B~", "+c"]);
-        assert_eq!(all(&t, &mut slow), ["A", "B~", "+c"], "who is slow skips what is over");
+        assert_eq!(
+            all(&t, &mut slow),
+            ["A", "B~", "+c"],
+            "who is slow skips what is over"
+        );
         assert_eq!(t.bytes(), 4);
     }
 
@@ -286,7 +325,8 @@ mod tests {
         assert!(!t.is_long() && t.bytes() == 2);
     }
 
-    /// Subscribers of any speed end with the same content as one that received every event, whatever the stream did.
+    /// Subscribers of any speed end with the same content as one that received every event,
+    /// whatever the stream did.
     #[test]
     fn everybody_ends_with_the_same_content() {
         for seed in 0..200 {
@@ -296,21 +336,22 @@ mod tests {
             let mut others: Vec<(Position, BTreeSet<String>, BTreeSet<String>)> = Vec::new();
 
             // An event adds a key; a snapshot sets all keys.
-            let apply = |content: &mut BTreeSet<String>, building: &mut BTreeSet<String>, text: &str| {
-                let (kind, keys) = text.split_at(1);
-                let keys = keys.split(',').filter(|k| !k.is_empty()).map(str::to_owned);
-                match kind {
-                    "r" => *building = keys.collect(),
-                    "R" => *content = keys.collect(),
-                    "m" => building.extend(keys),
-                    "C" => {
-                        building.extend(keys);
-                        *content = std::mem::take(building);
+            let apply =
+                |content: &mut BTreeSet<String>, building: &mut BTreeSet<String>, text: &str| {
+                    let (kind, keys) = text.split_at(1);
+                    let keys = keys.split(',').filter(|k| !k.is_empty()).map(str::to_owned);
+                    match kind {
+                        "r" => *building = keys.collect(),
+                        "R" => *content = keys.collect(),
+                        "m" => building.extend(keys),
+                        "C" => {
+                            building.extend(keys);
+                            *content = std::mem::take(building);
+                        }
+                        "+" => content.extend(keys),
+                        _ => keys.for_each(|k| _ = content.remove(&k)),
                     }
-                    "+" => content.extend(keys),
-                    _ => keys.for_each(|k| _ = content.remove(&k)),
-                }
-            };
+                };
 
             for step in 0..rng.random_range(1..120) {
                 let key = format!("{}", rng.random_range(0..9));
@@ -319,13 +360,16 @@ mod tests {
                         t.reopened();
                         let keys: Vec<&str> = truth.iter().map(String::as_str).collect();
                         let (one, two) = keys.split_at(keys.len() / 2);
-                        t.take(event(true, false, &format!("r{}", one.join(",")))).unwrap();
+                        t.take(event(true, false, &format!("r{}", one.join(","))))
+                            .unwrap();
                         // Sometimes cut off in the middle.
                         if rng.random_bool(0.7) {
-                            t.take(event(false, true, &format!("C{}", two.join(",")))).unwrap();
+                            t.take(event(false, true, &format!("C{}", two.join(","))))
+                                .unwrap();
                         } else {
                             t.reopened();
-                            t.take(event(true, true, &format!("R{}", keys.join(",")))).unwrap();
+                            t.take(event(true, true, &format!("R{}", keys.join(","))))
+                                .unwrap();
                         }
                     }
                     _ if step == 0 => t.take(event(true, true, "R")).unwrap(),
@@ -344,7 +388,9 @@ mod tests {
                     others.push((t.subscribe(), BTreeSet::new(), BTreeSet::new()));
                 }
                 let count = others.len();
-                if let Some((position, content, building)) = others.get_mut(rng.random_range(0..count.max(1))) {
+                if let Some((position, content, building)) =
+                    others.get_mut(rng.random_range(0..count.max(1)))
+                {
                     for _ in 0..rng.random_range(0..4) {
                         if let Next::Event { bytes, .. } = t.next(position)
                             && *bytes != *b"beat"

@@ -1,4 +1,5 @@
-//! Splits a view's stream into events, and reads heartbeats and whether an event begins or completes a snapshot; the rest is not decoded.
+//! Splits a view's stream into events, and reads heartbeats and whether an event begins or
+//! completes a snapshot; the rest is not decoded.
 
 use std::time::Duration;
 
@@ -59,8 +60,8 @@ pub struct Event {
     pub bytes: Bytes,
 }
 
-/// Returns the event with another value of `complete`. The field is appended, since in protobuf the last value of a repeated field wins
-/// ("Last One Wins").
+/// Returns the event with another value of `complete`. The field is appended, since in protobuf the
+/// last value of a repeated field wins ("Last One Wins").
 pub fn with_complete(event: &Bytes, complete: bool) -> Bytes {
     /// Field 3 as a varint.
     const COMPLETE: u8 = 3 << 3;
@@ -86,7 +87,11 @@ impl Splitter {
 
     /// Returns the next complete event.
     pub fn take(&mut self) -> Result<Option<Event>, WireError> {
-        let Some((flag, mut len)) = self.0.split_first_chunk::<1>().and_then(|(f, r)| Some((f, r.get(..4)?))) else {
+        let Some((flag, mut len)) = self
+            .0
+            .split_first_chunk::<1>()
+            .and_then(|(f, r)| Some((f, r.get(..4)?)))
+        else {
             return Ok(None);
         };
         if *flag != [0] {
@@ -106,8 +111,14 @@ impl Splitter {
             self.0 = BytesMut::new();
         }
         let outline = EventHeader::decode(bytes.slice(PREFIX..)).map_err(|_| WireError::Garbage)?;
-        let heartbeat = outline.heartbeat.map(|beat| Duration::from_millis(beat.last_contact_ms));
-        let mark = EventFlags { reset: outline.reset, complete: outline.complete, heartbeat };
+        let heartbeat = outline
+            .heartbeat
+            .map(|beat| Duration::from_millis(beat.last_contact_ms));
+        let mark = EventFlags {
+            reset: outline.reset,
+            complete: outline.complete,
+            heartbeat,
+        };
         Ok(Some(Event { mark, bytes }))
     }
 }
@@ -133,12 +144,22 @@ mod tests {
             index: 7,
             reset,
             complete,
-            change: Some(Change::Names(NamesChange { upsert: vec!["web".into()], remove: vec![] })),
+            change: Some(Change::Names(NamesChange {
+                upsert: vec!["web".into()],
+                remove: vec![],
+            })),
         };
 
-        let beat =
-            ViewEvent { change: Some(Change::Heartbeat(Heartbeat { last_contact_ms: 0 })), ..names(false, false) };
-        let events = [names(true, false), names(false, true), beat, names(false, true)];
+        let beat = ViewEvent {
+            change: Some(Change::Heartbeat(Heartbeat { last_contact_ms: 0 })),
+            ..names(false, false)
+        };
+        let events = [
+            names(true, false),
+            names(false, true),
+            beat,
+            names(false, true),
+        ];
         let bytes: Vec<u8> = events.iter().flat_map(framed).collect();
         for cut in [1, 2, 5, 7, bytes.len()] {
             let mut splitter = Splitter::default();
@@ -146,24 +167,44 @@ mod tests {
             for chunk in bytes.chunks(cut) {
                 splitter.push(chunk);
                 while let Some(event) = splitter.take().unwrap() {
-                    seen.push((event.mark.reset, event.mark.complete, event.mark.heartbeat.is_some()));
+                    seen.push((
+                        event.mark.reset,
+                        event.mark.complete,
+                        event.mark.heartbeat.is_some(),
+                    ));
                 }
             }
-            let want = [(true, false, false), (false, true, false), (false, false, true), (false, true, false)];
+            let want = [
+                (true, false, false),
+                (false, true, false),
+                (false, false, true),
+                (false, true, false),
+            ];
             assert_eq!(seen, want, "cut {cut}");
         }
     }
 
     #[test]
     fn what_an_event_says_of_the_snapshot_can_be_changed_and_nothing_else() {
-        let change = Change::Names(NamesChange { upsert: vec!["web".into()], remove: vec![] });
+        let change = Change::Names(NamesChange {
+            upsert: vec!["web".into()],
+            remove: vec![],
+        });
         for (original, expected) in [(true, false), (false, true), (true, true), (false, false)] {
-            let event = |complete| ViewEvent { index: 7, reset: true, complete, change: Some(change.clone()) };
+            let event = |complete| ViewEvent {
+                index: 7,
+                reset: true,
+                complete,
+                change: Some(change.clone()),
+            };
             let mut splitter = Splitter::default();
             splitter.push(&with_complete(&framed(&event(original)).into(), expected));
             let got = splitter.take().unwrap().unwrap();
             assert_eq!(got.mark.complete, expected);
-            assert_eq!(ViewEvent::decode(got.bytes.slice(PREFIX..)).unwrap(), event(expected));
+            assert_eq!(
+                ViewEvent::decode(got.bytes.slice(PREFIX..)).unwrap(),
+                event(expected)
+            );
         }
     }
 
@@ -176,7 +217,10 @@ mod tests {
         };
         assert_eq!(next(&[0, 0, 0]), Ok(false));
         assert_eq!(next(&[1, 0, 0, 0, 0]), Err(WireError::Compressed));
-        assert_eq!(next(&[0, 0xff, 0, 0, 0]), Err(WireError::Large(0xff00_0000)));
+        assert_eq!(
+            next(&[0, 0xff, 0, 0, 0]),
+            Err(WireError::Large(0xff00_0000))
+        );
         assert_eq!(next(&[0, 0, 0, 0, 2, 0xff, 0xff]), Err(WireError::Garbage));
     }
 }

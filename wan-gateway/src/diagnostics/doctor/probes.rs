@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "resolves names, dials, reads the clock and the environment")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "resolves names, dials, reads the clock and the environment"
+)]
 //! Runs the connectivity checks: resolves, dials and measures.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +54,10 @@ pub(crate) struct Doctor {
 
 impl Doctor {
     /// Checks one datacenter, or all of them.
-    pub(crate) async fn examine(self, requested: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
+    pub(crate) async fn examine(
+        self,
+        requested: Option<String>,
+    ) -> Result<Vec<Finding>, UnknownDatacenter> {
         let statuses = self.statuses.borrow().clone();
         let mut found = vec![self.own_certificate()];
         found.push(proxy(self.config.proxy.as_ref()).await);
@@ -62,14 +68,21 @@ impl Doctor {
 
         let mut addresses: Vec<Address> = Vec::new();
         for status in statuses.iter().filter(|s| !s.name_taken.is_empty()) {
-            let name = status.record.as_ref().map_or("", |record| record.datacenter.as_str());
+            let name = status
+                .record
+                .as_ref()
+                .map_or("", |record| record.datacenter.as_str());
             if status.local || requested.as_ref().is_none_or(|w| w == name) {
                 found.push(super::name_taken(name, &status.name_taken));
             }
         }
 
         for status in statuses.iter().filter(|s| !s.local) {
-            let Some(record) = status.record.as_ref().filter(|record| is_selected(&record.datacenter)) else {
+            let Some(record) = status
+                .record
+                .as_ref()
+                .filter(|record| is_selected(&record.datacenter))
+            else {
                 continue;
             };
             let dc = &record.datacenter;
@@ -78,8 +91,16 @@ impl Doctor {
                 continue;
             }
             let linked = status.state() == GatewayState::Linked;
-            found.push(super::clock(dc, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
-            found.extend(self.anomalies.split.get(dc).map(|clusters| super::split(dc, clusters)));
+            found.push(super::clock(
+                dc,
+                (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
+            ));
+            found.extend(
+                self.anomalies
+                    .split
+                    .get(dc)
+                    .map(|clusters| super::split(dc, clusters)),
+            );
 
             let before = addresses.len();
             for gateway in &record.gateways {
@@ -108,40 +129,65 @@ impl Doctor {
             None => {
                 for peer in &self.config.peers {
                     if !addresses.iter().any(|address| address.text == *peer) {
-                        addresses.push(Address { text: peer.clone(), ..Address::default() });
+                        addresses.push(Address {
+                            text: peer.clone(),
+                            ..Address::default()
+                        });
                     }
                 }
             }
         }
         addresses.truncate(MAX_ADDRESSES);
 
-        let is_shared = |address: &&Address| addresses.iter().filter(|other| other.text == address.text).count() > 1;
-        let shared_by: Vec<Option<String>> =
-            addresses.iter().map(|address| Some(address).filter(is_shared)?.gateway.clone()).collect();
+        let is_shared = |address: &&Address| {
+            addresses
+                .iter()
+                .filter(|other| other.text == address.text)
+                .count()
+                > 1
+        };
+        let shared_by: Vec<Option<String>> = addresses
+            .iter()
+            .map(|address| Some(address).filter(is_shared)?.gateway.clone())
+            .collect();
         let checks: Vec<BoxFuture<'_, AddressReport>> = addresses
             .into_iter()
             .map(|address| Box::pin(self.check_address(address)) as BoxFuture<'_, AddressReport>)
             .collect();
-        let reports: Vec<AddressReport> = futures::stream::iter(checks).buffered(MAX_CONCURRENT_CHECKS).collect().await;
+        let reports: Vec<AddressReport> = futures::stream::iter(checks)
+            .buffered(MAX_CONCURRENT_CHECKS)
+            .collect()
+            .await;
         let (mut findings, results): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
         for (found, gateway) in findings.iter_mut().zip(shared_by) {
             let Some(gateway) = gateway else { continue };
-            found.iter_mut().for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
+            found
+                .iter_mut()
+                .for_each(|finding| finding.found.push_str(&format!(" (for {gateway})")));
         }
 
         // General findings come first.
         let mut results: Vec<DialResult> = results.into_iter().flatten().collect();
-        // Read the state again: links that had just failed at the start are reported as down by now.
+        // Read the state again: links that had just failed at the start are reported as down by
+        // now.
         let statuses = self.statuses.borrow().clone();
         let linked = self.linked();
-        let named =
-            |status: &&GatewayStatus| status.record.as_ref().is_some_and(|record| is_selected(&record.datacenter));
-        let others: Vec<&GatewayStatus> = statuses.iter().filter(|status| !status.local).filter(named).collect();
+        let named = |status: &&GatewayStatus| {
+            status
+                .record
+                .as_ref()
+                .is_some_and(|record| is_selected(&record.datacenter))
+        };
+        let others: Vec<&GatewayStatus> = statuses
+            .iter()
+            .filter(|status| !status.local)
+            .filter(named)
+            .collect();
         for record in others.iter().filter_map(|status| status.record.as_ref()) {
             let dc = &record.datacenter;
-            let is_reported = results
-                .iter()
-                .any(|(of, result)| of.as_ref() == Some(dc) && result.is_err_and(Fault::concerns_certificate));
+            let is_reported = results.iter().any(|(of, result)| {
+                of.as_ref() == Some(dc) && result.is_err_and(Fault::concerns_certificate)
+            });
             if !is_reported
                 && !linked.contains(dc)
                 && let Some(reason) = self.material.refused_caller(dc, SystemTime::now())
@@ -152,8 +198,13 @@ impl Doctor {
             }
         }
 
-        let links = others.iter().filter_map(|status| super::link(&self.config.datacenter, status, &results, &linked));
-        found.splice(0..0, super::uplink(&results, &linked).into_iter().chain(links));
+        let links = others
+            .iter()
+            .filter_map(|status| super::link(&self.config.datacenter, status, &results, &linked));
+        found.splice(
+            0..0,
+            super::uplink(&results, &linked).into_iter().chain(links),
+        );
         found.extend(findings.into_iter().flatten());
         for finding in &mut found {
             finding.at.clone_from(&self.config.datacenter);
@@ -164,19 +215,33 @@ impl Doctor {
     /// Other datacenters that are linked now.
     fn linked(&self) -> BTreeSet<String> {
         let statuses = self.statuses.borrow();
-        let linked = statuses.iter().filter(|status| !status.local && status.state() == GatewayState::Linked);
-        linked.filter_map(|status| Some(status.record.as_ref()?.datacenter.clone())).collect()
+        let linked = statuses
+            .iter()
+            .filter(|status| !status.local && status.state() == GatewayState::Linked);
+        linked
+            .filter_map(|status| Some(status.record.as_ref()?.datacenter.clone()))
+            .collect()
     }
 
-    /// Checks the path to a datacenter at the request of its gateway. The requester advertises the addresses, and could use this to scan our
-    /// network (SSRF), so only addresses with which links were established are checked.
+    /// Checks the path to a datacenter at the request of its gateway. The requester advertises the
+    /// addresses, and could use this to scan our network (SSRF), so only addresses with which links
+    /// were established are checked.
     pub(crate) async fn examine_for(self, datacenter: &str) -> Vec<Finding> {
         let mut found = vec![self.own_certificate()];
-        let of = |s: &&GatewayStatus| s.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
+        let of = |s: &&GatewayStatus| {
+            s.record
+                .as_ref()
+                .is_some_and(|record| record.datacenter == datacenter)
+        };
         let statuses = self.statuses.borrow().clone();
-        let Some(status) = statuses.iter().find(of) else { return found };
+        let Some(status) = statuses.iter().find(of) else {
+            return found;
+        };
         let linked = status.state() == GatewayState::Linked;
-        found.push(super::clock(datacenter, (linked && status.rtt_us > 0).then_some(status.clock_skew_ms)));
+        found.push(super::clock(
+            datacenter,
+            (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
+        ));
 
         let mut advertised: Vec<(&String, bool)> = Vec::new();
         for gateway in status.record.iter().flat_map(|record| &record.gateways) {
@@ -189,10 +254,14 @@ impl Doctor {
         for (address, dials_us) in advertised {
             let resolved = match address.parse::<SocketAddr>() {
                 Ok(addr) => Some(addr),
-                Err(_) => match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(address)).await {
-                    Ok(Ok(mut addrs)) => addrs.next(),
-                    Ok(Err(_)) | Err(_) => None,
-                },
+                Err(_) => {
+                    match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(address))
+                        .await
+                    {
+                        Ok(Ok(mut addrs)) => addrs.next(),
+                        Ok(Err(_)) | Err(_) => None,
+                    }
+                }
             };
             if let Some(addr) = resolved.filter(|addr| self.was_linked_at(datacenter, addr.ip())) {
                 addresses.push((address, addr.to_string(), dials_us));
@@ -200,31 +269,57 @@ impl Doctor {
         }
 
         let this = &self;
-        let checks = addresses.iter().map(|(subject_text, address, dials_us)| async move {
-            let text = address.clone();
-            let datacenter = Some(datacenter.to_owned());
-            let address = Address { text, datacenter, dials_us: *dials_us, ..Address::default() };
-            let (mut found, _) = this.check_address(address).await;
-            found.iter_mut().for_each(|f| f.subject.clone_from(subject_text));
-            found
-        });
-        found.extend(futures::future::join_all(checks).await.into_iter().flatten());
+        let checks = addresses
+            .iter()
+            .map(|(subject_text, address, dials_us)| async move {
+                let text = address.clone();
+                let datacenter = Some(datacenter.to_owned());
+                let address = Address {
+                    text,
+                    datacenter,
+                    dials_us: *dials_us,
+                    ..Address::default()
+                };
+                let (mut found, _) = this.check_address(address).await;
+                found
+                    .iter_mut()
+                    .for_each(|f| f.subject.clone_from(subject_text));
+                found
+            });
+        found.extend(
+            futures::future::join_all(checks)
+                .await
+                .into_iter()
+                .flatten(),
+        );
         found
     }
 
     /// Whether the datacenter was linked at this address.
     fn was_linked_at(&self, datacenter: &str, ip: IpAddr) -> bool {
-        self.peer_addresses.get(datacenter).is_some_and(|peer_addresses| peer_addresses.contains(&ip.to_canonical()))
+        self.peer_addresses
+            .get(datacenter)
+            .is_some_and(|peer_addresses| peer_addresses.contains(&ip.to_canonical()))
     }
 
     fn own_certificate(&self) -> Finding {
-        let names: Vec<String> =
-            self.material.identities().iter().map(causeway_proto::peer::Identity::dns_name).collect();
+        let names: Vec<String> = self
+            .material
+            .identities()
+            .iter()
+            .map(causeway_proto::peer::Identity::dns_name)
+            .collect();
         let expected = format!("gateway.{}.{}", self.config.datacenter, self.config.domain);
         let now = SystemTime::now();
         let left = self.material.not_after().duration_since(now).ok();
         let notice = self.material.expiry_notice(now);
-        super::certificate(&self.config.datacenter, &names, &expected, left, notice.as_deref())
+        super::certificate(
+            &self.config.datacenter,
+            &names,
+            &expected,
+            left,
+            notice.as_deref(),
+        )
     }
 
     async fn check_address(&self, mut address: Address) -> AddressReport {
@@ -232,19 +327,34 @@ impl Doctor {
         let to = match address.text.parse::<SocketAddr>() {
             Ok(addr) => Some(addr),
             Err(_) => {
-                let resolved = tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(&address.text)).await;
-                let resolved = resolved.unwrap_or_else(|_| Err(std::io::Error::other("no answer from the resolver")));
+                let resolved =
+                    tokio::time::timeout(CHECK_TIMEOUT, tokio::net::lookup_host(&address.text))
+                        .await;
+                let resolved = resolved
+                    .unwrap_or_else(|_| Err(std::io::Error::other("no answer from the resolver")));
                 match resolved {
                     Ok(mut addrs) => {
                         let first = addrs.next();
                         let text = first.map_or_else(String::new, |addr| addr.ip().to_string());
-                        found.push(Finding::new(CheckResult::Pass, "names", &address.text, text, ""));
+                        found.push(Finding::new(
+                            CheckResult::Pass,
+                            "names",
+                            &address.text,
+                            text,
+                            "",
+                        ));
                         first
                     }
                     Err(error) => {
                         let advice = address.advice("UDP", Fault::Name);
                         let text = error.to_string();
-                        found.push(Finding::new(CheckResult::Fail, "names", &address.text, text, &advice));
+                        found.push(Finding::new(
+                            CheckResult::Fail,
+                            "names",
+                            &address.text,
+                            text,
+                            &advice,
+                        ));
                         return (found, Vec::new());
                     }
                 }
@@ -255,30 +365,42 @@ impl Doctor {
         address.own.clone_from(&self.config.datacenter);
         address.valid_until = super::valid_until(self.material.not_after(), SystemTime::now());
         address.private = ip.is_some_and(is_private);
-        address.is_proven =
-            ip.zip(address.datacenter.as_ref()).is_some_and(|(ip, datacenter)| self.was_linked_at(datacenter, ip));
-        address.is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
+        address.is_proven = ip
+            .zip(address.datacenter.as_ref())
+            .is_some_and(|(ip, datacenter)| self.was_linked_at(datacenter, ip));
+        address.is_linked = address
+            .datacenter
+            .as_ref()
+            .is_some_and(|datacenter| self.linked().contains(datacenter));
         address.has_links = !self.linked().is_empty();
         let is_readmitted = |datacenter: &String| self.material.readmitted(datacenter).is_some();
-        address.is_behind = address.datacenter.as_ref().is_some_and(is_readmitted) || address.has_links;
+        address.is_behind =
+            address.datacenter.as_ref().is_some_and(is_readmitted) || address.has_links;
         if let Some(to) = to {
             address.from = source_address(to).await;
         }
 
         let one = |kind| self.dial(&address, kind);
-        let through = self.config.proxy.as_ref().filter(|p| p.serves(&address.text));
-        let (quic, tcp, proxied) = tokio::join!(one(TransportKind::Quic), one(TransportKind::Tcp), async {
-            match through {
-                Some(_) => Some(one(TransportKind::Proxy).await),
-                None => None,
-            }
-        });
+        let through = self
+            .config
+            .proxy
+            .as_ref()
+            .filter(|p| p.serves(&address.text));
+        let (quic, tcp, proxied) =
+            tokio::join!(one(TransportKind::Quic), one(TransportKind::Tcp), async {
+                match through {
+                    Some(_) => Some(one(TransportKind::Proxy).await),
+                    None => None,
+                }
+            });
 
         let (quic, mtu) = match quic {
             Ok((took, mtu)) => (Ok(took), mtu),
             // QUIC reports a certificate error as a number, TLS over TCP as a detailed reason.
             Err(reason) if reason.fault == Fault::Certificate => match &tcp {
-                Err(more) if matches!(more.fault, Fault::Time | Fault::Readmitted) => (Err(more.clone()), None),
+                Err(more) if matches!(more.fault, Fault::Time | Fault::Readmitted) => {
+                    (Err(more.clone()), None)
+                }
                 _ => (Err(reason), None),
             },
             Err(reason) if reason.fault == Fault::Silent => {
@@ -294,13 +416,21 @@ impl Doctor {
 
         let tcp = tcp.map(|(took, _)| took);
         let proxied = proxied.map(|dialled| dialled.map(|(took, _)| took));
-        let passes = quic.is_ok() || address.dials_us || proxied.as_ref().is_some_and(Result::is_ok);
+        let passes =
+            quic.is_ok() || address.dials_us || proxied.as_ref().is_some_and(Result::is_ok);
         let direct = quic.is_ok() || tcp.is_ok();
         // Over TCP a refusal may look like a broken connection.
-        let refused = |error: &DialError| error.fault.is_refusal() || error.fault == Fault::BrokenOff;
-        let is_same = |reason: &DialError| tcp.as_ref().is_err_and(|tcp| super::is_same(reason.fault, tcp.fault));
+        let refused =
+            |error: &DialError| error.fault.is_refusal() || error.fault == Fault::BrokenOff;
+        let is_same = |reason: &DialError| {
+            tcp.as_ref()
+                .is_err_and(|tcp| super::is_same(reason.fault, tcp.fault))
+        };
         found.push(match &quic {
-            Err(reason) if is_same(reason) || reason.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) => {
+            Err(reason)
+                if is_same(reason)
+                    || reason.fault.is_refusal() && tcp.as_ref().err().is_none_or(refused) =>
+            {
                 super::tcp_refused(&address)
             }
             _ => super::tcp(&address, &tcp, passes),
@@ -309,43 +439,59 @@ impl Doctor {
             found.push(super::proxy(&address, proxy.address(), dialled, !direct));
         }
 
-        let is_linked = address.datacenter.as_ref().is_some_and(|datacenter| self.linked().contains(datacenter));
+        let is_linked = address
+            .datacenter
+            .as_ref()
+            .is_some_and(|datacenter| self.linked().contains(datacenter));
         if address.private && is_linked {
             // An address in another private network says nothing about our own connection.
             return (found, Vec::new());
         }
         let results = [Some(quic), Some(tcp), proxied].into_iter().flatten();
         let of = |result: Result<Duration, DialError>| {
-            (address.datacenter.clone(), result.map(drop).map_err(|error| error.fault))
+            (
+                address.datacenter.clone(),
+                result.map(drop).map_err(|error| error.fault),
+            )
         };
         (found, results.map(of).collect())
     }
 
     /// Dials an address over one transport; returns the duration, and the MTU if known.
-    async fn dial(&self, address: &Address, kind: TransportKind) -> Result<(Duration, Option<u16>), DialError> {
+    async fn dial(
+        &self,
+        address: &Address,
+        kind: TransportKind,
+    ) -> Result<(Duration, Option<u16>), DialError> {
         let target = DialTarget {
             addresses: vec![address.text.clone()],
             expect: address.datacenter.clone(),
             gateway: address.gateway.clone(),
-            transports: vec![DelayedTransport { kind, after: Duration::ZERO }],
+            transports: vec![DelayedTransport {
+                kind,
+                after: Duration::ZERO,
+            }],
             deadline: CHECK_TIMEOUT,
         };
 
         let started = Instant::now();
         let known = format!("{}: {}: ", kind.as_str(), address.text);
-        let dialled =
-            Box::pin(self.dialler.dial(&target)).await.map_err(|error| match error.text.strip_prefix(&known) {
+        let dialled = Box::pin(self.dialler.dial(&target)).await.map_err(|error| {
+            match error.text.strip_prefix(&known) {
                 // The finding names both already.
                 Some(text) => DialError::new(error.fault, text),
                 None => error,
-            });
+            }
+        });
         let conn = dialled?.transport;
         let took = started.elapsed();
 
         // The peer sends its greeting, or refuses us.
-        if let Ok(Err(closed)) =
-            tokio::time::timeout(GREETING_TIMEOUT, conn.receive_message(MAX_FIRST_MESSAGE_BYTES, GREETING_TIMEOUT))
-                .await
+        if let Ok(Err(closed)) = tokio::time::timeout(
+            GREETING_TIMEOUT,
+            conn.receive_message(MAX_FIRST_MESSAGE_BYTES, GREETING_TIMEOUT),
+        )
+        .await
         {
             let fault = match closed.end {
                 End::Refused => Fault::Removed,
@@ -353,7 +499,8 @@ impl Doctor {
                 End::Distrusted => Fault::Distrusted,
                 End::Untimely => Fault::Untimely,
                 End::Gone | End::Silent => Fault::BrokenOff,
-                // The path works. All datacenters may share one `gateway.peers`, which includes their own gateways.
+                // The path works. All datacenters may share one `gateway.peers`, which includes
+                // their own gateways.
                 End::OwnSite | End::Superseded => return Ok((took, None)),
             };
             return Err(DialError::new(fault, closed.reason));
@@ -371,7 +518,9 @@ impl Doctor {
 /// The source address of packets to this one; empty: unknown. Sends nothing.
 async fn source_address(to: SocketAddr) -> String {
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let Ok(socket) = tokio::net::UdpSocket::bind(any).await else { return String::new() };
+    let Ok(socket) = tokio::net::UdpSocket::bind(any).await else {
+        return String::new();
+    };
     match socket.connect(to).await.and_then(|()| socket.local_addr()) {
         Ok(from) => from.ip().to_string(),
         Err(_) => String::new(),
@@ -388,7 +537,13 @@ async fn proxy(proxy: Option<&Proxy>) -> Finding {
     match tokio::time::timeout(CHECK_TIMEOUT, tokio::net::TcpStream::connect(host)).await {
         Ok(Ok(_)) => Finding::new(CheckResult::Pass, "proxy", host, "connected".to_owned(), ""),
         Ok(Err(e)) => Finding::new(CheckResult::Fail, "proxy", host, e.to_string(), advice),
-        Err(_) => Finding::new(CheckResult::Fail, "proxy", host, "no answer".to_owned(), advice),
+        Err(_) => Finding::new(
+            CheckResult::Fail,
+            "proxy",
+            host,
+            "no answer".to_owned(),
+            advice,
+        ),
     }
 }
 
@@ -399,6 +554,9 @@ mod tests {
     #[tokio::test]
     async fn the_source_address_is_found_without_another_lookup() {
         let listens = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        assert_eq!(source_address(listens.local_addr().unwrap()).await, "127.0.0.1");
+        assert_eq!(
+            source_address(listens.local_addr().unwrap()).await,
+            "127.0.0.1"
+        );
     }
 }

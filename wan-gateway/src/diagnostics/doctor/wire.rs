@@ -17,7 +17,10 @@ pub(crate) struct CheckRefused(String);
 
 /// Makes text from another datacenter safe for a terminal.
 fn sanitize(text: &str) -> String {
-    text.chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect()
+    text.chars()
+        .filter(|c| !c.is_control())
+        .take(MAX_TEXT_CHARS)
+        .collect()
 }
 
 impl Report {
@@ -29,12 +32,24 @@ impl Report {
             subject: f.subject,
             ..ReportedFinding::default()
         };
-        let findings = found.into_iter().filter(|f| REPORTED_CHECKS.contains(&f.check)).take(MAX_FINDINGS).map(to_wire);
-        Self { nonce, findings: findings.collect(), error: String::new() }
+        let findings = found
+            .into_iter()
+            .filter(|f| REPORTED_CHECKS.contains(&f.check))
+            .take(MAX_FINDINGS)
+            .map(to_wire);
+        Self {
+            nonce,
+            findings: findings.collect(),
+            error: String::new(),
+        }
     }
 
     pub(crate) fn refused(nonce: u64, reason: &str) -> Self {
-        Self { nonce, findings: Vec::new(), error: reason.to_owned() }
+        Self {
+            nonce,
+            findings: Vec::new(),
+            error: reason.to_owned(),
+        }
     }
 
     /// Findings at that datacenter. Unknown results and checks are skipped.
@@ -61,7 +76,12 @@ impl Report {
                 advice,
             })
         };
-        Ok(self.findings.into_iter().take(MAX_FINDINGS).filter_map(of).collect())
+        Ok(self
+            .findings
+            .into_iter()
+            .take(MAX_FINDINGS)
+            .filter_map(of)
+            .collect())
     }
 }
 
@@ -73,26 +93,58 @@ mod tests {
 
     #[test]
     fn a_report_holds_results_and_no_details() {
-        let finding =
-            Finding::new(CheckResult::Fail, "udp", "a:1", "10.0.0.7: connection refused".to_owned(), "ask them");
-        let own = Finding::new(CheckResult::Pass, "proxy", "proxy.internal:3128", "connected".to_owned(), "");
+        let finding = Finding::new(
+            CheckResult::Fail,
+            "udp",
+            "a:1",
+            "10.0.0.7: connection refused".to_owned(),
+            "ask them",
+        );
+        let own = Finding::new(
+            CheckResult::Pass,
+            "proxy",
+            "proxy.internal:3128",
+            "connected".to_owned(),
+            "",
+        );
         let report = Report::of(7, vec![finding.clone(), own]);
         let mut report = Report::decode(report.encode_to_vec().as_slice()).unwrap();
         let advice = "`causeway federation doctor` in dc2 says why".to_owned();
-        let received = Finding { at: "dc2".into(), found: String::new(), advice, ..finding };
+        let received = Finding {
+            at: "dc2".into(),
+            found: String::new(),
+            advice,
+            ..finding
+        };
         assert_eq!(report.clone().findings("dc2"), Ok(vec![received]));
         report.findings[0].check = "new".into();
         assert_eq!(report.findings("dc2"), Ok(vec![]));
-        assert_eq!(Report::refused(7, "too often").findings("dc2"), Err(CheckRefused("too often".into())));
+        assert_eq!(
+            Report::refused(7, "too often").findings("dc2"),
+            Err(CheckRefused("too often".into()))
+        );
     }
 
     /// Older gateways send details, and a peer may send any text.
     #[test]
     fn text_of_others_is_short_and_steers_no_terminal() {
         let text = format!("\u{1b}[2J\n{}", "x".repeat(5000));
-        let received =
-            ReportedFinding { verdict: "PASS".into(), check: "udp".into(), found: text, ..ReportedFinding::default() };
-        let found = Report { nonce: 1, findings: vec![received], error: String::new() }.findings("dc2").unwrap();
-        assert!(found[0].found.starts_with("[2Jx") && found[0].found.len() == MAX_TEXT_CHARS, "{found:?}");
+        let received = ReportedFinding {
+            verdict: "PASS".into(),
+            check: "udp".into(),
+            found: text,
+            ..ReportedFinding::default()
+        };
+        let found = Report {
+            nonce: 1,
+            findings: vec![received],
+            error: String::new(),
+        }
+        .findings("dc2")
+        .unwrap();
+        assert!(
+            found[0].found.starts_with("[2Jx") && found[0].found.len() == MAX_TEXT_CHARS,
+            "{found:?}"
+        );
     }
 }

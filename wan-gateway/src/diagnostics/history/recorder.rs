@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock, and keeps the history on disk")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, and keeps the history on disk"
+)]
 //! Records the history of links, and saves it.
 
 use std::io;
@@ -62,7 +65,11 @@ pub(crate) fn load(dir: &Path) -> History {
 }
 
 /// Saves the changes until `stop`, and again after a failure.
-pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, stop: CancellationToken) {
+pub(crate) async fn save(
+    mut history: watch::Receiver<History>,
+    dir: PathBuf,
+    stop: CancellationToken,
+) {
     // What was loaded from the file need not be saved.
     let mut saved = 0;
     let mut retries = SaveRetries::default();
@@ -83,10 +90,16 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
         let path = dir.join(FILE_NAME);
 
         let write = move || {
-            let stored = DirectoryReply { changes, changes_since_ms, ..DirectoryReply::default() };
+            let stored = DirectoryReply {
+                changes,
+                changes_since_ms,
+                ..DirectoryReply::default()
+            };
             files::replace(&path, stored.encode_to_vec(), files::PRIVATE)
         };
-        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let written = tokio::task::spawn_blocking(write)
+            .await
+            .unwrap_or_else(|error| Err(io::Error::other(error)));
         match &written {
             Ok(()) => saved = revision,
             Err(error) if !retries.is_failing() => {
@@ -97,7 +110,9 @@ pub(crate) async fn save(mut history: watch::Receiver<History>, dir: PathBuf, st
 
         let now = Instant::now();
         retries.record(now, written.is_ok());
-        let next = retries.due_at().map_or(now + MIN_SAVE_INTERVAL, |next| next.max(now + MIN_SAVE_INTERVAL));
+        let next = retries.due_at().map_or(now + MIN_SAVE_INTERVAL, |next| {
+            next.max(now + MIN_SAVE_INTERVAL)
+        });
         tokio::select! {
             () = stop.cancelled() => {}
             () = tokio::time::sleep_until(next.into()) => {}
@@ -120,7 +135,10 @@ mod tests {
         let stop = CancellationToken::new();
         let saving = tokio::spawn(save(seen, dir.clone(), stop.clone()));
         let status = GatewayStatus {
-            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            record: Some(GatewayRecord {
+                datacenter: "dc2".into(),
+                ..GatewayRecord::default()
+            }),
             state: GatewayState::Linked.into(),
             path: "quic".into(),
             ..GatewayStatus::default()
@@ -130,9 +148,15 @@ mod tests {
         });
         // The latest changes are saved on shutdown.
         stop.cancel();
-        tokio::time::timeout(Duration::from_secs(60), saving).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(60), saving)
+            .await
+            .unwrap()
+            .unwrap();
         let (changes, since) = load(&dir).changes(9);
-        assert_eq!((changes.len(), changes[0].datacenter.as_str(), since), (1, "dc2", 1000));
+        assert_eq!(
+            (changes.len(), changes[0].datacenter.as_str(), since),
+            (1, "dc2", 1000)
+        );
         std::fs::write(dir.join(FILE_NAME), b"\xff\xff\xff").unwrap();
         assert_eq!(load(&dir).changes(9), (vec![], 0));
     }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "reads live connections, sets metrics")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads live connections, sets metrics"
+)]
 //! Reads metrics of live links, and publishes them.
 
 use std::net::SocketAddr;
@@ -36,12 +39,21 @@ impl LinkMetrics {
 type Labels = [(&'static str, String); 3];
 
 fn labels(datacenter: &str, gateway: &str, kind: TransportKind) -> Labels {
-    [("datacenter", datacenter.to_owned()), ("gateway", gateway.to_owned()), ("path", kind.as_str().to_owned())]
+    [
+        ("datacenter", datacenter.to_owned()),
+        ("gateway", gateway.to_owned()),
+        ("path", kind.as_str().to_owned()),
+    ]
 }
 
-/// Sets whether there is an established link with this transport. Without one, its other metrics keep their last values.
+/// Sets whether there is an established link with this transport. Without one, its other metrics
+/// keep their last values.
 pub(crate) fn up(datacenter: &str, gateway: &str, kind: TransportKind, up: bool) {
-    metrics::gauge!("causeway_gateway_link_up", &labels(datacenter, gateway, kind)).set(if up { 1.0 } else { 0.0 });
+    metrics::gauge!(
+        "causeway_gateway_link_up",
+        &labels(datacenter, gateway, kind)
+    )
+    .set(if up { 1.0 } else { 0.0 });
 }
 
 /// Publishes the metrics of an established link.
@@ -55,9 +67,11 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
     // Unknown values are not set: over TCP the kernel counts packets.
     if let Some(packets) = of.packets {
         metrics::gauge!("causeway_gateway_link_lost_packets", &labels).set(packets.lost as f64);
-        metrics::gauge!("causeway_gateway_link_black_holes", &labels).set(packets.black_holes as f64);
+        metrics::gauge!("causeway_gateway_link_black_holes", &labels)
+            .set(packets.black_holes as f64);
         metrics::gauge!("causeway_gateway_link_sent_packets", &labels).set(packets.sent as f64);
-        metrics::gauge!("causeway_gateway_link_congestion_events", &labels).set(packets.congestion_events as f64);
+        metrics::gauge!("causeway_gateway_link_congestion_events", &labels)
+            .set(packets.congestion_events as f64);
         metrics::gauge!("causeway_gateway_link_cwnd_bytes", &labels).set(packets.cwnd as f64);
         metrics::gauge!("causeway_gateway_link_mtu_bytes", &labels).set(packets.mtu as f64);
     }
@@ -66,7 +80,8 @@ pub(crate) fn gauges(datacenter: &str, gateway: &str, kind: TransportKind, of: &
         metrics::gauge!("causeway_gateway_link_migrations", &labels).set(migrations as f64);
     }
     if let Some(skew) = of.skew_ms {
-        metrics::gauge!("causeway_gateway_link_clock_skew_seconds", &labels).set(skew as f64 / 1000.0);
+        metrics::gauge!("causeway_gateway_link_clock_skew_seconds", &labels)
+            .set(skew as f64 / 1000.0);
     }
 
     for (class, (sent, received)) in [("rpc", of.rpc), ("gossip", of.gossip), ("relay", of.relay)] {
@@ -105,7 +120,13 @@ pub(crate) fn changed(datacenter: &str, gateway: &str, change: &Change) {
         Change::Return { from, to } => {
             let from = from.as_str();
             let to = to.as_str();
-            tracing::info!(datacenter, gateway, from, to, "calls use the better transport again");
+            tracing::info!(
+                datacenter,
+                gateway,
+                from,
+                to,
+                "calls use the better transport again"
+            );
         }
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "asks the servers, and counts the time")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "asks the servers, and counts the time"
+)]
 //! Follows the catalog summary of our own servers.
 
 use std::sync::Arc;
@@ -24,7 +27,8 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(10);
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Follows the summary until `stop`. Passes announcements to `report`, and ends when that returns `false`.
+/// Follows the summary until `stop`. Passes announcements to `report`, and ends when that returns
+/// `false`.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     servers: Channel,
     datacenters: watch::Receiver<Arc<Vec<GatewayStatus>>>,
@@ -76,11 +80,20 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
     let mut index = 0;
     loop {
         // Stale reads are fine, since the summary is delayed anyway.
-        let meta =
-            Meta { min_index: index, wait: Some(MAX_QUERY_WAIT), consistency: Consistency::Stale, ..Meta::default() };
+        let meta = Meta {
+            min_index: index,
+            wait: Some(MAX_QUERY_WAIT),
+            consistency: Consistency::Stale,
+            ..Meta::default()
+        };
         let mut client = CatalogClient::new(servers.clone());
         let request = client.summary(meta.request(SummaryRequest {}));
-        let delay = match tokio::time::timeout(MAX_QUERY_WAIT + MAX_QUERY_WAIT / 16 + RESPONSE_GRACE, request).await {
+        let delay = match tokio::time::timeout(
+            MAX_QUERY_WAIT + MAX_QUERY_WAIT / 16 + RESPONSE_GRACE,
+            request,
+        )
+        .await
+        {
             Ok(Ok(reply)) => {
                 let answer = ResponseMeta::from_response(&reply).index;
                 let summary = reply.into_inner();
@@ -96,13 +109,20 @@ async fn query_servers(servers: Channel, answers: mpsc::Sender<ExportedSummary>)
                     critical: summary.critical,
                     number: 0,
                 };
-                if answers.send(ExportedSummary::Summary(catalog)).await.is_err() {
+                if answers
+                    .send(ExportedSummary::Summary(catalog))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 QUERY_INTERVAL
             }
             Ok(Err(status)) => {
-                tracing::debug!(error = status.message(), "cannot get the catalog summary from the servers");
+                tracing::debug!(
+                    error = status.message(),
+                    "cannot get the catalog summary from the servers"
+                );
                 index = 0;
                 let outcome = match Reason::from_status(&status) {
                     Reason::Denied => Some(ExportedSummary::Nothing),

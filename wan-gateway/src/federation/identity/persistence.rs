@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "keeps files, asks the servers, draws the identity")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "keeps files, asks the servers, draws the identity"
+)]
 //! Stores the identity of our own datacenter with its servers, and the names of others on disk.
 
 use std::path::{Path, PathBuf};
@@ -18,7 +21,8 @@ const QUERY_WAIT: Duration = Duration::from_secs(60);
 /// Shortest delay between queries. It grows up to the longest after failures.
 const QUERY_DELAY: Duration = Duration::from_millis(500);
 const MAX_QUERY_DELAY: Duration = Duration::from_secs(10);
-/// Shortest delay between queries for claims. There are hardly ever any, and then any write to the store may end the query.
+/// Shortest delay between queries for claims. There are hardly ever any, and then any write to the
+/// store may end the query.
 const CLAIMS_QUERY_DELAY: Duration = Duration::from_secs(2);
 
 /// Why the identity of our datacenter could not be read.
@@ -48,8 +52,8 @@ pub(crate) fn save(dir: &Path, all: &Names) -> std::io::Result<()> {
     files::replace(&names_file(dir), all.encode_to_vec(), files::PRIVATE)
 }
 
-/// Reports the identity of our datacenter, and its changes. Restored state may contain another identity, which all gateways have to
-/// announce at about the same time.
+/// Reports the identity of our datacenter, and its changes. Restored state may contain another
+/// identity, which all gateways have to announce at about the same time.
 pub(crate) async fn follow<F: Future<Output = bool>>(
     shared_state: SharedState,
     notify: impl Fn(String) -> F,
@@ -60,7 +64,9 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     let mut after = 0;
     let mut failures = 0;
     loop {
-        let result = stop.run_until_cancelled(read_identity(&shared_state, &key, known.as_deref(), after)).await;
+        let result = stop
+            .run_until_cancelled(read_identity(&shared_state, &key, known.as_deref(), after))
+            .await;
         match result {
             None => return,
             Some(Ok((identity, index))) => {
@@ -82,14 +88,19 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
         }
 
         let delay = backoff::delay_without_jitter(QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
-        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+        if stop
+            .run_until_cancelled(tokio::time::sleep(delay))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-/// Reads the identity from the servers, once it has changed since this index; returns it with the new index. If there is none, writes the
-/// known or a new one; of two gateways that write, the first one wins.
+/// Reads the identity from the servers, once it has changed since this index; returns it with the
+/// new index. If there is none, writes the known or a new one; of two gateways that write, the
+/// first one wins.
 async fn read_identity(
     shared_state: &SharedState,
     key: &str,
@@ -102,15 +113,18 @@ async fn read_identity(
     }
 
     let identity = known.map_or_else(|| format!("{:032x}", rand::random::<u128>()), str::to_owned);
-    if shared_state.put(key, identity.clone().into_bytes(), 0).await? {
+    if shared_state
+        .put(key, identity.clone().into_bytes(), 0)
+        .await?
+    {
         return Ok((identity, 0));
     }
     let stored = shared_state.get(key).await?.ok_or(IdentityError::Deleted)?;
     Ok((String::from_utf8(stored.value)?, 0))
 }
 
-/// Exchanges claims of disputed names with the other gateways of our datacenter, each in a record of its own. These gateways have no links
-/// to each other, so the servers store the records.
+/// Exchanges claims of disputed names with the other gateways of our datacenter, each in a record
+/// of its own. These gateways have no links to each other, so the servers store the records.
 pub(crate) async fn share<F: Future<Output = bool>>(
     shared_state: SharedState,
     gateway: String,
@@ -163,15 +177,20 @@ pub(crate) async fn share<F: Future<Output = bool>>(
             }
         }
 
-        let delay = backoff::delay_without_jitter(CLAIMS_QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
-        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+        let delay =
+            backoff::delay_without_jitter(CLAIMS_QUERY_DELAY, MAX_QUERY_DELAY, failures + 1);
+        if stop
+            .run_until_cancelled(tokio::time::sleep(delay))
+            .await
+            .is_none()
+        {
             return;
         }
     }
 }
 
-/// Writes our claims if the servers have others. Returns those of the other gateways, once they have changed since this index, and the new
-/// index.
+/// Writes our claims if the servers have others. Returns those of the other gateways, once they
+/// have changed since this index, and the new index.
 async fn exchange(
     shared_state: &SharedState,
     prefix: &str,
@@ -189,11 +208,23 @@ async fn exchange(
             shared_state.delete(&own_key, old.index).await?;
         }
         (false, old) if old.is_none_or(|old| old.value != own.encode_to_vec()) => {
-            shared_state.put(&own_key, own.encode_to_vec(), old.map_or(0, |old| old.index)).await?;
+            shared_state
+                .put(
+                    &own_key,
+                    own.encode_to_vec(),
+                    old.map_or(0, |old| old.index),
+                )
+                .await?;
         }
         _ => {}
     }
 
     // Undecodable claims come from a later release.
-    Ok((others.iter().filter_map(|entry| GatewayRecord::decode(entry.value.as_slice()).ok()).collect(), index))
+    Ok((
+        others
+            .iter()
+            .filter_map(|entry| GatewayRecord::decode(entry.value.as_slice()).ok())
+            .collect(),
+        index,
+    ))
 }

@@ -11,14 +11,16 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Addresses remembered.
 const MAX_ADDRESSES: usize = 1024;
 
-/// Counts failures by address. When it is full, new addresses are blocked too, since joining is rare.
+/// Counts failures by address. When it is full, new addresses are blocked too, since joining is
+/// rare.
 #[derive(Debug, Default)]
 pub(crate) struct AttemptLimit(BTreeMap<IpAddr, (Instant, u32)>);
 
 impl AttemptLimit {
     /// Whether an address may try again.
     pub(crate) fn allows(&mut self, now: Instant, from: IpAddr) -> bool {
-        self.0.retain(|_, (since, _)| now.saturating_duration_since(*since) < FAILURE_WINDOW);
+        self.0
+            .retain(|_, (since, _)| now.saturating_duration_since(*since) < FAILURE_WINDOW);
         match self.0.get(&from) {
             Some((_, failures)) => *failures < MAX_FAILURES,
             None => self.0.len() < MAX_ADDRESSES,
@@ -52,13 +54,19 @@ impl Throttled {
     }
 
     pub(crate) fn from_code(code: u64) -> Option<Self> {
-        [Self::Address, Self::Gateway].into_iter().find(|reason| u64::from(reason.code()) == code)
+        [Self::Address, Self::Gateway]
+            .into_iter()
+            .find(|reason| u64::from(reason.code()) == code)
     }
 
     pub(crate) const fn text(self) -> &'static str {
         match self {
-            Self::Address => "rate limited for a minute: too many failed attempts from this address",
-            Self::Gateway => "the gateway is busy with other datacenters that join: try again in a minute",
+            Self::Address => {
+                "rate limited for a minute: too many failed attempts from this address"
+            }
+            Self::Gateway => {
+                "the gateway is busy with other datacenters that join: try again in a minute"
+            }
         }
     }
 }

@@ -116,7 +116,9 @@ fn not_stored(error: StoreError) -> CreateError {
 }
 
 fn unix_now() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |d| d.as_secs())
 }
 
 impl JoinService {
@@ -174,20 +176,31 @@ impl JoinService {
             return Err(CreateError::Lifetime);
         }
 
-        let mut addresses = if addresses.is_empty() { self.peers() } else { addresses };
+        let mut addresses = if addresses.is_empty() {
+            self.peers()
+        } else {
+            addresses
+        };
         if addresses.is_empty() {
             return Err(CreateError::NoAddress);
         }
         let is_host_port = |a: &String| {
             a.len() <= 262
-                && a.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+                && a.rsplit_once(':')
+                    .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
-        if let Some(bad) = addresses.iter().find(|a| !is_host_port(a)).or(addresses.get(token::MAX_ADDRESSES)) {
+        if let Some(bad) = addresses
+            .iter()
+            .find(|a| !is_host_port(a))
+            .or(addresses.get(token::MAX_ADDRESSES))
+        {
             return Err(CreateError::Address(bad.clone()));
         }
 
         // The new datacenter may have no DNS for these names.
-        let numbers = tokio::time::timeout(RESOLVE_TIMEOUT, resolve(&addresses)).await.unwrap_or_default();
+        let numbers = tokio::time::timeout(RESOLVE_TIMEOUT, resolve(&addresses))
+            .await
+            .unwrap_or_default();
         addresses.extend(numbers);
         addresses.truncate(token::MAX_ADDRESSES);
 
@@ -209,14 +222,25 @@ impl JoinService {
 
         self.make_room(now).await?;
         let seal = self.seal();
-        let entry = TokenRecord::new(&secret, &datacenter, expires).with_tokens(&secret, &seal, tokens).seal(&seal);
-        let is_stored = self.shared_state.put(&token_record::key_of(&secret), entry, 0).await.map_err(not_stored)?;
+        let entry = TokenRecord::new(&secret, &datacenter, expires)
+            .with_tokens(&secret, &seal, tokens)
+            .seal(&seal);
+        let is_stored = self
+            .shared_state
+            .put(&token_record::key_of(&secret), entry, 0)
+            .await
+            .map_err(not_stored)?;
         if !is_stored {
             return Err(CreateError::Servers("its place is taken".to_owned()));
         }
 
         tracing::info!(datacenter, expires, "created a join token");
-        Ok(CreatedToken { text: Secret(join_token.render()), datacenter, expires, addresses })
+        Ok(CreatedToken {
+            text: Secret(join_token.render()),
+            datacenter,
+            expires,
+            addresses,
+        })
     }
 
     /// Deletes the ACL tokens of join tokens that expired unused, until stopped.
@@ -224,7 +248,9 @@ impl JoinService {
         let mut after = 0;
         let mut wait = Duration::ZERO;
         loop {
-            let result = stop.run_until_cancelled(self.expire_acl_tokens(after, wait)).await;
+            let result = stop
+                .run_until_cancelled(self.expire_acl_tokens(after, wait))
+                .await;
             match result {
                 None => return,
                 Some(Ok(next)) => (after, wait) = next,
@@ -234,7 +260,11 @@ impl JoinService {
                         "cannot delete the ACL tokens of unused join tokens; retrying"
                     );
                     after = 0;
-                    if stop.run_until_cancelled(tokio::time::sleep(CLEANUP_RETRY_DELAY)).await.is_none() {
+                    if stop
+                        .run_until_cancelled(tokio::time::sleep(CLEANUP_RETRY_DELAY))
+                        .await
+                        .is_none()
+                    {
                         return;
                     }
                 }
@@ -242,14 +272,24 @@ impl JoinService {
         }
     }
 
-    /// Waits for a change of the join tokens since this index, and handles those that are due. Returns the next index and wait.
-    async fn expire_acl_tokens(&self, after: u64, wait: Duration) -> Result<(u64, Duration), CleanupError> {
-        let (entries, index) = self.shared_state.list(&token_record::prefix(), after, wait).await?;
+    /// Waits for a change of the join tokens since this index, and handles those that are due.
+    /// Returns the next index and wait.
+    async fn expire_acl_tokens(
+        &self,
+        after: u64,
+        wait: Duration,
+    ) -> Result<(u64, Duration), CleanupError> {
+        let (entries, index) = self
+            .shared_state
+            .list(&token_record::prefix(), after, wait)
+            .await?;
         let now = unix_now();
         let seal = self.seal();
         let mut wait = CLEANUP_INTERVAL;
         for stored in entries {
-            let Some(entry) = TokenRecord::open(&stored.value, &seal) else { continue };
+            let Some(entry) = TokenRecord::open(&stored.value, &seal) else {
+                continue;
+            };
             let next = match entry.acl_token_cleanup(now, &seal) {
                 AclTokenCleanup::None => continue,
                 AclTokenCleanup::Later(at) => {
@@ -267,7 +307,9 @@ impl JoinService {
             };
 
             // If it was changed meanwhile, the next call sees that.
-            self.shared_state.put(&stored.key, next.seal(&seal), stored.index).await?;
+            self.shared_state
+                .put(&stored.key, next.seal(&seal), stored.index)
+                .await?;
         }
 
         // With an index or wait of zero the next call would not block.
@@ -277,16 +319,23 @@ impl JoinService {
     /// Deletes an ACL token.
     async fn delete_acl_token(&self, token: Secret) -> Result<(), CleanupError> {
         let mut client = AclClient::new(self.servers.clone());
-        let meta = Meta { token: Some(token.0), ..Meta::default() };
+        let meta = Meta {
+            token: Some(token.0),
+            ..Meta::default()
+        };
         let is_denied = |status: &Status| Reason::from_status(status) == Reason::Denied;
 
         let work = async {
-            match client.logout(meta.request(LogoutRequest { any: true })).await {
+            match client
+                .logout(meta.request(LogoutRequest { any: true }))
+                .await
+            {
                 Ok(_) => return Ok(()),
                 // Access control was switched off.
                 Err(status) if is_acl_disabled(&status) => return Ok(()),
                 Err(status) if !is_denied(&status) => return Err(CleanupError::Acl(status)),
-                // Either it was deleted already, or it exists and the servers run 0.1.0, which deletes only tokens of logins.
+                // Either it was deleted already, or it exists and the servers run 0.1.0, which
+                // deletes only tokens of logins.
                 Err(_) => {}
             }
             match client.own(meta.request(OwnRequest {})).await {
@@ -298,11 +347,20 @@ impl JoinService {
         tokio::time::timeout(REQUEST_TIMEOUT, work).await?
     }
 
-    /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers do not answer.
+    /// Whether a token for this datacenter was redeemed, as far as is known; `false` if the servers
+    /// do not answer.
     pub(crate) async fn has_certified(&self, datacenter: &str) -> bool {
-        let listed = self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await;
+        let listed = self
+            .shared_state
+            .list(&token_record::prefix(), 0, Duration::ZERO)
+            .await;
         let (entries, _) = listed
-            .inspect_err(|error| tracing::warn!(error = error.to_string(), "cannot read which join tokens were used"))
+            .inspect_err(|error| {
+                tracing::warn!(
+                    error = error.to_string(),
+                    "cannot read which join tokens were used"
+                )
+            })
             .unwrap_or_default();
         entries
             .iter()
@@ -312,8 +370,11 @@ impl JoinService {
 
     /// Deletes old token records, and invalid ones.
     async fn make_room(&self, now: u64) -> Result<(), CreateError> {
-        let (entries, _) =
-            self.shared_state.list(&token_record::prefix(), 0, Duration::ZERO).await.map_err(not_stored)?;
+        let (entries, _) = self
+            .shared_state
+            .list(&token_record::prefix(), 0, Duration::ZERO)
+            .await
+            .map_err(not_stored)?;
         let mut open = 0;
         let mut finished = Vec::new();
         for stored in entries {
@@ -332,20 +393,33 @@ impl JoinService {
         for (i, (old, _, stored)) in finished.iter().enumerate() {
             if *old || i < excess {
                 // Fails if it has changed; then it is no longer old.
-                self.shared_state.delete(&stored.key, stored.index).await.map_err(not_stored)?;
+                self.shared_state
+                    .delete(&stored.key, stored.index)
+                    .await
+                    .map_err(not_stored)?;
             }
         }
         Ok(())
     }
 
-    /// Addresses of our datacenter's gateways: public ones before private ones, and otherwise those of this one first.
+    /// Addresses of our datacenter's gateways: public ones before private ones, and otherwise those
+    /// of this one first.
     fn peers(&self) -> Vec<String> {
         let mut peers = self.advertised.load().to_vec();
         let statuses = self.statuses.borrow();
-        let own = statuses.iter().filter(|s| s.local).filter_map(|s| s.record.as_ref());
-        let announced = own.flat_map(|s| &s.gateways).flat_map(|g| &g.addresses).cloned();
+        let own = statuses
+            .iter()
+            .filter(|s| s.local)
+            .filter_map(|s| s.record.as_ref());
+        let announced = own
+            .flat_map(|s| &s.gateways)
+            .flat_map(|g| &g.addresses)
+            .cloned();
         let members = self.members.borrow();
-        let lan = members.iter().filter(|m| m.is_alive()).flat_map(|m| m.tag(tag::GATEWAY_WAN).split(','));
+        let lan = members
+            .iter()
+            .filter(|m| m.is_alive())
+            .flat_map(|m| m.tag(tag::GATEWAY_WAN).split(','));
         for address in announced.chain(lan.filter(|a| !a.is_empty()).map(str::to_owned)) {
             if !peers.contains(&address) {
                 peers.push(address);
@@ -353,12 +427,17 @@ impl JoinService {
         }
 
         // Public addresses must not be cut off by many private ones.
-        peers.sort_by_key(|address| address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip())));
+        peers.sort_by_key(|address| {
+            address
+                .parse::<SocketAddr>()
+                .is_ok_and(|address| is_private(address.ip()))
+        });
         peers.truncate(token::MAX_ADDRESSES);
         peers
     }
 
-    /// Addresses for a gateway of this datacenter to dial: ours, or those of other datacenters if it is one of ours.
+    /// Addresses for a gateway of this datacenter to dial: ours, or those of other datacenters if
+    /// it is one of ours.
     fn peers_of(&self, datacenter: &str) -> Vec<String> {
         if datacenter != self.config.datacenter {
             return self.peers();
@@ -366,12 +445,17 @@ impl JoinService {
         addresses_of_others(&self.statuses.borrow())
     }
 
-    /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of the command line. Others are empty.
+    /// Issues the certificates that the request's token grants: those of [`Kind::ALL`], and that of
+    /// the command line. Others are empty.
     fn certify(&self, request: &JoinRequest) -> Result<(Vec<String>, String), IssueError> {
-        let now = after_readmission(SystemTime::now(), self.material.readmitted(&request.datacenter));
+        let now = after_readmission(
+            SystemTime::now(),
+            self.material.readmitted(&request.datacenter),
+        );
         let is_for_gateway = token_record::is_for_gateway(&request.secret);
         let sign = |kind: CertKind, csr: &[u8]| {
-            if csr.is_empty() || is_for_gateway && matches!(kind, CertKind::Server | CertKind::Cli) {
+            if csr.is_empty() || is_for_gateway && matches!(kind, CertKind::Server | CertKind::Cli)
+            {
                 return Ok(String::new());
             }
             let subject = Subject {
@@ -382,15 +466,24 @@ impl JoinService {
                 additional_dns: Vec::new(),
                 additional_ips: Vec::new(),
             };
-            self.authority.load().sign(csr, &subject, CERTIFICATE_DAYS, now)
+            self.authority
+                .load()
+                .sign(csr, &subject, CERTIFICATE_DAYS, now)
         };
 
         let kinds = [CertKind::Gateway, CertKind::Server, CertKind::Client];
-        let roles = kinds.into_iter().zip(&request.requests).map(|(kind, csr)| sign(kind, csr));
-        Ok((roles.collect::<Result<_, _>>()?, sign(CertKind::Cli, &request.cli_request)?))
+        let roles = kinds
+            .into_iter()
+            .zip(&request.requests)
+            .map(|(kind, csr)| sign(kind, csr));
+        Ok((
+            roles.collect::<Result<_, _>>()?,
+            sign(CertKind::Cli, &request.cli_request)?,
+        ))
     }
 
-    /// Handles a request. Marks the token as used together with the certificates, and stores both before it responds.
+    /// Handles a request. Marks the token as used together with the certificates, and stores both
+    /// before it responds.
     async fn answer(&self, from: IpAddr, request: &[u8]) -> JoinReply {
         let mut reply = self.decide(request).await;
         if !matches!(reply.refusal(), Refusal::None | Refusal::Busy) {
@@ -399,26 +492,37 @@ impl JoinService {
         reply.unix_ms = unix_ms(SystemTime::now());
         // Only with a valid token.
         if let (Some(access), Refusal::None) = (&self.config.access, reply.refusal()) {
-            reply.primary = self.primary().await.unwrap_or_else(|| access.primary.clone());
+            reply.primary = self
+                .primary()
+                .await
+                .unwrap_or_else(|| access.primary.clone());
             access.default_policy.clone_into(&mut reply.default_policy);
         }
         reply
     }
 
-    /// The current primary datacenter, which `causeway acl primary move` may have changed since the configuration was written. `None`: the
-    /// servers do not answer.
+    /// The current primary datacenter, which `causeway acl primary move` may have changed since the
+    /// configuration was written. `None`: the servers do not answer.
     async fn primary(&self) -> Option<String> {
         let mut client = AclClient::new(self.servers.clone());
         let call = client.replication(Meta::default().request(ReplicationRequest {}));
-        let reply = tokio::time::timeout(PRIMARY_QUERY_TIMEOUT, call).await.ok()?;
+        let reply = tokio::time::timeout(PRIMARY_QUERY_TIMEOUT, call)
+            .await
+            .ok()?;
         let reply = reply.inspect_err(|error| tracing::warn!(%error, "cannot read the primary datacenter; sending the configured one to a joining datacenter")).ok()?;
         Some(reply.into_inner().primary).filter(|primary| !primary.is_empty())
     }
 
     async fn decide(&self, request: &[u8]) -> JoinReply {
-        let malformed =
-            |reason: &str| JoinReply::refused(Refusal::Malformed, format!("the request makes no sense: {reason}"));
-        let Ok(request) = JoinRequest::decode(request) else { return malformed("it cannot be read") };
+        let malformed = |reason: &str| {
+            JoinReply::refused(
+                Refusal::Malformed,
+                format!("the request makes no sense: {reason}"),
+            )
+        };
+        let Ok(request) = JoinRequest::decode(request) else {
+            return malformed("it cannot be read");
+        };
         if request.requests.len() != Kind::ALL.len() {
             return malformed("three keys are required, for gateway, server and agent");
         }
@@ -446,7 +550,10 @@ impl JoinService {
                     );
                     return JoinReply::refused(
                         Refusal::Busy,
-                        format!("the servers of {} do not answer its gateway now ({reason})", self.config.datacenter),
+                        format!(
+                            "the servers of {} do not answer its gateway now ({reason})",
+                            self.config.datacenter
+                        ),
                     );
                 }
             }
@@ -462,26 +569,46 @@ impl JoinService {
     ) -> Result<Option<JoinReply>, StoreError> {
         let now = unix_now();
         let stored = self.shared_state.get(entry_key).await?;
-        let found = stored.and_then(|stored| Some((TokenRecord::open(&stored.value, &self.seal())?, stored.index)));
+        let found = stored.and_then(|stored| {
+            Some((
+                TokenRecord::open(&stored.value, &self.seal())?,
+                stored.index,
+            ))
+        });
         let verdict = match &found {
             Some((entry, _)) => entry.decide(now, &request.secret, &request.datacenter, keys),
             None => token_record::unknown(),
         };
-        let tokens = found.as_ref().map(|(entry, _)| entry.tokens(&request.secret)).unwrap_or_default();
+        let tokens = found
+            .as_ref()
+            .map(|(entry, _)| entry.tokens(&request.secret))
+            .unwrap_or_default();
 
         let reply = match (verdict, found) {
             (JoinDecision::Refuse(refusal, text), _) => {
-                tracing::warn!(datacenter = request.datacenter, ?refusal, "refused a joining datacenter");
+                tracing::warn!(
+                    datacenter = request.datacenter,
+                    ?refusal,
+                    "refused a joining datacenter"
+                );
                 JoinReply::refused(refusal, text)
             }
             (JoinDecision::Again(answer), _) => match JoinReply::decode(answer.as_slice()) {
                 Ok(reply) => reply,
-                Err(e) => JoinReply::refused(Refusal::Failed, format!("the answer given before cannot be read: {e}")),
+                Err(e) => JoinReply::refused(
+                    Refusal::Failed,
+                    format!("the answer given before cannot be read: {e}"),
+                ),
             },
-            (JoinDecision::Issue, _) if self.removed.load().contains(&request.datacenter) => JoinReply::refused(
-                Refusal::Unknown,
-                format!("{} was removed from the federation after the token was created", request.datacenter),
-            ),
+            (JoinDecision::Issue, _) if self.removed.load().contains(&request.datacenter) => {
+                JoinReply::refused(
+                    Refusal::Unknown,
+                    format!(
+                        "{} was removed from the federation after the token was created",
+                        request.datacenter
+                    ),
+                )
+            }
             (JoinDecision::Issue, Some((entry, index))) => {
                 let (certificates, cli_certificate) = match self.certify(request) {
                     Ok(certificates) => certificates,
@@ -498,17 +625,26 @@ impl JoinService {
                     ..JoinReply::default()
                 };
 
-                let spent = entry.used(now, keys, reply.encode_to_vec()).seal(&self.seal());
+                let spent = entry
+                    .used(now, keys, reply.encode_to_vec())
+                    .seal(&self.seal());
                 if !self.shared_state.put(entry_key, spent, index).await? {
                     return Ok(None);
                 }
-                tracing::info!(datacenter = request.datacenter, "datacenter joined: signed its certificates");
+                tracing::info!(
+                    datacenter = request.datacenter,
+                    "datacenter joined: signed its certificates"
+                );
                 reply
             }
             (JoinDecision::Issue, None) => return Ok(None),
         };
 
-        Ok(Some(if reply.refusal() == Refusal::None { JoinReply { tokens, ..reply } } else { reply }))
+        Ok(Some(if reply.refusal() == Refusal::None {
+            JoinReply { tokens, ..reply }
+        } else {
+            reply
+        }))
     }
 
     fn allows(&self, from: IpAddr) -> bool {
@@ -530,10 +666,15 @@ impl JoinService {
 }
 
 fn permit(permits: &Semaphore, is_allowed: bool) -> Result<SemaphorePermit<'_>, Throttled> {
-    if is_allowed { permits.try_acquire().map_err(|_| Throttled::Gateway) } else { Err(Throttled::Address) }
+    if is_allowed {
+        permits.try_acquire().map_err(|_| Throttled::Gateway)
+    } else {
+        Err(Throttled::Address)
+    }
 }
 
-/// Addresses for another gateway of our datacenter to dial: one of each other datacenter in turn, linked ones first.
+/// Addresses for another gateway of our datacenter to dial: one of each other datacenter in turn,
+/// linked ones first.
 fn addresses_of_others(statuses: &[GatewayStatus]) -> Vec<String> {
     let mut found: Vec<((i32, usize), &String)> = Vec::new();
     for status in statuses.iter().filter(|status| !status.local) {
@@ -544,30 +685,43 @@ fn addresses_of_others(statuses: &[GatewayStatus]) -> Vec<String> {
     // A stable sort keeps the nearest datacenter first in each turn.
     found.sort_by_key(|(order, _)| *order);
     let mut known = BTreeSet::new();
-    let addresses = found.into_iter().map(|(_, address)| address).filter(|address| known.insert(*address));
+    let addresses = found
+        .into_iter()
+        .map(|(_, address)| address)
+        .filter(|address| known.insert(*address));
     addresses.take(token::MAX_ADDRESSES).cloned().collect()
 }
 
 /// Resolves those addresses that are names.
 async fn resolve(addresses: &[String]) -> Vec<String> {
     let mut out = Vec::new();
-    for name in addresses.iter().filter(|a| a.parse::<SocketAddr>().is_err()) {
+    for name in addresses
+        .iter()
+        .filter(|a| a.parse::<SocketAddr>().is_err())
+    {
         if let Ok(found) = tokio::net::lookup_host(name.as_str()).await {
             // Loopback addresses are useless to other machines.
-            out.extend(found.filter(|a| !a.ip().is_loopback()).map(|a| a.to_string()));
+            out.extend(
+                found
+                    .filter(|a| !a.ip().is_loopback())
+                    .map(|a| a.to_string()),
+            );
         }
     }
     out
 }
 
-/// Serves one QUIC connection of a joining datacenter: one stream with one request, within [`REQUEST_TIMEOUT`].
+/// Serves one QUIC connection of a joining datacenter: one stream with one request, within
+/// [`REQUEST_TIMEOUT`].
 pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
     conn.set_max_concurrent_uni_streams(VarInt::from_u32(0));
     conn.set_max_concurrent_bi_streams(VarInt::from_u32(1));
     let from = conn.remote_address().ip().to_canonical();
     let _permit = match service.admit(from) {
         Ok(permit) => permit,
-        Err(reason) => return conn.close(VarInt::from_u32(reason.code()), reason.text().as_bytes()),
+        Err(reason) => {
+            return conn.close(VarInt::from_u32(reason.code()), reason.text().as_bytes());
+        }
     };
 
     let work = async {
@@ -575,7 +729,9 @@ pub(crate) async fn serve(service: Arc<JoinService>, conn: Connection) {
             let (send, mut recv) = conn.accept_bi().await.ok()?;
             Some((send, recv.read_to_end(MAX_REQUEST_BYTES).await.ok()?))
         };
-        let (mut send, bytes) = tokio::time::timeout(RECEIVE_TIMEOUT, request).await.ok()??;
+        let (mut send, bytes) = tokio::time::timeout(RECEIVE_TIMEOUT, request)
+            .await
+            .ok()??;
         let reply = service.answer(from, &bytes).await;
         send.write_all(&reply.encode_to_vec()).await.ok()?;
         send.finish().ok()?;
@@ -602,16 +758,25 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
         Ok(permit) => permit,
         Err(reason) => {
             let busy = JoinReply::refused(Refusal::Busy, reason.text());
-            let _ = tokio::time::timeout(RECEIVE_TIMEOUT, write_message(&mut stream, &busy.encode_to_vec())).await;
+            let _ = tokio::time::timeout(
+                RECEIVE_TIMEOUT,
+                write_message(&mut stream, &busy.encode_to_vec()),
+            )
+            .await;
             return;
         }
     };
 
     let work = async {
         let request = read_message(&mut stream, MAX_REQUEST_BYTES);
-        let bytes = tokio::time::timeout(RECEIVE_TIMEOUT, request).await.ok()?.ok()?;
+        let bytes = tokio::time::timeout(RECEIVE_TIMEOUT, request)
+            .await
+            .ok()?
+            .ok()?;
         let reply = service.answer(from, &bytes).await;
-        write_message(&mut stream, &reply.encode_to_vec()).await.ok()?;
+        write_message(&mut stream, &reply.encode_to_vec())
+            .await
+            .ok()?;
         stream.shutdown().await.ok()
     };
 
@@ -622,7 +787,10 @@ pub(crate) async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Reads a message with its length.
-pub(super) async fn read_message<S: AsyncRead + Unpin>(stream: &mut S, limit: usize) -> std::io::Result<Vec<u8>> {
+pub(super) async fn read_message<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    limit: usize,
+) -> std::io::Result<Vec<u8>> {
     let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
     if length > limit {
         return Err(std::io::Error::other("the message is too long"));
@@ -633,7 +801,10 @@ pub(super) async fn read_message<S: AsyncRead + Unpin>(stream: &mut S, limit: us
 }
 
 /// Writes a message with its length.
-pub(super) async fn write_message<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> std::io::Result<()> {
+pub(super) async fn write_message<S: AsyncWrite + Unpin>(
+    stream: &mut S,
+    bytes: &[u8],
+) -> std::io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(std::io::Error::other)?;
     stream.write_u32(length).await?;
     stream.write_all(bytes).await?;
@@ -658,13 +829,29 @@ mod tests {
     #[test]
     fn a_new_gateway_learns_addresses_of_many_datacenters_linked_ones_first() {
         let status = |datacenter: &str, state: GatewayState, count: usize| {
-            let addresses = (1..=count).map(|n| format!("{datacenter}-{n}:443")).collect();
-            let gateways = vec![Gateway { name: "g".into(), addresses }];
-            let record = GatewayRecord { datacenter: datacenter.into(), gateways, ..GatewayRecord::default() };
-            GatewayStatus { record: Some(record), state: state.into(), ..GatewayStatus::default() }
+            let addresses = (1..=count)
+                .map(|n| format!("{datacenter}-{n}:443"))
+                .collect();
+            let gateways = vec![Gateway {
+                name: "g".into(),
+                addresses,
+            }];
+            let record = GatewayRecord {
+                datacenter: datacenter.into(),
+                gateways,
+                ..GatewayRecord::default()
+            };
+            GatewayStatus {
+                record: Some(record),
+                state: state.into(),
+                ..GatewayStatus::default()
+            }
         };
         let statuses = [
-            GatewayStatus { local: true, ..status("own", GatewayState::Linked, 3) },
+            GatewayStatus {
+                local: true,
+                ..status("own", GatewayState::Linked, 3)
+            },
             status("z", GatewayState::Linked, 2),
             status("y", GatewayState::Linked, 1),
             status("a", GatewayState::Unreachable, 20),
@@ -672,6 +859,11 @@ mod tests {
         ];
         let found = addresses_of_others(&statuses);
         assert_eq!(found.len(), token::MAX_ADDRESSES);
-        assert_eq!(found[..6], ["z-1:443", "y-1:443", "z-2:443", "a-1:443", "b-1:443", "a-2:443"]);
+        assert_eq!(
+            found[..6],
+            [
+                "z-1:443", "y-1:443", "z-2:443", "a-1:443", "b-1:443", "a-2:443"
+            ]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Simulates the use of tokens in virtual time, by seed: concurrent gateways that crash and have jumping clocks, repeated requests, and
-//! lost responses.
+//! Simulates the use of tokens in virtual time, by seed: concurrent gateways that crash and have
+//! jumping clocks, repeated requests, and lost responses.
 
 use std::collections::BTreeSet;
 
@@ -63,9 +63,23 @@ impl World {
             joiner(b"a guess", "dc3", "three"),
             joiner(SECRET, "dc4", "four"),
         ];
-        let gateways = (0..rng.random_range(1..4)).map(|_| (rng.random_range(-300..=300), Vec::new())).collect();
-        let stored = (TokenRecord::new(SECRET, "dc3", START_SECS + LIFETIME_SECS).seal(&key), 1);
-        Self { seed, rng, now: START_SECS, key, stored, joiners, gateways, issued: 0 }
+        let gateways = (0..rng.random_range(1..4))
+            .map(|_| (rng.random_range(-300..=300), Vec::new()))
+            .collect();
+        let stored = (
+            TokenRecord::new(SECRET, "dc3", START_SECS + LIFETIME_SECS).seal(&key),
+            1,
+        );
+        Self {
+            seed,
+            rng,
+            now: START_SECS,
+            key,
+            stored,
+            joiners,
+            gateways,
+            issued: 0,
+        }
     }
 
     fn clock(&self, gateway: usize) -> u64 {
@@ -76,14 +90,27 @@ impl World {
     fn receive_request(&mut self, joiner: usize, gateway: usize) {
         let now = self.clock(gateway);
         let requester = &self.joiners[joiner];
-        let entry = TokenRecord::open(&self.stored.0, &self.key).expect("what gateways write is sealed");
+        let entry =
+            TokenRecord::open(&self.stored.0, &self.key).expect("what gateways write is sealed");
         match entry.decide(now, requester.secret, requester.name, &requester.keys) {
             JoinDecision::Issue => {
-                assert!(now < START_SECS + LIFETIME_SECS, "seed {}: issued after its time", self.seed);
+                assert!(
+                    now < START_SECS + LIFETIME_SECS,
+                    "seed {}: issued after its time",
+                    self.seed
+                );
                 self.issued += 1;
-                let answer = format!("certificate {} for {:?}", self.issued, requester.keys).into_bytes();
-                let spent = entry.used(now, &requester.keys, answer.clone()).seal(&self.key);
-                self.gateways[gateway].1.push(PendingRequest { joiner, index: self.stored.1, spent, answer });
+                let answer =
+                    format!("certificate {} for {:?}", self.issued, requester.keys).into_bytes();
+                let spent = entry
+                    .used(now, &requester.keys, answer.clone())
+                    .seal(&self.key);
+                self.gateways[gateway].1.push(PendingRequest {
+                    joiner,
+                    index: self.stored.1,
+                    spent,
+                    answer,
+                });
             }
             JoinDecision::Again(answer) => self.answered(joiner, answer),
             JoinDecision::Refuse(reason, _) => self.refused(joiner, reason),
@@ -92,7 +119,9 @@ impl World {
 
     /// A gateway writes its decision, unless another one was faster; then it starts again.
     fn commit(&mut self, gateway: usize) {
-        let Some(work) = self.gateways[gateway].1.pop() else { return };
+        let Some(work) = self.gateways[gateway].1.pop() else {
+            return;
+        };
         if self.stored.1 == work.index {
             self.stored = (work.spent, work.index + 1);
             self.answered(work.joiner, work.answer);
@@ -106,10 +135,20 @@ impl World {
         if self.rng.random_bool(0.5) {
             return;
         }
-        let before = self.joiners[joiner].answer.get_or_insert_with(|| answer.clone());
-        assert_eq!(*before, answer, "seed {}: the same keys were given two answers", self.seed);
+        let before = self.joiners[joiner]
+            .answer
+            .get_or_insert_with(|| answer.clone());
+        assert_eq!(
+            *before, answer,
+            "seed {}: the same keys were given two answers",
+            self.seed
+        );
         let holders = self.joiners.iter().filter(|s| s.answer.is_some()).count();
-        assert_eq!(holders, 1, "seed {}: {holders} datacenters hold certificates of one token", self.seed);
+        assert_eq!(
+            holders, 1,
+            "seed {}: {holders} datacenters hold certificates of one token",
+            self.seed
+        );
     }
 
     fn refused(&mut self, joiner: usize, reason: Refusal) {
@@ -150,15 +189,33 @@ fn check(seed: u64) -> bool {
         }
     }
 
-    let holders: Vec<usize> = (0..world.joiners.len()).filter(|i| world.joiners[*i].answer.is_some()).collect();
-    assert!(holders.iter().all(|i| *i < 2), "seed {seed}: {holders:?} hold certificates");
+    let holders: Vec<usize> = (0..world.joiners.len())
+        .filter(|i| world.joiners[*i].answer.is_some())
+        .collect();
+    assert!(
+        holders.iter().all(|i| *i < 2),
+        "seed {seed}: {holders:?} hold certificates"
+    );
     if in_time {
-        assert_eq!(holders.len(), 1, "seed {seed}: nobody could redeem the token");
+        assert_eq!(
+            holders.len(),
+            1,
+            "seed {seed}: nobody could redeem the token"
+        );
         let other = 1 - holders[0];
-        assert!(world.joiners[other].refusals.contains("Used"), "seed {seed}: the second was not told that it is used");
+        assert!(
+            world.joiners[other].refusals.contains("Used"),
+            "seed {seed}: the second was not told that it is used"
+        );
     }
 
-    let refusals_of = |joiner: usize| world.joiners[joiner].refusals.iter().map(String::as_str).collect::<Vec<_>>();
+    let refusals_of = |joiner: usize| {
+        world.joiners[joiner]
+            .refusals
+            .iter()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(refusals_of(2), ["Unknown"], "seed {seed}");
     assert_eq!(refusals_of(3), ["OtherName"], "seed {seed}");
     let entry = TokenRecord::open(&world.stored.0, &world.key).expect("sealed");
@@ -167,9 +224,18 @@ fn check(seed: u64) -> bool {
 
 #[test]
 fn a_token_admits_one_datacenter_in_any_order_of_events() {
-    let seeds: u64 = std::env::var("SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(1000);
+    let seeds: u64 = std::env::var("SEEDS")
+        .ok()
+        .and_then(|s| s.parse().ok())
+        .unwrap_or(1000);
     let only = std::env::var("SEED").ok().and_then(|s| s.parse().ok());
-    let redeemed = only.map_or(0..seeds, |seed| seed..seed + 1).filter(|seed| check(*seed)).count() as u64;
+    let redeemed = only
+        .map_or(0..seeds, |seed| seed..seed + 1)
+        .filter(|seed| check(*seed))
+        .count() as u64;
     println!("{redeemed} of {seeds} tokens were redeemed, each by one datacenter");
-    assert!(only.is_some() || (redeemed > 0 && redeemed < seeds), "some expire, some do not");
+    assert!(
+        only.is_some() || (redeemed > 0 && redeemed < seeds),
+        "some expire, some do not"
+    );
 }

@@ -1,5 +1,5 @@
-//! Text format of join tokens: `causeway1.` and base64url of the message with a checksum, so that copying errors are found before anything
-//! is dialled.
+//! Text format of join tokens: `causeway1.` and base64url of the message with a checksum, so that
+//! copying errors are found before anything is dialled.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -59,7 +59,9 @@ pub struct Token {
 impl std::fmt::Debug for Token {
     /// Hides the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Token").field("datacenter", &self.datacenter).finish_non_exhaustive()
+        f.debug_struct("Token")
+            .field("datacenter", &self.datacenter)
+            .finish_non_exhaustive()
     }
 }
 
@@ -67,7 +69,9 @@ impl std::fmt::Debug for Token {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// It does not begin like a token.
-    #[error("this is no join token: one begins with \"causeway1.\" (`causeway federation token create` prints it)")]
+    #[error(
+        "this is no join token: one begins with \"causeway1.\" (`causeway federation token create` prints it)"
+    )]
     NoToken,
     /// It is damaged.
     #[error("the token is incomplete or altered: copy all of it, in one line, and retry")]
@@ -82,14 +86,21 @@ pub enum TokenError {
 fn checksum_of(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     let mut out = [0; CHECKSUM_BYTES];
-    out.iter_mut().zip(digest.as_ref()).for_each(|(to, from)| *to = *from);
+    out.iter_mut()
+        .zip(digest.as_ref())
+        .for_each(|(to, from)| *to = *from);
     out
 }
 
 impl Token {
     /// Creates a token; the secret is 32 random bytes.
     pub fn new(secret: [u8; 32], pin: [u8; 32], addresses: Vec<String>) -> Self {
-        Self { addresses, pin: pin.to_vec(), secret: secret.to_vec(), ..Self::default() }
+        Self {
+            addresses,
+            pin: pin.to_vec(),
+            secret: secret.to_vec(),
+            ..Self::default()
+        }
     }
 
     /// Its secret.
@@ -117,9 +128,14 @@ impl Token {
             return Err(TokenError::Altered);
         }
 
-        let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| TokenError::Altered)?;
-        let (message, checksum) =
-            bytes.len().checked_sub(CHECKSUM_BYTES).map(|at| bytes.split_at(at)).ok_or(TokenError::Altered)?;
+        let bytes = URL_SAFE_NO_PAD
+            .decode(body)
+            .map_err(|_| TokenError::Altered)?;
+        let (message, checksum) = bytes
+            .len()
+            .checked_sub(CHECKSUM_BYTES)
+            .map(|at| bytes.split_at(at))
+            .ok_or(TokenError::Altered)?;
         if checksum != checksum_of(message) {
             return Err(TokenError::Altered);
         }
@@ -133,10 +149,15 @@ impl Token {
         let is_complete = token.secret.len() == 32
             && token.pin.len() == 32
             && (1..=MAX_ADDRESSES).contains(&token.addresses.len())
-            && causeway_proto::name::own_datacenter(&token.datacenter).is_ok_and(|name| name == token.datacenter)
+            && causeway_proto::name::own_datacenter(&token.datacenter)
+                .is_ok_and(|name| name == token.datacenter)
             && causeway_proto::name::datacenter(&token.issuer).is_ok()
             && causeway_proto::name::is_dns(&token.domain);
-        if is_complete { Ok(token) } else { Err(TokenError::Altered) }
+        if is_complete {
+            Ok(token)
+        } else {
+            Err(TokenError::Altered)
+        }
     }
 }
 
@@ -151,7 +172,11 @@ mod tests {
             domain: "consul".into(),
             expires: 1_700_000_000,
             purpose: Purpose::Gateway.into(),
-            ..Token::new([7; 32], [9; 32], vec!["gw.example:443".into(), "192.0.2.1:443".into()])
+            ..Token::new(
+                [7; 32],
+                [9; 32],
+                vec!["gw.example:443".into(), "192.0.2.1:443".into()],
+            )
         }
     }
 
@@ -172,7 +197,10 @@ mod tests {
                 assert!(bad == text || Token::parse(&bad).is_err(), "{i} {other}");
             }
             assert!(Token::parse(&text[..i]).is_err(), "cut at {i}");
-            assert!(Token::parse(&format!("{}{}", &text[..i], &text[i + 1..])).is_err(), "without {i}");
+            assert!(
+                Token::parse(&format!("{}{}", &text[..i], &text[i + 1..])).is_err(),
+                "without {i}"
+            );
         }
         assert_eq!(Token::parse("hello"), Err(TokenError::NoToken));
     }
@@ -180,17 +208,47 @@ mod tests {
     #[test]
     fn a_message_that_lacks_something_is_refused() {
         for bad in [
-            Token { addresses: vec![], ..token() },
-            Token { addresses: vec!["a:1".into(); 17], ..token() },
-            Token { pin: vec![1], ..token() },
-            Token { secret: vec![], ..token() },
-            Token { datacenter: "A.b".into(), ..token() },
-            Token { domain: String::new(), ..token() },
+            Token {
+                addresses: vec![],
+                ..token()
+            },
+            Token {
+                addresses: vec!["a:1".into(); 17],
+                ..token()
+            },
+            Token {
+                pin: vec![1],
+                ..token()
+            },
+            Token {
+                secret: vec![],
+                ..token()
+            },
+            Token {
+                datacenter: "A.b".into(),
+                ..token()
+            },
+            Token {
+                domain: String::new(),
+                ..token()
+            },
         ] {
-            assert_eq!(Token::parse(&bad.render()), Err(TokenError::Altered), "{}", bad.datacenter);
+            assert_eq!(
+                Token::parse(&bad.render()),
+                Err(TokenError::Altered),
+                "{}",
+                bad.datacenter
+            );
         }
-        let later = Token { purpose: 99, ..token() }.render();
+        let later = Token {
+            purpose: 99,
+            ..token()
+        }
+        .render();
         assert_eq!(Token::parse(&later), Err(TokenError::Later));
-        assert_eq!(Token::parse(&later[..later.len() - 1]), Err(TokenError::Altered));
+        assert_eq!(
+            Token::parse(&later[..later.len() - 1]),
+            Err(TokenError::Altered)
+        );
     }
 }

@@ -68,7 +68,9 @@ pub(crate) struct JoinRequest {
 impl std::fmt::Debug for JoinRequest {
     /// Hides the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JoinRequest").field("datacenter", &self.datacenter).finish_non_exhaustive()
+        f.debug_struct("JoinRequest")
+            .field("datacenter", &self.datacenter)
+            .finish_non_exhaustive()
     }
 }
 
@@ -102,7 +104,8 @@ pub(crate) struct JoinReply {
     /// ACL tokens created for the new datacenter. Secrets.
     #[prost(string, repeated, tag = "10")]
     pub(crate) tokens: Vec<String>,
-    /// Certificate of the command line in PEM format; empty: not requested, not granted, or the gateway runs release 0.2.0 or earlier.
+    /// Certificate of the command line in PEM format; empty: not requested, not granted, or the
+    /// gateway runs release 0.2.0 or earlier.
     #[prost(string, tag = "11")]
     pub(crate) cli_certificate: String,
 }
@@ -110,12 +113,19 @@ pub(crate) struct JoinReply {
 impl std::fmt::Debug for JoinReply {
     /// Hides the ACL tokens.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("JoinReply").field("refusal", &self.refusal()).field("text", &self.text).finish_non_exhaustive()
+        f.debug_struct("JoinReply")
+            .field("refusal", &self.refusal())
+            .field("text", &self.text)
+            .finish_non_exhaustive()
     }
 }
 
 impl JoinReply {
     pub(crate) fn refused(refusal: Refusal, text: impl Into<String>) -> Self {
-        Self { refusal: refusal.into(), text: text.into(), ..Self::default() }
+        Self {
+            refusal: refusal.into(),
+            text: text.into(),
+            ..Self::default()
+        }
     }
 }

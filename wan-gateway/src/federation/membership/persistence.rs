@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "keeps notices on disk and with the datacenter's servers")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "keeps notices on disk and with the datacenter's servers"
+)]
 //! Persists removed datacenters, and shares them with the other gateways of ours.
 
 use std::collections::BTreeSet;
@@ -19,7 +22,9 @@ use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{BOUND_PURPOSE, Membership, Notice, PURPOSE, Readmission, RemoveError, body, bound_body};
+use super::{
+    BOUND_PURPOSE, Membership, Notice, PURPOSE, Readmission, RemoveError, body, bound_body,
+};
 use crate::federation::shared_state::{ROOT, SharedState, StoreError, StoredEntry};
 
 /// Forged notices in one frame after which the rest is not read.
@@ -55,7 +60,8 @@ pub(crate) fn file(dir: &Path) -> PathBuf {
     dir.join("federation").join("removed")
 }
 
-/// Loads the file. If it is unreadable the gateway does not start, since removed datacenters must not return by accident.
+/// Loads the file. If it is unreadable the gateway does not start, since removed datacenters must
+/// not return by accident.
 pub(crate) fn load(dir: &Path) -> std::io::Result<Membership> {
     match std::fs::read(file(dir)) {
         Ok(bytes) => Membership::decode(bytes.as_slice()).map_err(std::io::Error::other),
@@ -85,7 +91,16 @@ impl RemovedDatacenters {
         let own = own.to_owned();
         let changes = watch::Sender::new(0);
         let disk = Mutex::new(());
-        let new = Self { own, material, authority, dir, all: Mutex::new(all.clone()), disk, removed, changes };
+        let new = Self {
+            own,
+            material,
+            authority,
+            dir,
+            all: Mutex::new(all.clone()),
+            disk,
+            removed,
+            changes,
+        };
         new.set_readmission_bounds(&all);
         new
     }
@@ -156,7 +171,8 @@ impl RemovedDatacenters {
         }
 
         if forged > 0 {
-            metrics::counter!("causeway_gateway_notices_refused_total").increment(u64::try_from(forged).unwrap_or(0));
+            metrics::counter!("causeway_gateway_notices_refused_total")
+                .increment(u64::try_from(forged).unwrap_or(0));
         }
         if changed {
             self.publish(&all);
@@ -166,18 +182,34 @@ impl RemovedDatacenters {
 
     /// Whether a trusted authority signed all parts of a notice.
     fn is_signed(&self, notice: &Notice) -> bool {
-        is_signed(notice, |purpose, body, signature| signed_statement::verify(&self.material, purpose, body, signature))
+        is_signed(notice, |purpose, body, signature| {
+            signed_statement::verify(&self.material, purpose, body, signature)
+        })
     }
 
-    /// Renews signatures of a previous authority, which may soon be distrusted: datacenters that join later would consider them forged.
-    /// Without the authority's key nothing happens. Blocks.
+    /// Renews signatures of a previous authority, which may soon be distrusted: datacenters that
+    /// join later would consider them forged. Without the authority's key nothing happens. Blocks.
     pub(crate) fn renew_signatures(&self) {
-        let Some(authority) = self.authority.as_ref().map(|authority| authority.load_full()) else { return };
+        let Some(authority) = self
+            .authority
+            .as_ref()
+            .map(|authority| authority.load_full())
+        else {
+            return;
+        };
         let mut signed = Vec::new();
-        for notice in self.notices().into_iter().filter(|notice| !is_signed_by(&authority, notice)) {
+        for notice in self
+            .notices()
+            .into_iter()
+            .filter(|notice| !is_signed_by(&authority, notice))
+        {
             let datacenter = notice.datacenter.clone();
-            // Use the next version, not the time: an operator's decision that has not arrived here yet must take precedence.
-            let next = Notice { version: notice.version.saturating_add(1), ..notice };
+            // Use the next version, not the time: an operator's decision that has not arrived here
+            // yet must take precedence.
+            let next = Notice {
+                version: notice.version.saturating_add(1),
+                ..notice
+            };
             match sign(&authority, next) {
                 Ok(next) if self.is_signed(&next) => signed.push(next),
                 Ok(_) => {
@@ -194,13 +226,19 @@ impl RemovedDatacenters {
         }
 
         let mut all = self.all.lock();
-        let renewed = signed.iter().filter(|notice| all.apply_notice(notice, |_| true)).count();
+        let renewed = signed
+            .iter()
+            .filter(|notice| all.apply_notice(notice, |_| true))
+            .count();
         if renewed == 0 {
             return;
         }
         self.publish(&all);
         drop(all);
-        tracing::info!(renewed, "signed the removed datacenters with the new certificate authority");
+        tracing::info!(
+            renewed,
+            "signed the removed datacenters with the new certificate authority"
+        );
         self.save_or_log();
     }
 
@@ -216,15 +254,17 @@ impl RemovedDatacenters {
         files::replace(&file(dir), all.encode_to_vec(), files::PRIVATE)
     }
 
-    /// [`RemovedDatacenters::save`] for received notices: a failure is logged, and the notices stay in effect.
+    /// [`RemovedDatacenters::save`] for received notices: a failure is logged, and the notices stay
+    /// in effect.
     pub(crate) fn save_or_log(&self) {
         if let Err(error) = self.save() {
             tracing::error!(%error, "cannot save the removed datacenters; after a restart other gateways send them again");
         }
     }
 
-    /// Applies an operator's decision after saving it. `true`: signed, for all datacenters; `false`: for this gateway only. `readmission`:
-    /// `None` removes the datacenter. A member may get its old certificates back. Blocks.
+    /// Applies an operator's decision after saving it. `true`: signed, for all datacenters;
+    /// `false`: for this gateway only. `readmission`: `None` removes the datacenter. A member may
+    /// get its old certificates back. Blocks.
     pub(crate) fn set(
         &self,
         datacenter: &str,
@@ -248,15 +288,21 @@ impl RemovedDatacenters {
         let takes_back = !was_removed && !remove;
         let local = next.set_local(datacenter, remove && self.authority.is_none());
         if takes_back || self.authority.is_none() {
-            let bound = next.local_bound(datacenter).after(readmission, was_removed, now / 1000);
+            let bound = next
+                .local_bound(datacenter)
+                .after(readmission, was_removed, now / 1000);
             next.set_local_bound(datacenter, bound);
         }
 
-        let bound = next.bound(datacenter).after(readmission, was_removed, now / 1000);
+        let bound = next
+            .bound(datacenter)
+            .after(readmission, was_removed, now / 1000);
         let mut signed = false;
         match &self.authority {
             Some(authority)
-                if next.removed().contains(datacenter) != remove || local || next.bound(datacenter) != bound =>
+                if next.removed().contains(datacenter) != remove
+                    || local
+                    || next.bound(datacenter) != bound =>
             {
                 let version = now.max(next.version(datacenter) + 1);
                 let notice = Notice {
@@ -267,20 +313,31 @@ impl RemovedDatacenters {
                     issued_after_before: bound.before,
                     ..Notice::default()
                 };
-                let notice = sign(&authority.load(), notice).map_err(|e| RemoveError::Disk(e.to_string()))?;
+                let notice = sign(&authority.load(), notice)
+                    .map_err(|e| RemoveError::Disk(e.to_string()))?;
                 signed = next.apply_notice(&notice, |_| true);
             }
             Some(_) => signed = true,
             None => {}
         }
 
-        if next.removed().contains(datacenter) != remove || takes_back && next.bound(datacenter) != bound {
+        if next.removed().contains(datacenter) != remove
+            || takes_back && next.bound(datacenter) != bound
+        {
             return Err(RemoveError::Signed(datacenter.to_owned()));
         }
 
-        self.write(&next)
-            .map_err(|e| RemoveError::Disk(format!("the list of removed datacenters cannot be written: {e}")))?;
-        tracing::warn!(datacenter, remove, signed, "an operator changed the federation's datacenters");
+        self.write(&next).map_err(|e| {
+            RemoveError::Disk(format!(
+                "the list of removed datacenters cannot be written: {e}"
+            ))
+        })?;
+        tracing::warn!(
+            datacenter,
+            remove,
+            signed,
+            "an operator changed the federation's datacenters"
+        );
         let mut all = self.all.lock();
         *all = next;
         self.publish(&all);
@@ -288,13 +345,21 @@ impl RemovedDatacenters {
     }
 }
 
-/// Whether all signatures of a notice are valid; `verify` checks one, given its purpose and signed bytes.
+/// Whether all signatures of a notice are valid; `verify` checks one, given its purpose and signed
+/// bytes.
 fn is_signed(notice: &Notice, verify: impl Fn(&str, &[u8], &Signature) -> bool) -> bool {
     let scheme = u16::try_from(notice.scheme).unwrap_or(0);
-    let signature = |bytes: &[u8]| Signature { scheme, bytes: bytes.to_vec() };
+    let signature = |bytes: &[u8]| Signature {
+        scheme,
+        bytes: bytes.to_vec(),
+    };
     verify(PURPOSE, &body(notice), &signature(&notice.signature))
         && (notice.issued_after.max(notice.issued_after_before) == 0
-            || verify(BOUND_PURPOSE, &bound_body(notice), &signature(&notice.bound_signature)))
+            || verify(
+                BOUND_PURPOSE,
+                &bound_body(notice),
+                &signature(&notice.bound_signature),
+            ))
 }
 
 /// Whether this authority signed all parts of a notice.
@@ -306,12 +371,16 @@ fn is_signed_by(authority: &Authority, notice: &Notice) -> bool {
 }
 
 /// Signs all parts of a notice.
-fn sign(authority: &Authority, mut notice: Notice) -> Result<Notice, causeway_certs::authority::IssueError> {
+fn sign(
+    authority: &Authority,
+    mut notice: Notice,
+) -> Result<Notice, causeway_certs::authority::IssueError> {
     let signature = signed_statement::sign(authority, PURPOSE, &body(&notice))?;
     notice.scheme = u32::from(signature.scheme);
     notice.signature = signature.bytes;
     if notice.issued_after.max(notice.issued_after_before) > 0 {
-        notice.bound_signature = signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
+        notice.bound_signature =
+            signed_statement::sign(authority, BOUND_PURPOSE, &bound_body(&notice))?.bytes;
     }
     Ok(notice)
 }
@@ -320,8 +389,13 @@ fn key_of(datacenter: &str) -> String {
     format!("{ROOT}sites/{datacenter}")
 }
 
-/// Exchanges notices with the other gateways of this datacenter, through its servers, until stopped.
-pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: SharedState, stop: CancellationToken) {
+/// Exchanges notices with the other gateways of this datacenter, through its servers, until
+/// stopped.
+pub(crate) async fn share(
+    removals: Arc<RemovedDatacenters>,
+    shared_state: SharedState,
+    stop: CancellationToken,
+) {
     let mut changes = removals.changes();
     let mut after = 0;
     let mut written = 0;
@@ -329,7 +403,9 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
         changes.mark_unchanged();
         let round = async {
             let (entries, index) = shared_state.list(&key_of(""), after, QUERY_WAIT).await?;
-            exchange(&removals, &shared_state, entries).await.map(|wrote| (wrote, index))
+            exchange(&removals, &shared_state, entries)
+                .await
+                .map(|wrote| (wrote, index))
         };
         let result = tokio::select! {
             () = stop.cancelled() => return,
@@ -347,20 +423,28 @@ pub(crate) async fn share(removals: Arc<RemovedDatacenters>, shared_state: Share
         match result {
             Ok((wrote, index)) => {
                 after = index;
-                // One write is normal. Repeated ones mean that another gateway here keeps writing something else.
+                // One write is normal. Repeated ones mean that another gateway here keeps writing
+                // something else.
                 written = if wrote { written + 1 } else { 0 };
                 if written < 3 {
                     continue;
                 }
             }
             Err(error) => {
-                tracing::debug!(error = error.to_string(), "cannot ask the servers for the removed datacenters");
+                tracing::debug!(
+                    error = error.to_string(),
+                    "cannot ask the servers for the removed datacenters"
+                );
                 after = 0;
             }
         }
 
         let delay = RETRY_DELAY.mul_f64(rand::rng().random_range(0.5..1.5));
-        if stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+        if stop
+            .run_until_cancelled(tokio::time::sleep(delay))
+            .await
+            .is_none()
+        {
             return;
         }
     }
@@ -373,10 +457,16 @@ async fn exchange(
     entries: Vec<StoredEntry>,
 ) -> Result<bool, StoreError> {
     let mut wrote = false;
-    let stored: Vec<(Notice, StoredEntry)> =
-        entries.into_iter().filter_map(|k| Some((Notice::decode(k.value.as_slice()).ok()?, k))).collect();
+    let stored: Vec<(Notice, StoredEntry)> = entries
+        .into_iter()
+        .filter_map(|k| Some((Notice::decode(k.value.as_slice()).ok()?, k)))
+        .collect();
     let has_right_key = |(n, k): &&(Notice, StoredEntry)| key_of(&n.datacenter) == k.key;
-    let notices: Vec<Notice> = stored.iter().filter(has_right_key).map(|(n, _)| n.clone()).collect();
+    let notices: Vec<Notice> = stored
+        .iter()
+        .filter(has_right_key)
+        .map(|(n, _)| n.clone())
+        .collect();
     if removals.apply_notices(&notices).changed {
         let saved = Arc::clone(removals);
         // A panic has been logged already.
@@ -387,11 +477,19 @@ async fn exchange(
         let key = key_of(&ours.datacenter);
         let existing = stored.iter().find(|(_, k)| k.key == key);
         // Of two notices with the same version, either will do.
-        if existing.is_some_and(|(n, _)| (n.version, n.issued_after) == (ours.version, ours.issued_after)) {
+        if existing
+            .is_some_and(|(n, _)| (n.version, n.issued_after) == (ours.version, ours.issued_after))
+        {
             continue;
         }
         // If another gateway was faster, the next round shows its notice.
-        wrote |= shared_state.put(&key, ours.encode_to_vec(), existing.map_or(0, |(_, k)| k.index)).await?;
+        wrote |= shared_state
+            .put(
+                &key,
+                ours.encode_to_vec(),
+                existing.map_or(0, |(_, k)| k.index),
+            )
+            .await?;
     }
     Ok(wrote)
 }
@@ -404,35 +502,73 @@ mod tests {
 
     #[test]
     fn removals_are_signed_anew_after_the_authority_was_replaced() {
-        let [old, new] = [(); 2].map(|()| Arc::new(Authority::create(30, &[], SystemTime::now()).unwrap()));
+        let [old, new] =
+            [(); 2].map(|()| Arc::new(Authority::create(30, &[], SystemTime::now()).unwrap()));
         let trusting = |authorities: &[&Authority]| {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join("ca.pem");
-            std::fs::write(&file, authorities.iter().map(|authority| authority.cert_pem()).collect::<String>())
-                .unwrap();
-            Material::load(Files { ca: vec![file], cert: None, key: None }, "consul").unwrap()
+            std::fs::write(
+                &file,
+                authorities
+                    .iter()
+                    .map(|authority| authority.cert_pem())
+                    .collect::<String>(),
+            )
+            .unwrap();
+            Material::load(
+                Files {
+                    ca: vec![file],
+                    cert: None,
+                    key: None,
+                },
+                "consul",
+            )
+            .unwrap()
         };
-        let gateway =
-            |material, authority| RemovedDatacenters::new("a", Membership::default(), None, material, authority);
+        let gateway = |material, authority| {
+            RemovedDatacenters::new("a", Membership::default(), None, material, authority)
+        };
         let current: CurrentAuthority = Arc::new(ArcSwap::new(Arc::clone(&old)));
         let signs = gateway(trusting(&[&old, &new]), Some(Arc::clone(&current)));
         assert!(signs.set("b", None, true).unwrap() && signs.set("c", None, true).unwrap());
-        assert!(signs.set("c", Some(Readmission::NewCertificates), true).unwrap());
+        assert!(
+            signs
+                .set("c", Some(Readmission::NewCertificates), true)
+                .unwrap()
+        );
         let before = signs.notices();
         signs.renew_signatures();
         assert_eq!(signs.notices(), before, "they are of this authority");
         let newcomer = gateway(trusting(&[&new]), None);
-        assert_eq!(newcomer.apply_notices(&before), NoticeOutcome { changed: false, forged: 2 });
+        assert_eq!(
+            newcomer.apply_notices(&before),
+            NoticeOutcome {
+                changed: false,
+                forged: 2
+            }
+        );
 
         current.store(Arc::clone(&new));
         signs.renew_signatures();
-        assert_eq!(newcomer.apply_notices(&signs.notices()), NoticeOutcome { changed: true, forged: 0 });
-        assert_eq!(**newcomer.removed().load(), BTreeSet::from(["b".to_owned()]));
+        assert_eq!(
+            newcomer.apply_notices(&signs.notices()),
+            NoticeOutcome {
+                changed: true,
+                forged: 0
+            }
+        );
+        assert_eq!(
+            **newcomer.removed().load(),
+            BTreeSet::from(["b".to_owned()])
+        );
         let bounds = |gateway: &RemovedDatacenters| gateway.all.lock().bounds();
         assert!(bounds(&newcomer).contains_key("c") && bounds(&newcomer) == bounds(&signs));
         // A gateway that knows the old signatures replaces them, and forwards the new ones.
         let neighbour = gateway(trusting(&[&old, &new]), None);
-        assert!(neighbour.apply_notices(&before).changed && neighbour.apply_notices(&signs.notices()).changed);
+        assert!(
+            neighbour.apply_notices(&before).changed
+                && neighbour.apply_notices(&signs.notices()).changed
+        );
         assert_eq!(neighbour.notices(), signs.notices());
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "asks the servers of the datacenter, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "asks the servers of the datacenter, under deadlines"
+)]
 //! Reads and writes shared state in the key/value store of our servers.
 
 use std::collections::BTreeMap;
@@ -51,7 +54,11 @@ impl std::fmt::Debug for SharedState {
 }
 
 fn stored_entry(entry: Entry) -> StoredEntry {
-    StoredEntry { key: entry.key, value: entry.value, index: entry.modify_index }
+    StoredEntry {
+        key: entry.key,
+        value: entry.value,
+        index: entry.modify_index,
+    }
 }
 
 impl SharedState {
@@ -70,8 +77,12 @@ impl SharedState {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
-                let call = client.get(Meta::default().request(GetRequest { key: key.to_owned() }));
-                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| StoreError::Timeout)??;
+                let call = client.get(Meta::default().request(GetRequest {
+                    key: key.to_owned(),
+                }));
+                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call)
+                    .await
+                    .map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().entry.map(stored_entry))
             }
             Backend::Memory(memory, _) => {
@@ -86,8 +97,14 @@ impl SharedState {
         }
     }
 
-    /// Writes an entry if its index is unchanged (0: if it does not exist); `false`: it has changed, and nothing was written.
-    pub(crate) async fn put(&self, key: &str, value: Vec<u8>, index: u64) -> Result<bool, StoreError> {
+    /// Writes an entry if its index is unchanged (0: if it does not exist); `false`: it has
+    /// changed, and nothing was written.
+    pub(crate) async fn put(
+        &self,
+        key: &str,
+        value: Vec<u8>,
+        index: u64,
+    ) -> Result<bool, StoreError> {
         self.apply(Verb::Cas, key, value, index).await
     }
 
@@ -96,14 +113,27 @@ impl SharedState {
         self.apply(Verb::DeleteCas, key, Vec::new(), index).await
     }
 
-    async fn apply(&self, verb: Verb, key: &str, value: Vec<u8>, index: u64) -> Result<bool, StoreError> {
+    async fn apply(
+        &self,
+        verb: Verb,
+        key: &str,
+        value: Vec<u8>,
+        index: u64,
+    ) -> Result<bool, StoreError> {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
-                let request =
-                    ApplyRequest { verb: verb.into(), key: key.to_owned(), value, index, ..ApplyRequest::default() };
+                let request = ApplyRequest {
+                    verb: verb.into(),
+                    key: key.to_owned(),
+                    value,
+                    index,
+                    ..ApplyRequest::default()
+                };
                 let call = client.apply(Meta::default().request(request));
-                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| StoreError::Timeout)??;
+                let reply = tokio::time::timeout(REQUEST_TIMEOUT, call)
+                    .await
+                    .map_err(|_| StoreError::Timeout)??;
                 Ok(reply.into_inner().done)
             }
             Backend::Memory(memory, changes) => {
@@ -125,8 +155,8 @@ impl SharedState {
         }
     }
 
-    /// Lists all entries with a prefix, and the index for the next call. With `after` above 0 it waits for a change after that index, or
-    /// until `wait` has passed.
+    /// Lists all entries with a prefix, and the index for the next call. With `after` above 0 it
+    /// waits for a change after that index, or until `wait` has passed.
     pub(crate) async fn list(
         &self,
         prefix: &str,
@@ -136,22 +166,46 @@ impl SharedState {
         match &self.0 {
             Backend::Servers(channel) => {
                 let mut client = KvClient::new(channel.clone());
-                let meta = Meta { min_index: after, wait: (after > 0).then_some(wait), ..Meta::default() };
-                let call = client.list(meta.request(ListRequest { prefix: prefix.to_owned() }));
-                let limit = if after > 0 { wait + wait / 8 + REQUEST_TIMEOUT } else { REQUEST_TIMEOUT };
-                let reply = tokio::time::timeout(limit, call).await.map_err(|_| StoreError::Timeout)??;
+                let meta = Meta {
+                    min_index: after,
+                    wait: (after > 0).then_some(wait),
+                    ..Meta::default()
+                };
+                let call = client.list(meta.request(ListRequest {
+                    prefix: prefix.to_owned(),
+                }));
+                let limit = if after > 0 {
+                    wait + wait / 8 + REQUEST_TIMEOUT
+                } else {
+                    REQUEST_TIMEOUT
+                };
+                let reply = tokio::time::timeout(limit, call)
+                    .await
+                    .map_err(|_| StoreError::Timeout)??;
                 let index = ResponseMeta::from_response(&reply).index;
-                Ok((reply.into_inner().entries.into_iter().map(stored_entry).collect(), index))
+                Ok((
+                    reply
+                        .into_inner()
+                        .entries
+                        .into_iter()
+                        .map(stored_entry)
+                        .collect(),
+                    index,
+                ))
             }
             Backend::Memory(memory, changes) => {
                 if after > 0 {
                     let mut receiver = changes.subscribe();
                     // Without a change, the current entries are returned.
-                    let _ = tokio::time::timeout(wait, receiver.wait_for(|index| *index > after)).await;
+                    let _ =
+                        tokio::time::timeout(wait, receiver.wait_for(|index| *index > after)).await;
                 }
                 let memory = memory.lock();
 
-                let found = memory.entries.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+                let found = memory
+                    .entries
+                    .range(prefix.to_owned()..)
+                    .take_while(|(key, _)| key.starts_with(prefix));
                 let of = |(key, (value, index)): (&String, &(Vec<u8>, u64))| StoredEntry {
                     key: key.clone(),
                     value: value.clone(),
@@ -164,5 +218,9 @@ impl SharedState {
 }
 
 fn describe(status: &tonic::Status) -> String {
-    if status.message().is_empty() { status.code().to_string() } else { status.message().to_owned() }
+    if status.message().is_empty() {
+        status.code().to_string()
+    } else {
+        status.message().to_owned()
+    }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock and carries out the effects of the state machines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and carries out the effects of the state machines"
+)]
 //! The control loop: the one task of a gateway that owns its state machines.
 //!
 //! The loop passes events to the state machines, carries out their effects and publishes the
@@ -46,8 +49,8 @@
 //! members, removals, certificates or traces.
 //!
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
-//! shown as linked can be called. And calls learn that a link is draining only after it has left the
-//! table of routes.
+//! shown as linked can be called. And calls learn that a link is draining only after it has left
+//! the table of routes.
 
 mod connections;
 mod context;
@@ -113,21 +116,34 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest delay after a turn that took long.
 const MAX_TURN_DELAY: Duration = Duration::from_millis(50);
-/// Number of further events that are applied with the first one, before their effects are carried out.
+/// Number of further events that are applied with the first one, before their effects are carried
+/// out.
 const MAX_EVENT_BATCH: usize = 256;
-/// Number of records from which any turn of the loop may take a millisecond, however short the one before it was.
+/// Number of records from which any turn of the loop may take a millisecond, however short the one
+/// before it was.
 const LARGE_DIRECTORY_RECORDS: usize = 256;
 
 /// A request of [`crate::Gateway`] or of one of its tasks to the control loop.
 pub(crate) enum Command {
     /// Announce that we stop, and signal `done` once no call is in flight.
-    Drain { leave: bool, done: oneshot::Sender<()> },
+    Drain {
+        leave: bool,
+        done: oneshot::Sender<()>,
+    },
     /// Request a connectivity check from a gateway of that datacenter.
-    Examine { datacenter: String, done: oneshot::Sender<Report> },
+    Examine {
+        datacenter: String,
+        done: oneshot::Sender<Report>,
+    },
     /// Return the addresses with which links were established, by datacenter.
-    PeerAddresses { done: oneshot::Sender<BTreeMap<String, BTreeSet<IpAddr>>> },
+    PeerAddresses {
+        done: oneshot::Sender<BTreeMap<String, BTreeSet<IpAddr>>>,
+    },
     /// Remove a gateway of ours that is gone from the directory of every datacenter.
-    RemoveGateway { name: String, done: oneshot::Sender<Result<(), GatewayError>> },
+    RemoveGateway {
+        name: String,
+        done: oneshot::Sender<Result<(), GatewayError>>,
+    },
     /// Announce a change of [`Context::advertised`].
     AddressesChanged,
     /// Announce the summary of our servers' catalog.
@@ -139,7 +155,10 @@ pub(crate) enum Command {
     /// Whether our servers replicate ACL tokens with their secrets.
     CopiesSecrets(bool),
     /// Return our report for a sibling that has the records of this digest.
-    Report { known_digest: u64, done: oneshot::Sender<SiblingReport> },
+    Report {
+        known_digest: u64,
+        done: oneshot::Sender<SiblingReport>,
+    },
     /// A sibling sent its report.
     SiblingReported(Arc<Sibling>, SiblingReport),
     /// A query for the report of a sibling failed.
@@ -181,11 +200,16 @@ pub(crate) struct ControlLoop {
     tick_at: Instant,
 }
 
-/// The delay after a turn that took `elapsed`. Without it, very many datacenters with updates would make the loop take a whole core and
-/// delay calls. Events that arrive meanwhile are applied together.
+/// The delay after a turn that took `elapsed`. Without it, very many datacenters with updates would
+/// make the loop take a whole core and delay calls. Events that arrive meanwhile are applied
+/// together.
 fn delay_after_turn(elapsed: Duration) -> Duration {
     // Timers are no finer than this. With a few datacenters, a turn takes a tenth of it.
-    if elapsed < Duration::from_millis(1) { Duration::ZERO } else { (elapsed * 3).min(MAX_TURN_DELAY) }
+    if elapsed < Duration::from_millis(1) {
+        Duration::ZERO
+    } else {
+        (elapsed * 3).min(MAX_TURN_DELAY)
+    }
 }
 
 impl ControlLoop {
@@ -216,8 +240,13 @@ impl ControlLoop {
     }
 
     /// Runs until [`Context::stop`] is cancelled, and then closes all links.
-    pub(crate) async fn run(mut self, mut events: mpsc::Receiver<LinkEvent>, mut commands: mpsc::Receiver<Command>) {
-        self.records.renew_own_record(Instant::now(), true, &self.connections);
+    pub(crate) async fn run(
+        mut self,
+        mut events: mpsc::Receiver<LinkEvent>,
+        mut commands: mpsc::Receiver<Command>,
+    ) {
+        self.records
+            .renew_own_record(Instant::now(), true, &self.connections);
         self.refresh_own_record();
 
         let stop = self.context.stop.clone();
@@ -237,7 +266,12 @@ impl ControlLoop {
             may_be_long = !delay_after_turn(started.elapsed() + time_in_events).is_zero()
                 || self.records.directory.size() >= LARGE_DIRECTORY_RECORDS;
             time_in_events = Duration::ZERO;
-            if !delay.is_zero() && stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+            if !delay.is_zero()
+                && stop
+                    .run_until_cancelled(tokio::time::sleep(delay))
+                    .await
+                    .is_none()
+            {
                 break;
             }
 
@@ -279,7 +313,9 @@ impl ControlLoop {
         for active in self.connections.active.values() {
             active.link.set_state(State::Closed);
         }
-        self.context.endpoint.close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
+        self.context
+            .endpoint
+            .close(VarInt::from_u32(CloseCode::Stopping as u32), b"");
     }
 
     /// When the next turn is due, unless something happens before.
@@ -288,18 +324,26 @@ impl ControlLoop {
         let publication = if self.routes.is_outdated(&self.records) {
             Some(self.routes.next_at())
         } else {
-            self.status.is_outdated(&self.names).then(|| self.status.next_at())
+            self.status
+                .is_outdated(&self.names)
+                .then(|| self.status.next_at())
         };
 
         let deadlines = [
             (!self.connections.active.is_empty()).then(|| now + POLL_INTERVAL),
-            self.connections.is_draining().then(|| now + DRAIN_POLL_INTERVAL),
+            self.connections
+                .is_draining()
+                .then(|| now + DRAIN_POLL_INTERVAL),
             publication,
             self.records.updates_due_at(),
             self.relays.selection.next_wakeup(now),
             self.connections.links.next_wakeup(),
         ];
-        deadlines.into_iter().flatten().fold(self.tick_at, Instant::min).max(now)
+        deadlines
+            .into_iter()
+            .flatten()
+            .fold(self.tick_at, Instant::min)
+            .max(now)
     }
 
     fn apply_command(&mut self, command: Command) {
@@ -310,7 +354,10 @@ impl ControlLoop {
                 let last_frame = leave.then(|| self.records.leave(&self.connections));
                 self.connections.start_drain(last_frame, done);
             }
-            Command::Examine { datacenter, done } => self.examinations.request(&datacenter, done, &self.connections),
+            Command::Examine { datacenter, done } => {
+                self.examinations
+                    .request(&datacenter, done, &self.connections)
+            }
             Command::PeerAddresses { done } => {
                 let _ = done.send(self.connections.peer_addresses().clone());
             }
@@ -318,10 +365,19 @@ impl ControlLoop {
                 let _ = done.send(self.records.remove_gateway(now, &name, &self.connections));
             }
             Command::Catalog(summary) => {
-                self.own_record.announce_catalog(now, summary, &mut self.connections, &mut self.records);
+                self.own_record.announce_catalog(
+                    now,
+                    summary,
+                    &mut self.connections,
+                    &mut self.records,
+                );
             }
             Command::AddressesChanged => {
-                if self.records.directory.set_addresses(self.context.advertised.load().to_vec()) {
+                if self
+                    .records
+                    .directory
+                    .set_addresses(self.context.advertised.load().to_vec())
+                {
                     self.records.own_record_changed(now);
                 }
                 self.refresh_own_record();
@@ -339,11 +395,23 @@ impl ControlLoop {
             }
             Command::Report { known_digest, done } => {
                 let statuses = self.status.without_siblings().to_vec();
-                let _ = done.send(self.siblings.own_report(known_digest, statuses, &mut self.records));
+                let _ = done.send(self.siblings.own_report(
+                    known_digest,
+                    statuses,
+                    &mut self.records,
+                ));
             }
             Command::SiblingReported(sibling, report) => {
                 let is_long = report.records.len() >= LARGE_DIRECTORY_RECORDS;
-                let receive = || self.siblings.receive(now, sibling, report, &self.connections, &mut self.records);
+                let receive = || {
+                    self.siblings.receive(
+                        now,
+                        sibling,
+                        report,
+                        &self.connections,
+                        &mut self.records,
+                    )
+                };
                 if beside_calls(is_long, receive) {
                     self.routes.invalidate();
                 }
@@ -360,31 +428,82 @@ impl ControlLoop {
     fn apply_event(&mut self, event: LinkEvent) {
         let now = Instant::now();
         match event {
-            LinkEvent::Dialled { key, attempt, result: Ok(DialledTransport { transport, reason: mut origin }) } => {
+            LinkEvent::Dialled {
+                key,
+                attempt,
+                result:
+                    Ok(DialledTransport {
+                        transport,
+                        reason: mut origin,
+                    }),
+            } => {
                 let last_error = self.connections.links.target_error(&key);
                 if !last_error.is_empty() {
                     origin.push_str(&format!("; the dial before: {last_error}"));
                 }
-                self.connected(now, NewConnection { transport, dial: Some((key, attempt)), origin, hops: None });
+                self.connected(
+                    now,
+                    NewConnection {
+                        transport,
+                        dial: Some((key, attempt)),
+                        origin,
+                        hops: None,
+                    },
+                );
             }
-            LinkEvent::Dialled { key, attempt, result: Err(reason) } => {
+            LinkEvent::Dialled {
+                key,
+                attempt,
+                result: Err(reason),
+            } => {
                 tracing::debug!(target = key, why = reason, "cannot dial a gateway");
-                self.connections.links.handle(now, Event::DialFailed { key, attempt, reason });
+                self.connections.links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason,
+                    },
+                );
             }
             LinkEvent::Accepted(transport) => {
                 let origin = happy_eyeballs::accepted(transport.kind());
-                self.connected(now, NewConnection { transport, dial: None, origin, hops: None });
+                self.connected(
+                    now,
+                    NewConnection {
+                        transport,
+                        dial: None,
+                        origin,
+                        hops: None,
+                    },
+                );
             }
-            LinkEvent::Relayed { target, attempt, result: Ok(transport) } => {
+            LinkEvent::Relayed {
+                target,
+                attempt,
+                result: Ok(transport),
+            } => {
                 let hops = self.relays.selection.connected(&target, attempt);
                 let origin = match self.connections.links.last_error(&target) {
                     "" => "no direct link works".to_owned(),
                     reason => format!("no direct link works: {reason}"),
                 };
                 let dial = Some((format!("relay/{target}"), attempt));
-                self.connected(now, NewConnection { transport, dial, origin, hops });
+                self.connected(
+                    now,
+                    NewConnection {
+                        transport,
+                        dial,
+                        origin,
+                        hops,
+                    },
+                );
             }
-            LinkEvent::Relayed { target, attempt, result: Err(reason) } => {
+            LinkEvent::Relayed {
+                target,
+                attempt,
+                result: Err(reason),
+            } => {
                 tracing::debug!(target, why = reason, "cannot relay a link");
                 self.relays.selection.failed(now, &target, attempt, reason);
                 // New routes release the calls that wait for this link.
@@ -392,16 +511,36 @@ impl ControlLoop {
             }
             LinkEvent::LinkRequested(target) => self.relays.selection.request(now, &target),
             LinkEvent::Frame(id, frame) => {
-                self.gossip.receive_frame(now, id, frame, &mut self.connections, &mut self.records, &mut self.names);
+                self.gossip.receive_frame(
+                    now,
+                    id,
+                    frame,
+                    &mut self.connections,
+                    &mut self.records,
+                    &mut self.names,
+                );
             }
             LinkEvent::Answered(id) => self.record_round_trip(now, id, None),
-            LinkEvent::Doubted(id) => self.connections.links.handle(now, Event::Doubted { conn: id }),
-            LinkEvent::Probed { conn: id, digest, their_ms, our_ms } => {
-                self.gossip.record_clock_skew(now, id, their_ms, our_ms, &self.connections);
-                self.records.compare_digest(now, id, digest, &mut self.connections);
+            LinkEvent::Doubted(id) => self
+                .connections
+                .links
+                .handle(now, Event::Doubted { conn: id }),
+            LinkEvent::Probed {
+                conn: id,
+                digest,
+                their_ms,
+                our_ms,
+            } => {
+                self.gossip
+                    .record_clock_skew(now, id, their_ms, our_ms, &self.connections);
+                self.records
+                    .compare_digest(now, id, digest, &mut self.connections);
             }
             LinkEvent::Renew(id) => self.connections.renew_on_request(now, id),
-            LinkEvent::Examine(id, question) => self.examinations.answer(now, id, question, &self.connections),
+            LinkEvent::Examine(id, question) => {
+                self.examinations
+                    .answer(now, id, question, &self.connections)
+            }
             LinkEvent::Report(id, report) => self.examinations.receive_report(id, report),
             LinkEvent::TunnelRequested(id) => {
                 if let Some(active) = self.connections.active.get(&id) {
@@ -410,17 +549,23 @@ impl ControlLoop {
             }
             LinkEvent::Refused(id, bound) => {
                 if let Some(active) = self.connections.active.get(&id) {
-                    self.context.limit_exceeded(now, &active.link.datacenter, bound);
+                    self.context
+                        .limit_exceeded(now, &active.link.datacenter, bound);
                 }
             }
-            LinkEvent::Drain(id) => self.connections.links.handle(now, Event::Drain { conn: id }),
+            LinkEvent::Drain(id) => self
+                .connections
+                .links
+                .handle(now, Event::Drain { conn: id }),
             LinkEvent::Closed(id, error) => self.disconnected(now, id, error),
         }
     }
 
     /// Registers a new connection, and greets the peer if it is our turn to.
     fn connected(&mut self, now: Instant, connection: NewConnection) {
-        if let Some(id) = self.connections.admit(now, connection, &mut self.relays.selection)
+        if let Some(id) = self
+            .connections
+            .admit(now, connection, &mut self.relays.selection)
             && self.connections.links.greets_first(id)
         {
             self.records.greet(id, &mut self.connections);
@@ -437,7 +582,9 @@ impl ControlLoop {
             if let Some(gateway) = gateway {
                 let kind = link.conn.kind();
                 let reason = format!("{}: {}", kind.as_str(), error.reason);
-                self.telemetry.transports.ended(&link.datacenter, gateway, kind, reason);
+                self.telemetry
+                    .transports
+                    .ended(&link.datacenter, gateway, kind, reason);
             }
 
             if error.end == End::NameTaken {
@@ -445,21 +592,38 @@ impl ControlLoop {
             }
 
             let was_established = gateway.is_some();
-            if let Some(via) = link.conn.via().filter(|_| active.is_outbound && !was_established) {
-                self.relays.selection.refused(now, &link.datacenter, via, error.reason.clone());
+            if let Some(via) = link
+                .conn
+                .via()
+                .filter(|_| active.is_outbound && !was_established)
+            {
+                self.relays
+                    .selection
+                    .refused(now, &link.datacenter, via, error.reason.clone());
                 // New routes release the calls that wait for this link.
                 self.routes.invalidate();
             }
 
-            self.connections.log_closed(now, id, &link.datacenter, &error);
+            self.connections
+                .log_closed(now, id, &link.datacenter, &error);
         }
 
-        self.connections.links.handle(now, Event::Closed { conn: id, end: error.end, reason: error.reason });
+        self.connections.links.handle(
+            now,
+            Event::Closed {
+                conn: id,
+                end: error.end,
+                reason: error.reason,
+            },
+        );
     }
 
-    /// Records a sign of life on a link: the answer to a probe, or packets that were acknowledged since `acknowledged_since`.
+    /// Records a sign of life on a link: the answer to a probe, or packets that were acknowledged
+    /// since `acknowledged_since`.
     fn record_round_trip(&mut self, now: Instant, id: ConnId, acknowledged_since: Option<Instant>) {
-        let has_jumped = self.connections.record_round_trip(now, id, acknowledged_since);
+        let has_jumped = self
+            .connections
+            .record_round_trip(now, id, acknowledged_since);
         // Another path may be better now.
         if has_jumped && self.paths.discard_for_round_trip(now) {
             self.refresh_own_record();
@@ -467,10 +631,12 @@ impl ControlLoop {
     }
 
     fn refresh_own_record(&mut self) {
-        self.own_record.refresh(&mut self.connections, &mut self.records);
+        self.own_record
+            .refresh(&mut self.connections, &mut self.records);
     }
 
-    /// Advances the state machines to the present, carries out their effects and publishes the changes.
+    /// Advances the state machines to the present, carries out their effects and publishes the
+    /// changes.
     fn advance(&mut self) {
         let now = Instant::now();
         let is_tick = now >= self.tick_at;
@@ -481,12 +647,14 @@ impl ControlLoop {
         }
         self.connections.report_transfers(now, is_tick);
         if self.paths.is_expired(now, &self.records) {
-            self.connections.update_targets(now, &self.records.directory);
+            self.connections
+                .update_targets(now, &self.records.directory);
         }
         self.connections.links.handle(now, Event::Tick);
         self.run_effects(now);
 
-        self.relays.advance(now, &mut self.connections, &self.records, &mut self.paths);
+        self.relays
+            .advance(now, &mut self.connections, &self.records, &mut self.paths);
         self.run_effects(now);
 
         if is_tick {
@@ -498,7 +666,8 @@ impl ControlLoop {
         if self.routes.is_outdated(&self.records) && now >= self.routes.next_at() {
             self.publish_routes(now);
         }
-        // The status is never ahead of the routes, so that a datacenter that is shown as linked can be called.
+        // The status is never ahead of the routes, so that a datacenter that is shown as linked can
+        // be called.
         if self.status.is_outdated(&self.names)
             && !self.routes.is_outdated(&self.records)
             && now >= self.status.next_at()
@@ -510,10 +679,13 @@ impl ControlLoop {
         self.connections.finish_drain_if_idle();
     }
 
-    /// Carries out the effects of the link state machine, and publishes the links that came or went.
+    /// Carries out the effects of the link state machine, and publishes the links that came or
+    /// went.
     fn run_effects(&mut self, now: Instant) {
         let digest = self.records.directory.digest();
-        let outcome = self.connections.run_effects(digest, &mut self.telemetry.transports);
+        let outcome = self
+            .connections
+            .run_effects(digest, &mut self.telemetry.transports);
 
         if outcome.links_changed {
             self.paths.discard();
@@ -525,15 +697,23 @@ impl ControlLoop {
             self.refresh_own_record();
         }
 
-        self.connections.apply_deferred_states(outcome.deferred_states);
+        self.connections
+            .apply_deferred_states(outcome.deferred_states);
     }
 
     /// Updates the metrics, and reviews all that expires.
     fn every_second(&mut self, now: Instant) {
-        let up: Vec<(ConnId, String, String)> =
-            self.connections.links.up().map(|(id, dc, gateway, _)| (id, dc.to_owned(), gateway.to_owned())).collect();
+        let up: Vec<(ConnId, String, String)> = self
+            .connections
+            .links
+            .up()
+            .map(|(id, dc, gateway, _)| (id, dc.to_owned(), gateway.to_owned()))
+            .collect();
 
-        let linked = up.iter().map(|(_, dc, _)| dc.as_str()).chain(self.siblings.reports().linked().into_keys());
+        let linked = up
+            .iter()
+            .map(|(_, dc, _)| dc.as_str())
+            .chain(self.siblings.reports().linked().into_keys());
         telemetry::report_linked(&self.records.directory, &linked.collect());
         self.connections.sample();
         for (_, datacenter, gateway) in &up {
@@ -541,8 +721,12 @@ impl ControlLoop {
         }
         self.telemetry.report_links(&up, &self.connections);
 
-        let is_linked = |datacenter: &str, gateway: &str| up.iter().any(|(_, d, g)| d == datacenter && g == gateway);
-        self.context.anomalies.store(Arc::new(self.records.directory.anomalies(is_linked)));
+        let is_linked = |datacenter: &str, gateway: &str| {
+            up.iter().any(|(_, d, g)| d == datacenter && g == gateway)
+        };
+        self.context
+            .anomalies
+            .store(Arc::new(self.records.directory.anomalies(is_linked)));
         self.telemetry.forget_unknown(&self.records.directory);
 
         self.trust.review(now, &self.connections, &mut self.records);

@@ -36,18 +36,22 @@ pub fn sender_incarnation(frame: &GossipFrame) -> Option<u64> {
 
 /// The peer's own record, if the frame holds it.
 pub(crate) fn own(frame: &GossipFrame) -> Option<&GatewayRecord> {
-    frame.records.iter().find(|s| s.datacenter == frame.from_datacenter && s.gateway == frame.from_gateway)
+    frame
+        .records
+        .iter()
+        .find(|s| s.datacenter == frame.from_datacenter && s.gateway == frame.from_gateway)
 }
 
 /// Records to forward to this datacenter: those that it does not receive from their author.
 pub fn records_to_forward(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
-    let needs_forwarding =
-        |s: &&GatewayRecord| s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter);
+    let needs_forwarding = |s: &&GatewayRecord| {
+        s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter)
+    };
     updates.iter().filter(needs_forwarding).cloned().collect()
 }
 
-/// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and gateway; `dialable`: whether others can dial
-/// us.
+/// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and
+/// gateway; `dialable`: whether others can dial us.
 pub fn targets(
     own: (&str, &str),
     dialable: bool,
@@ -61,14 +65,18 @@ pub fn targets(
         ..Target::default()
     });
 
-    let discovered = directory.dialable().filter(|found| !removed.contains(found.datacenter)).map(|found| Target {
-        key: discovered_key(found.datacenter, found.gateway),
-        discovered: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
-        // Both ends learn of each other at once; the one with the greater name waits for the other to dial, unless only it can dial.
-        peer_dials_first: own > (found.datacenter, found.gateway) && dialable,
-        addresses: found.addresses,
-        seen: found.seen,
-    });
+    let discovered = directory
+        .dialable()
+        .filter(|found| !removed.contains(found.datacenter))
+        .map(|found| Target {
+            key: discovered_key(found.datacenter, found.gateway),
+            discovered: Some((found.datacenter.to_owned(), found.gateway.to_owned())),
+            // Both ends learn of each other at once; the one with the greater name waits for the
+            // other to dial, unless only it can dial.
+            peer_dials_first: own > (found.datacenter, found.gateway) && dialable,
+            addresses: found.addresses,
+            seen: found.seen,
+        });
     configured.chain(discovered).collect()
 }
 
@@ -89,7 +97,11 @@ mod tests {
         assert!((5..10).contains(&sent.len()), "{}", sent.len());
         for chunk in &sent {
             assert!(
-                GossipFrame { records: chunk.clone(), ..GossipFrame::default() }.encoded_len()
+                GossipFrame {
+                    records: chunk.clone(),
+                    ..GossipFrame::default()
+                }
+                .encoded_len()
                     <= MAX_CHUNK_BYTES + 1024
             );
         }
@@ -104,7 +116,16 @@ mod tests {
             neighbours: near.iter().map(|n| (*n).to_owned()).collect(),
             ..GatewayRecord::default()
         };
-        let forwarded = records_to_forward(&[record("a", &["b"]), record("b", &[]), record("c", &["a"])], "b");
-        assert_eq!(forwarded.iter().map(|s| s.datacenter.as_str()).collect::<Vec<_>>(), ["c"]);
+        let forwarded = records_to_forward(
+            &[record("a", &["b"]), record("b", &[]), record("c", &["a"])],
+            "b",
+        );
+        assert_eq!(
+            forwarded
+                .iter()
+                .map(|s| s.datacenter.as_str())
+                .collect::<Vec<_>>(),
+            ["c"]
+        );
     }
 }

@@ -15,7 +15,8 @@ pub(crate) struct LogLimiter(BTreeMap<String, Instant>);
 impl LogLimiter {
     /// Whether a line about this subject may be logged now.
     pub(crate) fn due(&mut self, now: Instant, subject: &str) -> bool {
-        self.0.retain(|_, logged| now.saturating_duration_since(*logged) < MIN_LOG_INTERVAL);
+        self.0
+            .retain(|_, logged| now.saturating_duration_since(*logged) < MIN_LOG_INTERVAL);
         if self.0.len() >= MAX_SUBJECTS || self.0.contains_key(subject) {
             return false;
         }
@@ -33,7 +34,11 @@ mod tests {
     fn one_line_a_minute_for_each_subject() {
         let now = Instant::now();
         let mut limiter = LogLimiter::default();
-        assert!(limiter.due(now, "b") && !limiter.due(now + MIN_LOG_INTERVAL / 2, "b") && limiter.due(now, "c"));
+        assert!(
+            limiter.due(now, "b")
+                && !limiter.due(now + MIN_LOG_INTERVAL / 2, "b")
+                && limiter.due(now, "c")
+        );
         assert!(limiter.due(now + MIN_LOG_INTERVAL, "b"));
     }
 }

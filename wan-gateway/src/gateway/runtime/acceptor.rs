@@ -1,6 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "accepts connections, under deadlines")]
-//! Accepts QUIC and TCP connections. Those of other gateways become links or carry the tunnel; those of joining datacenters go to the join
-//! service. ALPN tells them apart.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "accepts connections, under deadlines"
+)]
+//! Accepts QUIC and TCP connections. Those of other gateways become links or carry the tunnel;
+//! those of joining datacenters go to the join service. ALPN tells them apart.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -43,7 +46,8 @@ pub(super) struct Acceptor {
     pub(super) tls: Tls,
     pub(super) context: TcpContext,
     pub(super) qlog: Qlog,
-    /// Handshakes in flight before clients must prove their address; the limits are multiples of it.
+    /// Handshakes in flight before clients must prove their address; the limits are multiples of
+    /// it.
     pub(super) handshakes: usize,
     pub(super) events: mpsc::Sender<LinkEvent>,
     /// Serves joining datacenters; `None`: TLS does not offer their protocol.
@@ -84,7 +88,11 @@ impl Acceptor {
             }
 
             let from = quic::lan::client(incoming.remote_address());
-            let Some(slot) = in_flight.take(Instant::now(), from.ip(), acceptor.context.stop.child_token()) else {
+            let Some(slot) = in_flight.take(
+                Instant::now(),
+                from.ip(),
+                acceptor.context.stop.child_token(),
+            ) else {
                 // Refused at once, so that the client need not wait for a timeout; gateways retry.
                 incoming.refuse();
                 continue;
@@ -96,7 +104,11 @@ impl Acceptor {
             tasks.spawn(async move {
                 let handshake = async {
                     acceptor.wait_for_turn(from.ip()).await;
-                    tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.handshake_quic(incoming, server)).await
+                    tokio::time::timeout(
+                        HANDSHAKE_TIMEOUT,
+                        acceptor.handshake_quic(incoming, server),
+                    )
+                    .await
                 };
 
                 match slot.run(Box::pin(handshake)).await {
@@ -134,21 +146,31 @@ impl Acceptor {
     async fn dispatch_quic(&self, conn: quinn::Connection) {
         match (protocol(&conn).as_deref(), self.join.clone()) {
             (Some(JOIN_ALPN), Some(service)) => {
-                self.context.stop.run_until_cancelled(Box::pin(join::serve(service, conn))).await;
+                self.context
+                    .stop
+                    .run_until_cancelled(Box::pin(join::serve(service, conn)))
+                    .await;
             }
             (Some(FLOWS_ALPN), _) => self.tunnel.accepted(Transport::Quic(conn)),
             (Some(LAN_ALPN), _) => {
-                self.context.stop.run_until_cancelled(Box::pin(self.packet_forwarding.accepted(conn))).await;
+                self.context
+                    .stop
+                    .run_until_cancelled(Box::pin(self.packet_forwarding.accepted(conn)))
+                    .await;
             }
             // Fails when the gateway stops.
-            _ => drop(self.events.send(LinkEvent::Accepted(Transport::Quic(conn))).await),
+            _ => drop(
+                self.events
+                    .send(LinkEvent::Accepted(Transport::Quic(conn)))
+                    .await,
+            ),
         }
     }
 
     /// Accepts TCP connections until `listening` is cancelled.
     pub(super) async fn tcp(self, listener: TcpListener, listening: CancellationToken) {
-        // Limited by address: a client that sends nothing must not keep others out. The limit allows for fifty datacenters that dial again
-        // and again from behind one address.
+        // Limited by address: a client that sends nothing must not keep others out. The limit
+        // allows for fifty datacenters that dial again and again from behind one address.
         let handshakes = self.handshakes;
         let in_flight = Handshakes::new(handshakes.saturating_mul(3), handshakes.saturating_mul(4));
         let tls = TlsAcceptor::from(self.tls.tcp_server());
@@ -167,7 +189,11 @@ impl Acceptor {
                     continue;
                 }
             };
-            let Some(slot) = in_flight.take(Instant::now(), from.ip(), acceptor.context.stop.child_token()) else {
+            let Some(slot) = in_flight.take(
+                Instant::now(),
+                from.ip(),
+                acceptor.context.stop.child_token(),
+            ) else {
                 continue;
             };
 
@@ -180,22 +206,35 @@ impl Acceptor {
                 let handshake = async {
                     if acceptor.packet_forwarding.any()
                         && let Some(addr) =
-                            tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.lan_target(&stream)).await?
+                            tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.lan_target(&stream))
+                                .await?
                     {
                         return Ok(Ok(AcceptedConnection::ForSibling(stream, addr)));
                     }
                     acceptor.wait_for_turn(from.ip()).await;
-                    tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.handshake_tcp(&tls, stream, from)).await
+                    tokio::time::timeout(
+                        HANDSHAKE_TIMEOUT,
+                        acceptor.handshake_tcp(&tls, stream, from),
+                    )
+                    .await
                 };
 
                 match slot.run(Box::pin(handshake)).await {
                     Some(Ok(Ok(AcceptedConnection::Link(tcp)))) => {
                         // Fails when the gateway stops.
-                        let _ = acceptor.events.send(LinkEvent::Accepted(Transport::Tcp(tcp))).await;
+                        let _ = acceptor
+                            .events
+                            .send(LinkEvent::Accepted(Transport::Tcp(tcp)))
+                            .await;
                     }
-                    Some(Ok(Ok(AcceptedConnection::Tunnel(tcp)))) => acceptor.tunnel.accepted(Transport::Tcp(tcp)),
+                    Some(Ok(Ok(AcceptedConnection::Tunnel(tcp)))) => {
+                        acceptor.tunnel.accepted(Transport::Tcp(tcp))
+                    }
                     Some(Ok(Ok(AcceptedConnection::Join(service, stream)))) => {
-                        stop.run_until_cancelled(Box::pin(join::serve_stream(service, *stream, from))).await;
+                        stop.run_until_cancelled(Box::pin(join::serve_stream(
+                            service, *stream, from,
+                        )))
+                        .await;
                     }
                     Some(Ok(Ok(AcceptedConnection::ForSibling(stream, addr)))) => {
                         acceptor.forward(stream, from, addr).await
@@ -208,14 +247,15 @@ impl Acceptor {
         }
     }
 
-    /// LAN address of the gateway that the client names by SNI, if that is another one behind our address. Only peeks: the handshake is
-    /// still to be done.
+    /// LAN address of the gateway that the client names by SNI, if that is another one behind our
+    /// address. Only peeks: the handshake is still to be done.
     async fn lan_target(&self, stream: &TcpStream) -> Option<SocketAddr> {
         let mut hello = vec![0; MAX_CLIENT_HELLO_BYTES];
         let length = stream.peek(&mut hello).await.ok()?;
         let mut reader = rustls::server::Acceptor::default();
         reader.read_tls(&mut hello.get(..length)?).ok()?;
-        // A ClientHello in several segments is treated as ours; if it was not, the client notices and retries.
+        // A ClientHello in several segments is treated as ours; if it was not, the client notices
+        // and retries.
         let accepted = reader.accept().ok()??;
         let hello = accepted.client_hello();
         let (gateway, _) = hello.server_name()?.split_once(".gateway.")?;
@@ -233,8 +273,9 @@ impl Acceptor {
             return;
         };
         let work = async {
-            let mut sibling =
-                tokio::time::timeout(HANDSHAKE_TIMEOUT, connect(to)).await.map_err(std::io::Error::other)??;
+            let mut sibling = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect(to))
+                .await
+                .map_err(std::io::Error::other)??;
             tokio::io::copy_bidirectional(&mut stream, &mut sibling).await
         };
         if let Some(Err(error)) = self.context.stop.run_until_cancelled(Box::pin(work)).await {
@@ -255,18 +296,35 @@ impl Acceptor {
             (Some(TCP_ALPN), _) => {}
             (Some(FLOWS_ALPN), _) => tune_for_flows(&SockRef::from(stream.get_ref().0)),
             (Some(JOIN_ALPN), Some(service)) => {
-                return Ok(AcceptedConnection::Join(Arc::clone(service), Box::new(stream)));
+                return Ok(AcceptedConnection::Join(
+                    Arc::clone(service),
+                    Box::new(stream),
+                ));
             }
             _ => return Err(HandshakeError::NotGateway),
         }
 
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let peer =
-            TcpPeer { remote: from, kind: TransportKind::Tcp, via: None, dialler: false, handshake_time: None, chain };
-        let TcpContext { settings, tasks, stop } = &self.context;
+        let peer = TcpPeer {
+            remote: from,
+            kind: TransportKind::Tcp,
+            via: None,
+            dialler: false,
+            handshake_time: None,
+            chain,
+        };
+        let TcpContext {
+            settings,
+            tasks,
+            stop,
+        } = &self.context;
         let tcp = Tcp::start(stream, peer, settings, tasks, stop).await;
         let tcp = Box::new(tcp.map_err(|error| HandshakeError::Streams(error.into()))?);
-        Ok(if carries_tunnel { AcceptedConnection::Tunnel(tcp) } else { AcceptedConnection::Link(tcp) })
+        Ok(if carries_tunnel {
+            AcceptedConnection::Tunnel(tcp)
+        } else {
+            AcceptedConnection::Link(tcp)
+        })
     }
 }
 
@@ -288,12 +346,18 @@ enum AcceptedConnection {
     ForSibling(TcpStream, SocketAddr),
     Link(Box<Tcp>),
     Tunnel(Box<Tcp>),
-    Join(Arc<JoinService>, Box<tokio_rustls::server::TlsStream<TcpStream>>),
+    Join(
+        Arc<JoinService>,
+        Box<tokio_rustls::server::TlsStream<TcpStream>>,
+    ),
 }
 
 /// The ALPN protocol of a QUIC connection.
 fn protocol(conn: &quinn::Connection) -> Option<Vec<u8>> {
-    conn.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?.protocol
+    conn.handshake_data()?
+        .downcast::<quinn::crypto::rustls::HandshakeData>()
+        .ok()?
+        .protocol
 }
 
 fn log_failed_handshake(from: SocketAddr, error: &str) {

@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock, waits for the far ends")]
-//! Serves `Directory` to the servers of our own datacenter: known datacenters, connectivity checks, renewed certificates.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, waits for the far ends"
+)]
+//! Serves `Directory` to the servers of our own datacenter: known datacenters, connectivity checks,
+//! renewed certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,8 +14,8 @@ use arc_swap::ArcSwap;
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::directory_server::Directory;
 use causeway_proto::federation::v1::{
-    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayStatus, RenewReply,
-    RenewRequest,
+    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayStatus,
+    RenewReply, RenewRequest,
 };
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
@@ -47,12 +51,20 @@ pub(super) struct Examiner {
 
 impl Examiner {
     /// Checks from here and, over existing links, from the other ends.
-    pub(super) async fn examine(&self, datacenter: Option<String>) -> Result<Vec<Finding>, UnknownDatacenter> {
+    pub(super) async fn examine(
+        &self,
+        datacenter: Option<String>,
+    ) -> Result<Vec<Finding>, UnknownDatacenter> {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let statuses = self.statuses.borrow().clone();
         let named = |s: &GatewayStatus| s.record.as_ref().map(|s| s.datacenter.clone());
         let is_requested = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
-        let others: Vec<String> = statuses.iter().filter(|s| !s.local).filter_map(named).filter(is_requested).collect();
+        let others: Vec<String> = statuses
+            .iter()
+            .filter(|s| !s.local)
+            .filter_map(named)
+            .filter(is_requested)
+            .collect();
 
         let doctor = Doctor {
             config: Arc::clone(&self.config),
@@ -75,16 +87,26 @@ impl Examiner {
     async fn peer_addresses(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let (done, wait) = tokio::sync::oneshot::channel();
         let query = async {
-            self.commands.send(Command::PeerAddresses { done }).await.ok()?;
+            self.commands
+                .send(Command::PeerAddresses { done })
+                .await
+                .ok()?;
             wait.await.ok()
         };
-        tokio::time::timeout(REMOTE_CHECK_TIMEOUT, query).await.ok().flatten().unwrap_or_default()
+        tokio::time::timeout(REMOTE_CHECK_TIMEOUT, query)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 
     /// Findings of a gateway of that datacenter.
     async fn remote_findings(&self, datacenter: &str) -> Vec<Finding> {
         let (done, wait) = tokio::sync::oneshot::channel();
-        let command = Command::Examine { datacenter: datacenter.to_owned(), done };
+        let command = Command::Examine {
+            datacenter: datacenter.to_owned(),
+            done,
+        };
         let report = match self.commands.send(command).await {
             Ok(()) => tokio::time::timeout(REMOTE_CHECK_TIMEOUT, wait).await,
             Err(_) => return Vec::new(),
@@ -126,17 +148,29 @@ pub(super) struct DirectoryService {
 }
 
 fn answer(index: u64, reply: DirectoryReply) -> Response<DirectoryReply> {
-    ResponseMeta { index, known_leader: true, last_contact: Duration::ZERO, filtered: false }.response(reply)
+    ResponseMeta {
+        index,
+        known_leader: true,
+        last_contact: Duration::ZERO,
+        filtered: false,
+    }
+    .response(reply)
 }
 
 impl DirectoryService {
-    /// All datacenters with their links and the last changes; a blocking query if the request has an index.
+    /// All datacenters with their links and the last changes; a blocking query if the request has
+    /// an index.
     async fn links(&self, meta: &Meta, changes: usize) -> Response<DirectoryReply> {
         let mut history = self.history.clone();
         if meta.min_index > 0 {
-            // Each gateway has indexes of its own, so a client with a higher one waits only for the next change.
+            // Each gateway has indexes of its own, so a client with a higher one waits only for the
+            // next change.
             let current = history.borrow().index();
-            let known = if meta.await_higher { meta.min_index.min(current) } else { meta.min_index };
+            let known = if meta.await_higher {
+                meta.min_index.min(current)
+            } else {
+                meta.min_index
+            };
             let changed = history.wait_for(|history| history.index() != known);
             // On timeout the current state is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), changed).await;
@@ -148,15 +182,28 @@ impl DirectoryService {
         };
         // Read after the index, so that the data is never older than it.
         let statuses = self.statuses.borrow().as_ref().clone();
-        answer(index, DirectoryReply { gateways: statuses, gateway: self.gateway.clone(), changes, changes_since_ms })
+        answer(
+            index,
+            DirectoryReply {
+                gateways: statuses,
+                gateway: self.gateway.clone(),
+                changes,
+                changes_since_ms,
+            },
+        )
     }
 }
 
 #[tonic::async_trait]
 impl Directory for DirectoryService {
-    async fn examine(&self, request: Request<ExamineRequest>) -> Result<Response<ExamineReply>, Status> {
+    async fn examine(
+        &self,
+        request: Request<ExamineRequest>,
+    ) -> Result<Response<ExamineReply>, Status> {
         let Ok(_permit) = self.examinations.try_acquire() else {
-            return Err(Reason::Overloaded.status("the gateway looks already; ask again in a few seconds"));
+            return Err(
+                Reason::Overloaded.status("the gateway looks already; ask again in a few seconds")
+            );
         };
 
         let datacenter = Some(request.into_inner().datacenter).filter(|name| !name.is_empty());
@@ -169,17 +216,30 @@ impl Directory for DirectoryService {
             advice: f.advice,
         };
 
-        Ok(Response::new(match Box::pin(self.examiner.examine(datacenter)).await {
-            Ok(found) => ExamineReply { findings: found.into_iter().map(to_wire).collect(), unknown: String::new() },
-            Err(unknown) => ExamineReply { findings: Vec::new(), unknown: unknown.to_string() },
-        }))
+        Ok(Response::new(
+            match Box::pin(self.examiner.examine(datacenter)).await {
+                Ok(found) => ExamineReply {
+                    findings: found.into_iter().map(to_wire).collect(),
+                    unknown: String::new(),
+                },
+                Err(unknown) => ExamineReply {
+                    findings: Vec::new(),
+                    unknown: unknown.to_string(),
+                },
+            },
+        ))
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
-        self.renewal.renew(request.get_ref(), SystemTime::now()).map(Response::new)
+        self.renewal
+            .renew(request.get_ref(), SystemTime::now())
+            .map(Response::new)
     }
 
-    async fn sites(&self, request: Request<DirectoryRequest>) -> Result<Response<DirectoryReply>, Status> {
+    async fn sites(
+        &self,
+        request: Request<DirectoryRequest>,
+    ) -> Result<Response<DirectoryReply>, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         if request.get_ref().links {
             return Ok(self.links(&meta, request.get_ref().changes as usize).await);
@@ -187,7 +247,8 @@ impl Directory for DirectoryService {
 
         let mut receiver = self.statuses.clone();
         if meta.min_index > 0 {
-            let changed = receiver.wait_for(|statuses| directory::index(statuses) != meta.min_index);
+            let changed =
+                receiver.wait_for(|statuses| directory::index(statuses) != meta.min_index);
             // On timeout the current state is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), changed).await;
         }
@@ -199,7 +260,11 @@ impl Directory for DirectoryService {
         }
         Ok(answer(
             index,
-            DirectoryReply { gateways: statuses, gateway: self.gateway.clone(), ..DirectoryReply::default() },
+            DirectoryReply {
+                gateways: statuses,
+                gateway: self.gateway.clone(),
+                ..DirectoryReply::default()
+            },
         ))
     }
 }

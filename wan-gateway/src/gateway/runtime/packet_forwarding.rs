@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "dials the other gateways, and waits between dials")]
-//! Keeps a connection for forwarded packets to each gateway of our datacenter that shares an address with this one.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "dials the other gateways, and waits between dials"
+)]
+//! Keeps a connection for forwarded packets to each gateway of our datacenter that shares an
+//! address with this one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -60,17 +64,28 @@ pub(super) struct PacketForwarding {
 impl PacketForwarding {
     /// LAN address for links of this gateway, if it is alive and shares an address with us.
     pub(super) fn address(&self, name: &str) -> Option<SocketAddr> {
-        self.members.borrow().iter().find(|m| m.name == name).and_then(|m| self.lan_address_if_shared(m))
+        self.members
+            .borrow()
+            .iter()
+            .find(|m| m.name == name)
+            .and_then(|m| self.lan_address_if_shared(m))
     }
 
     /// Whether another gateway shares an address with us.
     pub(super) fn any(&self) -> bool {
-        self.members.borrow().iter().any(|m| self.lan_address_if_shared(m).is_some())
+        self.members
+            .borrow()
+            .iter()
+            .any(|m| self.lan_address_if_shared(m).is_some())
     }
 
     fn lan_address_if_shared(&self, member: &Member) -> Option<SocketAddr> {
-        let shares = member.gateway_wan().any(|address| self.advertised.load().iter().any(|ours| ours == address));
-        member.gateway_links().filter(|_| shares && member.is_alive() && member.name != *self.own)
+        let shares = member
+            .gateway_wan()
+            .any(|address| self.advertised.load().iter().any(|ours| ours == address));
+        member
+            .gateway_links()
+            .filter(|_| shares && member.is_alive() && member.name != *self.own)
     }
 
     /// Dials the gateways with greater names until stopped; the others dial us.
@@ -79,8 +94,9 @@ impl PacketForwarding {
         loop {
             let members = Arc::clone(&self.members.borrow_and_update());
             let desired = members.iter().filter(|m| *m.name > *self.own);
-            let desired: BTreeMap<&str, SocketAddr> =
-                desired.filter_map(|m| Some((m.name.as_str(), self.lan_address_if_shared(m)?))).collect();
+            let desired: BTreeMap<&str, SocketAddr> = desired
+                .filter_map(|m| Some((m.name.as_str(), self.lan_address_if_shared(m)?)))
+                .collect();
 
             connections.retain(|name, (addr, _)| desired.get(name.as_str()) == Some(addr));
             for (name, addr) in desired {
@@ -89,9 +105,9 @@ impl PacketForwarding {
                     let this = self.clone();
                     let name = name.to_owned();
                     let until = stop.clone();
-                    self.context
-                        .tasks
-                        .spawn(async move { until.run_until_cancelled(this.maintain(&name, addr)).await });
+                    self.context.tasks.spawn(async move {
+                        until.run_until_cancelled(this.maintain(&name, addr)).await
+                    });
                     (addr, stop.drop_guard())
                 });
             }
@@ -121,7 +137,13 @@ impl PacketForwarding {
             }
 
             failures += 1;
-            tokio::time::sleep(backoff::delay(MIN_RETRY_DELAY, MAX_RETRY_DELAY, failures, rand::random())).await;
+            tokio::time::sleep(backoff::delay(
+                MIN_RETRY_DELAY,
+                MAX_RETRY_DELAY,
+                failures,
+                rand::random(),
+            ))
+            .await;
         }
     }
 
@@ -130,7 +152,10 @@ impl PacketForwarding {
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         client.transport_config(quic::endpoint::connection(&self.context.settings, None));
 
-        let name = format!("gateway.{}.{}", self.datacenter, self.context.settings.domain);
+        let name = format!(
+            "gateway.{}.{}",
+            self.datacenter, self.context.settings.domain
+        );
         let connecting = self.endpoint.connect_with(client, addr, &name)?;
         let conn = connecting.await?;
 
@@ -140,17 +165,34 @@ impl PacketForwarding {
         Ok(conn)
     }
 
-    /// Accepts a connection for forwarded packets. The dialling gateway must be of our datacenter, and sends its name first.
+    /// Accepts a connection for forwarded packets. The dialling gateway must be of our datacenter,
+    /// and sends its name first.
     pub(super) async fn accepted(&self, conn: Connection) {
         let chain = crate::transport::connection::chain(&conn);
-        if self.tls.datacenter_of(&self.tls.identities(&chain)).as_deref() != Some(&*self.datacenter) {
+        if self
+            .tls
+            .datacenter_of(&self.tls.identities(&chain))
+            .as_deref()
+            != Some(&*self.datacenter)
+        {
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
             return;
         }
 
-        let name = async { conn.accept_uni().await.ok()?.read_to_end(MAX_NAME_BYTES).await.ok() };
-        let Ok(Some(name)) = tokio::time::timeout(CONNECT_TIMEOUT, name).await else { return };
-        let Ok(name) = String::from_utf8(name) else { return };
+        let name = async {
+            conn.accept_uni()
+                .await
+                .ok()?
+                .read_to_end(MAX_NAME_BYTES)
+                .await
+                .ok()
+        };
+        let Ok(Some(name)) = tokio::time::timeout(CONNECT_TIMEOUT, name).await else {
+            return;
+        };
+        let Ok(name) = String::from_utf8(name) else {
+            return;
+        };
         if causeway_proto::name::node(&name).is_ok() {
             self.lan.run(ServerId::of(&name), &conn).await;
         }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "waits for changes, under deadlines")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "waits for changes, under deadlines"
+)]
 //! Serves the requests that only siblings make: our report, and relayed links.
 
 use std::sync::Arc;
@@ -40,14 +43,26 @@ impl SiblingService {
 
     pub(super) async fn call(&self, request: Request) -> Response {
         let own = &self.config.datacenter;
-        if !request.extensions().get::<Peer>().is_some_and(|peer| peer.has_role(Role::Gateway, own)) {
+        if !request
+            .extensions()
+            .get::<Peer>()
+            .is_some_and(|peer| peer.has_role(Role::Gateway, own))
+        {
             return Reason::Denied
-                .status(format!("this request needs the certificate of a gateway of {own}"))
+                .status(format!(
+                    "this request needs the certificate of a gateway of {own}"
+                ))
                 .into_http();
         }
 
         let response = if request.uri().path() == relay::PATH {
-            Box::pin(relay::streams::forward_for_sibling(&self.config, &self.routes, &self.context, request)).await
+            Box::pin(relay::streams::forward_for_sibling(
+                &self.config,
+                &self.routes,
+                &self.context,
+                request,
+            ))
+            .await
         } else {
             self.report(request.into_parts().0.headers).await
         };
@@ -67,13 +82,23 @@ impl SiblingService {
         let index = history.borrow().index();
 
         let stopping = || Reason::Draining.status("the gateway is shutting down");
-        let known_digest = headers.get(KNOWN_DIGEST).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+        let known_digest = headers
+            .get(KNOWN_DIGEST)
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .unwrap_or(0);
         let (done, report) = oneshot::channel();
-        self.commands.send(Command::Report { known_digest, done }).await.map_err(|_| stopping())?;
+        self.commands
+            .send(Command::Report { known_digest, done })
+            .await
+            .map_err(|_| stopping())?;
         let report = report.await.map_err(|_| stopping())?;
 
         let mut response = Response::new(Body::new(Full::new(Bytes::from(report.encode_to_vec()))));
-        ResponseMeta { index, ..ResponseMeta::default() }.write(response.headers_mut());
+        ResponseMeta {
+            index,
+            ..ResponseMeta::default()
+        }
+        .write(response.headers_mut());
         Ok(response)
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "queries the other gateways, and waits between queries")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "queries the other gateways, and waits between queries"
+)]
 //! Follows the report of each sibling by blocking queries, and passes it to the control loop.
 
 use std::collections::BTreeMap;
@@ -36,7 +39,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two queries. It doubles after each failure, up to [`MAX_QUERY_DELAY`].
 const QUERY_DELAY: Duration = Duration::from_millis(100);
 const MAX_QUERY_DELAY: Duration = Duration::from_secs(2);
-/// Failures in a row that are logged as a warning. Gossip reports a dead sibling before that, which ends the queries.
+/// Failures in a row that are logged as a warning. Gossip reports a dead sibling before that, which
+/// ends the queries.
 const FAILURES_BEFORE_WARNING: u32 = 15;
 
 #[derive(Clone)]
@@ -61,13 +65,18 @@ impl SiblingWatcher {
         let mut followed: BTreeMap<(String, SocketAddr), DropGuard> = BTreeMap::new();
         loop {
             let current = Arc::clone(&members.borrow_and_update());
-            let alive = current.iter().filter(|member| member.is_alive() && member.name != self.config.node_name);
-            let desired: Vec<(String, SocketAddr)> =
-                alive.filter_map(|member| Some((member.name.clone(), member.gateway_addr()?))).collect();
+            let alive = current
+                .iter()
+                .filter(|member| member.is_alive() && member.name != self.config.node_name);
+            let desired: Vec<(String, SocketAddr)> = alive
+                .filter_map(|member| Some((member.name.clone(), member.gateway_addr()?)))
+                .collect();
 
             followed.retain(|sibling, _| desired.contains(sibling));
             for (name, address) in desired {
-                followed.entry((name.clone(), address)).or_insert_with(|| self.spawn(name, address));
+                followed
+                    .entry((name.clone(), address))
+                    .or_insert_with(|| self.spawn(name, address));
             }
 
             tokio::select! {
@@ -82,23 +91,32 @@ impl SiblingWatcher {
         let stop = self.context.stop.child_token();
         let watcher = self.clone();
         let until = stop.clone();
-        self.context
-            .tasks
-            .spawn(async move { until.run_until_cancelled(Box::pin(watcher.follow(name, address))).await });
+        self.context.tasks.spawn(async move {
+            until
+                .run_until_cancelled(Box::pin(watcher.follow(name, address)))
+                .await
+        });
         stop.drop_guard()
     }
 
     async fn follow(&self, name: String, address: SocketAddr) {
-        let sibling =
-            Sibling::new(&name, &self.config.datacenter, || self.dialer.dedicated_channel(address, Role::Gateway));
+        let sibling = Sibling::new(&name, &self.config.datacenter, || {
+            self.dialer.dedicated_channel(address, Role::Gateway)
+        });
         let channel = self.dialer.dedicated_channel(address, Role::Gateway);
         let mut known = Known::default();
         let mut failures = 0_u32;
         loop {
-            let answer = tokio::time::timeout(QUERY_TIMEOUT, Box::pin(query(&channel, known))).await;
-            let command = match answer.unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out"))) {
+            let answer =
+                tokio::time::timeout(QUERY_TIMEOUT, Box::pin(query(&channel, known))).await;
+            let command = match answer
+                .unwrap_or_else(|_| Err(Reason::Deadline.status("the query timed out")))
+            {
                 Ok((index, report)) => {
-                    known = Known { index, digest: report.digest };
+                    known = Known {
+                        index,
+                        digest: report.digest,
+                    };
                     failures = 0;
                     Command::SiblingReported(Arc::clone(&sibling), report)
                 }
@@ -114,7 +132,10 @@ impl SiblingWatcher {
                             "cannot use the links of another gateway of this datacenter; allow TCP to gateway.lan_port between the gateways"
                         );
                     }
-                    Command::SiblingFailed { name: name.clone(), error }
+                    Command::SiblingFailed {
+                        name: name.clone(),
+                        error,
+                    }
                 }
             };
 
@@ -133,31 +154,63 @@ impl SiblingWatcher {
 
 /// Returns the next report of a sibling, with its index.
 async fn query(channel: &Channel, known: Known) -> Result<(u64, SiblingReport), Status> {
-    let meta = Meta { min_index: known.index, wait: Some(QUERY_WAIT), ..Meta::default() };
+    let meta = Meta {
+        min_index: known.index,
+        wait: Some(QUERY_WAIT),
+        ..Meta::default()
+    };
     let mut request = Request::new(Body::empty());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(sibling_report::PATH);
     meta.write(request.headers_mut());
-    request.headers_mut().insert(KNOWN_DIGEST, HeaderValue::from(known.digest));
+    request
+        .headers_mut()
+        .insert(KNOWN_DIGEST, HeaderValue::from(known.digest));
 
-    let response = channel.call(request).await.map_err(|error| Reason::Unreachable.status(error.text))?;
+    let response = channel
+        .call(request)
+        .await
+        .map_err(|error| Reason::Unreachable.status(error.text))?;
     match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() == Code::Unimplemented => return query_earlier_release(channel, &meta).await,
+        Some(status) if status.code() == Code::Unimplemented => {
+            return query_earlier_release(channel, &meta).await;
+        }
         Some(status) => return Err(status),
         None => {}
     }
 
     let index = ResponseMeta::read(response.headers()).index;
-    let body = Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
-    let body = body.map_err(|error| Reason::Unreachable.status(error.to_string()))?.to_bytes();
-    let report = SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
+    let body = Limited::new(response.into_body(), MAX_MESSAGE_BYTES)
+        .collect()
+        .await;
+    let body = body
+        .map_err(|error| Reason::Unreachable.status(error.to_string()))?
+        .to_bytes();
+    let report =
+        SiblingReport::decode(body).map_err(|error| Reason::Internal.status(error.to_string()))?;
     Ok((index, report))
 }
 
-/// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers is all its own.
-async fn query_earlier_release(channel: &Channel, meta: &Meta) -> Result<(u64, SiblingReport), Status> {
-    let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-    let reply = client.sites(meta.request(DirectoryRequest { links: true, ..DirectoryRequest::default() })).await?;
+/// A gateway of release 0.2.0 or earlier uses no siblings, so the status that it gives to servers
+/// is all its own.
+async fn query_earlier_release(
+    channel: &Channel,
+    meta: &Meta,
+) -> Result<(u64, SiblingReport), Status> {
+    let mut client =
+        DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let reply = client
+        .sites(meta.request(DirectoryRequest {
+            links: true,
+            ..DirectoryRequest::default()
+        }))
+        .await?;
     let index = ResponseMeta::from_response(&reply).index;
-    Ok((index, SiblingReport { statuses: reply.into_inner().gateways, ..SiblingReport::default() }))
+    Ok((
+        index,
+        SiblingReport {
+            statuses: reply.into_inner().gateways,
+            ..SiblingReport::default()
+        },
+    ))
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "reads the disk, opens sockets, starts the gateway's tasks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the disk, opens sockets, starts the gateway's tasks"
+)]
 //! The start of a gateway, step by step.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,17 +68,29 @@ impl Gateway {
         extras: Extras,
         stop: CancellationToken,
     ) -> Result<Self, StartError> {
-        let Extras { authority, shared_state, services } = extras;
-        let authority: Option<CurrentAuthority> = authority.map(|authority| Arc::new(ArcSwap::new(authority)));
+        let Extras {
+            authority,
+            shared_state,
+            services,
+        } = extras;
+        let authority: Option<CurrentAuthority> =
+            authority.map(|authority| Arc::new(ArcSwap::new(authority)));
         causeway_proto::name::own_datacenter(&config.datacenter)?;
         causeway_proto::name::node(&config.node_name)?;
 
-        let Dependencies { material, servers, members } = dependencies;
+        let Dependencies {
+            material,
+            servers,
+            members,
+        } = dependencies;
         let tls = Tls::new(material.clone(), &config.domain, authority.clone());
         let saved = SavedState::load(config.data_dir.clone()).await;
         let settings = Arc::new(config.transport());
         let server = match config.listen {
-            Some(_) => Some(quic::endpoint::server(&settings, &tls).map_err(|e| StartError::Tls(e.to_string()))?),
+            Some(_) => Some(
+                quic::endpoint::server(&settings, &tls)
+                    .map_err(|e| StartError::Tls(e.to_string()))?,
+            ),
             None => None,
         };
         let sockets = Sockets::open(&config.node_name, config.listen, server, &saved.reset_key)?;
@@ -99,7 +114,11 @@ impl Gateway {
             routes: Arc::new(ArcSwap::from_pointee(Routes::default())),
             removals: Arc::new(removals),
             slowed: Arc::default(),
-            context: TcpContext { settings, tasks: Tasks::new(), stop: stop.child_token() },
+            context: TcpContext {
+                settings,
+                tasks: Tasks::new(),
+                stop: stop.child_token(),
+            },
             material,
             authority,
             servers,
@@ -113,7 +132,13 @@ impl Gateway {
         let tunnel = common.tunnel(services, &sockets.udp);
         let dialler = common.dialler();
         let (events_sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let listeners = common.accept(sockets, &dialler.qlog, join.clone(), &tunnel, &events_sender);
+        let listeners = common.accept(
+            sockets,
+            &dialler.qlog,
+            join.clone(),
+            &tunnel,
+            &events_sender,
+        );
 
         let history = common.follow_statuses(saved.history);
         let knows_tokens = shared_state.is_some();
@@ -146,14 +171,25 @@ impl Gateway {
             log_limiter: Mutex::default(),
         };
 
-        let initial =
-            InitialState { records: saved.records, names: saved.names, claims, releases: saved.releases, knows_tokens };
+        let initial = InitialState {
+            records: saved.records,
+            names: saved.names,
+            claims,
+            releases: saved.releases,
+            knows_tokens,
+        };
         let control = ControlLoop::new(context, initial);
-        common.context.tasks.spawn(control.run(events, commands_receiver));
+        common
+            .context
+            .tasks
+            .spawn(control.run(events, commands_receiver));
 
         // The authority may have been replaced while this gateway was stopped.
         let removals = Arc::clone(&common.removals);
-        common.context.tasks.spawn_blocking(move || removals.renew_signatures());
+        common
+            .context
+            .tasks
+            .spawn_blocking(move || removals.renew_signatures());
 
         Ok(Self {
             views: common.views(&secrets),
@@ -182,8 +218,8 @@ impl Gateway {
 }
 
 impl Gateway {
-    /// Checks the certificate, the proxy and the ways to the configured peers of a gateway that need not run. Opens no port, makes no link
-    /// and reads no data directory.
+    /// Checks the certificate, the proxy and the ways to the configured peers of a gateway that
+    /// need not run. Opens no port, makes no link and reads no data directory.
     pub fn examine_peers(
         config: Config,
         material: Arc<Material>,
@@ -194,7 +230,11 @@ impl Gateway {
             let dialler = Dialler {
                 endpoint: Sockets::open(&config.node_name, None, None, &rand::random())?.endpoint,
                 tls: Tls::new(Arc::clone(&material), &config.domain, None),
-                context: TcpContext { settings: Arc::new(config.transport()), tasks: Tasks::new(), stop },
+                context: TcpContext {
+                    settings: Arc::new(config.transport()),
+                    tasks: Tasks::new(),
+                    stop,
+                },
                 qlog: Qlog::new(&config.node_name, None),
                 guard: Arc::new(Guard::new(&[], None, &config.peers)),
             };
@@ -244,7 +284,10 @@ impl SavedState {
                 rand::random()
             });
             let records = disk::load(&dir);
-            let datacenters = records.records.iter().map(|record| record.datacenter.clone());
+            let datacenters = records
+                .records
+                .iter()
+                .map(|record| record.datacenter.clone());
             let releases = credentials::store::load(&dir, datacenters);
             Self {
                 releases,
@@ -259,12 +302,16 @@ impl SavedState {
     }
 }
 
-/// Loads the list of removed datacenters. A gateway does not start without it: it would readmit them.
+/// Loads the list of removed datacenters. A gateway does not start without it: it would readmit
+/// them.
 async fn load_membership(dir: Option<PathBuf>) -> Result<Membership, StartError> {
-    let Some(dir) = dir else { return Ok(Membership::default()) };
+    let Some(dir) = dir else {
+        return Ok(Membership::default());
+    };
     let path = removals::file(&dir);
     let read = tokio::task::spawn_blocking(move || removals::load(&dir)).await;
-    read.unwrap_or_else(|dead| Err(std::io::Error::other(dead))).map_err(|source| StartError::Removed { path, source })
+    read.unwrap_or_else(|dead| Err(std::io::Error::other(dead)))
+        .map_err(|source| StartError::Removed { path, source })
 }
 
 /// Sockets for links.
@@ -288,11 +335,15 @@ impl Sockets {
         reset_key: &[u8; 32],
     ) -> Result<Self, StartError> {
         let open_udp = || -> std::io::Result<_> {
-            let (endpoint, lan, udp) = quic::endpoint::endpoint(own, listen, server.clone(), reset_key)?;
+            let (endpoint, lan, udp) =
+                quic::endpoint::endpoint(own, listen, server.clone(), reset_key)?;
             let addr = endpoint.local_addr()?;
             Ok((endpoint, lan, udp, addr))
         };
-        let failed = |source| StartError::Bind { addr: listen, source };
+        let failed = |source| StartError::Bind {
+            addr: listen,
+            source,
+        };
         let (mut endpoint, mut lan, mut udp, mut local_addr) = open_udp().map_err(failed)?;
 
         let mut listener = None;
@@ -307,12 +358,24 @@ impl Sockets {
                     Err(_) if listen.port() == 0 && left > 0 => {
                         (endpoint, lan, udp, local_addr) = open_udp().map_err(failed)?
                     }
-                    Err(source) => return Err(StartError::BindTcp { addr: listen, source }),
+                    Err(source) => {
+                        return Err(StartError::BindTcp {
+                            addr: listen,
+                            source,
+                        });
+                    }
                 }
             }
         }
 
-        Ok(Self { endpoint, lan, udp, local_addr, server, listener })
+        Ok(Self {
+            endpoint,
+            lan,
+            udp,
+            local_addr,
+            server,
+            listener,
+        })
     }
 }
 
@@ -386,18 +449,37 @@ impl Common {
             tls: self.tls.clone(),
             context: self.context.clone(),
             qlog: Qlog::new(&self.config.node_name, self.config.qlog_dir.clone()),
-            guard: Arc::new(Guard::new(&self.advertised.load(), listen, &self.config.peers)),
+            guard: Arc::new(Guard::new(
+                &self.advertised.load(),
+                listen,
+                &self.config.peers,
+            )),
         }
     }
 
     /// Shares views of other datacenters among subscribers.
     fn views(&self, secrets: &Arc<ArcSwap<BTreeSet<String>>>) -> ViewMultiplexer {
         let limits = &self.config.limits;
-        let bounds = Bounds { topics: limits.views, subscribers: limits.view_subscribers, bytes: limits.view_bytes };
+        let bounds = Bounds {
+            topics: limits.views,
+            subscribers: limits.view_subscribers,
+            bytes: limits.view_bytes,
+        };
         let removed = self.removals.removed();
-        let remote = remote_channel(Arc::clone(&self.routes), Arc::clone(&self.config), Arc::clone(secrets), removed);
+        let remote = remote_channel(
+            Arc::clone(&self.routes),
+            Arc::clone(&self.config),
+            Arc::clone(secrets),
+            removed,
+        );
         let servers = self.config.access.is_some().then(|| self.servers.clone());
-        ViewMultiplexer::new(remote, servers, bounds, self.context.tasks.clone(), self.context.stop.clone())
+        ViewMultiplexer::new(
+            remote,
+            servers,
+            bounds,
+            self.context.tasks.clone(),
+            self.context.stop.clone(),
+        )
     }
 
     /// Starts to accept connections, where there are sockets for that.
@@ -432,19 +514,26 @@ impl Common {
             tunnel: tunnel.clone(),
         };
 
-        let listeners =
-            Listeners { tcp: self.context.stop.child_token(), packet_forwarding: packet_forwarding.clone() };
+        let listeners = Listeners {
+            tcp: self.context.stop.child_token(),
+            packet_forwarding: packet_forwarding.clone(),
+        };
         if let Some(listener) = sockets.listener {
-            self.context.tasks.spawn(acceptor.clone().tcp(listener, listeners.tcp.clone()));
+            self.context
+                .tasks
+                .spawn(acceptor.clone().tcp(listener, listeners.tcp.clone()));
         }
         if let Some(server) = sockets.server {
             self.context.tasks.spawn(packet_forwarding.run());
-            self.context.tasks.spawn(acceptor.quic(sockets.endpoint, server));
+            self.context
+                .tasks
+                .spawn(acceptor.quic(sockets.endpoint, server));
         }
         listeners
     }
 
-    /// Returns a function that sends a value to the control loop as this command; its result is `false` once the loop has ended.
+    /// Returns a function that sends a value to the control loop as this command; its result is
+    /// `false` once the loop has ended.
     fn sender_for<T: Send + 'static>(
         &self,
         command: fn(T) -> Command,
@@ -461,7 +550,12 @@ impl Common {
         let (sender, history) = watch::channel(saved);
         let TcpContext { tasks, stop, .. } = &self.context;
         let notify = self.sender_for(Command::Catalog);
-        tasks.spawn(catalog::follow(self.servers.clone(), self.statuses.clone(), notify, stop.clone()));
+        tasks.spawn(catalog::follow(
+            self.servers.clone(),
+            self.statuses.clone(),
+            notify,
+            stop.clone(),
+        ));
         tasks.spawn(history::follow(self.statuses.clone(), sender, stop.clone()));
         if let Some(dir) = self.config.data_dir.clone() {
             tasks.spawn(history::save(history.clone(), dir, stop.clone()));
@@ -469,8 +563,13 @@ impl Common {
         history
     }
 
-    /// Exchanges identity, disputed names and removed datacenters with the other gateways of our datacenter, through its servers.
-    fn follow_shared_state(&self, shared_state: &SharedState, own_claims: watch::Receiver<Vec<NameClaim>>) {
+    /// Exchanges identity, disputed names and removed datacenters with the other gateways of our
+    /// datacenter, through its servers.
+    fn follow_shared_state(
+        &self,
+        shared_state: &SharedState,
+        own_claims: watch::Receiver<Vec<NameClaim>>,
+    ) {
         let TcpContext { tasks, stop, .. } = &self.context;
         tasks.spawn(credentials::store::follow(
             self.servers.clone(),
@@ -484,7 +583,17 @@ impl Common {
         ));
         let gateway = self.config.node_name.clone();
         let notify = self.sender_for(Command::Claims);
-        tasks.spawn(identity::persistence::share(shared_state.clone(), gateway, own_claims, notify, stop.clone()));
-        tasks.spawn(removals::share(Arc::clone(&self.removals), shared_state.clone(), stop.clone()));
+        tasks.spawn(identity::persistence::share(
+            shared_state.clone(),
+            gateway,
+            own_claims,
+            notify,
+            stop.clone(),
+        ));
+        tasks.spawn(removals::share(
+            Arc::clone(&self.removals),
+            shared_state.clone(),
+            stop.clone(),
+        ));
     }
 }

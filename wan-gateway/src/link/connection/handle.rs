@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "measures round trips, sends probes")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "measures round trips, sends probes"
+)]
 //! The handle to a link, and the events that links and dials report.
 
 use std::sync::Arc;
@@ -19,10 +22,11 @@ use crate::transport::happy_eyeballs::race::DialledTransport;
 use crate::transport::traffic::Traffic;
 use crate::transport::{CloseCode, DisconnectReason};
 
-/// Initial limit of concurrent calls from the peer. quinn allocates a table entry of some 90 bytes for each in advance.
+/// Initial limit of concurrent calls from the peer. quinn allocates a table entry of some 90 bytes
+/// for each in advance.
 pub(crate) const INITIAL_MAX_STREAMS: u32 = 1024;
-/// Cost of a hedged call, where each call earns 1: at most a tenth of all calls are sent twice, so that a busy datacenter is not
-/// overloaded.
+/// Cost of a hedged call, where each call earns 1: at most a tenth of all calls are sent twice, so
+/// that a busy datacenter is not overloaded.
 const HEDGE_COST: u64 = 10;
 /// Limit of saved credit: ten hedged calls at once.
 const MAX_HEDGE_CREDIT: u64 = 100;
@@ -43,7 +47,8 @@ pub(crate) struct Link {
     skew_ms: AtomicI64,
     /// Progress of acknowledgements at the last look.
     pub(crate) acks: AtomicU64,
-    /// When the unanswered probe was sent, in microseconds since `start`, or 0; and the last measured round trip.
+    /// When the unanswered probe was sent, in microseconds since `start`, or 0; and the last
+    /// measured round trip.
     probe_sent_us: AtomicU64,
     sample_us: AtomicU64,
     start: Instant,
@@ -62,7 +67,12 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn new(id: ConnId, datacenter: String, conn: Transport, events: mpsc::Sender<LinkEvent>) -> Self {
+    pub(crate) fn new(
+        id: ConnId,
+        datacenter: String,
+        conn: Transport,
+        events: mpsc::Sender<LinkEvent>,
+    ) -> Self {
         Self {
             events,
             id,
@@ -118,7 +128,8 @@ impl Link {
         self.conn.close(code);
     }
 
-    /// Whether the peer acknowledged data since the last call of this function, which proves that both directions work.
+    /// Whether the peer acknowledged data since the last call of this function, which proves that
+    /// both directions work.
     pub(crate) fn acknowledged(&self) -> bool {
         let acks = self.conn.progress();
         self.acks.swap(acks, Ordering::Relaxed) != acks
@@ -129,7 +140,8 @@ impl Link {
         self.conn.allow_streams(INITIAL_MAX_STREAMS);
     }
 
-    /// Marks the link as doubtful: an acknowledgement is overdue, so calls prefer other links until one arrives.
+    /// Marks the link as doubtful: an acknowledgement is overdue, so calls prefer other links until
+    /// one arrives.
     pub(crate) fn doubt(&self, progress: u64) {
         if self.doubt.swap(progress, Ordering::Relaxed) != progress {
             self.doubted.notify_waiters();
@@ -145,44 +157,61 @@ impl Link {
             return doubt != u64::MAX;
         }
         // If it became doubtful again at this moment, that stays.
-        let _ = self.doubt.compare_exchange(doubt, u64::MAX, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self
+            .doubt
+            .compare_exchange(doubt, u64::MAX, Ordering::Relaxed, Ordering::Relaxed);
         false
     }
 
     /// Counts a call on this link.
     pub(crate) fn count_call(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
-        let _ =
-            self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| (c < MAX_HEDGE_CREDIT).then_some(c + 1));
+        let _ = self
+            .credit
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| {
+                (c < MAX_HEDGE_CREDIT).then_some(c + 1)
+            });
     }
 
     /// Takes the credit for a hedged call; `false`: there is not enough.
     pub(crate) fn take_hedge(&self) -> bool {
         let taken = |credit: u64| credit.checked_sub(HEDGE_COST);
-        self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+        self.credit
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken)
+            .is_ok()
     }
 
     fn age_us(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1)
+        u64::try_from(self.start.elapsed().as_micros())
+            .unwrap_or(u64::MAX)
+            .max(1)
     }
 
     pub(super) fn probe_answered(&self) {
         self.conn.probe_answered();
         let sent_us = self.probe_sent_us.swap(0, Ordering::Relaxed);
         if sent_us > 0 {
-            self.sample_us.store(self.age_us().saturating_sub(sent_us), Ordering::Relaxed);
+            self.sample_us
+                .store(self.age_us().saturating_sub(sent_us), Ordering::Relaxed);
         }
     }
 
-    /// Round trip for the choice of paths: the smoothed one, or the last sample if that is longer. A path that became slow has to be left
-    /// within a second, but smoothing needs ten samples to show it, and a lost probe is no sample.
+    /// Round trip for the choice of paths: the smoothed one, or the last sample if that is longer.
+    /// A path that became slow has to be left within a second, but smoothing needs ten samples to
+    /// show it, and a lost probe is no sample.
     pub(crate) fn cost(&self) -> Duration {
-        self.conn.rtt().max(Duration::from_micros(self.sample_us.load(Ordering::Relaxed)))
+        self.conn.rtt().max(Duration::from_micros(
+            self.sample_us.load(Ordering::Relaxed),
+        ))
     }
 
     /// Sends a probe.
     pub(crate) fn probe(&self, digest: u64) {
-        let probe = Probe { reply: false, digest, unix_ms: unix_ms(SystemTime::now()) };
+        let probe = Probe {
+            reply: false,
+            digest,
+            unix_ms: unix_ms(SystemTime::now()),
+        };
         self.conn.probe_sent();
         self.probe_sent_us.store(self.age_us(), Ordering::Relaxed);
         let bytes = probe.encode_to_vec();

@@ -67,7 +67,9 @@ pub(crate) struct Report {
 
 /// Decodes a gossip frame; `None`: invalid.
 pub(super) fn decoded(body: &[u8]) -> Option<GossipFrame> {
-    GossipFrame::decode(body).ok().filter(|frame| !frame.from_datacenter.is_empty())
+    GossipFrame::decode(body)
+        .ok()
+        .filter(|frame| !frame.from_datacenter.is_empty())
 }
 
 pub(super) fn encoded(frame: &GossipFrame) -> Vec<u8> {

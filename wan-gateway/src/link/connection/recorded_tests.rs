@@ -3,12 +3,16 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::message::{DRAIN, EXAMINE, FRAME, Probe, Question, REPORT, Report, decoded, encoded, tagged};
+use super::message::{
+    DRAIN, EXAMINE, FRAME, Probe, Question, REPORT, Report, decoded, encoded, tagged,
+};
 use crate::calls::frame::{Decoder, Item, answer_head, request_head};
 
 fn recorded(kind: &str) -> Vec<Vec<u8>> {
     let all = include_str!("../../../../tests/upgrade/0.1.0.messages");
-    let of_kind = all.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let of_kind = all
+        .lines()
+        .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()
@@ -33,7 +37,10 @@ fn messages_of_the_first_release_are_read() {
     }
     assert_eq!(tags, [FRAME, DRAIN, EXAMINE, REPORT]);
     for datagram in recorded("datagram") {
-        assert_eq!(Probe::decode(datagram.as_slice()).unwrap().encode_to_vec(), datagram);
+        assert_eq!(
+            Probe::decode(datagram.as_slice()).unwrap().encode_to_vec(),
+            datagram
+        );
     }
 }
 
@@ -45,13 +52,23 @@ fn calls_of_the_first_release_are_read() {
     for bytes in calls.into_iter().chain(answers) {
         let mut decoder = Decoder::default();
         let mut rest = Bytes::from(bytes.clone());
-        let Ok(Some(Item::Head { path, status, headers })) = decoder.next(&mut rest) else { panic!("no head") };
+        let Ok(Some(Item::Head {
+            path,
+            status,
+            headers,
+        })) = decoder.next(&mut rest)
+        else {
+            panic!("no head")
+        };
         let head = match status {
             0 => request_head(&path, &headers).unwrap(),
             _ => answer_head(http::StatusCode::from_u16(status).unwrap(), &headers).unwrap(),
         };
         assert_eq!(head, bytes[..head.len()], "{path}");
-        assert!(matches!(decoder.next(&mut rest), Ok(Some(Item::Data(_)))), "{path}");
+        assert!(
+            matches!(decoder.next(&mut rest), Ok(Some(Item::Data(_)))),
+            "{path}"
+        );
         while decoder.next(&mut rest).unwrap().is_some() {}
     }
 }

@@ -13,19 +13,32 @@ fn a_suspected_link_is_dialled_anew_and_then_replaced() {
         })
     };
     let mut first = dial(links.effects());
-    run(&mut links, t0, t0 + ms(500), |_, _, e| first = first.take().or_else(|| dial(vec![e])));
+    run(&mut links, t0, t0 + ms(500), |_, _, e| {
+        first = first.take().or_else(|| dial(vec![e]))
+    });
     up(&mut links, t0 + ms(500), 1, "g", first);
     let mut second = None;
-    run(&mut links, t0 + ms(500), t0 + ms(2600), |_, _, e| second = second.take().or_else(|| dial(vec![e])));
+    run(&mut links, t0 + ms(500), t0 + ms(2600), |_, _, e| {
+        second = second.take().or_else(|| dial(vec![e]))
+    });
     assert_eq!(links.state(1), State::Suspected);
-    up(&mut links, t0 + ms(2600), 2, "g", Some(second.expect("no dial while suspected")));
+    up(
+        &mut links,
+        t0 + ms(2600),
+        2,
+        "g",
+        Some(second.expect("no dial while suspected")),
+    );
     assert_eq!((links.state(1), links.state(2)), (State::Closed, State::Up));
 }
 
 #[test]
 fn a_silent_link_that_comes_back_stays_and_what_was_dialled_meanwhile_goes() {
     let (mut links, t0) = start();
-    let known = Target { discovered: Some(("b".into(), "g".into())), ..target("b/g") };
+    let known = Target {
+        discovered: Some(("b".into(), "g".into())),
+        ..target("b/g")
+    };
     links.handle(t0, Event::Targets(vec![known]));
     up(&mut links, t0, 1, "g", Some(("b/g".into(), 1)));
     let mut dialled = None;
@@ -37,12 +50,28 @@ fn a_silent_link_that_comes_back_stays_and_what_was_dialled_meanwhile_goes() {
         }
     });
     assert_eq!(links.suspected(), BTreeSet::from(["b".to_owned()]));
-    links.handle(t0 + ms(2000), Event::ProbeAnswered { conn: 1, rtt: ms(10) });
+    links.handle(
+        t0 + ms(2000),
+        Event::ProbeAnswered {
+            conn: 1,
+            rtt: ms(10),
+        },
+    );
     assert!(links.suspected().is_empty());
     links.effects();
-    up(&mut links, t0 + ms(2010), 2, "g", Some(dialled.expect("no dial while suspected")));
+    up(
+        &mut links,
+        t0 + ms(2010),
+        2,
+        "g",
+        Some(dialled.expect("no dial while suspected")),
+    );
     assert_eq!((links.state(1), links.state(2)), (State::Up, State::Closed));
-    assert!(links.effects().contains(&Effect::Close(2, CloseCode::Superseded)));
+    assert!(
+        links
+            .effects()
+            .contains(&Effect::Close(2, CloseCode::Superseded))
+    );
 }
 
 /// A firewall that takes over from another one resets TCP connections, and drops UDP for a moment.
@@ -53,45 +82,127 @@ fn a_broken_tcp_connection_fails_no_call_before_a_dial_has_failed() {
     links.handle(t0, Event::Targets(vec![learnt("b", "g")]));
     up(&mut links, t0, 1, "g", Some((key.clone(), 0)));
     tcp_up(&mut links, t0, 2, "g");
-    links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
+    links.handle(
+        t0,
+        Event::Closed {
+            conn: 2,
+            end: End::Gone,
+            reason: "reset".into(),
+        },
+    );
     let mut dial = None;
     run(&mut links, t0, t0 + ms(1800), |_, _, effect| match effect {
-        Effect::Dial { key: dialled, attempt, .. } if dialled == key => dial = Some(attempt),
+        Effect::Dial {
+            key: dialled,
+            attempt,
+            ..
+        } if dialled == key => dial = Some(attempt),
         _ => {}
     });
     assert_eq!(links.state(1), State::Suspected, "calls wait");
-    links.handle(t0 + ms(1800), Event::DialFailed { key, attempt: dial.unwrap(), reason: "refused".into() });
-    run(&mut links, t0 + ms(1800), t0 + ms(1800) + SUSPECT_PROBE_INTERVAL, |_, _, _| {});
+    links.handle(
+        t0 + ms(1800),
+        Event::DialFailed {
+            key,
+            attempt: dial.unwrap(),
+            reason: "refused".into(),
+        },
+    );
+    run(
+        &mut links,
+        t0 + ms(1800),
+        t0 + ms(1800) + SUSPECT_PROBE_INTERVAL,
+        |_, _, _| {},
+    );
     assert_eq!(links.state(1), State::Lost);
 }
 
-/// Gateways behind one address forward TCP connections to each other. When one of them stops, those of the others break with it, and QUIC is
-/// silent until the load balancer notices.
+/// Gateways behind one address forward TCP connections to each other. When one of them stops, those
+/// of the others break with it, and QUIC is silent until the load balancer notices.
 #[test]
 fn a_broken_tcp_connection_says_nothing_of_a_gateway_behind_a_shared_address() {
-    let shared = |gateway| Target { addresses: vec!["shared:443".into()], ..learnt("b", gateway) };
-    let alone = |gateway: &str| Target { addresses: vec![format!("{gateway}:443")], ..learnt("b", gateway) };
-    for (ours, theirs, keeps_timeout) in [(false, false, false), (true, false, true), (false, true, true)] {
+    let shared = |gateway| Target {
+        addresses: vec!["shared:443".into()],
+        ..learnt("b", gateway)
+    };
+    let alone = |gateway: &str| Target {
+        addresses: vec![format!("{gateway}:443")],
+        ..learnt("b", gateway)
+    };
+    for (ours, theirs, keeps_timeout) in [
+        (false, false, false),
+        (true, false, true),
+        (false, true, true),
+    ] {
         let (mut links, t0) = start();
         links.set_shares_address(ours);
-        let targets = ["g", "h"].map(|gateway| if theirs { shared(gateway) } else { alone(gateway) });
+        let targets = ["g", "h"].map(|gateway| {
+            if theirs {
+                shared(gateway)
+            } else {
+                alone(gateway)
+            }
+        });
         links.handle(t0, Event::Targets(targets.to_vec()));
         let dialled = || theirs.then(|| (discovered_key("b", "g"), 0));
         up(&mut links, t0, 1, "g", dialled());
         let datacenter = "b".to_owned();
         let kind = TransportKind::Tcp;
-        links.handle(t0, Event::Connected { conn: 2, dialled: dialled(), datacenter, kind });
-        links.handle(t0, Event::Greeting { conn: 2, gateway: "g".into(), incarnation: 0 });
-        links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(1) });
-        links.handle(t0, Event::Closed { conn: 2, end: End::Gone, reason: "reset".into() });
-        assert_eq!(links.redialled(t0).get("b"), keeps_timeout.then_some(&(t0 + REDIAL_TIMEOUT)));
+        links.handle(
+            t0,
+            Event::Connected {
+                conn: 2,
+                dialled: dialled(),
+                datacenter,
+                kind,
+            },
+        );
+        links.handle(
+            t0,
+            Event::Greeting {
+                conn: 2,
+                gateway: "g".into(),
+                incarnation: 0,
+            },
+        );
+        links.handle(
+            t0,
+            Event::ProbeAnswered {
+                conn: 1,
+                rtt: ms(1),
+            },
+        );
+        links.handle(
+            t0,
+            Event::Closed {
+                conn: 2,
+                end: End::Gone,
+                reason: "reset".into(),
+            },
+        );
+        assert_eq!(
+            links.redialled(t0).get("b"),
+            keeps_timeout.then_some(&(t0 + REDIAL_TIMEOUT))
+        );
         run(&mut links, t0, t0 + ms(3000), |links, now, effect| {
             if let Effect::Dial { key, attempt, .. } = effect {
-                links.handle(now, Event::DialFailed { key, attempt, reason: "refused".into() });
+                links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason: "refused".into(),
+                    },
+                );
             }
         });
         assert!(links.redialled(t0 + REDIAL_TIMEOUT).is_empty());
-        assert_eq!(links.state(1) == State::Suspected, keeps_timeout, "{ours} {theirs}: {:?}", links.state(1));
+        assert_eq!(
+            links.state(1) == State::Suspected,
+            keeps_timeout,
+            "{ours} {theirs}: {:?}",
+            links.state(1)
+        );
     }
 }
 
@@ -105,12 +216,23 @@ fn a_link_on_which_nothing_follows_the_handshake_is_dialled_anew_soon() {
             dials.push(now - t0);
             let conn = dials.len() as ConnId;
             let dialled = Some((key, attempt));
-            links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
+            links.handle(
+                now,
+                Event::Connected {
+                    conn,
+                    dialled,
+                    datacenter: "b".into(),
+                    kind: TransportKind::Quic,
+                },
+            );
         }
         Effect::Close(_, code) => assert_eq!(code, CloseCode::Silent),
         _ => {}
     });
-    assert!(dials.len() >= 3 && dials[1] - dials[0] < ms(1500), "{dials:?}");
+    assert!(
+        dials.len() >= 3 && dials[1] - dials[0] < ms(1500),
+        "{dials:?}"
+    );
 }
 
 #[test]
@@ -120,19 +242,38 @@ fn in_an_outage_no_second_of_an_attempt_passes_without_a_first_packet() {
     let mut attempts = 0;
     let mut seen = Vec::new();
     run(&mut links, t0, t0 + ms(30_000), |links, now, effect| {
-        if let Effect::Dial { key, attempt, transports, deadline, .. } = effect {
+        if let Effect::Dial {
+            key,
+            attempt,
+            transports,
+            deadline,
+            ..
+        } = effect
+        {
             attempts += 1;
-            // QUIC resends the first packet after 0.3, 0.9 and 2.1 s, for as long as the attempt lasts.
+            // QUIC resends the first packet after 0.3, 0.9 and 2.1 s, for as long as the attempt
+            // lasts.
             let quic = transports.iter().filter(|w| w.kind.is_quic());
-            let sent =
-                quic.flat_map(|w| [0, 300, 900, 2100].map(|later| w.after + ms(later))).filter(|at| *at < deadline);
+            let sent = quic
+                .flat_map(|w| [0, 300, 900, 2100].map(|later| w.after + ms(later)))
+                .filter(|at| *at < deadline);
             seen.extend(sent.map(|at| now + at).filter(|_| attempts > 1));
-            links.handle(now + deadline, Event::DialFailed { key, attempt, reason: "no answer".into() });
+            links.handle(
+                now + deadline,
+                Event::DialFailed {
+                    key,
+                    attempt,
+                    reason: "no answer".into(),
+                },
+            );
         }
     });
     seen.sort();
     let longest = seen.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
-    assert!(attempts > 8 && longest < ms(700), "{attempts} attempts, {longest:?}");
+    assert!(
+        attempts > 8 && longest < ms(700),
+        "{attempts} attempts, {longest:?}"
+    );
 }
 
 #[test]
@@ -142,33 +283,67 @@ fn addresses_of_gateways_that_never_answered_are_dialled_in_turns() {
         ..learnt("b", gateway)
     };
     let many = (0..100).map(|n| with_addresses(&format!("g{n}"))).collect();
-    assert_eq!(dials(many, ms(60_000)).1, 1, "one attempt takes all addresses that a datacenter may have dialled");
+    assert_eq!(
+        dials(many, ms(60_000)).1,
+        1,
+        "one attempt takes all addresses that a datacenter may have dialled"
+    );
 
     let (mut links, t0) = start();
     links.handle(t0, Event::Targets(vec![with_addresses("g")]));
     let mut dialled = std::collections::BTreeSet::new();
     run(&mut links, t0, t0 + ms(10_000), |links, now, effect| {
-        if let Effect::Dial { key, attempt, addresses, .. } = effect {
+        if let Effect::Dial {
+            key,
+            attempt,
+            addresses,
+            ..
+        } = effect
+        {
             assert_eq!(addresses.len(), dial::MAX_UNPROVEN_ADDRESSES);
             dialled.extend(addresses);
-            links.handle(now, Event::DialFailed { key, attempt, reason: "no answer".into() });
+            links.handle(
+                now,
+                Event::DialFailed {
+                    key,
+                    attempt,
+                    reason: "no answer".into(),
+                },
+            );
         }
     });
     assert_eq!(dialled.len(), 15);
 }
 
-/// A datacenter that was linked before is linked again as soon as it is back, whatever gateways were invented meanwhile.
+/// A datacenter that was linked before is linked again as soon as it is back, whatever gateways
+/// were invented meanwhile.
 #[test]
 fn made_up_gateways_keep_no_known_one_waiting() {
     let (mut links, t0) = start();
     let known = learnt("b", "g");
     links.handle(t0, Event::Targets(vec![known.clone()]));
     up(&mut links, t0, 1, "g", None);
-    links.handle(t0, Event::ProbeAnswered { conn: 1, rtt: ms(10) });
+    links.handle(
+        t0,
+        Event::ProbeAnswered {
+            conn: 1,
+            rtt: ms(10),
+        },
+    );
     let made_up = (0..300).map(|n| learnt(&format!("a{n}"), "g"));
-    links.handle(t0 + ms(10), Event::Targets(made_up.chain([known]).collect()));
+    links.handle(
+        t0 + ms(10),
+        Event::Targets(made_up.chain([known]).collect()),
+    );
     links.handle(t0 + ms(200), Event::Tick);
-    links.handle(t0 + ms(200), Event::Closed { conn: 1, end: End::Gone, reason: "reset".into() });
+    links.handle(
+        t0 + ms(200),
+        Event::Closed {
+            conn: 1,
+            end: End::Gone,
+            reason: "reset".into(),
+        },
+    );
     let mut dialled = None;
     run(&mut links, t0 + ms(200), t0 + ms(1000), |_, now, effect| {
         if matches!(&effect, Effect::Dial { key, .. } if key == "b/g") {
@@ -189,13 +364,32 @@ fn who_refuses_us_after_the_handshake_is_dialled_ever_less_often() {
             dials.push(now - t0);
             let conn = dials.len() as ConnId;
             let dialled = Some((key, attempt));
-            links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind: TransportKind::Quic });
+            links.handle(
+                now,
+                Event::Connected {
+                    conn,
+                    dialled,
+                    datacenter: "b".into(),
+                    kind: TransportKind::Quic,
+                },
+            );
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end: End::Gone, reason: "certificate expired".into() });
+            links.handle(
+                now,
+                Event::Closed {
+                    conn,
+                    end: End::Gone,
+                    reason: "certificate expired".into(),
+                },
+            );
         }
     });
     let late = dials.iter().filter(|at| **at > ms(120_000)).count();
-    assert!((5..=13).contains(&late), "{late} of {} in the third minute", dials.len());
+    assert!(
+        (5..=13).contains(&late),
+        "{late} of {} in the third minute",
+        dials.len()
+    );
 }
 
 /// The peer rejects the certificate until we show another one.
@@ -214,17 +408,43 @@ fn who_rejects_our_certificate_is_dialled_once_a_minute_and_soon_when_it_is_rene
                 1 => (TransportKind::Quic, End::Distrusted),
                 _ => (TransportKind::Tcp, End::Gone),
             };
-            links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind });
+            links.handle(
+                now,
+                Event::Connected {
+                    conn,
+                    dialled,
+                    datacenter: "b".into(),
+                    kind,
+                },
+            );
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end, reason: "it is too old".into() });
+            links.handle(
+                now,
+                Event::Closed {
+                    conn,
+                    end,
+                    reason: "it is too old".into(),
+                },
+            );
         }
     };
     run(&mut links, t0, t0 + ms(1_200_000), &mut reject);
     links.handle(t0 + ms(1_200_000), Event::Renewed);
-    run(&mut links, t0 + ms(1_200_000), t0 + ms(1_201_000), &mut reject);
-    let late = dials.iter().filter(|at| (ms(600_000)..ms(1_200_000)).contains(*at)).count();
+    run(
+        &mut links,
+        t0 + ms(1_200_000),
+        t0 + ms(1_201_000),
+        &mut reject,
+    );
+    let late = dials
+        .iter()
+        .filter(|at| (ms(600_000)..ms(1_200_000)).contains(*at))
+        .count();
     assert!((10..=20).contains(&late), "{late} dials in ten minutes");
-    assert!(dials.iter().any(|at| *at >= ms(1_200_000)), "not dialled with the new certificate");
+    assert!(
+        dials.iter().any(|at| *at >= ms(1_200_000)),
+        "not dialled with the new certificate"
+    );
 }
 
 #[test]
@@ -246,10 +466,32 @@ fn the_reason_of_a_refusal_outlives_refusals_without_one() {
             };
             let conn = dials;
             let dialled = Some((key, attempt));
-            links.handle(now, Event::Connected { conn, dialled, datacenter: "b".into(), kind });
+            links.handle(
+                now,
+                Event::Connected {
+                    conn,
+                    dialled,
+                    datacenter: "b".into(),
+                    kind,
+                },
+            );
             links.handle(now, Event::Tick);
-            links.handle(now, Event::Closed { conn, end: End::Gone, reason: reason.into() });
-            assert_eq!(links.last_error("b"), if dials < 2 { reason } else { "the certificate is too old" });
+            links.handle(
+                now,
+                Event::Closed {
+                    conn,
+                    end: End::Gone,
+                    reason: reason.into(),
+                },
+            );
+            assert_eq!(
+                links.last_error("b"),
+                if dials < 2 {
+                    reason
+                } else {
+                    "the certificate is too old"
+                }
+            );
         }
     });
     assert!(dials > 3, "{dials} dials");
@@ -271,33 +513,74 @@ fn gateways_behind_one_address_are_not_dialled_in_circles() {
     let mut next = 1;
     let mut dials = 0;
     let mut peer_is_draining = 0;
-    run(&mut links, t0, back + ms(400_000), |links, now, effect| match effect {
-        Effect::Dial { key, attempt, gateway, transports, .. } => {
-            dials += u32::from(now < back);
-            let conn = next;
-            let gateway = if now < back { "g1".to_owned() } else { gateway.unwrap() };
-            next += 1;
-            let kind = transports[0].kind;
-            links.handle(now, Event::Connected { conn, dialled: Some((key, attempt)), datacenter: "b".into(), kind });
-            links.handle(now, Event::Greeting { conn, gateway, incarnation: 7 });
-        }
-        Effect::Probe(conn) => links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) }),
-        Effect::State(_, State::Draining) => peer_is_draining += 1,
-        _ => {}
-    });
+    run(
+        &mut links,
+        t0,
+        back + ms(400_000),
+        |links, now, effect| match effect {
+            Effect::Dial {
+                key,
+                attempt,
+                gateway,
+                transports,
+                ..
+            } => {
+                dials += u32::from(now < back);
+                let conn = next;
+                let gateway = if now < back {
+                    "g1".to_owned()
+                } else {
+                    gateway.unwrap()
+                };
+                next += 1;
+                let kind = transports[0].kind;
+                links.handle(
+                    now,
+                    Event::Connected {
+                        conn,
+                        dialled: Some((key, attempt)),
+                        datacenter: "b".into(),
+                        kind,
+                    },
+                );
+                links.handle(
+                    now,
+                    Event::Greeting {
+                        conn,
+                        gateway,
+                        incarnation: 7,
+                    },
+                );
+            }
+            Effect::Probe(conn) => links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) }),
+            Effect::State(_, State::Draining) => peer_is_draining += 1,
+            _ => {}
+        },
+    );
     assert!((3..=30).contains(&dials), "{dials} dials in ten minutes");
-    assert_eq!(peer_is_draining, 0, "no link was given up for another to the same gateway");
+    assert_eq!(
+        peer_is_draining, 0,
+        "no link was given up for another to the same gateway"
+    );
 
     let mut up: Vec<&str> = links.up().map(|(_, _, gateway, _)| gateway).collect();
     up.sort_unstable();
-    assert_eq!(up, ["g1", "g1", "g2", "g2", "g3", "g3"], "by QUIC and TCP each");
+    assert_eq!(
+        up,
+        ["g1", "g1", "g2", "g2", "g3", "g3"],
+        "by QUIC and TCP each"
+    );
 }
 
 /// Only its neighbours can tell that it is back: it can be dialled, but does not dial.
 #[test]
 fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it() {
     let (mut links, t0) = start();
-    let target = |seen| Target { addresses: vec!["shared:443".into()], seen, ..learnt("b", "g2") };
+    let target = |seen| Target {
+        addresses: vec!["shared:443".into()],
+        seen,
+        ..learnt("b", "g2")
+    };
     links.handle(t0, Event::Targets(vec![target(false)]));
     let back = t0 + ms(3_600_000);
     let mut next = 1;
@@ -308,9 +591,24 @@ fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it(
             next += 1;
             let dialled = Some((key, attempt));
             let kind = TransportKind::Quic;
-            links.handle(now, Event::Connected { conn: next, dialled, datacenter: "b".into(), kind });
+            links.handle(
+                now,
+                Event::Connected {
+                    conn: next,
+                    dialled,
+                    datacenter: "b".into(),
+                    kind,
+                },
+            );
             let gateway = if now < back { "g1" } else { "g2" }.to_owned();
-            links.handle(now, Event::Greeting { conn: next, gateway, incarnation: 7 });
+            links.handle(
+                now,
+                Event::Greeting {
+                    conn: next,
+                    gateway,
+                    incarnation: 7,
+                },
+            );
         }
         Effect::Probe(conn) => links.handle(now, Event::ProbeAnswered { conn, rtt: ms(10) }),
         _ => {}
@@ -318,7 +616,11 @@ fn a_gateway_behind_a_shared_address_is_dialled_soon_once_its_neighbours_see_it(
     run(&mut links, t0, back, &mut answer);
     links.handle(back, Event::Targets(vec![target(true)]));
     run(&mut links, back, back + ms(2_000), &mut answer);
-    assert!(links.up().any(|(_, _, gateway, _)| gateway == "g2"), "not dialled: {:?}", dialled.last());
+    assert!(
+        links.up().any(|(_, _, gateway, _)| gateway == "g2"),
+        "not dialled: {:?}",
+        dialled.last()
+    );
 }
 
 #[test]
@@ -342,7 +644,14 @@ fn gateways_that_answered_before_a_restart_are_dialled_often() {
             if let Effect::Dial { key, attempt, .. } = effect {
                 longest = longest.max(now - before);
                 before = now;
-                links.handle(now, Event::DialFailed { key, attempt, reason: "silent".into() });
+                links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason: "silent".into(),
+                    },
+                );
             }
         });
         longest

@@ -1,24 +1,29 @@
 //! Competition with senders of other kinds that keep a shared queue full.
 //!
-//! All our connections drain their queues at the same times. If the queue does not run empty then, another sender fills it. One that reduces
-//! its window when packets are lost, such as CUBIC, causes little loss: we claim as much as CUBIC would. If much is lost all the time, the
-//! sender ignores loss, as BBR version 1 does, and would take whatever we yield.
+//! All our connections drain their queues at the same times. If the queue does not run empty then,
+//! another sender fills it. One that reduces its window when packets are lost, such as CUBIC,
+//! causes little loss: we claim as much as CUBIC would. If much is lost all the time, the sender
+//! ignores loss, as BBR version 1 does, and would take whatever we yield.
 
 use std::time::{Duration, Instant};
 
 /// Shortest time for which the shortest round trip and the largest window are remembered.
 const FILTER_WINDOW: Duration = Duration::from_secs(30);
-/// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this and at most twice this.
+/// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this
+/// and at most twice this.
 const QUEUE_DELAY_THRESHOLD: Duration = Duration::from_millis(8);
 /// Percent of a round's packets whose loss indicates an overflowing queue rather than a bad line.
 const OVERFLOW_LOSS_PERCENT: u64 = 5;
-/// Packets lost in such rounds, in thousands of all between two drains, that indicate a sender that ignores loss.
+/// Packets lost in such rounds, in thousands of all between two drains, that indicate a sender that
+/// ignores loss.
 const IGNORED_LOSS_PER_MILLE: u64 = 25;
-/// BBR pauses every ten seconds, and the queue runs empty. If it has not for this long, the others are connections like ours, whose gateways'
-/// clocks differ: ignoring loss together, they would lose a quarter of their packets.
+/// BBR pauses every ten seconds, and the queue runs empty. If it has not for this long, the others
+/// are connections like ours, whose gateways' clocks differ: ignoring loss together, they would
+/// lose a quarter of their packets.
 const BBR_PAUSE_TIMEOUT: Duration = Duration::from_secs(11);
 
-/// Percent of packets lost that ends ignoring loss: several connections do so, and some may be ours. How long it stays ended.
+/// Percent of packets lost that ends ignoring loss: several connections do so, and some may be
+/// ours. How long it stays ended.
 const EXCESSIVE_LOSS_PERCENT: u64 = 25;
 const RESTRAINT_DURATION: Duration = Duration::from_secs(60);
 
@@ -100,7 +105,11 @@ impl CrossTraffic {
 
     /// Least window that is fair beside the competitor, in bytes.
     pub(super) fn least_window(&self) -> u64 {
-        if self.competitor == Competitor::YieldsToLoss { self.cubic.window() } else { 0 }
+        if self.competitor == Competitor::YieldsToLoss {
+            self.cubic.window()
+        } else {
+            0
+        }
     }
 
     /// Notes a round trip. `drains`: we are draining the queue.
@@ -136,18 +145,31 @@ impl CrossTraffic {
         }
     }
 
-    /// Judges the competitor after a drain, whose shortest round trip is `rtt`. `window`: that before it; `burst`: time in which the path
-    /// delivers the packets that are sent at once.
-    pub(super) fn end_drain(&mut self, now: Instant, rtt: Duration, window: u64, mtu: u64, burst: Duration) {
+    /// Judges the competitor after a drain, whose shortest round trip is `rtt`. `window`: that
+    /// before it; `burst`: time in which the path delivers the packets that are sent at once.
+    pub(super) fn end_drain(
+        &mut self,
+        now: Instant,
+        rtt: Duration,
+        window: u64,
+        mtu: u64,
+        burst: Duration,
+    ) {
         // CUBIC leaves the queue almost empty at times.
-        let margin = if self.competitor == Competitor::Alike { self.margin() } else { self.margin() / 4 };
-        let is_lossy = self.lost > 0 && self.lost * 1000 >= (self.lost + self.delivered) * IGNORED_LOSS_PER_MILLE;
+        let margin = if self.competitor == Competitor::Alike {
+            self.margin()
+        } else {
+            self.margin() / 4
+        };
+        let is_lossy = self.lost > 0
+            && self.lost * 1000 >= (self.lost + self.delivered) * IGNORED_LOSS_PER_MILLE;
         if self.competitor == Competitor::IgnoresLoss
             && self.lost * 100 > (self.lost + self.delivered) * EXCESSIVE_LOSS_PERCENT
         {
             self.restrained = now + RESTRAINT_DURATION;
         }
-        let pauses = now >= self.restrained && now.saturating_duration_since(self.emptied) < BBR_PAUSE_TIMEOUT;
+        let pauses = now >= self.restrained
+            && now.saturating_duration_since(self.emptied) < BBR_PAUSE_TIMEOUT;
         let is_filled = rtt > self.shortest() + margin.max(burst);
         let was_filled = std::mem::replace(&mut self.suspected, is_filled);
         let competitor = match (is_filled && was_filled, is_lossy && pauses) {
@@ -158,7 +180,11 @@ impl CrossTraffic {
         if competitor == Competitor::YieldsToLoss && self.competitor != competitor {
             self.cubic = Cubic::new(now, window, self.window.max(self.window_before), mtu);
         }
-        self.drained = if competitor == Competitor::Alike { Duration::ZERO } else { rtt };
+        self.drained = if competitor == Competitor::Alike {
+            Duration::ZERO
+        } else {
+            rtt
+        };
         self.competitor = competitor;
         self.delivered = 0;
         self.lost = 0;
@@ -194,7 +220,13 @@ impl Cubic {
     fn new(now: Instant, window: u64, max_window: u64, mtu: u64) -> Self {
         let packets = |bytes: u64| bytes as f64 / mtu as f64;
         let (window, max_window) = (packets(window), packets(max_window.max(window)));
-        Self { mtu, window, max_window, regained: ((max_window - window) / Self::GROWTH).cbrt(), reduced: now }
+        Self {
+            mtu,
+            window,
+            max_window,
+            regained: ((max_window - window) / Self::GROWTH).cbrt(),
+            reduced: now,
+        }
     }
 
     fn window(&self) -> u64 {
@@ -208,13 +240,18 @@ impl Cubic {
                 // Something else limits the sender.
                 return;
             }
-            let target = Self::GROWTH * (passed.as_secs_f64() - self.regained).powi(3) + self.max_window;
+            let target =
+                Self::GROWTH * (passed.as_secs_f64() - self.regained).powi(3) + self.max_window;
             self.window = target.clamp(self.window, self.window * 1.5);
         } else if passed > round.rtt * 2 {
             // A window that did not reach the former one leaves room to others.
-            self.max_window =
-                if self.window < self.max_window { self.window * (1.0 + Self::REDUCTION) / 2.0 } else { self.window };
-            self.regained = ((self.max_window - self.window * Self::REDUCTION) / Self::GROWTH).cbrt();
+            self.max_window = if self.window < self.max_window {
+                self.window * (1.0 + Self::REDUCTION) / 2.0
+            } else {
+                self.window
+            };
+            self.regained =
+                ((self.max_window - self.window * Self::REDUCTION) / Self::GROWTH).cbrt();
             self.window *= Self::REDUCTION;
             self.reduced = now;
         }

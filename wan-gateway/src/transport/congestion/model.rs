@@ -61,35 +61,39 @@ use std::time::{Duration, Instant};
 
 use super::cross_traffic::{self, Competitor, CrossTraffic};
 
-/// Packets in the initial window. RFC 6928 has 10; gateways trust each other, and their links begin with a snapshot.
+/// Packets in the initial window. RFC 6928 has 10; gateways trust each other, and their links begin
+/// with a snapshot.
 const INITIAL_WINDOW: u64 = 32;
 /// Smallest window, in packets.
 const MIN_WINDOW: u64 = 4;
 /// Rounds in a cycle: one probes, one drains, the others cruise.
 const CYCLE_ROUNDS: usize = 8;
-/// Percent of the bandwidth-delay product: added while probing (most and least), and kept while draining. If probing causes loss, the queue
-/// is short, and the next probe is halved.
+/// Percent of the bandwidth-delay product: added while probing (most and least), and kept while
+/// draining. If probing causes loss, the queue is short, and the next probe is halved.
 const MAX_PROBE_PERCENT: u64 = 25;
 const MIN_PROBE_PERCENT: u64 = 3;
 const DRAIN_PERCENT: u64 = 90;
-/// Packets added to the bandwidth-delay product, so that a sender that wakes late leaves no gap, and the slower of two connections can catch up. With ten
-/// connections they fill a queue, so they are reduced when it overflows.
+/// Packets added to the bandwidth-delay product, so that a sender that wakes late leaves no gap,
+/// and the slower of two connections can catch up. With ten connections they fill a queue, so they
+/// are reduced when it overflows.
 const MAX_HEADROOM_PACKETS: u64 = 20;
 const MIN_HEADROOM_PACKETS: u64 = 3;
-/// Most that may be added for a late sender, in bandwidth-delay products. When the delay ends, that much can flood a queue for a round.
+/// Most that may be added for a late sender, in bandwidth-delay products. When the delay ends, that
+/// much can flood a queue for a round.
 const MAX_UNPACED_BDPS: u64 = 4;
-/// Percent kept in ProbeRTT, and its interval. All connections begin it at the same time, so that the queue which they share runs empty
-/// and each sees the shortest round trip.
+/// Percent kept in ProbeRTT, and its interval. All connections begin it at the same time, so that
+/// the queue which they share runs empty and each sees the shortest round trip.
 const PROBE_RTT_PERCENT: u64 = 60;
 const PROBE_RTT_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest delay of the start of ProbeRTT.
 const MAX_PROBE_RTT_DELAY: Duration = Duration::from_millis(100);
 /// Packets that quinn sends at once.
 const BURST_PACKETS: u64 = 10;
-/// Against senders that fill the queue, only one ProbeRTT in this many is made: they take the bandwidth that it frees.
+/// Against senders that fill the queue, only one ProbeRTT in this many is made: they take the
+/// bandwidth that it frees.
 const CONTENDED_PROBE_RTT_DIVISOR: u64 = 2;
-/// Percent of the bandwidth-delay product beside senders that ignore loss: while probing, and else. What exceeds the product makes up for the
-/// packets that they have the queue drop.
+/// Percent of the bandwidth-delay product beside senders that ignore loss: while probing, and else.
+/// What exceeds the product makes up for the packets that they have the queue drop.
 const CONTENDED_PROBE_PERCENT: u64 = 125;
 const CONTENDED_CRUISE_PERCENT: u64 = 110;
 /// Rounds for which the highest rate is remembered.
@@ -98,11 +102,13 @@ const MAX_FILTER_ROUNDS: u64 = 10;
 const MIN_RTT_WINDOW: Duration = Duration::from_millis(2500);
 /// Rounds without 25 % growth of the rate that end Startup.
 const STARTUP_PLATEAU_ROUNDS: u32 = 3;
-/// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this and at most four times this.
+/// Excess over the shortest round trip that indicates a queue: an eighth of it, but at least this
+/// and at most four times this.
 const QUEUE_DELAY_THRESHOLD: Duration = Duration::from_millis(4);
 /// Consecutive samples that must all exceed it to detect a queue within a round.
 const QUEUE_DETECTION_SAMPLES: u32 = 8;
-/// Percent of a round's packets whose loss indicates an overflowing queue: if the round trip grew too, and in any case.
+/// Percent of a round's packets whose loss indicates an overflowing queue: if the round trip grew
+/// too, and in any case.
 const OVERFLOW_LOSS_PERCENT: u64 = 2;
 const SEVERE_LOSS_PERCENT: u64 = 15;
 
@@ -156,7 +162,8 @@ enum Phase {
 #[derive(Debug, Clone, Copy)]
 struct Round {
     number: u64,
-    /// The round ends with the acknowledgement of a packet that was sent after so many bytes had been delivered.
+    /// The round ends with the acknowledgement of a packet that was sent after so many bytes had
+    /// been delivered.
     ends_at: u64,
     delivered: u64,
     lost: u64,
@@ -167,7 +174,14 @@ struct Round {
 
 impl Round {
     fn new(number: u64, ends_at: u64) -> Self {
-        Self { number, ends_at, delivered: 0, lost: 0, rtt: Duration::MAX, max_in_flight: 0 }
+        Self {
+            number,
+            ends_at,
+            delivered: 0,
+            lost: 0,
+            rtt: Duration::MAX,
+            max_in_flight: 0,
+        }
     }
 }
 
@@ -199,7 +213,8 @@ pub(super) struct Model {
     round: Round,
     phase: Phase,
     window: u64,
-    /// Part of the window left unused by pacing, as with a late sender on a busy machine. A larger window lets it catch up.
+    /// Part of the window left unused by pacing, as with a late sender on a busy machine. A larger
+    /// window lets it catch up.
     unpaced: u64,
     /// Upper limit of the window after a queue overflowed.
     ceiling: u64,
@@ -212,7 +227,8 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// A moment of the past from which the ProbeRTT phases are counted, the same for all connections. `since_epoch`: `now` by the clock.
+    /// A moment of the past from which the ProbeRTT phases are counted, the same for all
+    /// connections. `since_epoch`: `now` by the clock.
     pub(super) fn epoch(now: Instant, since_epoch: Duration) -> Instant {
         let cycle = PROBE_RTT_INTERVAL.as_nanos() * u128::from(CONTENDED_PROBE_RTT_DIVISOR);
         let passed = u64::try_from(since_epoch.as_nanos() % cycle).unwrap_or_default();
@@ -253,8 +269,15 @@ impl Model {
 
     /// Congestion window, in bytes.
     pub(super) fn window(&self) -> u64 {
-        let fair = if self.phase == Phase::ProbeRtt { 0 } else { self.cross_traffic.least_window() };
-        self.window.min(self.ceiling).max(fair).max(MIN_WINDOW * self.mtu)
+        let fair = if self.phase == Phase::ProbeRtt {
+            0
+        } else {
+            self.cross_traffic.least_window()
+        };
+        self.window
+            .min(self.ceiling)
+            .max(fair)
+            .max(MIN_WINDOW * self.mtu)
     }
 
     /// Delivery rate of the path in bytes a second; 0: unknown.
@@ -280,7 +303,13 @@ impl Model {
         let delivered = self.delivered;
         let delivered_at = self.delivered_at;
         let acked_sent = self.acked_sent;
-        self.bursts.push_back(Burst { at: now, delivered, delivered_at, acked_sent, window: self.window() });
+        self.bursts.push_back(Burst {
+            at: now,
+            delivered,
+            delivered_at,
+            acked_sent,
+            window: self.window(),
+        });
     }
 
     /// Notes the acknowledgement of a packet, with its send time.
@@ -301,18 +330,26 @@ impl Model {
     pub(super) fn lost(&mut self, bytes: u64, is_persistent: bool) {
         self.round.lost += bytes.max(1);
         if is_persistent {
-            // Nothing was delivered for several round trips: the path is down, and may be a different one afterwards.
+            // Nothing was delivered for several round trips: the path is down, and may be a
+            // different one afterwards.
             *self = Self {
                 rtt_turned: self.rtt_turned,
-                ..Self::new(self.delivered_at, u16::try_from(self.mtu).unwrap_or(u16::MAX), self.epoch)
+                ..Self::new(
+                    self.delivered_at,
+                    u16::try_from(self.mtu).unwrap_or(u16::MAX),
+                    self.epoch,
+                )
             };
         }
     }
 
-    /// Updates the model after all acknowledgements in a packet. `app_limited`: the application had no more data to send.
+    /// Updates the model after all acknowledgements in a packet. `app_limited`: the application had
+    /// no more data to send.
     pub(super) fn end_batch(&mut self, now: Instant, in_flight: u64, app_limited: bool) {
         let batch = std::mem::take(&mut self.batch);
-        let Some(sample) = self.sample.take() else { return };
+        let Some(sample) = self.sample.take() else {
+            return;
+        };
         let rtt = now.saturating_duration_since(sample.at);
         self.measure_rtt(now, rtt);
 
@@ -321,7 +358,11 @@ impl Model {
         let interval = sending.max(now.saturating_duration_since(sample.delivered_at));
         self.delivered_at = now;
         self.acked_sent = sample.at;
-        while self.bursts.front().is_some_and(|burst| burst.at < sample.at) {
+        while self
+            .bursts
+            .front()
+            .is_some_and(|burst| burst.at < sample.at)
+        {
             self.bursts.pop_front();
         }
         if in_flight == 0 {
@@ -330,7 +371,8 @@ impl Model {
 
         if interval >= self.min_rtt() && !interval.is_zero() {
             let delivered = u128::from(self.delivered - sample.delivered);
-            let rate = u64::try_from(delivered * 1_000_000_000 / interval.as_nanos()).unwrap_or(u64::MAX);
+            let rate =
+                u64::try_from(delivered * 1_000_000_000 / interval.as_nanos()).unwrap_or(u64::MAX);
             // A low rate of the application does not lower that of the path.
             if !app_limited || rate > self.rate.get() {
                 self.rate.add(self.round.number, rate);
@@ -393,15 +435,20 @@ impl Model {
         self.window_before_probe_rtt = self.window();
         self.phase = Phase::ProbeRtt;
         // Small enough for a queue that only our connections fill to run empty.
-        self.window = self.in_flight(self.cross_traffic.shortest()).saturating_mul(PROBE_RTT_PERCENT) / 100;
+        self.window = self
+            .in_flight(self.cross_traffic.shortest())
+            .saturating_mul(PROBE_RTT_PERCENT)
+            / 100;
         self.round = Round::new(self.round.number, self.delivered);
         true
     }
 
     fn measure_rtt(&mut self, now: Instant, rtt: Duration) {
-        self.cross_traffic.measure_rtt(now, rtt, self.phase == Phase::ProbeRtt);
+        self.cross_traffic
+            .measure_rtt(now, rtt, self.phase == Phase::ProbeRtt);
         // Long enough for several cycles, each of which drains the queue.
-        let rtt_window = MIN_RTT_WINDOW.max(self.min_rtt().saturating_mul(24).min(MIN_RTT_WINDOW * 4));
+        let rtt_window =
+            MIN_RTT_WINDOW.max(self.min_rtt().saturating_mul(24).min(MIN_RTT_WINDOW * 4));
         if now.saturating_duration_since(self.rtt_turned) > rtt_window {
             self.rtt_before = self.rtt;
             self.rtt = rtt;
@@ -412,7 +459,11 @@ impl Model {
 
     fn min_rtt(&self) -> Duration {
         let shortest = self.rtt.min(self.rtt_before);
-        if shortest == Duration::MAX { Duration::ZERO } else { shortest }
+        if shortest == Duration::MAX {
+            Duration::ZERO
+        } else {
+            shortest
+        }
     }
 
     /// Bandwidth-delay product: bytes in flight without a queue, or with that which others leave.
@@ -421,13 +472,16 @@ impl Model {
     }
 
     fn in_flight(&self, rtt: Duration) -> u64 {
-        u64::try_from(u128::from(self.rate.get()) * rtt.as_nanos() / 1_000_000_000).unwrap_or(u64::MAX)
+        u64::try_from(u128::from(self.rate.get()) * rtt.as_nanos() / 1_000_000_000)
+            .unwrap_or(u64::MAX)
     }
 
     /// Whether a round trip indicates a queue.
     fn is_queued(&self, rtt: Duration) -> bool {
         let shortest = self.min_rtt();
-        rtt != Duration::MAX && rtt > shortest + (shortest / 8).clamp(QUEUE_DELAY_THRESHOLD, QUEUE_DELAY_THRESHOLD * 4)
+        rtt != Duration::MAX
+            && rtt
+                > shortest + (shortest / 8).clamp(QUEUE_DELAY_THRESHOLD, QUEUE_DELAY_THRESHOLD * 4)
     }
 
     /// Whether the recent round trips indicate a queue.
@@ -451,15 +505,35 @@ impl Model {
         if self.phase == Phase::ProbeRtt {
             let burst = Duration::from_secs(BURST_PACKETS * self.mtu)
                 / u32::try_from(self.rate.get()).unwrap_or(u32::MAX).max(1);
-            self.cross_traffic.end_drain(now, round.rtt, self.window_before_probe_rtt, self.mtu, burst);
+            self.cross_traffic.end_drain(
+                now,
+                round.rtt,
+                self.window_before_probe_rtt,
+                self.mtu,
+                burst,
+            );
         } else if !app_limited {
-            let Round { delivered, lost, rtt, .. } = round;
-            self.cross_traffic.end_round(now, cross_traffic::Round { delivered, lost, rtt });
+            let Round {
+                delivered,
+                lost,
+                rtt,
+                ..
+            } = round;
+            self.cross_traffic.end_round(
+                now,
+                cross_traffic::Round {
+                    delivered,
+                    lost,
+                    rtt,
+                },
+            );
         }
 
-        // Lower the ceiling after an overflow, and otherwise raise it slowly until it no longer matters.
+        // Lower the ceiling after an overflow, and otherwise raise it slowly until it no longer
+        // matters.
         let competitor_ignores_loss = self.cross_traffic.competitor() == Competitor::IgnoresLoss;
-        let overflowed = (loss_percent >= SEVERE_LOSS_PERCENT || loss_percent >= OVERFLOW_LOSS_PERCENT && queued)
+        let overflowed = (loss_percent >= SEVERE_LOSS_PERCENT
+            || loss_percent >= OVERFLOW_LOSS_PERCENT && queued)
             && !competitor_ignores_loss;
         let rate = self.rate.get();
         if overflowed && round.lost > MIN_WINDOW * self.mtu {
@@ -481,12 +555,14 @@ impl Model {
         // Adapt the size of the next probe, and the additions to the window.
         if let Phase::ProbeBw { step: 1, best } = self.phase {
             // The loss caused by a probe is known a round later.
-            self.probe_percent =
-                match (loss_percent >= OVERFLOW_LOSS_PERCENT, rate > best + best * self.probe_percent / 200) {
-                    (true, _) => (self.probe_percent / 2).max(MIN_PROBE_PERCENT),
-                    (false, true) => (self.probe_percent * 2).min(MAX_PROBE_PERCENT),
-                    (false, false) => (self.probe_percent + 1).min(MAX_PROBE_PERCENT),
-                };
+            self.probe_percent = match (
+                loss_percent >= OVERFLOW_LOSS_PERCENT,
+                rate > best + best * self.probe_percent / 200,
+            ) {
+                (true, _) => (self.probe_percent / 2).max(MIN_PROBE_PERCENT),
+                (false, true) => (self.probe_percent * 2).min(MAX_PROBE_PERCENT),
+                (false, false) => (self.probe_percent + 1).min(MAX_PROBE_PERCENT),
+            };
         }
         if let Phase::ProbeBw { step: 2.., .. } = self.phase {
             let usual = self.ack_aggregation.get() + MAX_HEADROOM_PACKETS * self.mtu;
@@ -507,31 +583,56 @@ impl Model {
         // Enter the next phase.
         self.phase = match self.phase {
             Phase::Startup { best, flat } => {
-                // If pacing leaves much of the window unused, the sender runs late and the measurement is not that of the path: enlarge the
-                // window.
+                // If pacing leaves much of the window unused, the sender runs late and the
+                // measurement is not that of the path: enlarge the window.
                 let is_late = round.max_in_flight < self.window() / 4 * 3 && !overflowed;
                 if is_late {
-                    let max_window =
-                        self.bdp().saturating_mul(1 + MAX_UNPACED_BDPS).saturating_add(INITIAL_WINDOW * self.mtu);
+                    let max_window = self
+                        .bdp()
+                        .saturating_mul(1 + MAX_UNPACED_BDPS)
+                        .saturating_add(INITIAL_WINDOW * self.mtu);
                     self.window = (self.window / 2 * 3).min(max_window);
                 }
                 let grew = rate >= best + best / 4 || is_late && rate >= best + best / 16;
                 let flat = if grew { 0 } else { flat + 1 };
                 if flat >= STARTUP_PLATEAU_ROUNDS || overflowed {
-                    Phase::ProbeBw { step: 1, best: rate }
+                    Phase::ProbeBw {
+                        step: 1,
+                        best: rate,
+                    }
                 } else {
-                    Phase::Startup { best: if grew { rate } else { best }, flat }
+                    Phase::Startup {
+                        best: if grew { rate } else { best },
+                        flat,
+                    }
                 }
             }
-            Phase::Hold { rounds: 0 } => Phase::ProbeBw { step: 1, best: rate },
+            Phase::Hold { rounds: 0 } => Phase::ProbeBw {
+                step: 1,
+                best: rate,
+            },
             Phase::Hold { rounds } => Phase::Hold { rounds: rounds - 1 },
-            Phase::ProbeRtt => Phase::ProbeBw { step: 2, best: rate },
+            Phase::ProbeRtt => Phase::ProbeBw {
+                step: 2,
+                best: rate,
+            },
             // The probe found a much higher rate: return to Startup.
-            Phase::ProbeBw { step: 2, best } if rate > best + best / 6 && !queued && !competitor_ignores_loss => {
-                Phase::Startup { best: rate, flat: 0 }
+            Phase::ProbeBw { step: 2, best }
+                if rate > best + best / 6 && !queued && !competitor_ignores_loss =>
+            {
+                Phase::Startup {
+                    best: rate,
+                    flat: 0,
+                }
             }
-            Phase::ProbeBw { step, .. } if step + 1 == CYCLE_ROUNDS => Phase::ProbeBw { step: 0, best: rate },
-            Phase::ProbeBw { step, best } => Phase::ProbeBw { step: step + 1, best },
+            Phase::ProbeBw { step, .. } if step + 1 == CYCLE_ROUNDS => Phase::ProbeBw {
+                step: 0,
+                best: rate,
+            },
+            Phase::ProbeBw { step, best } => Phase::ProbeBw {
+                step: step + 1,
+                best,
+            },
         };
         if competitor_ignores_loss {
             self.ceiling = u64::MAX;
@@ -547,31 +648,54 @@ impl Model {
             Phase::ProbeBw { step: 1, .. } => DRAIN_PERCENT,
             Phase::ProbeBw { .. } => 100,
         };
-        let headroom =
-            if percent < 100 { 0 } else { self.ack_aggregation.get() + self.headroom * self.mtu + self.unpaced };
+        let headroom = if percent < 100 {
+            0
+        } else {
+            self.ack_aggregation.get() + self.headroom * self.mtu + self.unpaced
+        };
         self.window = self.bdp().saturating_mul(percent) / 100 + headroom;
     }
 
     /// Panics if an invariant of the module comment is violated.
     #[cfg(test)]
     pub(super) fn check_invariants(&self) {
-        assert!(self.window() >= MIN_WINDOW * self.mtu, "the window is too small: {self:?}");
+        assert!(
+            self.window() >= MIN_WINDOW * self.mtu,
+            "the window is too small: {self:?}"
+        );
 
-        let is_ordered = self.bursts.iter().is_sorted_by(|a, b| a.at < b.at && a.delivered <= b.delivered);
+        let is_ordered = self
+            .bursts
+            .iter()
+            .is_sorted_by(|a, b| a.at < b.at && a.delivered <= b.delivered);
         assert!(is_ordered, "the bursts are out of order: {self:?}");
         let last_burst = self.bursts.back().map_or(0, |burst| burst.delivered);
-        assert!(last_burst.max(self.round.ends_at) <= self.delivered, "undelivered bytes are counted: {self:?}");
+        assert!(
+            last_burst.max(self.round.ends_at) <= self.delivered,
+            "undelivered bytes are counted: {self:?}"
+        );
 
         if let Phase::ProbeBw { step, .. } = self.phase {
             assert!(step < CYCLE_ROUNDS, "the cycle has no step {step}");
         }
-        let Self { probe_percent, headroom, .. } = self;
-        assert!((MIN_PROBE_PERCENT..=MAX_PROBE_PERCENT).contains(probe_percent), "a probe adds {probe_percent} %");
-        assert!((MIN_HEADROOM_PACKETS..=MAX_HEADROOM_PACKETS).contains(headroom), "the headroom is {headroom} packets");
+        let Self {
+            probe_percent,
+            headroom,
+            ..
+        } = self;
+        assert!(
+            (MIN_PROBE_PERCENT..=MAX_PROBE_PERCENT).contains(probe_percent),
+            "a probe adds {probe_percent} %"
+        );
+        assert!(
+            (MIN_HEADROOM_PACKETS..=MAX_HEADROOM_PACKETS).contains(headroom),
+            "the headroom is {headroom} packets"
+        );
     }
 }
 
 /// ProbeRTT intervals since the epoch.
 fn probe_rtt_count(epoch: Instant, now: Instant) -> u32 {
-    u32::try_from(now.saturating_duration_since(epoch).as_secs() / PROBE_RTT_INTERVAL.as_secs()).unwrap_or(u32::MAX - 1)
+    u32::try_from(now.saturating_duration_since(epoch).as_secs() / PROBE_RTT_INTERVAL.as_secs())
+        .unwrap_or(u32::MAX - 1)
 }

@@ -18,7 +18,10 @@ struct Random(u64);
 
 impl Random {
     fn next(&mut self) -> f64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
@@ -56,7 +59,8 @@ enum Kind {
     Cubic,
 }
 
-/// A sender. Ours sends as quinn does: paced at 1.25 windows a round trip, in bursts of 2 ms or 10 packets.
+/// A sender. Ours sends as quinn does: paced at 1.25 windows a round trip, in bursts of 2 ms or 10
+/// packets.
 struct Sender {
     control: Control,
     /// When it has data to send.
@@ -98,42 +102,71 @@ impl Outcome {
     /// Share of the link for each sender, from this second on.
     fn shares(&self, from: usize) -> Vec<f64> {
         let all = self.capacity * (self.seconds.len() - from) as f64;
-        self.count(from, |second| &second.delivered).iter().map(|packets| f64::from(*packets) / all).collect()
+        self.count(from, |second| &second.delivered)
+            .iter()
+            .map(|packets| f64::from(*packets) / all)
+            .collect()
     }
 
     /// Share of sent packets that the queue dropped.
     fn dropped(&self, from: usize) -> f64 {
-        let sum = |of: fn(&Second) -> &Vec<u32>| f64::from(self.count(from, of).iter().sum::<u32>());
+        let sum =
+            |of: fn(&Second) -> &Vec<u32>| f64::from(self.count(from, of).iter().sum::<u32>());
         sum(|second| &second.dropped) / sum(|second| &second.sent)
     }
 
     /// 99th percentile of the time in the queue.
     fn waited(&self, from: usize) -> Duration {
-        let mut waits: Vec<Duration> = self.seconds[from..].iter().flat_map(|second| &second.waits).copied().collect();
+        let mut waits: Vec<Duration> = self.seconds[from..]
+            .iter()
+            .flat_map(|second| &second.waits)
+            .copied()
+            .collect();
         waits.sort_unstable();
-        waits.get(waits.len() * 99 / 100).copied().unwrap_or_default()
+        waits
+            .get(waits.len() * 99 / 100)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn count(&self, from: usize, of: impl Fn(&Second) -> &Vec<u32>) -> Vec<u32> {
         let senders = self.seconds[0].sent.len();
-        (0..senders).map(|index| self.seconds[from..].iter().map(|second| of(second)[index]).sum()).collect()
+        (0..senders)
+            .map(|index| {
+                self.seconds[from..]
+                    .iter()
+                    .map(|second| of(second)[index])
+                    .sum()
+            })
+            .collect()
     }
 }
 
 impl std::fmt::Display for Outcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:.3?} dropped {:.4} waited {:?}", self.shares(1), self.dropped(0), self.waited(1))
+        write!(
+            f,
+            "{:.3?} dropped {:.4} waited {:?}",
+            self.shares(1),
+            self.dropped(0),
+            self.waited(1)
+        )
     }
 }
 
 /// Jain's index.
 fn fairness(shares: &[f64]) -> f64 {
-    let (sum, squares): (f64, f64) = shares.iter().fold((0.0, 0.0), |(a, b), s| (a + s, b + s * s));
+    let (sum, squares): (f64, f64) = shares
+        .iter()
+        .fold((0.0, 0.0), |(a, b), s| (a + s, b + s * s));
     sum * sum / (shares.len() as f64 * squares)
 }
 
 fn run(path: Path, begins: &[f64], seconds: usize, seed: u64) -> Outcome {
-    let ours: Vec<(Kind, Range<f64>)> = begins.iter().map(|begin| (Kind::Ours, *begin..f64::MAX)).collect();
+    let ours: Vec<(Kind, Range<f64>)> = begins
+        .iter()
+        .map(|begin| (Kind::Ours, *begin..f64::MAX))
+        .collect();
     run_beside(path, &ours, seconds, seed)
 }
 
@@ -145,12 +178,17 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
         control: match kind {
             Kind::Ours => {
                 let begin = zero + Duration::from_secs_f64(busy.start);
-                Control::Ours(Box::new(Model::new(begin, MTU as u16, zero + path.apart * at as u32)))
+                Control::Ours(Box::new(Model::new(
+                    begin,
+                    MTU as u16,
+                    zero + path.apart * at as u32,
+                )))
             }
             Kind::Bbr => Control::Bbr(Bbr::new(zero + Duration::from_secs_f64(busy.start))),
             Kind::Cubic => Control::Cubic(Cubic::new()),
         },
-        busy: Duration::from_secs_f64(busy.start)..Duration::from_secs_f64(busy.end.min(seconds as f64)),
+        busy: Duration::from_secs_f64(busy.start)
+            ..Duration::from_secs_f64(busy.end.min(seconds as f64)),
         next: 0,
         flight: BTreeMap::new(),
         inbox: Vec::new(),
@@ -162,7 +200,12 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
     };
     let mut senders: Vec<Sender> = senders.iter().enumerate().map(sender).collect();
     let none = vec![0; senders.len()];
-    let second = Second { sent: none.clone(), dropped: none.clone(), delivered: none, waits: Vec::new() };
+    let second = Second {
+        sent: none.clone(),
+        dropped: none.clone(),
+        delivered: none,
+        waits: Vec::new(),
+    };
     let mut seconds = vec![second; seconds];
     let mut acks: BinaryHeap<Event> = BinaryHeap::new();
     let mut idle_at = Duration::ZERO;
@@ -171,7 +214,11 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
     while now + step < end {
         now += step;
         let second = &mut seconds[now.as_secs() as usize];
-        let rtt = if now > end / 2 { path.rtt + path.longer } else { path.rtt };
+        let rtt = if now > end / 2 {
+            path.rtt + path.longer
+        } else {
+            path.rtt
+        };
         while acks.peek().is_some_and(|e| e.0.0 <= now) {
             let std::cmp::Reverse((_, index, packet)) = acks.pop().unwrap();
             senders[index].inbox.push(packet);
@@ -190,7 +237,9 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
 
             let mut newest = None;
             for packet in &std::mem::take(&mut sender.inbox) {
-                let Some(sent) = sender.flight.remove(packet) else { continue };
+                let Some(sent) = sender.flight.remove(packet) else {
+                    continue;
+                };
                 let in_flight = sender.flight.len() as u64 * MTU;
                 match &mut sender.control {
                     Control::Ours(model) => model.acknowledged(sent, MTU),
@@ -216,8 +265,12 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                 let left = sender.flight.split_off(&newest.saturating_sub(2));
                 let lost = std::mem::replace(&mut sender.flight, left);
                 match &mut sender.control {
-                    Control::Ours(model) if !lost.is_empty() => model.lost(lost.len() as u64 * MTU, false),
-                    Control::Cubic(cubic) => lost.values().for_each(|sent| cubic.lost(zero + now, *sent)),
+                    Control::Ours(model) if !lost.is_empty() => {
+                        model.lost(lost.len() as u64 * MTU, false)
+                    }
+                    Control::Cubic(cubic) => {
+                        lost.values().for_each(|sent| cubic.lost(zero + now, *sent))
+                    }
                     Control::Ours(_) | Control::Bbr(_) => {}
                 }
                 if let Control::Ours(model) = &sender.control {
@@ -238,12 +291,19 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
                 Control::Cubic(cubic) => (cubic.window(), 1e12),
             };
 
-            let least = if matches!(sender.control, Control::Ours(_)) { 10.0 } else { 2.0 };
+            let least = if matches!(sender.control, Control::Ours(_)) {
+                10.0
+            } else {
+                2.0
+            };
             let capacity = (pace * 0.002).clamp(least * MTU as f64, 256.0 * MTU as f64);
-            sender.tokens = (sender.tokens + pace * (now - sender.filled).as_secs_f64()).min(capacity);
+            sender.tokens =
+                (sender.tokens + pace * (now - sender.filled).as_secs_f64()).min(capacity);
             sender.filled = now;
 
-            while sender.tokens >= MTU as f64 && ((sender.flight.len() as u64 + 1) * MTU) as f64 <= window {
+            while sender.tokens >= MTU as f64
+                && ((sender.flight.len() as u64 + 1) * MTU) as f64 <= window
+            {
                 sender.tokens -= MTU as f64;
                 match &mut sender.control {
                     Control::Ours(model) => model.sent(zero + now),
@@ -266,7 +326,10 @@ fn run_beside(path: Path, senders: &[(Kind, Range<f64>)], seconds: usize, seed: 
             }
         }
     }
-    Outcome { capacity: path.rate / MTU as f64, seconds }
+    Outcome {
+        capacity: path.rate / MTU as f64,
+        seconds,
+    }
 }
 
 /// Times at which a sender has data.
@@ -296,13 +359,25 @@ fn a_link_is_filled_whatever_it_loses_and_its_queue_is_not() {
     ] {
         let rtt = Duration::from_millis(rtt);
         let queue = Duration::from_millis(queue);
-        let path = Path { rate, rtt, queue, loss, ..WAN };
+        let path = Path {
+            rate,
+            rtt,
+            queue,
+            loss,
+            ..WAN
+        };
         // A fast link sends as many packets in less time.
         let seconds = if rate > 20_000_000.0 { 5 } else { 20 };
         let found = run(path, &[0.0], seconds, 1);
         println!("{rate} B/s {rtt:?} queue {queue:?} loss {loss}: {found}");
-        assert!(found.shares(1)[0] > 0.9, "{rate} B/s, {rtt:?}, queue of {queue:?}, loss {loss}: {found}");
-        assert!(found.dropped(0) < 0.02, "{rate} B/s, {rtt:?}, queue of {queue:?}, loss {loss}: {found}");
+        assert!(
+            found.shares(1)[0] > 0.9,
+            "{rate} B/s, {rtt:?}, queue of {queue:?}, loss {loss}: {found}"
+        );
+        assert!(
+            found.dropped(0) < 0.02,
+            "{rate} B/s, {rtt:?}, queue of {queue:?}, loss {loss}: {found}"
+        );
     }
 }
 
@@ -310,9 +385,20 @@ fn a_link_is_filled_whatever_it_loses_and_its_queue_is_not() {
 #[test]
 fn a_sender_that_runs_late_fills_its_link() {
     for (late, share) in [(5, 0.8), (10, 0.7), (20, 0.5)] {
-        let found = run(Path { late: Duration::from_millis(late), ..WAN }, &[0.0], 10, 1);
+        let found = run(
+            Path {
+                late: Duration::from_millis(late),
+                ..WAN
+            },
+            &[0.0],
+            10,
+            1,
+        );
         println!("late {late} ms: {found}");
-        assert!(found.shares(1)[0] > share && found.dropped(0) < 0.02, "{late} ms: {found}");
+        assert!(
+            found.shares(1)[0] > share && found.dropped(0) < 0.02,
+            "{late} ms: {found}"
+        );
     }
 }
 
@@ -320,62 +406,112 @@ fn a_sender_that_runs_late_fills_its_link() {
 fn connections_share_a_link() {
     let found = run(WAN, &[0.0, 1.0, 2.0, 6.0], 40, 1);
     println!("{found}");
-    assert!(found.shares(1).iter().sum::<f64>() > 0.9 && fairness(&found.shares(1)) > 0.95, "{found}");
+    assert!(
+        found.shares(1).iter().sum::<f64>() > 0.9 && fairness(&found.shares(1)) > 0.95,
+        "{found}"
+    );
     assert!(found.dropped(0) < 0.02, "{found}");
 
     // Each connection has measured more than its share.
     let begins: Vec<f64> = (0..10).map(|n| f64::from(n) * 1.5).collect();
     let found = run(WAN, &begins, 30, 1);
     println!("{found}");
-    assert!(found.dropped(0) < 0.02 && found.shares(1).iter().sum::<f64>() > 0.9, "{found}");
-    // They drain at the same times, so that each one sees the shortest round trip, and their shares become alike.
+    assert!(
+        found.dropped(0) < 0.02 && found.shares(1).iter().sum::<f64>() > 0.9,
+        "{found}"
+    );
+    // They drain at the same times, so that each one sees the shortest round trip, and their shares
+    // become alike.
     assert!(fairness(&found.shares(20)) > 0.95, "{:?}", found.shares(20));
 }
 
-/// CUBIC gets a good part of the link, and leaves one. BBR keeps the queue full, and takes more, but not all.
+/// CUBIC gets a good part of the link, and leaves one. BBR keeps the queue full, and takes more,
+/// but not all.
 #[test]
 fn the_kernels_connections_share_a_link_with_ours() {
-    for (other, late, least) in [(Kind::Cubic, 0, 0.2), (Kind::Cubic, 20, 0.2), (Kind::Bbr, 0, 0.2)] {
-        let path = Path { late: Duration::from_millis(late), ..WAN };
+    for (other, late, least) in [
+        (Kind::Cubic, 0, 0.2),
+        (Kind::Cubic, 20, 0.2),
+        (Kind::Bbr, 0, 0.2),
+    ] {
+        let path = Path {
+            late: Duration::from_millis(late),
+            ..WAN
+        };
         let found = run_beside(path, &[(Kind::Ours, ALWAYS), (other, 1.5..f64::MAX)], 20, 1);
         println!("beside {other:?}, late {late} ms: {found}");
-        assert!(found.shares(1).iter().all(|share| *share > least), "{other:?}, late {late} ms: {found}");
+        assert!(
+            found.shares(1).iter().all(|share| *share > least),
+            "{other:?}, late {late} ms: {found}"
+        );
     }
     for other in [Kind::Cubic, Kind::Bbr] {
         for (begin, others) in [(0.0, 1.5), (5.0, 0.0)] {
-            let found = run_beside(WAN, &[(Kind::Ours, begin..f64::MAX), (other, others..f64::MAX)], 40, 1);
+            let found = run_beside(
+                WAN,
+                &[(Kind::Ours, begin..f64::MAX), (other, others..f64::MAX)],
+                40,
+                1,
+            );
             let shares = found.shares(25);
             println!("beside {other:?} from {others} s, later: {shares:.3?}");
-            assert!(shares.iter().all(|share| *share > 0.25), "{other:?} from {others} s: {shares:?}");
+            assert!(
+                shares.iter().all(|share| *share > 0.25),
+                "{other:?} from {others} s: {shares:?}"
+            );
         }
     }
 }
 
-/// Connections that claimed their share from a sender that filled the queue leave the queue short again after two drains.
+/// Connections that claimed their share from a sender that filled the queue leave the queue short
+/// again after two drains.
 #[test]
 fn a_queue_is_short_again_after_others_filled_it() {
     for (other, queue) in [(Kind::Bbr, 50), (Kind::Cubic, 400)] {
-        let path = Path { queue: Duration::from_millis(queue), ..WAN };
+        let path = Path {
+            queue: Duration::from_millis(queue),
+            ..WAN
+        };
         let ours = [0.0, 1.0, 2.0].map(|begin| (Kind::Ours, begin..f64::MAX));
-        let found = run_beside(path, &[ours.as_slice(), &[(other, 1.5..20.0)]].concat(), 50, 1);
+        let found = run_beside(
+            path,
+            &[ours.as_slice(), &[(other, 1.5..20.0)]].concat(),
+            50,
+            1,
+        );
         println!(
             "after {other:?}: {:.3?} dropped {:.4} waited {:?}",
             found.shares(41),
             found.dropped(41),
             found.waited(41)
         );
-        assert!(found.waited(41) < Duration::from_millis(45), "{other:?}: {:?}", found.waited(41));
-        assert!(found.dropped(41) < 0.001, "{other:?}: {}", found.dropped(41));
+        assert!(
+            found.waited(41) < Duration::from_millis(45),
+            "{other:?}: {:?}",
+            found.waited(41)
+        );
+        assert!(
+            found.dropped(41) < 0.001,
+            "{other:?}: {}",
+            found.dropped(41)
+        );
     }
 }
 
-/// Gateways whose clocks differ take each other for senders of another kind, but never for one that ignores loss.
+/// Gateways whose clocks differ take each other for senders of another kind, but never for one that
+/// ignores loss.
 #[test]
 fn connections_share_a_link_if_clocks_differ() {
-    let path = Path { apart: Duration::from_millis(700), ..WAN };
+    let path = Path {
+        apart: Duration::from_millis(700),
+        ..WAN
+    };
     let found = run(path, &[0.0, 0.2, 0.4, 0.6, 0.8, 1.0], 40, 1);
     println!("{found}");
-    assert!(found.dropped(20) < 0.02 && found.shares(20).iter().all(|share| *share > 0.05), "{found}");
+    assert!(
+        found.dropped(20) < 0.02 && found.shares(20).iter().all(|share| *share > 0.05),
+        "{found}"
+    );
 }
 
 #[test]
@@ -385,13 +521,24 @@ fn gateways_drain_at_the_same_times_whenever_they_started() {
     let first = Model::epoch(now, clock);
     for later in [1, 4_700, 5_000, 86_399_999].map(Duration::from_millis) {
         let apart = Model::epoch(now + later, clock + later) - first;
-        assert!(apart.as_millis().is_multiple_of(10_000), "{later:?} later: {apart:?}");
+        assert!(
+            apart.as_millis().is_multiple_of(10_000),
+            "{later:?} later: {apart:?}"
+        );
     }
 }
 
 #[test]
 fn a_path_that_becomes_longer_is_filled_again() {
-    let found = run(Path { longer: Duration::from_millis(80), ..WAN }, &[0.0], 40, 1);
+    let found = run(
+        Path {
+            longer: Duration::from_millis(80),
+            ..WAN
+        },
+        &[0.0],
+        40,
+        1,
+    );
     println!("{found}, later {:.3?}", found.shares(30));
     assert!(found.shares(30)[0] > 0.8, "{:?}", found.shares(30));
 }

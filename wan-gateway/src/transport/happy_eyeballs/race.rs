@@ -41,7 +41,8 @@ const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(150);
 const MAX_DIALLED_ADDRESSES: usize = 8;
 /// Interval of TCP keepalives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unsent bytes of flows in the kernel. It would hold megabytes, and a small message of another flow would wait behind them.
+/// Unsent bytes of flows in the kernel. It would hold megabytes, and a small message of another
+/// flow would wait behind them.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// Backlog of the listening socket.
@@ -56,11 +57,13 @@ pub(crate) fn tune(socket: &SockRef<'_>) {
     let _ = socket.set_tcp_user_timeout(Some(USER_TIMEOUT));
 }
 
-/// Configures a TCP socket for flows, which have no probes: keepalives detect a dead peer or an expired NAT mapping. BBR, if available,
-/// keeps the rate under random loss.
+/// Configures a TCP socket for flows, which have no probes: keepalives detect a dead peer or an
+/// expired NAT mapping. BBR, if available, keeps the rate under random loss.
 pub(crate) fn tune_for_flows(socket: &SockRef<'_>) {
-    let keep_alive =
-        TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL).with_interval(KEEP_ALIVE_INTERVAL).with_retries(3);
+    let keep_alive = TcpKeepalive::new()
+        .with_time(KEEP_ALIVE_INTERVAL)
+        .with_interval(KEEP_ALIVE_INTERVAL)
+        .with_retries(3);
     let _ = socket.set_tcp_keepalive(&keep_alive);
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_congestion(b"bbr");
@@ -70,7 +73,11 @@ pub(crate) fn tune_for_flows(socket: &SockRef<'_>) {
 
 /// Opens the listening TCP socket.
 pub(crate) fn listen(addr: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     if addr.is_ipv6() && addr.ip().is_unspecified() {
         SockRef::from(&socket).set_only_v6(false)?;
     }
@@ -134,19 +141,35 @@ impl Dialler {
         let mut failed: BTreeMap<&'static str, DialError> = BTreeMap::new();
         let started = Instant::now();
         let progress = Progress::default();
-        let result = tokio::time::timeout(target.deadline, self.race(target, &mut failed, &progress)).await;
+        let result =
+            tokio::time::timeout(target.deadline, self.race(target, &mut failed, &progress)).await;
         let errors = progress.errors.into_inner();
         if let Ok(Some(transport)) = result {
-            let errors = errors.into_iter().map(|(kind, error)| (kind, error.text)).collect();
+            let errors = errors
+                .into_iter()
+                .map(|(kind, error)| (kind, error.text))
+                .collect();
             let proxy = self.context.settings.proxy.is_some();
-            let transports: Vec<DelayedTransport> =
-                target.transports.iter().filter(|t| t.kind != TransportKind::Proxy || proxy).copied().collect();
-            let reason = super::origin(transport.kind(), &transports, started.elapsed(), &errors, "");
+            let transports: Vec<DelayedTransport> = target
+                .transports
+                .iter()
+                .filter(|t| t.kind != TransportKind::Proxy || proxy)
+                .copied()
+                .collect();
+            let reason = super::origin(
+                transport.kind(),
+                &transports,
+                started.elapsed(),
+                &errors,
+                "",
+            );
             return Ok(DialledTransport { transport, reason });
         }
 
-        for delayed in
-            target.transports.iter().filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
+        for delayed in target
+            .transports
+            .iter()
+            .filter(|t| t.kind != TransportKind::Proxy || self.context.settings.proxy.is_some())
         {
             failed.entry(delayed.kind.as_str()).or_insert_with(|| {
                 let at = target.addresses.join(", ");
@@ -154,8 +177,13 @@ impl Dialler {
                 if let Some(error) = errors.get(&delayed.kind) {
                     // This transport failed while another one was still silent.
                     error.clone()
-                } else if delayed.kind == TransportKind::Tcp && progress.mute.load(Ordering::Relaxed) {
-                    DialError::new(Fault::Mute, format!("{at}: connected, but no gateway answered within {within:?}"))
+                } else if delayed.kind == TransportKind::Tcp
+                    && progress.mute.load(Ordering::Relaxed)
+                {
+                    DialError::new(
+                        Fault::Mute,
+                        format!("{at}: connected, but no gateway answered within {within:?}"),
+                    )
                 } else {
                     DialError::new(Fault::Silent, format!("{at}: no answer within {within:?}"))
                 }
@@ -170,12 +198,17 @@ impl Dialler {
         failed: &mut BTreeMap<&'static str, DialError>,
         progress: &Progress,
     ) -> Option<Transport> {
-        // Over TCP, SNI names the wanted gateway; the certificate is checked for the datacenter only.
+        // Over TCP, SNI names the wanted gateway; the certificate is checked for the datacenter
+        // only.
         let domain = &self.context.settings.domain;
         let name = match (&target.expect, &target.gateway) {
             (Some(dc), Some(gateway)) => {
                 let own = format!("{gateway}.gateway.{dc}.{domain}");
-                if ServerName::try_from(own.as_str()).is_ok() { own } else { format!("gateway.{dc}.{domain}") }
+                if ServerName::try_from(own.as_str()).is_ok() {
+                    own
+                } else {
+                    format!("gateway.{dc}.{domain}")
+                }
             }
             (Some(dc), None) => format!("gateway.{dc}.{domain}"),
             (None, _) => format!("gateway.{domain}"),
@@ -184,23 +217,37 @@ impl Dialler {
         let expect = target.expect.as_deref();
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
         if let Some(proxy) = &self.context.settings.proxy
-            && let Some(delayed) = target.transports.iter().find(|t| t.kind == TransportKind::Proxy)
+            && let Some(delayed) = target
+                .transports
+                .iter()
+                .find(|t| t.kind == TransportKind::Proxy)
         {
             let may = |a: &String| self.guard.is_configured(a) || self.guard.allows_by_proxy(a);
-            let served = target.addresses.iter().filter(|a| proxy.serves(a) && may(a)).take(MAX_DIALLED_ADDRESSES);
+            let served = target
+                .addresses
+                .iter()
+                .filter(|a| proxy.serves(a) && may(a))
+                .take(MAX_DIALLED_ADDRESSES);
             for (i, address) in served.enumerate() {
-                let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
+                let after =
+                    delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
                 let name = name.clone();
                 tries.push(Box::pin(async move {
                     tokio::time::sleep(after).await;
-                    (TransportKind::Proxy, self.connect_by_proxy(proxy, address, expect, name).await)
+                    (
+                        TransportKind::Proxy,
+                        self.connect_by_proxy(proxy, address, expect, name).await,
+                    )
                 }));
             }
         }
 
         tries.push(Box::pin(async move {
             let direct = Box::pin(self.direct(target, name, progress)).await;
-            direct.map_or_else(|(kind, reason)| (kind, Err(reason)), |transport| (transport.kind(), Ok(transport)))
+            direct.map_or_else(
+                |(kind, reason)| (kind, Err(reason)),
+                |transport| (transport.kind(), Ok(transport)),
+            )
         }));
         while let Some((kind, result)) = tries.next().await {
             match result {
@@ -220,7 +267,10 @@ impl Dialler {
         name: String,
         progress: &Progress,
     ) -> Result<Transport, (TransportKind, DialError)> {
-        let first = target.transports.first().map_or(TransportKind::Quic, |t| t.kind);
+        let first = target
+            .transports
+            .first()
+            .map_or(TransportKind::Quic, |t| t.kind);
         let mut last = (first, DialError::new(Fault::Name, "no address"));
         let mut resolved: Vec<SocketAddr> = Vec::new();
         for address in &target.addresses {
@@ -229,7 +279,10 @@ impl Dialler {
                 Err(_) => match resolve(address.clone()).await {
                     Ok(found) => found,
                     Err(error) => {
-                        last = (first, DialError::new(Fault::Name, format!("{address}: {error}")));
+                        last = (
+                            first,
+                            DialError::new(Fault::Name, format!("{address}: {error}")),
+                        );
                         continue;
                     }
                 },
@@ -237,8 +290,9 @@ impl Dialler {
             if !self.guard.is_configured(address) {
                 found.retain(|addr| self.guard.allows(*addr));
                 if found.is_empty() {
-                    let text =
-                        format!("{address}: skipped: a peer advertised it, and it is an address of this machine");
+                    let text = format!(
+                        "{address}: skipped: a peer advertised it, and it is an address of this machine"
+                    );
                     last = (first, DialError::new(Fault::Other, text));
                 }
             }
@@ -250,16 +304,24 @@ impl Dialler {
         resolved.truncate(MAX_DIALLED_ADDRESSES);
         let mut tries: FuturesUnordered<Try<'_>> = FuturesUnordered::new();
 
-        for delayed in target.transports.iter().filter(|t| t.kind != TransportKind::Proxy) {
+        for delayed in target
+            .transports
+            .iter()
+            .filter(|t| t.kind != TransportKind::Proxy)
+        {
             for (i, addr) in resolved.iter().copied().enumerate() {
-                let after = delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
+                let after =
+                    delayed.after + CONNECTION_ATTEMPT_DELAY * u32::try_from(i).unwrap_or(u32::MAX);
                 let kind = delayed.kind;
                 let name = name.clone();
                 let expect = target.expect.as_deref();
                 tries.push(Box::pin(async move {
                     tokio::time::sleep(after).await;
                     let result = match kind {
-                        TransportKind::Quic => self.quic(addr, expect, target.gateway.as_deref(), &name).await,
+                        TransportKind::Quic => {
+                            self.quic(addr, expect, target.gateway.as_deref(), &name)
+                                .await
+                        }
                         _ => self.tcp(addr, expect, name, &progress.mute).await,
                     };
                     (kind, result.map_err(|error| error.about(addr)))
@@ -289,14 +351,18 @@ impl Dialler {
         gateway: Option<&str>,
         name: &str,
     ) -> Result<Transport, DialError> {
-        let crypto = QuicClientConfig::try_from(self.tls.client(expect)).map_err(DialError::other)?;
+        let crypto =
+            QuicClientConfig::try_from(self.tls.client(expect)).map_err(DialError::other)?;
         let mut client = quinn::ClientConfig::new(Arc::new(crypto));
         let trace = self.qlog.open(true, addr).await;
         client.transport_config(quic::endpoint::connection(&self.context.settings, trace));
         if let Some(gateway) = gateway {
             quic::endpoint::address_gateway(&mut client, gateway);
         }
-        let connecting = self.endpoint.connect_with(client, addr, name).map_err(DialError::other)?;
+        let connecting = self
+            .endpoint
+            .connect_with(client, addr, name)
+            .map_err(DialError::other)?;
         Ok(Transport::Quic(connecting.await?))
     }
 
@@ -309,7 +375,9 @@ impl Dialler {
     ) -> Result<Transport, DialError> {
         let stream = connect(addr).await?;
         mute.store(true, Ordering::Relaxed);
-        let result = self.handshake(stream, addr, TransportKind::Tcp, expect, name).await;
+        let result = self
+            .handshake(stream, addr, TransportKind::Tcp, expect, name)
+            .await;
         mute.store(false, Ordering::Relaxed);
         result
     }
@@ -322,7 +390,9 @@ impl Dialler {
         name: String,
     ) -> Result<Transport, DialError> {
         let (stream, addr) = connect_through_proxy(proxy, target).await?;
-        self.handshake(stream, addr, TransportKind::Proxy, expect, name).await.map_err(|error| error.about(target))
+        self.handshake(stream, addr, TransportKind::Proxy, expect, name)
+            .await
+            .map_err(|error| error.about(target))
     }
 
     async fn handshake(
@@ -338,20 +408,40 @@ impl Dialler {
         let stream = connector.connect(name, stream).await?;
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(TCP_ALPN) {
-            return Err(DialError::new(Fault::Protocol, "the server at this address is not a gateway"));
+            return Err(DialError::new(
+                Fault::Protocol,
+                "the server at this address is not a gateway",
+            ));
         }
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let peer = TcpPeer { remote, kind, via: None, dialler: true, handshake_time: None, chain };
+        let peer = TcpPeer {
+            remote,
+            kind,
+            via: None,
+            dialler: true,
+            handshake_time: None,
+            chain,
+        };
         let context = &self.context;
-        Tcp::start(stream, peer, &context.settings, &context.tasks, &context.stop)
-            .await
-            .map(|tcp| Transport::Tcp(Box::new(tcp)))
-            .map_err(|reason| DialError::new(Fault::Other, reason))
+        Tcp::start(
+            stream,
+            peer,
+            &context.settings,
+            &context.tasks,
+            &context.stop,
+        )
+        .await
+        .map(|tcp| Transport::Tcp(Box::new(tcp)))
+        .map_err(|reason| DialError::new(Fault::Other, reason))
     }
 }
 
 pub(crate) async fn connect(addr: SocketAddr) -> std::io::Result<TcpStream> {
-    let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if addr.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     tune(&SockRef::from(&socket));
     socket.connect(addr).await
 }
@@ -364,12 +454,15 @@ pub(crate) fn without_mapping(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Whether the host answers that this UDP port is closed. No answer proves nothing, as the network may be down. QUIC's own socket does not
-/// receive such errors, since it is not connected.
+/// Whether the host answers that this UDP port is closed. No answer proves nothing, as the network
+/// may be down. QUIC's own socket does not receive such errors, since it is not connected.
 pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
     let addr = without_mapping(addr);
-    let any: SocketAddr =
-        if addr.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+    let any: SocketAddr = if addr.is_ipv4() {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    };
     let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(addr).await?;
@@ -377,16 +470,23 @@ pub(crate) async fn nobody_listens(addr: SocketAddr, within: Duration) -> bool {
         socket.send(&[0]).await?;
         socket.recv(&mut [0; 16]).await
     };
-    // An unreachable network or host gives other errors, which do not prove that the process is gone.
+    // An unreachable network or host gives other errors, which do not prove that the process is
+    // gone.
     let answer: std::io::Result<usize> = match tokio::time::timeout(within, probe).await {
         Ok(answer) => answer,
         Err(_) => return false,
     };
-    answer.is_err_and(|e| matches!(e.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset))
+    answer.is_err_and(|e| {
+        matches!(
+            e.kind(),
+            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset
+        )
+    })
 }
 
-/// Resolves `host:port`, with a limit on concurrent lookups. The system's resolver blocks a thread until it times out, even if the caller
-/// is gone: without the limit, a dead resolver could use up the threads for disk access.
+/// Resolves `host:port`, with a limit on concurrent lookups. The system's resolver blocks a thread
+/// until it times out, even if the caller is gone: without the limit, a dead resolver could use up
+/// the threads for disk access.
 async fn resolve(name: String) -> std::io::Result<Vec<SocketAddr>> {
     static LOOKUPS: Semaphore = Semaphore::const_new(16);
     let permit = LOOKUPS.acquire().await.map_err(std::io::Error::other)?;
@@ -402,22 +502,31 @@ async fn resolve(name: String) -> std::io::Result<Vec<SocketAddr>> {
 impl Proxy {
     /// Connects to `host:port` through the proxy.
     pub async fn connect(&self, target: &str) -> std::io::Result<TcpStream> {
-        connect_through_proxy(self, target).await.map(|(stream, _)| stream).map_err(std::io::Error::other)
+        connect_through_proxy(self, target)
+            .await
+            .map(|(stream, _)| stream)
+            .map_err(std::io::Error::other)
     }
 }
 
-/// Connects to the first address that answers, with staggered starts, since several proxies often share a name.
-async fn first_to_answer<T, F>(addrs: &[SocketAddr], dial: impl Fn(SocketAddr) -> F) -> std::io::Result<(T, SocketAddr)>
+/// Connects to the first address that answers, with staggered starts, since several proxies often
+/// share a name.
+async fn first_to_answer<T, F>(
+    addrs: &[SocketAddr],
+    dial: impl Fn(SocketAddr) -> F,
+) -> std::io::Result<(T, SocketAddr)>
 where
     F: Future<Output = std::io::Result<T>>,
 {
-    let dialled = (0..).zip(addrs.iter().take(MAX_DIALLED_ADDRESSES)).map(|(i, addr)| {
-        let dialled = dial(*addr);
-        async move {
-            tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * i).await;
-            (dialled.await, *addr)
-        }
-    });
+    let dialled = (0..)
+        .zip(addrs.iter().take(MAX_DIALLED_ADDRESSES))
+        .map(|(i, addr)| {
+            let dialled = dial(*addr);
+            async move {
+                tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * i).await;
+                (dialled.await, *addr)
+            }
+        });
     let mut dialled: FuturesUnordered<_> = dialled.collect();
     let mut failed = std::io::Error::new(ErrorKind::NotFound, "no address");
     while let Some((result, addr)) = dialled.next().await {
@@ -430,10 +539,16 @@ where
 }
 
 /// Connects to `host:port` through a proxy, with HTTP CONNECT; also returns the proxy's address.
-pub(crate) async fn connect_through_proxy(proxy: &Proxy, target: &str) -> Result<(TcpStream, SocketAddr), DialError> {
-    let at = |error: std::io::Error| DialError::from(error).about(format!("the proxy {}", proxy.address()));
-    let request =
-        proxy.request(target).ok_or_else(|| DialError::new(Fault::Name, format!("{target:?} is no address")))?;
+pub(crate) async fn connect_through_proxy(
+    proxy: &Proxy,
+    target: &str,
+) -> Result<(TcpStream, SocketAddr), DialError> {
+    let at = |error: std::io::Error| {
+        DialError::from(error).about(format!("the proxy {}", proxy.address()))
+    };
+    let request = proxy
+        .request(target)
+        .ok_or_else(|| DialError::new(Fault::Name, format!("{target:?} is no address")))?;
     let addrs = resolve(proxy.address().to_owned()).await.map_err(at)?;
     let (mut stream, addr) = first_to_answer(&addrs, connect).await.map_err(at)?;
     stream.write_all(request.as_bytes()).await.map_err(at)?;
@@ -446,7 +561,9 @@ pub(crate) async fn connect_through_proxy(proxy: &Proxy, target: &str) -> Result
             Err(error) => return Err(at(error)),
         }
     }
-    proxy.judge(&String::from_utf8_lossy(&answer)).map_err(|error| error.about(target))?;
+    proxy
+        .judge(&String::from_utf8_lossy(&answer))
+        .map_err(|error| error.about(target))?;
     Ok((stream, addr))
 }
 
@@ -466,7 +583,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_of_several_proxies_that_is_down_keeps_nobody_from_the_others() {
-        let [silent, refuses, answers] = [1, 2, 3].map(|n| SocketAddr::from(([192, 0, 2, n], 3128)));
+        let [silent, refuses, answers] =
+            [1, 2, 3].map(|n| SocketAddr::from(([192, 0, 2, n], 3128)));
         let dial = move |addr| async move {
             match addr {
                 _ if addr == silent => std::future::pending().await,
@@ -476,6 +594,9 @@ mod tests {
         };
         let reached = first_to_answer(&[silent, refuses, answers], dial).await;
         assert_eq!(reached.unwrap(), ("connected", answers));
-        assert_eq!(first_to_answer(&[refuses], dial).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            first_to_answer(&[refuses], dial).await.unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
     }
 }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "writes files, on a thread of its own")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "writes files, on a thread of its own"
+)]
 //! Writes qlog files on a thread of their own.
 
 use std::fs::File;
@@ -68,7 +71,8 @@ impl Qlog {
         self.0.dir.borrow().is_some()
     }
 
-    /// Creates the trace of a connection; `None`: tracing is off, or the file cannot be created, which is logged.
+    /// Creates the trace of a connection; `None`: tracing is off, or the file cannot be created,
+    /// which is logged.
     pub(crate) async fn open(&self, dialled: bool, remote: SocketAddr) -> Option<QlogStream> {
         let dir = self.0.dir.borrow().clone()?;
         let generation = self.0.generation.load(Ordering::Relaxed);
@@ -79,7 +83,10 @@ impl Qlog {
             remote,
         );
         let path = dir.join(name);
-        let created = tokio::task::spawn_blocking(move || create(&dir, &path).map_err(|e| (path, e))).await.ok()?;
+        let created =
+            tokio::task::spawn_blocking(move || create(&dir, &path).map_err(|e| (path, e)))
+                .await
+                .ok()?;
         let file = match created {
             Ok(file) => file,
             Err((path, error)) => {
@@ -89,13 +96,21 @@ impl Qlog {
         };
 
         let disk = self.disk()?;
-        let writer =
-            Writer { shared: Arc::clone(&self.0), generation, file: Arc::new(file), records: Records::default(), disk };
+        let writer = Writer {
+            shared: Arc::clone(&self.0),
+            generation,
+            file: Arc::new(file),
+            records: Records::default(),
+            disk,
+        };
         let mut config = QlogConfig::default();
         config
             .writer(Box::new(writer))
             .title(Some(format!("causeway gateway {}", self.0.node)))
-            .description(Some(format!("{} {remote}", if dialled { "dialled" } else { "accepted from" })))
+            .description(Some(format!(
+                "{} {remote}",
+                if dialled { "dialled" } else { "accepted from" }
+            )))
             .start_time(Instant::now());
         config.into_stream()
     }
@@ -116,7 +131,9 @@ impl Qlog {
 
 fn create(dir: &Path, path: &Path) -> io::Result<File> {
     std::fs::create_dir_all(dir)?;
-    let names = std::fs::read_dir(dir)?.filter_map(|e| e.ok()?.file_name().into_string().ok()).collect();
+    let names = std::fs::read_dir(dir)?
+        .filter_map(|e| e.ok()?.file_name().into_string().ok())
+        .collect();
     for old in surplus(names) {
         // It may have been deleted already.
         let _ = std::fs::remove_file(dir.join(old));
@@ -149,7 +166,10 @@ impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.shared.generation.load(Ordering::Relaxed) == self.generation
             && let Some(record) = self.records.push(bytes)
-            && self.disk.try_send((Arc::clone(&self.file), record)).is_err()
+            && self
+                .disk
+                .try_send((Arc::clone(&self.file), record))
+                .is_err()
         {
             metrics::counter!("causeway_gateway_qlog_dropped_total").increment(1);
         }

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "opens the UDP socket, draws connection IDs")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "opens the UDP socket, draws connection IDs"
+)]
 //! Opens the QUIC endpoint, and configures its connections.
 
 use std::io;
@@ -22,7 +25,8 @@ use crate::transport::{Congestion, Settings};
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle timeout of a connection; must outlast a blackout of three seconds.
 const IDLE_TIMEOUT_MS: u32 = 6000;
-/// Assumed round trip before the first measurement; lost first packets are retransmitted after three times this.
+/// Assumed round trip before the first measurement; lost first packets are retransmitted after
+/// three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Streams that the peer may open before its greeting.
 const MAX_STREAMS_BEFORE_GREETING: u32 = 128;
@@ -32,7 +36,10 @@ const MAX_GOSSIP_STREAMS: u32 = 16;
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Settings of a connection; `trace`: output for qlog.
-pub(crate) fn connection(settings: &Settings, trace: Option<quinn::QlogStream>) -> Arc<TransportConfig> {
+pub(crate) fn connection(
+    settings: &Settings,
+    trace: Option<quinn::QlogStream>,
+) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
@@ -55,13 +62,20 @@ pub(crate) fn connection(settings: &Settings, trace: Option<quinn::QlogStream>) 
 
 fn path_model() -> PathModel {
     // Where the clocks of gateways differ, only the connections of each one drain at the same time.
-    PathModel::new(Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+    PathModel::new(
+        Instant::now(),
+        SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
+    )
 }
 
 fn socket(listen: Option<SocketAddr>) -> io::Result<std::net::UdpSocket> {
     // Not connected and bound to any address, so that links survive a change of our own address.
     let open = |addr: SocketAddr| {
-        let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
+        let socket = socket2::Socket::new(
+            socket2::Domain::for_address(addr),
+            socket2::Type::DGRAM,
+            None,
+        )?;
         if addr.is_ipv6() && addr.ip().is_unspecified() {
             socket.set_only_v6(false)?;
         }
@@ -78,8 +92,8 @@ fn socket(listen: Option<SocketAddr>) -> io::Result<std::net::UdpSocket> {
     }
 }
 
-/// Generates connection IDs that name the gateway. quinn's default generator recognises IDs of an earlier process and drops their packets
-/// silently, where a stateless reset is needed.
+/// Generates connection IDs that name the gateway. quinn's default generator recognises IDs of an
+/// earlier process and drops their packets silently, where a stateless reset is needed.
 #[derive(Debug)]
 struct ConnectionIds(ServerId);
 
@@ -101,14 +115,18 @@ fn connection_id(of: ServerId) -> quinn::ConnectionId {
     quinn::ConnectionId::new(&of.connection_id(rand::random()))
 }
 
-/// Puts the ID of this gateway into the first packet, so that another one behind the same address forwards it.
+/// Puts the ID of this gateway into the first packet, so that another one behind the same address
+/// forwards it.
 pub(crate) fn address_gateway(client: &mut quinn::ClientConfig, gateway: &str) {
     let id = ServerId::of(gateway);
     client.initial_dst_cid_provider(Arc::new(move || connection_id(id)));
 }
 
 /// Settings for accepting connections.
-pub(crate) fn server(settings: &Settings, tls: &Tls) -> Result<quinn::ServerConfig, NoInitialCipherSuite> {
+pub(crate) fn server(
+    settings: &Settings,
+    tls: &Tls,
+) -> Result<quinn::ServerConfig, NoInitialCipherSuite> {
     let crypto = QuicServerConfig::try_from(tls.quic_server())?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     server
@@ -120,7 +138,8 @@ pub(crate) fn server(settings: &Settings, tls: &Tls) -> Result<quinn::ServerConf
     Ok(server)
 }
 
-/// Opens the endpoint of the gateway `own`. `listen`: `None` for any port; `server`: `None` to accept no connections.
+/// Opens the endpoint of the gateway `own`. `listen`: `None` for any port; `server`: `None` to
+/// accept no connections.
 pub(crate) fn endpoint(
     own: &str,
     listen: Option<SocketAddr>,
@@ -134,5 +153,9 @@ pub(crate) fn endpoint(
     let runtime = Arc::new(quinn::TokioRuntime);
     let socket = Arc::new(Socket::new(socket(listen)?)?);
     let (shared, lan) = lan::forwarder::share(socket.clone(), own);
-    Ok((Endpoint::new_with_abstract_socket(config, server, shared, runtime)?, lan, socket))
+    Ok((
+        Endpoint::new_with_abstract_socket(config, server, shared, runtime)?,
+        lan,
+        socket,
+    ))
 }

@@ -1,10 +1,13 @@
-//! Forwards QUIC packets between the gateways of one datacenter, so that each can be reached at a shared address.
+//! Forwards QUIC packets between the gateways of one datacenter, so that each can be reached at a
+//! shared address.
 //!
-//! Behind a load balancer or port forwarding, a client's packets may arrive at any gateway. Their [`ServerId`] names the right one. The
-//! receiving gateway forwards them as datagrams of a QUIC connection between the two (packet forwarding). Responses return the same way, since the
-//! client accepts them from the shared address only.
+//! Behind a load balancer or port forwarding, a client's packets may arrive at any gateway. Their
+//! [`ServerId`] names the right one. The receiving gateway forwards them as datagrams of a QUIC
+//! connection between the two (packet forwarding). Responses return the same way, since the client
+//! accepts them from the shared address only.
 //!
-//! QUIC sees such a client under a virtual address ([`Via`]), which leads back to the forwarding gateway.
+//! QUIC sees such a client under a virtual address ([`Via`]), which leads back to the forwarding
+//! gateway.
 
 pub(crate) mod forwarder;
 
@@ -39,27 +42,38 @@ impl Via {
                 let ip = Ipv6Addr::from([p, q, r, s, a, b, c, d, 0, 0, 0, 0, w, x, y, z]);
                 SocketAddr::new(ip.into(), client.port())
             }
-            SocketAddr::V6(client) => {
-                SocketAddrV6::new(*client.ip(), client.port(), VIRTUAL_FLOW_LABEL, u32::from_be_bytes(self.gateway.0))
-                    .into()
-            }
+            SocketAddr::V6(client) => SocketAddrV6::new(
+                *client.ip(),
+                client.port(),
+                VIRTUAL_FLOW_LABEL,
+                u32::from_be_bytes(self.gateway.0),
+            )
+            .into(),
         }
     }
 
     /// Decodes a virtual address; `None`: a real address.
     pub(crate) fn of(address: SocketAddr) -> Option<Self> {
-        let SocketAddr::V6(address) = address else { return None };
+        let SocketAddr::V6(address) = address else {
+            return None;
+        };
         if address.flowinfo() == VIRTUAL_FLOW_LABEL {
             let gateway = ServerId(address.scope_id().to_be_bytes());
-            return Some(Self { gateway, client: SocketAddr::new((*address.ip()).into(), address.port()) });
+            return Some(Self {
+                gateway,
+                client: SocketAddr::new((*address.ip()).into(), address.port()),
+            });
         }
         let [p, q, r, s, a, b, c, d, _, _, _, _, w, x, y, z] = address.ip().octets();
         let client = SocketAddrV4::new(Ipv4Addr::new(w, x, y, z), address.port());
-        ([p, q, r, s] == VIRTUAL_ADDRESS_PREFIX)
-            .then_some(Self { gateway: ServerId([a, b, c, d]), client: client.into() })
+        ([p, q, r, s] == VIRTUAL_ADDRESS_PREFIX).then_some(Self {
+            gateway: ServerId([a, b, c, d]),
+            client: client.into(),
+        })
     }
 
-    /// Whether QUIC can validate the address by a Retry token. It compares the whole address with the token, which does not hold all of it.
+    /// Whether QUIC can validate the address by a Retry token. It compares the whole address with
+    /// the token, which does not hold all of it.
     pub(crate) fn may_retry(address: SocketAddr) -> bool {
         Self::of(address).is_none_or(|via| via.client.is_ipv4())
     }
@@ -70,8 +84,8 @@ pub(crate) fn client(address: SocketAddr) -> SocketAddr {
     Via::of(address).map_or(address, |via| via.client)
 }
 
-/// Local addresses at which packets for other gateways arrived, by client. Responses have to come from there: for an anycast address, the
-/// kernel would choose another one.
+/// Local addresses at which packets for other gateways arrived, by client. Responses have to come
+/// from there: for an anycast address, the kernel would choose another one.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals(HashMap<SocketAddr, IpAddr>);
 
@@ -153,22 +167,36 @@ mod tests {
     fn clients_behind_another_gateway_have_an_address() {
         for client in CLIENTS {
             let client: SocketAddr = client.parse().unwrap();
-            let via = Via { gateway: ServerId::of("s2"), client };
+            let via = Via {
+                gateway: ServerId::of("s2"),
+                client,
+            };
             assert_eq!(Via::of(via.address()), Some(via));
             assert_eq!(super::client(via.address()), client);
             assert_eq!(Via::may_retry(via.address()), client.is_ipv4());
-            assert_ne!(via.address(), Via { gateway: ServerId::of("s3"), client }.address());
+            assert_ne!(
+                via.address(),
+                Via {
+                    gateway: ServerId::of("s3"),
+                    client
+                }
+                .address()
+            );
         }
         for other in ["198.51.100.7:40001", "[2001:db8::1]:443", "[fd00::1]:443"] {
             let other: SocketAddr = other.parse().unwrap();
-            assert_eq!((Via::of(other), super::client(other), Via::may_retry(other)), (None, other, true));
+            assert_eq!(
+                (Via::of(other), super::client(other), Via::may_retry(other)),
+                (None, other, true)
+            );
         }
     }
 
     #[test]
     fn arrivals_are_bounded() {
         let mut arrivals = Arrivals::default();
-        let client = |port: usize| SocketAddr::from(([198, 51, 100, 7], u16::try_from(port).unwrap()));
+        let client =
+            |port: usize| SocketAddr::from(([198, 51, 100, 7], u16::try_from(port).unwrap()));
         let anycast = IpAddr::from([198, 51, 100, 2]);
         (0..=MAX_CLIENTS).for_each(|port| arrivals.note(client(port), anycast));
         assert_eq!(arrivals.of(client(MAX_CLIENTS)), Some(anycast));
@@ -180,11 +208,23 @@ mod tests {
         let packet = Bytes::from_static(b"packet");
         for client in CLIENTS {
             let client: SocketAddr = client.parse().unwrap();
-            let crossed = |from| ForwardedPacket::decode(ForwardedPacket::encode(from, client, &packet));
-            assert_eq!(crossed(true), Some(ForwardedPacket::From(client, packet.clone())));
-            assert_eq!(crossed(false), Some(ForwardedPacket::To(client, packet.clone())));
+            let crossed =
+                |from| ForwardedPacket::decode(ForwardedPacket::encode(from, client, &packet));
+            assert_eq!(
+                crossed(true),
+                Some(ForwardedPacket::From(client, packet.clone()))
+            );
+            assert_eq!(
+                crossed(false),
+                Some(ForwardedPacket::To(client, packet.clone()))
+            );
         }
-        for bad in [&b""[..], b"\x01short", b"\x03longer, too short", b"\x07a much longer one, of no kind"] {
+        for bad in [
+            &b""[..],
+            b"\x01short",
+            b"\x03longer, too short",
+            b"\x07a much longer one, of no kind",
+        ] {
             assert_eq!(ForwardedPacket::decode(Bytes::from_static(bad)), None);
         }
     }

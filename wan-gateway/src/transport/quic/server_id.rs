@@ -1,7 +1,8 @@
 //! Connection IDs that name the gateway, so that several gateways can share one address.
 //!
-//! They have the plaintext format of QUIC-LB (draft-ietf-quic-load-balancers), by which a load balancer can route. Behind any other load
-//! balancer, the gateways forward packets to each other ([`super::lan`]).
+//! They have the plaintext format of QUIC-LB (draft-ietf-quic-load-balancers), by which a load
+//! balancer can route. Behind any other load balancer, the gateways forward packets to each other
+//! ([`super::lan`]).
 
 /// Length of a connection ID in bytes: first octet, server ID, nonce.
 pub(crate) const LENGTH: usize = 12;
@@ -25,7 +26,8 @@ impl ServerId {
         [FIRST_OCTET, a, b, c, d, e, f, g, h, i, j, k]
     }
 
-    /// Gateway in the destination connection ID of a QUIC packet; `None`: not an ID of [`Self::connection_id`].
+    /// Gateway in the destination connection ID of a QUIC packet; `None`: not an ID of
+    /// [`Self::connection_id`].
     pub(crate) fn of_packet(packet: &[u8]) -> Option<Self> {
         let (first, rest) = packet.split_first()?;
         let id = if first & 0x80 == 0 {

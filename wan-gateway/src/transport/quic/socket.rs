@@ -1,14 +1,16 @@
 //! The UDP socket, with moderated wakeups.
 //!
-//! A WAN delivers the packets of a bulk transfer one by one. Waking up for each, acknowledging it and passing it on costs several times as
-//! much as decrypting it. So during such a transfer the socket is read at intervals, as network cards moderate their interrupts. The peer
-//! gets one acknowledgement for each interval, and so wakes up as seldom.
+//! A WAN delivers the packets of a bulk transfer one by one. Waking up for each, acknowledging it
+//! and passing it on costs several times as much as decrypting it. So during such a transfer the
+//! socket is read at intervals, as network cards moderate their interrupts. The peer gets one
+//! acknowledgement for each interval, and so wakes up as seldom.
 
 pub(crate) mod io;
 
 use std::time::{Duration, Instant};
 
-/// Pause between two reads. Timers round up to the next millisecond, which makes the interval about 2 ms, that of quinn's bursts.
+/// Pause between two reads. Timers round up to the next millisecond, which makes the interval about
+/// 2 ms, that of quinn's bursts.
 const READ_PAUSE: Duration = Duration::from_millis(1);
 /// Shortest round trip to which pauses at both ends add a tenth at most.
 const MIN_MODERATED_RTT: Duration = Duration::from_millis(40);
@@ -31,9 +33,12 @@ pub(crate) fn is_bulk(packets: u64, time: Duration) -> bool {
     rate(packets, time) >= MIN_MODERATED_RATE
 }
 
-/// Whether all links can afford pauses. They share the socket, and one neighbour's transfer must not slow down the calls of a near one.
+/// Whether all links can afford pauses. They share the socket, and one neighbour's transfer must
+/// not slow down the calls of a near one.
 pub(crate) fn are_far(round_trips: impl Iterator<Item = Duration>) -> bool {
-    round_trips.min().is_some_and(|nearest| nearest >= MIN_MODERATED_RTT)
+    round_trips
+        .min()
+        .is_some_and(|nearest| nearest >= MIN_MODERATED_RTT)
 }
 
 /// Decides whether to pause between reads.

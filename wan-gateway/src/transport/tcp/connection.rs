@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "runs TCP connections and measures their round trips")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runs TCP connections and measures their round trips"
+)]
 //! A connection over TLS and TCP.
 
 use std::future::poll_fn;
@@ -20,19 +23,25 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, D
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_CHUNK_BYTES, MAX_PAYLOAD_BYTES, PREFIX, parse, prefix};
-use crate::transport::{CloseCode, DisconnectReason, ReadError, ReceivedFrame, SendError, Settings, TransportKind};
+use super::{
+    ACCEPTOR, CLOSE, DATAGRAM, DIALLER, MAX_CHUNK_BYTES, MAX_PAYLOAD_BYTES, PREFIX, parse, prefix,
+};
+use crate::transport::{
+    CloseCode, DisconnectReason, ReadError, ReceivedFrame, SendError, Settings, TransportKind,
+};
 
 /// Buffer between HTTP/2 and the framing, in bytes.
 const PIPE_BUFFER_BYTES: usize = 128 << 10;
 /// Concurrent calls from the peer.
 const MAX_STREAMS: u32 = 8192;
-/// Largest HTTP/2 header list, in bytes. It holds hardly anything, since calls carry their headers in frames. h2's default is 16 MiB.
+/// Largest HTTP/2 header list, in bytes. It holds hardly anything, since calls carry their headers
+/// in frames. h2's default is 16 MiB.
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
-/// Streams that the peer may reset before they are accepted. More end the connection, as protection against HTTP/2 rapid reset
-/// (CVE-2023-44487). Hedged calls cause many resets at once.
+/// Streams that the peer may reset before they are accepted. More end the connection, as protection
+/// against HTTP/2 rapid reset (CVE-2023-44487). Hedged calls cause many resets at once.
 const MAX_PENDING_RESET_STREAMS: usize = 1024;
-/// How long h2 keeps a stream that was reset here, and drops late responses to it. Longer than the longest round trip.
+/// How long h2 keeps a stream that was reset here, and drops late responses to it. Longer than the
+/// longest round trip.
 const RESET_STREAM_DURATION: Duration = Duration::from_secs(10);
 /// Received gossip frames waiting to be read.
 const MAX_QUEUED_FRAMES: usize = 16;
@@ -86,12 +95,17 @@ struct Shared {
     was_leap: AtomicBool,
 }
 
-/// Returns the new round trip in microseconds, and whether the sample was a leap. The value rises at once and falls slowly, so that packets
-/// behind a long transfer do not count as lost. After a leap it also falls at once: a blackout may have caused it, and a long round trip
-/// would delay the detection of the next one by seconds.
+/// Returns the new round trip in microseconds, and whether the sample was a leap. The value rises
+/// at once and falls slowly, so that packets behind a long transfer do not count as lost. After a
+/// leap it also falls at once: a blackout may have caused it, and a long round trip would delay the
+/// detection of the next one by seconds.
 fn smoothed(old: u64, new: u64, first: bool, was_leap: bool) -> (u64, bool) {
     let leap = new > old.saturating_mul(3);
-    let rtt = if first || was_leap || new > old { new } else { old - (old - new) / 2 };
+    let rtt = if first || was_leap || new > old {
+        new
+    } else {
+        old - (old - new) / 2
+    };
     (rtt, leap)
 }
 
@@ -127,13 +141,15 @@ impl Tcp {
             .initial_window_size(settings.stream_window)
             .initial_connection_window_size(settings.first_window())
             .initial_max_send_streams(MAX_STREAMS as usize)
-            // By default h2 keeps 50 reset streams for a second, and closes the connection after 1,024 responses to forgotten ones. Both
-            // ends are authenticated, and many calls that time out together are no attack.
+            // By default h2 keeps 50 reset streams for a second, and closes the connection after
+            // 1,024 responses to forgotten ones. Both ends are authenticated, and many calls that
+            // time out together are no attack.
             .max_concurrent_reset_streams(MAX_STREAMS as usize)
             .reset_stream_duration(RESET_STREAM_DURATION)
             .max_local_error_reset_streams(None)
             .max_send_buffer_size(SEND_BUFFER_BYTES);
-        let (requests, mut connection) = builder.handshake(client).await.map_err(|e| e.to_string())?;
+        let (requests, mut connection) =
+            builder.handshake(client).await.map_err(|e| e.to_string())?;
 
         let (window, mut wider) = watch::channel(settings.first_window());
         let wider_too = wider.clone();
@@ -144,7 +160,9 @@ impl Tcp {
             code: AtomicU32::new(CloseCode::Stopping as u32),
             received: AtomicU64::new(0),
             sent: AtomicU64::new(0),
-            rtt_us: AtomicU64::new(u64::try_from(peer.handshake_time.unwrap_or(INITIAL_RTT).as_micros()).unwrap_or(0)),
+            rtt_us: AtomicU64::new(
+                u64::try_from(peer.handshake_time.unwrap_or(INITIAL_RTT).as_micros()).unwrap_or(0),
+            ),
             sampled: AtomicBool::new(false),
             probe_sent_at: Mutex::new(None),
             was_leap: AtomicBool::new(false),
@@ -186,15 +204,31 @@ impl Tcp {
             }
         });
 
-        let (mine, theirs) = if peer.dialler { (DIALLER, ACCEPTOR) } else { (ACCEPTOR, DIALLER) };
-        let pump = Pump { mine, theirs, shared: Arc::clone(&shared), datagrams: in_tx };
+        let (mine, theirs) = if peer.dialler {
+            (DIALLER, ACCEPTOR)
+        } else {
+            (ACCEPTOR, DIALLER)
+        };
+        let pump = Pump {
+            mine,
+            theirs,
+            shared: Arc::clone(&shared),
+            datagrams: in_tx,
+        };
         tasks.spawn(async move {
             let closed = Box::pin(pump.run(io, client_far, server_far, out_rx)).await;
             end_tx.send_replace(Some(closed));
             over.cancel();
         });
 
-        let TcpPeer { remote, kind, via, chain, dialler: dialled, .. } = peer;
+        let TcpPeer {
+            remote,
+            kind,
+            via,
+            chain,
+            dialler: dialled,
+            ..
+        } = peer;
         Ok(Self {
             remote,
             kind,
@@ -230,10 +264,16 @@ impl Tcp {
     /// Opens a stream for a call.
     pub(crate) async fn open_bi(&self) -> Result<(SendHalf, RecvHalf), SendError> {
         let (answer, send) = self.request(CALL_URI).await?;
-        Ok((SendHalf(Arc::new(Mutex::new(send))), RecvHalf::Requested(answer)))
+        Ok((
+            SendHalf(Arc::new(Mutex::new(send))),
+            RecvHalf::Requested(answer),
+        ))
     }
 
-    async fn request(&self, uri: &'static str) -> Result<(ResponseFuture, SendStream<Bytes>), SendError> {
+    async fn request(
+        &self,
+        uri: &'static str,
+    ) -> Result<(ResponseFuture, SendStream<Bytes>), SendError> {
         let mut requests = self.requests.clone().ready().await?;
         let request = http::Request::post(uri).body(())?;
         Ok(requests.send_request(request, false)?)
@@ -270,7 +310,9 @@ impl Tcp {
         let read = async {
             let mut bytes = Vec::new();
             while let Some(chunk) = body.data().await {
-                let Ok(chunk) = chunk else { return ReceivedFrame::Broken };
+                let Ok(chunk) = chunk else {
+                    return ReceivedFrame::Broken;
+                };
                 // Fails only for more bytes than were received.
                 let _ = body.flow_control().release_capacity(chunk.len());
                 if bytes.len() + chunk.len() > limit {
@@ -280,7 +322,9 @@ impl Tcp {
             }
             ReceivedFrame::Whole(bytes)
         };
-        let frame = tokio::time::timeout(within, read).await.unwrap_or(ReceivedFrame::Broken);
+        let frame = tokio::time::timeout(within, read)
+            .await
+            .unwrap_or(ReceivedFrame::Broken);
         if matches!(frame, ReceivedFrame::Whole(_)) {
             // Fails if the peer no longer waits.
             let _ = respond.send_response(http::Response::new(()), true);
@@ -302,16 +346,28 @@ impl Tcp {
 
     /// Notes that a probe is being sent.
     pub(crate) fn probe_sent(&self) {
-        self.shared.probe_sent_at.lock().get_or_insert_with(Instant::now);
+        self.shared
+            .probe_sent_at
+            .lock()
+            .get_or_insert_with(Instant::now);
     }
 
     /// Updates the round trip after the answer to a probe.
     pub(crate) fn probe_answered(&self) {
-        let Some(sent_at) = self.shared.probe_sent_at.lock().take() else { return };
-        let new = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
+        let Some(sent_at) = self.shared.probe_sent_at.lock().take() else {
+            return;
+        };
+        let new = u64::try_from(sent_at.elapsed().as_micros())
+            .unwrap_or(u64::MAX)
+            .max(1);
         let old = self.shared.rtt_us.load(Ordering::Relaxed);
         let first = !self.shared.sampled.swap(true, Ordering::Relaxed);
-        let (rtt, leap) = smoothed(old, new, first, self.shared.was_leap.load(Ordering::Relaxed));
+        let (rtt, leap) = smoothed(
+            old,
+            new,
+            first,
+            self.shared.was_leap.load(Ordering::Relaxed),
+        );
         self.shared.rtt_us.store(rtt, Ordering::Relaxed);
         self.shared.was_leap.store(leap, Ordering::Relaxed);
     }
@@ -365,8 +421,13 @@ async fn incoming(
         match request.uri().path() {
             "/call" => {
                 // Fails if the stream was cancelled meanwhile, which does not concern the others.
-                let Ok(send) = respond.send_response(http::Response::new(()), false) else { continue };
-                let _ = calls.try_send((SendHalf(Arc::new(Mutex::new(send))), RecvHalf::Open(request.into_body())));
+                let Ok(send) = respond.send_response(http::Response::new(()), false) else {
+                    continue;
+                };
+                let _ = calls.try_send((
+                    SendHalf(Arc::new(Mutex::new(send))),
+                    RecvHalf::Open(request.into_body()),
+                ));
             }
             "/say" => {
                 let _ = frames.try_send((request.into_body(), respond));
@@ -417,9 +478,13 @@ impl Pump {
             let mut head = [0; PREFIX];
             read.read_exact(&mut head).await?;
             let Some((channel, length)) = parse(head) else {
-                return Ok(DisconnectReason::gone("the other gateway sends what is no frame"));
+                return Ok(DisconnectReason::gone(
+                    "the other gateway sends what is no frame",
+                ));
             };
-            let Some(payload) = buffer.get_mut(..length) else { return Ok(DisconnectReason::gone("a frame too long")) };
+            let Some(payload) = buffer.get_mut(..length) else {
+                return Ok(DisconnectReason::gone("a frame too long"));
+            };
             read.read_exact(payload).await?;
             match channel {
                 DATAGRAM => {
@@ -428,13 +493,17 @@ impl Pump {
                     continue;
                 }
                 CLOSE => {
-                    let code = payload.first_chunk::<4>().map_or(0, |code| u32::from_be_bytes(*code));
+                    let code = payload
+                        .first_chunk::<4>()
+                        .map_or(0, |code| u32::from_be_bytes(*code));
                     return Ok(DisconnectReason::by_peer(u64::from(code)));
                 }
                 channel if channel == self.mine => client.write_all(payload).await?,
                 _ => server.write_all(payload).await?,
             }
-            self.shared.received.fetch_add(length as u64, Ordering::Relaxed);
+            self.shared
+                .received
+                .fetch_add(length as u64, Ordering::Relaxed);
         }
     }
 
@@ -485,7 +554,9 @@ impl Pump {
 
             write.write_all(&frame).await?;
             write.flush().await?;
-            self.shared.sent.fetch_add(frame.len() as u64, Ordering::Relaxed);
+            self.shared
+                .sent
+                .fetch_add(frame.len() as u64, Ordering::Relaxed);
         }
     }
 }
@@ -514,7 +585,11 @@ impl SendHalf {
                         }
                     }
                     let size = stream.capacity().min(rest.len());
-                    Poll::Ready(stream.send_data(rest.split_to(size), false).map_err(io::Error::other))
+                    Poll::Ready(
+                        stream
+                            .send_data(rest.split_to(size), false)
+                            .map_err(io::Error::other),
+                    )
                 })
                 .await?;
             }
@@ -531,7 +606,8 @@ impl SendHalf {
         self.0.lock().send_reset(Reason::CANCEL);
     }
 
-    /// Completes once the peer has reset the stream. Poll it in the task that writes, since HTTP/2 wakes only one task.
+    /// Completes once the peer has reset the stream. Poll it in the task that writes, since HTTP/2
+    /// wakes only one task.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         let stream = Arc::clone(&self.0);
         poll_fn(move |cx| stream.lock().poll_reset(cx).map(|_| ()))
@@ -548,7 +624,11 @@ pub(crate) enum RecvHalf {
 }
 
 fn cut(error: h2::Error) -> ReadError {
-    if error.is_reset() { ReadError::Reset } else { ReadError::Lost(error.to_string()) }
+    if error.is_reset() {
+        ReadError::Reset
+    } else {
+        ReadError::Lost(error.to_string())
+    }
 }
 
 impl RecvHalf {
@@ -556,7 +636,9 @@ impl RecvHalf {
     pub(crate) async fn read(&mut self) -> Result<Option<Bytes>, ReadError> {
         loop {
             match self {
-                Self::Requested(answer) => *self = Self::Open(answer.await.map_err(cut)?.into_body()),
+                Self::Requested(answer) => {
+                    *self = Self::Open(answer.await.map_err(cut)?.into_body())
+                }
                 Self::Open(body) => match body.data().await {
                     Some(Ok(bytes)) => {
                         // Fails only for more bytes than were received.

@@ -1,4 +1,5 @@
-//! Serves connections of DNS over HTTPS: HTTP/2, and HTTP/1.1 for clients that support nothing else.
+//! Serves connections of DNS over HTTPS: HTTP/2, and HTTP/1.1 for clients that support nothing
+//! else.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -58,7 +59,9 @@ pub(crate) async fn serve(
     let connection = async {
         if http2 {
             let mut builder = http2::Builder::new(Streams(tasks));
-            builder.max_concurrent_streams(MAX_IN_FLIGHT as u32).max_header_list_size(MAX_HEAD_BYTES as u32);
+            builder
+                .max_concurrent_streams(MAX_IN_FLIGHT as u32)
+                .max_header_list_size(MAX_HEAD_BYTES as u32);
             builder.serve_connection(io, service).await
         } else {
             // The idle timeout also covers heads.
@@ -88,12 +91,20 @@ async fn answer(
     let found = match query(&parts) {
         Ok(Query::Whole(bytes)) if bytes.len() > MAX_QUERY_BYTES => Err(TOO_LONG),
         Ok(Query::Whole(bytes)) => Ok(bytes),
-        Ok(Query::InBody) => match timeout(QUERY_TIMEOUT, Limited::new(body, MAX_QUERY_BYTES).collect()).await {
-            Ok(Ok(body)) => Ok(body.to_bytes().into()),
-            Ok(Err(error)) if error.is::<LengthLimitError>() => Err(TOO_LONG),
-            Ok(Err(_)) => Err(QueryError(StatusCode::BAD_REQUEST, "the body could not be read")),
-            Err(_) => Err(QueryError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
-        },
+        Ok(Query::InBody) => {
+            match timeout(QUERY_TIMEOUT, Limited::new(body, MAX_QUERY_BYTES).collect()).await {
+                Ok(Ok(body)) => Ok(body.to_bytes().into()),
+                Ok(Err(error)) if error.is::<LengthLimitError>() => Err(TOO_LONG),
+                Ok(Err(_)) => Err(QueryError(
+                    StatusCode::BAD_REQUEST,
+                    "the body could not be read",
+                )),
+                Err(_) => Err(QueryError(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "the body did not arrive in time",
+                )),
+            }
+        }
         Err(reason) => Err(reason),
     };
     let bytes = match found {
@@ -104,8 +115,14 @@ async fn answer(
     let _in_flight = traffic.begin();
     match shared.over_stream(&bytes, client, Protocol::Https).await {
         Some(answer) => answered(answer),
-        None => refused(&QueryError(StatusCode::BAD_REQUEST, "the message is no query")),
+        None => refused(&QueryError(
+            StatusCode::BAD_REQUEST,
+            "the message is no query",
+        )),
     }
 }
 
-const TOO_LONG: QueryError = QueryError(StatusCode::PAYLOAD_TOO_LARGE, "a query has 4096 bytes at most");
+const TOO_LONG: QueryError = QueryError(
+    StatusCode::PAYLOAD_TOO_LARGE,
+    "a query has 4096 bytes at most",
+);

@@ -11,7 +11,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hickory_net::xfer::Protocol;
 use quinn::crypto::rustls::QuicServerConfig;
-use quinn::{Connection, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TransportConfig, VarInt};
+use quinn::{
+    Connection, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, TransportConfig, VarInt,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -22,11 +24,11 @@ use crate::server::tcp::connections::ConnectionLimit;
 use crate::server::tcp::{MAX_IN_FLIGHT, MAX_QUERY_BYTES, QUERY_TIMEOUT, WRITE_TIMEOUT};
 
 const ALPN: &[&[u8]] = &[b"doq"];
-/// The protocol of requests. hickory has a variant for QUIC only together with its own QUIC transport, which is not built. Responses are
-/// the same as over TLS.
+/// The protocol of requests. hickory has a variant for QUIC only together with its own QUIC
+/// transport, which is not built. Responses are the same as over TLS.
 const PROTOCOL: Protocol = Protocol::Tls;
-/// Maximum number of handshakes with clients that have not proven their address. Further clients must prove it first, which takes a round
-/// trip.
+/// Maximum number of handshakes with clients that have not proven their address. Further clients
+/// must prove it first, which takes a round trip.
 const MAX_UNPROVEN_HANDSHAKES: usize = 64;
 
 // Error codes of RFC 9250, section 4.3.
@@ -36,7 +38,8 @@ const EXCESSIVE_LOAD: VarInt = VarInt::from_u32(4);
 
 /// Creates the endpoint on a bound socket.
 pub(crate) fn listen(socket: UdpSocket, material: &Arc<Material>) -> io::Result<Endpoint> {
-    let crypto = QuicServerConfig::try_from(dns_server(material, ALPN)).map_err(io::Error::other)?;
+    let crypto =
+        QuicServerConfig::try_from(dns_server(material, ALPN)).map_err(io::Error::other)?;
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(MAX_IN_FLIGHT as u32))
@@ -46,10 +49,16 @@ pub(crate) fn listen(socket: UdpSocket, material: &Arc<Material>) -> io::Result<
         .send_window(256 << 10);
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
     server.transport_config(Arc::new(transport));
-    Endpoint::new(EndpointConfig::default(), Some(server), socket, Arc::new(quinn::TokioRuntime))
+    Endpoint::new(
+        EndpointConfig::default(),
+        Some(server),
+        socket,
+        Arc::new(quinn::TokioRuntime),
+    )
 }
 
-/// Accepts connections until `stop`. Each handshake has its own task, so that slow clients do not block others.
+/// Accepts connections until `stop`. Each handshake has its own task, so that slow clients do not
+/// block others.
 pub(crate) async fn accept(
     endpoint: Endpoint,
     shared: Arc<Shared>,
@@ -59,7 +68,13 @@ pub(crate) async fn accept(
 ) {
     let unproven = Arc::new(Semaphore::new(MAX_UNPROVEN_HANDSHAKES));
     while let Some(Some(incoming)) = stop.run_until_cancelled(endpoint.accept()).await {
-        if !shared.setup.load().config.encrypted.admits(incoming.remote_address().ip()) {
+        if !shared
+            .setup
+            .load()
+            .config
+            .encrypted
+            .admits(incoming.remote_address().ip())
+        {
             incoming.refuse();
             continue;
         }
@@ -82,8 +97,8 @@ pub(crate) async fn accept(
     endpoint.close(NO_ERROR, b"");
 }
 
-/// Serves a connection, including its handshake. Only clients that have proven their address get a slot: otherwise spoofed packets could
-/// use up all slots.
+/// Serves a connection, including its handshake. Only clients that have proven their address get a
+/// slot: otherwise spoofed packets could use up all slots.
 async fn connection(
     incoming: Incoming,
     unproven: Option<OwnedSemaphorePermit>,
@@ -100,8 +115,13 @@ async fn connection(
         },
     };
 
-    let Ok(connecting) = incoming.accept() else { return };
-    let Some(Ok(Ok(connection))) = stop.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, connecting)).await else {
+    let Ok(connecting) = incoming.accept() else {
+        return;
+    };
+    let Some(Ok(Ok(connection))) = stop
+        .run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, connecting))
+        .await
+    else {
         return;
     };
     drop(unproven);
@@ -110,11 +130,19 @@ async fn connection(
         return connection.close(EXCESSIVE_LOAD, b"all connections are in use");
     };
     let end = slot.end();
-    let code = end.run_until_cancelled(serve_connection(&connection, client, &shared, &Traffic::new(slot))).await;
+    let code = end
+        .run_until_cancelled(serve_connection(
+            &connection,
+            client,
+            &shared,
+            &Traffic::new(slot),
+        ))
+        .await;
     connection.close(code.unwrap_or(NO_ERROR), b"");
 }
 
-/// Answers the queries of a connection until it ends or has been idle for too long. Returns the code to close it with.
+/// Answers the queries of a connection until it ends or has been idle for too long. Returns the
+/// code to close it with.
 async fn serve_connection(
     connection: &Connection,
     client: SocketAddr,
@@ -155,11 +183,17 @@ async fn exchange(
         return Err(PROTOCOL_ERROR);
     }
     let _in_flight = traffic.begin();
-    let answer = shared.over_stream(&query, client, PROTOCOL).await.ok_or(PROTOCOL_ERROR)?;
+    let answer = shared
+        .over_stream(&query, client, PROTOCOL)
+        .await
+        .ok_or(PROTOCOL_ERROR)?;
     let length = u16::try_from(answer.message.len()).unwrap_or_default();
     let bytes = [&length.to_be_bytes()[..], &answer.message].concat();
     // Fails if the client has disconnected.
-    if timeout(WRITE_TIMEOUT, send.write_all(&bytes)).await.is_ok_and(|written| written.is_ok()) {
+    if timeout(WRITE_TIMEOUT, send.write_all(&bytes))
+        .await
+        .is_ok_and(|written| written.is_ok())
+    {
         let _ = send.finish();
     }
     Ok(())

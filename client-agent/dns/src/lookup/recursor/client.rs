@@ -1,5 +1,8 @@
 //! Sends queries to upstream resolvers.
-#![allow(clippy::disallowed_methods, reason = "reads the clock, draws ids, opens sockets")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock, draws ids, opens sockets"
+)]
 
 mod encrypted;
 
@@ -27,13 +30,21 @@ pub async fn forward(
 ) -> Option<Message> {
     let recursors = order(config, &mut rand::rng());
     for recursor in recursors {
-        let timeout = config.recursor_timeout.clamp(Duration::from_millis(1), Duration::from_secs(30));
+        let timeout = config
+            .recursor_timeout
+            .clamp(Duration::from_millis(1), Duration::from_secs(30));
         let deadline = Instant::now() + timeout;
         let request = question(rand::random(), query, payload, dnssec);
         let answer = async {
             if recursor.is_encrypted() {
-                let answer = connections.forward(&recursor, &request, timeout).await.map_err(io::Error::other)?;
-                let refused = matches!(answer.metadata.response_code, ResponseCode::ServFail | ResponseCode::Refused);
+                let answer = connections
+                    .forward(&recursor, &request, timeout)
+                    .await
+                    .map_err(io::Error::other)?;
+                let refused = matches!(
+                    answer.metadata.response_code,
+                    ResponseCode::ServFail | ResponseCode::Refused
+                );
                 return Ok((!refused && answer.queries == request.queries).then_some(answer));
             }
             exchange_unencrypted(recursor.addr, &request, tcp).await
@@ -41,20 +52,32 @@ pub async fn forward(
 
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(Some(answer))) => return Some(answer),
-            Ok(Ok(None)) => tracing::debug!(%recursor, "recursor refused the query; trying the next"),
-            Ok(Err(error)) => tracing::debug!(%recursor, %error, "recursor failed; trying the next"),
+            Ok(Ok(None)) => {
+                tracing::debug!(%recursor, "recursor refused the query; trying the next")
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%recursor, %error, "recursor failed; trying the next")
+            }
             Err(_) => tracing::debug!(%recursor, "recursor timed out; trying the next"),
         }
     }
     None
 }
 
-async fn exchange_unencrypted(recursor: SocketAddr, request: &Message, tcp: bool) -> io::Result<Option<Message>> {
+async fn exchange_unencrypted(
+    recursor: SocketAddr,
+    request: &Message,
+    tcp: bool,
+) -> io::Result<Option<Message>> {
     let bytes = request.to_vec().map_err(io::Error::other)?;
     if !tcp {
-        // A new socket for each query: the system chooses a random port, and a connected socket receives only from this recursor.
-        let any: SocketAddr =
-            if recursor.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+        // A new socket for each query: the system chooses a random port, and a connected socket
+        // receives only from this recursor.
+        let any: SocketAddr = if recursor.is_ipv4() {
+            (Ipv4Addr::UNSPECIFIED, 0).into()
+        } else {
+            (Ipv6Addr::UNSPECIFIED, 0).into()
+        };
         let socket = UdpSocket::bind(any).await?;
         socket.connect(recursor).await?;
         socket.send(&bytes).await?;
@@ -72,7 +95,9 @@ async fn exchange_unencrypted(recursor: SocketAddr, request: &Message, tcp: bool
 
     let mut stream = TcpStream::connect(recursor).await?;
     let len = u16::try_from(bytes.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&len.to_be_bytes(), bytes.as_slice()].concat()).await?;
+    stream
+        .write_all(&[&len.to_be_bytes(), bytes.as_slice()].concat())
+        .await?;
     let len = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(len)];
     stream.read_exact(&mut buffer).await?;

@@ -1,5 +1,8 @@
 //! Limits connections of all transports, and serves queries over TCP and TLS.
-#![allow(clippy::disallowed_methods, reason = "reads the clock for the deadlines of connections")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock for the deadlines of connections"
+)]
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +18,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{ConnectionTable, MAX_BATCH_BYTES, MAX_IN_FLIGHT, QUERY_TIMEOUT, WRITE_TIMEOUT, next_query};
+use super::{
+    ConnectionTable, MAX_BATCH_BYTES, MAX_IN_FLIGHT, QUERY_TIMEOUT, WRITE_TIMEOUT, next_query,
+};
 use crate::server::shared::{Shared, StreamOutcome};
 
 /// Limits the connections of all listeners.
@@ -45,7 +50,12 @@ impl Default for ConnectionLimit {
 
 impl ConnectionLimit {
     /// Takes a slot for a connection; `None`: all slots are in use.
-    pub(crate) fn admit(self: &Arc<Self>, shared: &Shared, ip: IpAddr, stop: &CancellationToken) -> Option<Slot> {
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        shared: &Shared,
+        ip: IpAddr,
+        stop: &CancellationToken,
+    ) -> Option<Slot> {
         let limits = shared.setup.load().config.tcp;
         let end = stop.child_token();
         let mut table = self.table.lock();
@@ -63,7 +73,12 @@ impl ConnectionLimit {
         for end in evicted {
             end.cancel();
         }
-        Some(Slot { limit: self.clone(), id, end, idle: limits.idle })
+        Some(Slot {
+            limit: self.clone(),
+            id,
+            end,
+            idle: limits.idle,
+        })
     }
 }
 
@@ -84,7 +99,10 @@ impl Slot {
 
     /// Sets whether the client is waiting for a response.
     pub(crate) fn set_busy(&self, busy: bool) {
-        self.limit.table.lock().set_busy(Instant::now(), self.id, busy);
+        self.limit
+            .table
+            .lock()
+            .set_busy(Instant::now(), self.id, busy);
     }
 }
 
@@ -106,7 +124,8 @@ pub(crate) async fn serve_connection(
     protocol: Protocol,
 ) {
     let mut read_buf: Vec<u8> = Vec::with_capacity(512);
-    // Immediate responses are sent together: a system call for each would cost more than the responses.
+    // Immediate responses are sent together: a system call for each would cost more than the
+    // responses.
     let mut write_buf: Vec<u8> = Vec::new();
     let mut in_flight = FuturesUnordered::new();
     let mut since = Instant::now();
@@ -114,10 +133,13 @@ pub(crate) async fn serve_connection(
 
     loop {
         while in_flight.len() < MAX_IN_FLIGHT {
-            let Ok(next) = next_query(&read_buf) else { return };
+            let Ok(next) = next_query(&read_buf) else {
+                return;
+            };
             let Some((message, taken)) = next else { break };
             match shared.begin(message, client, protocol) {
-                // After a message that gets no response, no further queries are read. Earlier ones are still answered.
+                // After a message that gets no response, no further queries are read. Earlier ones
+                // are still answered.
                 StreamOutcome::Ignored => {
                     read_closed = true;
                     read_buf.clear();
@@ -135,7 +157,9 @@ pub(crate) async fn serve_connection(
 
         if !write_buf.is_empty() {
             slot.set_busy(true);
-            let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &write_buf)).await else { return };
+            let Ok(Ok(())) = timeout(WRITE_TIMEOUT, write(&mut writer, &write_buf)).await else {
+                return;
+            };
             write_buf.clear();
             if read_buf.is_empty() {
                 since = Instant::now();
@@ -177,7 +201,9 @@ pub(crate) async fn serve_connection(
 /// Appends a response with its length.
 fn append(to: &mut Vec<u8>, answer: &[u8]) {
     // Never fails: responses are encoded within this limit.
-    let Ok(length) = u16::try_from(answer.len()) else { return };
+    let Ok(length) = u16::try_from(answer.len()) else {
+        return;
+    };
     to.extend_from_slice(&length.to_be_bytes());
     to.extend_from_slice(answer);
 }

@@ -1,8 +1,9 @@
 //! UDP sockets that answer from the address that received the query (RFC 2181, section 4.1).
 //!
-//! A socket bound to all addresses leaves the source of an answer to the routing table, and clients drop what comes from another
-//! address than they queried. On Linux such a socket receives each packet's destination, and sends the answer from there: ip(7),
-//! `IP_PKTINFO`; RFC 3542, section 6. Elsewhere the routing table decides.
+//! A socket bound to all addresses leaves the source of an answer to the routing table, and clients
+//! drop what comes from another address than they queried. On Linux such a socket receives each
+//! packet's destination, and sends the answer from there: ip(7), `IP_PKTINFO`; RFC 3542, section 6.
+//! Elsewhere the routing table decides.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +14,8 @@ use tokio::net::UdpSocket;
 
 /// Maximum number of packets in a [`Batch`].
 const MAX_BATCH_PACKETS: usize = 32;
-/// Maximum size of a query in bytes. The system truncates longer ones, which are then answered as malformed.
+/// Maximum size of a query in bytes. The system truncates longer ones, which are then answered as
+/// malformed.
 const MAX_QUERY_BYTES: usize = 4096;
 
 /// Addresses of a query: of the client, and of this machine.
@@ -30,7 +32,10 @@ pub(super) struct QueryAddresses {
 pub(crate) struct AnswerSocket {
     io: UdpSocket,
     /// Whether it is bound to all addresses.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux reports the destination"))]
+    #[cfg_attr(
+        not(target_os = "linux"),
+        allow(dead_code, reason = "only Linux reports the destination")
+    )]
     all: bool,
 }
 
@@ -44,7 +49,9 @@ pub(super) struct Batch {
 impl Batch {
     /// Its packets, in order.
     pub(super) fn packets(&self) -> impl Iterator<Item = (&[u8], QueryAddresses)> {
-        self.packets.iter().map(|(at, addresses)| (self.bytes.get(at.clone()).unwrap_or_default(), *addresses))
+        self.packets
+            .iter()
+            .map(|(at, addresses)| (self.bytes.get(at.clone()).unwrap_or_default(), *addresses))
     }
 
     /// Adds a packet to send.
@@ -63,7 +70,10 @@ impl AnswerSocket {
         if ip.is_unspecified() {
             linux::enable_destinations(&socket, ip)?;
         }
-        Ok(Self { io: UdpSocket::from_std(socket)?, all: ip.is_unspecified() })
+        Ok(Self {
+            io: UdpSocket::from_std(socket)?,
+            all: ip.is_unspecified(),
+        })
     }
 
     /// Waits until a packet may be available.
@@ -75,11 +85,17 @@ impl AnswerSocket {
     pub(super) fn try_recv(&self, batch: &mut Batch) {
         batch.packets.clear();
         batch.bytes.resize(MAX_BATCH_PACKETS * MAX_QUERY_BYTES, 0);
-        // Other errors are about earlier responses that could not be delivered, and leave the socket readable.
+        // Other errors are about earlier responses that could not be delivered, and leave the
+        // socket readable.
         let _ = self.io.try_io(Interest::READABLE, || {
             self.receive(batch)?;
-            // A batch with room has emptied the queue. Saying so saves the system call that would find it out.
-            if batch.packets.len() < MAX_BATCH_PACKETS { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            // A batch with room has emptied the queue. Saying so saves the system call that would
+            // find it out.
+            if batch.packets.len() < MAX_BATCH_PACKETS {
+                Err(io::ErrorKind::WouldBlock.into())
+            } else {
+                Ok(())
+            }
         });
     }
 
@@ -92,15 +108,26 @@ impl AnswerSocket {
     fn receive(&self, batch: &mut Batch) -> io::Result<()> {
         for (slot, buffer) in batch.bytes.chunks_mut(MAX_QUERY_BYTES).enumerate() {
             let (len, client) = self.io.try_recv_from(buffer)?;
-            batch.packets.push((in_slot(slot, len), QueryAddresses { client, local: None }));
+            batch.packets.push((
+                in_slot(slot, len),
+                QueryAddresses {
+                    client,
+                    local: None,
+                },
+            ));
         }
         Ok(())
     }
 
-    /// Sends the responses of a batch, and empties it. One that cannot be sent now is lost as in the network, and the client retries.
+    /// Sends the responses of a batch, and empties it. One that cannot be sent now is lost as in
+    /// the network, and the client retries.
     pub(super) fn try_send_all(&self, batch: &mut Batch) {
         #[cfg(target_os = "linux")]
-        let sent = if self.all || batch.packets.len() < 2 { 0 } else { linux::send_all(&self.io, batch) };
+        let sent = if self.all || batch.packets.len() < 2 {
+            0
+        } else {
+            linux::send_all(&self.io, batch)
+        };
         #[cfg(not(target_os = "linux"))]
         let sent = 0;
         for (answer, to) in batch.packets().skip(sent) {
@@ -114,7 +141,9 @@ impl AnswerSocket {
     fn try_send(&self, answer: &[u8], to: QueryAddresses) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         if let Some(source) = to.local {
-            return self.io.try_io(Interest::WRITABLE, || linux::send(&self.io, answer, to.client, source));
+            return self.io.try_io(Interest::WRITABLE, || {
+                linux::send(&self.io, answer, to.client, source)
+            });
         }
         self.io.try_send_to(answer, to.client).map(drop)
     }
@@ -143,8 +172,8 @@ mod linux {
 
     use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
     use nix::sys::socket::{
-        ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmsg, setsockopt,
-        sockopt,
+        ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg,
+        sendmsg, setsockopt, sockopt,
     };
     use rustix::net::addr::SocketAddrArg;
     use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
@@ -161,17 +190,40 @@ mod linux {
     }
 
     /// `destinations`: whether the socket reports them.
-    pub(super) fn receive(socket: &UdpSocket, destinations: bool, batch: &mut Batch) -> io::Result<()> {
+    pub(super) fn receive(
+        socket: &UdpSocket,
+        destinations: bool,
+        batch: &mut Batch,
+    ) -> io::Result<()> {
         // Room for the larger of both types. The headers hold pointers, so a task cannot keep them.
         let control = destinations.then(|| nix::cmsg_space!(in6_pktinfo));
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(MAX_BATCH_PACKETS, control);
-        let mut slots: Vec<_> = batch.bytes.chunks_mut(MAX_QUERY_BYTES).map(|slot| [IoSliceMut::new(slot)]).collect();
-        let received = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slots, MsgFlags::empty(), None)?;
+        let mut slots: Vec<_> = batch
+            .bytes
+            .chunks_mut(MAX_QUERY_BYTES)
+            .map(|slot| [IoSliceMut::new(slot)])
+            .collect();
+        let received = recvmmsg(
+            socket.as_raw_fd(),
+            &mut headers,
+            &mut slots,
+            MsgFlags::empty(),
+            None,
+        )?;
         for (slot, got) in received.enumerate() {
             // Port 0 gets no response.
-            let client = got.address.as_ref().and_then(address).unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-            let local = got.cmsgs().ok().and_then(|mut control_message| control_message.find_map(destination));
-            batch.packets.push((in_slot(slot, got.bytes), QueryAddresses { client, local }));
+            let client = got
+                .address
+                .as_ref()
+                .and_then(address)
+                .unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+            let local = got
+                .cmsgs()
+                .ok()
+                .and_then(|mut control_message| control_message.find_map(destination));
+            batch
+                .packets
+                .push((in_slot(slot, got.bytes), QueryAddresses { client, local }));
         }
         Ok(())
     }
@@ -182,38 +234,72 @@ mod linux {
             ControlMessageOwned::Ipv4PacketInfo(info) => {
                 Some(Ipv4Addr::from(info.ipi_spec_dst.s_addr.to_ne_bytes()).into())
             }
-            ControlMessageOwned::Ipv6PacketInfo(info) => Some(Ipv6Addr::from(info.ipi6_addr.s6_addr).into()),
+            ControlMessageOwned::Ipv6PacketInfo(info) => {
+                Some(Ipv6Addr::from(info.ipi6_addr.s6_addr).into())
+            }
             _ => None,
         }
     }
 
-    /// Sends from the address of the socket, up to the first packet that fails; returns how many were sent. By rustix, since nix counts
-    /// them by reading uninitialised memory, and musl makes a call for each.
+    /// Sends from the address of the socket, up to the first packet that fails; returns how many
+    /// were sent. By rustix, since nix counts them by reading uninitialised memory, and musl makes
+    /// a call for each.
     pub(super) fn send_all(socket: &UdpSocket, batch: &Batch) -> usize {
         let mut parts: Vec<_> = batch
             .packets()
-            .map(|(answer, to)| (to.client.as_any(), [IoSlice::new(answer)], SendAncillaryBuffer::default()))
+            .map(|(answer, to)| {
+                (
+                    to.client.as_any(),
+                    [IoSlice::new(answer)],
+                    SendAncillaryBuffer::default(),
+                )
+            })
             .collect();
-        let mut messages: Vec<_> =
-            parts.iter_mut().map(|(to, answer, control)| MMsgHdr::new_with_addr(to, answer, control)).collect();
+        let mut messages: Vec<_> = parts
+            .iter_mut()
+            .map(|(to, answer, control)| MMsgHdr::new_with_addr(to, answer, control))
+            .collect();
         sendmmsg(socket, &mut messages, SendFlags::empty()).unwrap_or(0)
     }
 
-    pub(super) fn send(socket: &UdpSocket, answer: &[u8], client: SocketAddr, source: IpAddr) -> io::Result<()> {
+    pub(super) fn send(
+        socket: &UdpSocket,
+        answer: &[u8],
+        client: SocketAddr,
+        source: IpAddr,
+    ) -> io::Result<()> {
         let to = SockaddrStorage::from(client);
         let parts = [IoSlice::new(answer)];
-        let send =
-            |info: ControlMessage<'_>| sendmsg(socket.as_raw_fd(), &parts, &[info], MsgFlags::empty(), Some(&to));
+        let send = |info: ControlMessage<'_>| {
+            sendmsg(
+                socket.as_raw_fd(),
+                &parts,
+                &[info],
+                MsgFlags::empty(),
+                Some(&to),
+            )
+        };
         // Interface 0: the routing table selects it, and a link-local client names its own.
         match source {
             IpAddr::V4(ip) => {
-                let own = in_addr { s_addr: u32::from_ne_bytes(ip.octets()) };
+                let own = in_addr {
+                    s_addr: u32::from_ne_bytes(ip.octets()),
+                };
                 let none = in_addr { s_addr: 0 };
-                send(ControlMessage::Ipv4PacketInfo(&in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: own, ipi_addr: none }))
+                send(ControlMessage::Ipv4PacketInfo(&in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: own,
+                    ipi_addr: none,
+                }))
             }
             IpAddr::V6(ip) => {
-                let own = in6_addr { s6_addr: ip.octets() };
-                send(ControlMessage::Ipv6PacketInfo(&in6_pktinfo { ipi6_addr: own, ipi6_ifindex: 0 }))
+                let own = in6_addr {
+                    s6_addr: ip.octets(),
+                };
+                send(ControlMessage::Ipv6PacketInfo(&in6_pktinfo {
+                    ipi6_addr: own,
+                    ipi6_ifindex: 0,
+                }))
             }
         }?;
         Ok(())
@@ -230,7 +316,8 @@ mod tests {
     use super::*;
     use crate::TEST_TIMEOUT;
 
-    /// More than two batches wait when the socket is first read. The system refuses one response in the middle of each.
+    /// More than two batches wait when the socket is first read. The system refuses one response in
+    /// the middle of each.
     #[tokio::test]
     async fn each_client_of_a_burst_gets_its_own_response() {
         for bound in ["127.0.0.1:0", "0.0.0.0:0"] {
@@ -250,11 +337,20 @@ mod tests {
             let mut responses = Batch::default();
             let mut answered = 0;
             while answered < clients.len() {
-                tokio::time::timeout(TEST_TIMEOUT, socket.readable()).await.expect("the rest of the burst").unwrap();
+                tokio::time::timeout(TEST_TIMEOUT, socket.readable())
+                    .await
+                    .expect("the rest of the burst")
+                    .unwrap();
                 socket.try_recv(&mut queries);
                 for (n, (query, addresses)) in queries.packets().enumerate() {
                     if n == 2 {
-                        responses.push(query, QueryAddresses { client: ([127, 0, 0, 1], 0).into(), ..addresses });
+                        responses.push(
+                            query,
+                            QueryAddresses {
+                                client: ([127, 0, 0, 1], 0).into(),
+                                ..addresses
+                            },
+                        );
                     }
                     responses.push(query, addresses);
                     answered += 1;
@@ -263,7 +359,10 @@ mod tests {
             }
             for (client, query) in clients {
                 let mut buffer = [0; 512];
-                let len = tokio::time::timeout(TEST_TIMEOUT, client.recv(&mut buffer)).await.expect(bound).unwrap();
+                let len = tokio::time::timeout(TEST_TIMEOUT, client.recv(&mut buffer))
+                    .await
+                    .expect(bound)
+                    .unwrap();
                 assert_eq!(buffer[..len], query, "{bound}");
             }
         }

@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "the clock and chance of readers that wait")]
-//! Coalesces equal reads in flight: a leader asks the servers, and the other waiters get its response.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the clock and chance of readers that wait"
+)]
+//! Coalesces equal reads in flight: a leader asks the servers, and the other waiters get its
+//! response.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,8 +19,8 @@ use super::{QueryKey, SHARE_TIMEOUT};
 use crate::message::failure::Failure;
 use crate::message::reply::{BufferedReply, Reply};
 
-/// Retries after a response that came early and without a change: their number, the first and the longest pause, and the time that must be
-/// left for one.
+/// Retries after a response that came early and without a change: their number, the first and the
+/// longest pause, and the time that must be left for one.
 const MAX_RETRIES: u32 = 4;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(150);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -53,7 +57,8 @@ pub(crate) struct Waiter<'a> {
     until: Instant,
     /// `until` with jitter, so that clients do not all return at once.
     deadline: Instant,
-    /// Whether it waits beyond the deadline for a request that was made for it, which has a timeout of its own.
+    /// Whether it waits beyond the deadline for a request that was made for it, which has a timeout
+    /// of its own.
     is_small: bool,
 }
 
@@ -83,13 +88,20 @@ impl Coalescer {
     /// Clients that have joined reads in flight.
     #[cfg(test)]
     pub(crate) fn joined(&self) -> u64 {
-        self.lock().values().map(|in_flight| in_flight.joined.load(Ordering::SeqCst)).sum()
+        self.lock()
+            .values()
+            .map(|in_flight| in_flight.joined.load(Ordering::SeqCst))
+            .sum()
     }
 
     /// Joins the read with this key, or begins it.
     pub(crate) fn join(&self, key: QueryKey, wait: Duration) -> Waiter<'_> {
         let now = Instant::now();
-        let longest = Meta { wait: Some(wait), ..Meta::default() }.wait_time(rand::random());
+        let longest = Meta {
+            wait: Some(wait),
+            ..Meta::default()
+        }
+        .wait_time(rand::random());
         let mut coalescer = self.lock();
         let (key, in_flight) = match coalescer.get_key_value(&key) {
             Some((key, in_flight)) => (Arc::clone(key), Arc::clone(in_flight)),
@@ -110,7 +122,15 @@ impl Coalescer {
         let number = in_flight.joined.fetch_add(1, Ordering::SeqCst) + 1;
         in_flight.waiting.fetch_add(1, Ordering::SeqCst);
         let is_small = key.index == 0 && wait <= SHARE_TIMEOUT;
-        Waiter { coalescer: self, key, in_flight, number, until: now + wait, deadline: now + longest, is_small }
+        Waiter {
+            coalescer: self,
+            key,
+            in_flight,
+            number,
+            until: now + wait,
+            deadline: now + longest,
+            is_small,
+        }
     }
 }
 
@@ -120,7 +140,9 @@ impl Waiter<'_> {
         let mut response = self.in_flight.response.subscribe();
         let timed_out = async {
             tokio::time::sleep_until(self.deadline.into()).await;
-            if self.is_small && self.in_flight.joined_at_last_query.load(Ordering::SeqCst) >= self.number {
+            if self.is_small
+                && self.in_flight.joined_at_last_query.load(Ordering::SeqCst) >= self.number
+            {
                 std::future::pending().await
             }
         };
@@ -141,13 +163,27 @@ impl Waiter<'_> {
         }
     }
 
-    /// The pause before a retry; `None`: the response is final. A server that shuts down ends blocking queries early, without a change, and
-    /// another server takes over. After [`MAX_RETRIES`] retries such a response is final, unless it is a stored one of an unreachable datacenter.
-    pub(crate) fn retry_delay(&self, answer: &Result<Reply, Failure>, tries: u32) -> Option<Duration> {
+    /// The pause before a retry; `None`: the response is final. A server that shuts down ends
+    /// blocking queries early, without a change, and another server takes over. After
+    /// [`MAX_RETRIES`] retries such a response is final, unless it is a stored one of an
+    /// unreachable datacenter.
+    pub(crate) fn retry_delay(
+        &self,
+        answer: &Result<Reply, Failure>,
+        tries: u32,
+    ) -> Option<Duration> {
         let is_stored = answer.as_ref().is_ok_and(|reply| !reply.is_current());
-        let early =
-            (is_stored || tries < MAX_RETRIES) && self.left() > MIN_TIME_LEFT && !self.key.has_change(answer, false);
-        early.then(|| backoff::delay(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, tries.saturating_add(1), rand::random()))
+        let early = (is_stored || tries < MAX_RETRIES)
+            && self.left() > MIN_TIME_LEFT
+            && !self.key.has_change(answer, false);
+        early.then(|| {
+            backoff::delay(
+                FIRST_RETRY_DELAY,
+                MAX_RETRY_DELAY,
+                tries.saturating_add(1),
+                rand::random(),
+            )
+        })
     }
 
     /// Whether this is a blocking query.
@@ -162,10 +198,16 @@ impl Waiter<'_> {
 }
 
 impl Leader<'_> {
-    /// Publishes the response to the waiters. One without a change is not published, since other waiters may have longer timeouts.
+    /// Publishes the response to the waiters. One without a change is not published, since other
+    /// waiters may have longer timeouts.
     pub(crate) fn publish(self, answer: &Result<Reply, Failure>) {
         // Only the leader had joined when it asked: later waiters get a later response.
-        if !self.waiter.key.has_change(answer, self.waiter.left() <= MIN_TIME_LEFT) || self.joined == 1 {
+        if !self
+            .waiter
+            .key
+            .has_change(answer, self.waiter.left() <= MIN_TIME_LEFT)
+            || self.joined == 1
+        {
             return;
         }
         let response = match answer {
@@ -173,7 +215,10 @@ impl Leader<'_> {
             Err(failure) => Some(Err(failure.clone())),
         };
         if response.is_some() {
-            self.waiter.in_flight.response.send_replace((self.joined, response));
+            self.waiter
+                .in_flight
+                .response
+                .send_replace((self.joined, response));
         }
     }
 }
@@ -195,7 +240,10 @@ mod tests {
     const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn key(index: u64) -> QueryKey {
-        QueryKey { index, ..QueryKey::test("/v1/kv/", "k", Params::default()) }
+        QueryKey {
+            index,
+            ..QueryKey::test("/v1/kv/", "k", Params::default())
+        }
     }
 
     fn answer(index: u64) -> Result<Reply, Failure> {
@@ -222,7 +270,9 @@ mod tests {
         let asks = turn(&second).await;
         let fourth = coalescer.join(key(5), LONG_TIMEOUT);
         asks.publish(&answer(7));
-        assert!(matches!(third.next().await, Next::Response(Ok(reply)) if reply.index() == Some(7)));
+        assert!(
+            matches!(third.next().await, Next::Response(Ok(reply)) if reply.index() == Some(7))
+        );
         drop(turn(&fourth).await);
         drop((first, second, third, fourth));
         assert!(coalescer.lock().is_empty());
@@ -248,20 +298,39 @@ mod tests {
         let patient = coalescer.join(key(5), LONG_TIMEOUT);
         assert!(patient.retry_delay(&answer(5), 0).is_some());
         assert!(patient.retry_delay(&answer(6), 0).is_none());
-        assert!(patient.retry_delay(&Err(Failure::internal("no")), 0).is_none());
-        assert!(patient.retry_delay(&answer(5), MAX_RETRIES).is_none(), "it has an end");
-        assert!(coalescer.join(key(5), MIN_TIME_LEFT / 2).retry_delay(&answer(5), 0).is_none());
+        assert!(
+            patient
+                .retry_delay(&Err(Failure::internal("no")), 0)
+                .is_none()
+        );
+        assert!(
+            patient.retry_delay(&answer(5), MAX_RETRIES).is_none(),
+            "it has an end"
+        );
+        assert!(
+            coalescer
+                .join(key(5), MIN_TIME_LEFT / 2)
+                .retry_delay(&answer(5), 0)
+                .is_none()
+        );
     }
 
     /// A read survives a leader that disconnects or times out.
     #[tokio::test]
     async fn another_asks_where_the_first_has_enough() {
         let coalescer = Coalescer::default();
-        let members: Vec<_> = (0..3).map(|_| coalescer.join(key(5), LONG_TIMEOUT)).collect();
+        let members: Vec<_> = (0..3)
+            .map(|_| coalescer.join(key(5), LONG_TIMEOUT))
+            .collect();
         drop(turn(&members[0]).await);
         turn(&members[1]).await.publish(&answer(5));
-        turn(&members[2]).await.publish(&Err(Failure::internal("no")));
-        assert!(matches!(members[0].next().await, Next::Response(Err(_))), "a refusal is an answer");
+        turn(&members[2])
+            .await
+            .publish(&Err(Failure::internal("no")));
+        assert!(
+            matches!(members[0].next().await, Next::Response(Err(_))),
+            "a refusal is an answer"
+        );
         let other = coalescer.join(key(6), Duration::ZERO);
         let _held = turn(&other).await;
         let late = coalescer.join(key(6), Duration::from_millis(1));

@@ -17,39 +17,62 @@ use crate::router::coalesce::QueryKey;
 pub(crate) struct LastAnswers(Mutex<Answers>);
 
 impl LastAnswers {
-    /// Returns the response unchanged, or the last one if the datacenter is unreachable and the client accepts a stale one.
+    /// Returns the response unchanged, or the last one if the datacenter is unreachable and the
+    /// client accepts a stale one.
     pub(crate) async fn or_last(
         &self,
         call: &Call<'_>,
         endpoint: &'static str,
         answer: Result<Reply, Failure>,
     ) -> Result<Reply, Failure> {
-        let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else { return answer };
+        let Some((read, oldest)) = QueryKey::of_remote(call, endpoint) else {
+            return answer;
+        };
         let answers = || self.0.lock();
 
         // A token that this datacenter cannot resolve neither stores nor gets a response.
         match answer {
             Ok(reply) => {
-                let Some(whole) = reply.whole().filter(|_| reply.is_current()) else { return Ok(reply) };
-                // New content may be due to new permissions, which the agent's cache of tokens does not have yet.
+                let Some(whole) = reply.whole().filter(|_| reply.is_current()) else {
+                    return Ok(reply);
+                };
+                // New content may be due to new permissions, which the agent's cache of tokens does
+                // not have yet.
                 let stored = call.ctx.acls.as_ref().and_then(|_| answers().peek(&read));
                 let is_repeated = stored.is_some_and(|stored| stored.has_same_body(&whole));
-                let max_age = if is_repeated { Duration::MAX } else { Duration::ZERO };
+                let max_age = if is_repeated {
+                    Duration::MAX
+                } else {
+                    Duration::ZERO
+                };
                 if let Ok(permissions) = current_permissions(call, &read, max_age).await {
                     answers().keep(Instant::now(), read, whole, permissions);
                 }
                 Ok(reply)
             }
-            Err(failure) if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) => {
+            Err(failure)
+                if !oldest.is_zero() && failure.reason == Some(Reason::Unreachable.as_str()) =>
+            {
                 if answers().peek(&read).is_none() {
                     return Err(failure);
                 }
                 let Ok(permissions) = current_permissions(call, &read, Duration::ZERO).await else {
                     return Err(failure);
                 };
-                let limit = call.ctx.views.as_ref().map_or(Duration::ZERO, |views| views.stale_limit());
-                let last = answers().get(Instant::now(), &read, permissions.as_ref(), oldest.min(limit));
-                last.map_or(Err(failure), |(whole, age)| Ok(view::aged(whole.into(), age)))
+                let limit = call
+                    .ctx
+                    .views
+                    .as_ref()
+                    .map_or(Duration::ZERO, |views| views.stale_limit());
+                let last = answers().get(
+                    Instant::now(),
+                    &read,
+                    permissions.as_ref(),
+                    oldest.min(limit),
+                );
+                last.map_or(Err(failure), |(whole, age)| {
+                    Ok(view::aged(whole.into(), age))
+                })
             }
             refused => refused,
         }
@@ -62,7 +85,11 @@ async fn current_permissions(
     read: &QueryKey,
     max_age: Duration,
 ) -> Result<Option<Permissions>, AclError> {
-    let Some(acls) = &call.ctx.acls else { return Ok(None) };
+    let Some(acls) = &call.ctx.acls else {
+        return Ok(None);
+    };
     // Boxed to keep the future of every request small.
-    Box::pin(acls.permissions(read.token(), max_age)).await.map(Some)
+    Box::pin(acls.permissions(read.token(), max_age))
+        .await
+        .map(Some)
 }

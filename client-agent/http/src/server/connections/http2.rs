@@ -26,7 +26,8 @@ use crate::router::api::Api;
 use crate::server::slow_client::{Progress, TrackedIo};
 use crate::server::stream_limits::{STREAMS_PER_CONNECTION, StreamLimits, StreamSlot};
 
-/// Spawns the tasks of streams. They end when the token is cancelled, which happens with the end of their connection.
+/// Spawns the tasks of streams. They end when the token is cancelled, which happens with the end of
+/// their connection.
 #[derive(Clone)]
 struct StreamTasks(CancellationToken);
 
@@ -58,10 +59,15 @@ struct InFlight {
 impl InFlight {
     fn begin(activity: Arc<Activity>, slot: StreamSlot) -> Self {
         activity.open.fetch_add(1, Ordering::Relaxed);
-        Self { activity, response: None, _slot: slot }
+        Self {
+            activity,
+            response: None,
+            _slot: slot,
+        }
     }
 
-    /// Ties the request to the bytes of its response, which h2 keeps until the client lets it send them.
+    /// Ties the request to the bytes of its response, which h2 keeps until the client lets it send
+    /// them.
     fn until_sent(mut self, response: Bytes) -> Bytes {
         self.activity.unsent.fetch_add(1, Ordering::Relaxed);
         self.response = Some(response);
@@ -78,11 +84,14 @@ impl AsRef<[u8]> for InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.activity.open.fetch_sub(1, Ordering::Relaxed);
-        self.activity.unsent.fetch_sub(usize::from(self.response.is_some()), Ordering::Relaxed);
+        self.activity
+            .unsent
+            .fetch_sub(usize::from(self.response.is_some()), Ordering::Relaxed);
     }
 }
 
-/// Serves the streams of a connection until it ends, the client is idle or too slow, or `stop` is cancelled.
+/// Serves the streams of a connection until it ends, the client is idle or too slow, or `stop` is
+/// cancelled.
 pub(super) async fn serve(
     io: AnyStream,
     client: Option<IpAddr>,
@@ -115,7 +124,13 @@ pub(super) async fn serve(
     let connection = Builder::new(StreamTasks(ended))
         .max_concurrent_streams(STREAMS_PER_CONNECTION)
         .max_header_list_size(u32::try_from(limits.head_bytes()).unwrap_or(u32::MAX))
-        .serve_connection(TokioIo::new(TrackedIo { io, progress: Arc::clone(&progress) }), service);
+        .serve_connection(
+            TokioIo::new(TrackedIo {
+                io,
+                progress: Arc::clone(&progress),
+            }),
+            service,
+        );
     tokio::pin!(connection);
 
     tokio::select! {
@@ -139,19 +154,25 @@ async fn answer(
     stop: &CancellationToken,
 ) -> Response<ResponseBody> {
     // HTTP/2 sends the host as `:authority`. The guard against DNS rebinding reads `Host`.
-    if let Some(host) = request.uri().authority().and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
+    if let Some(host) = request
+        .uri()
+        .authority()
+        .and_then(|host| HeaderValue::from_str(host.as_str()).ok())
+    {
         request.headers_mut().insert(header::HOST, host);
     }
     let is_head = request.method() == Method::HEAD;
 
-    api.answer(request).await.map(|body| match body.size_hint().exact() {
-        // Unlike its HTTP/1 server, hyper's HTTP/2 server would send the body.
-        _ if is_head => ResponseBody::whole(Bytes::new()),
-        Some(_) => body
-            .map_whole(|bytes| Some(in_flight.until_sent(bytes)))
-            .unwrap_or_else(|| ResponseBody::whole(Bytes::new())),
-        None => body.on_connection(in_flight, stop),
-    })
+    api.answer(request)
+        .await
+        .map(|body| match body.size_hint().exact() {
+            // Unlike its HTTP/1 server, hyper's HTTP/2 server would send the body.
+            _ if is_head => ResponseBody::whole(Bytes::new()),
+            Some(_) => body
+                .map_whole(|bytes| Some(in_flight.until_sent(bytes)))
+                .unwrap_or_else(|| ResponseBody::whole(Bytes::new())),
+            None => body.on_connection(in_flight, stop),
+        })
 }
 
 fn refuse(limit: &'static str, client: Option<IpAddr>) -> Response<ResponseBody> {
@@ -162,9 +183,14 @@ fn refuse(limit: &'static str, client: Option<IpAddr>) -> Response<ResponseBody>
     response
 }
 
-/// Completes when the client has exceeded a timeout: for its first request, between requests, or for reading a response.
+/// Completes when the client has exceeded a timeout: for its first request, between requests, or
+/// for reading a response.
 async fn overdue(activity: &Activity, progress: &Progress, limits: &Limits) {
-    let interval = limits.header_timeout.min(limits.answer_timeout).min(limits.idle_timeout) / 4;
+    let interval = limits
+        .header_timeout
+        .min(limits.answer_timeout)
+        .min(limits.idle_timeout)
+        / 4;
     let mut requests = 0;
     let mut writes = 0;
     let mut idle_since = Instant::now();
@@ -173,17 +199,23 @@ async fn overdue(activity: &Activity, progress: &Progress, limits: &Limits) {
         sleep(interval).await;
         let now = Instant::now();
 
-        let requests_before = std::mem::replace(&mut requests, activity.requests.load(Ordering::Relaxed));
+        let requests_before =
+            std::mem::replace(&mut requests, activity.requests.load(Ordering::Relaxed));
         if requests != requests_before || activity.open.load(Ordering::Relaxed) > 0 {
             idle_since = now;
         }
         let writes_before = std::mem::replace(&mut writes, progress.steps.load(Ordering::Acquire));
-        let has_unsent = activity.unsent.load(Ordering::Relaxed) > 0 || progress.full.load(Ordering::Acquire);
+        let has_unsent =
+            activity.unsent.load(Ordering::Relaxed) > 0 || progress.full.load(Ordering::Acquire);
         if writes != writes_before || !has_unsent {
             stalled_since = now;
         }
 
-        let idle_timeout = if requests == 0 { limits.header_timeout } else { limits.idle_timeout };
+        let idle_timeout = if requests == 0 {
+            limits.header_timeout
+        } else {
+            limits.idle_timeout
+        };
         if now - idle_since >= idle_timeout || now - stalled_since >= limits.answer_timeout {
             return;
         }
@@ -201,30 +233,65 @@ mod tests {
     use super::*;
     use crate::testing::{Servers, context};
 
-    /// Makes one request with this flow control window, never reads the response's body, and waits until the server closes.
+    /// Makes one request with this flow control window, never reads the response's body, and waits
+    /// until the server closes.
     async fn closes(window: u32, limits: Limits) {
         let (near, far) = tokio::io::duplex(1 << 16);
         let api = Api::new(context(&Servers::new()).0);
         let streams = StreamLimits::new(1.into(), 1);
-        let server = tokio::spawn(serve(Box::new(far), None, api, Arc::new(limits), streams, CancellationToken::new()));
+        let server = tokio::spawn(serve(
+            Box::new(far),
+            None,
+            api,
+            Arc::new(limits),
+            streams,
+            CancellationToken::new(),
+        ));
 
         let mut client = Builder::new(TokioExecutor::new());
-        let (mut sender, connection) =
-            client.initial_stream_window_size(window).handshake(TokioIo::new(near)).await.unwrap();
+        let (mut sender, connection) = client
+            .initial_stream_window_size(window)
+            .handshake(TokioIo::new(near))
+            .await
+            .unwrap();
         tokio::spawn(connection);
-        let request = Request::get("https://localhost/").body(Empty::<Bytes>::new()).unwrap();
+        let request = Request::get("https://localhost/")
+            .body(Empty::<Bytes>::new())
+            .unwrap();
         let response = sender.send_request(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
 
-        timeout(crate::TEST_TIMEOUT, server).await.expect("the connection is closed").unwrap();
+        timeout(crate::TEST_TIMEOUT, server)
+            .await
+            .expect("the connection is closed")
+            .unwrap();
     }
 
     #[tokio::test]
     async fn idle_clients_and_those_that_do_not_read_are_disconnected() {
         let short = Duration::from_millis(100);
         let long = Duration::from_secs(3600);
-        let patient = Limits { header_timeout: long, idle_timeout: long, answer_timeout: long, ..Limits::default() };
-        closes(65_535, Limits { idle_timeout: short, ..patient.clone() }).await;
-        closes(1, Limits { answer_timeout: short, ..patient }).await;
+        let patient = Limits {
+            header_timeout: long,
+            idle_timeout: long,
+            answer_timeout: long,
+            ..Limits::default()
+        };
+        closes(
+            65_535,
+            Limits {
+                idle_timeout: short,
+                ..patient.clone()
+            },
+        )
+        .await;
+        closes(
+            1,
+            Limits {
+                answer_timeout: short,
+                ..patient
+            },
+        )
+        .await;
     }
 }

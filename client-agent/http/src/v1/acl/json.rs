@@ -5,20 +5,25 @@ use base64::engine::general_purpose::STANDARD;
 use causeway_api::decode::{DecodeError, Fields};
 use causeway_api::documents::acl as documents;
 use causeway_proto::access::HIDDEN;
-use causeway_proto::acl::{Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token};
+use causeway_proto::acl::{
+    Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy, Token,
+};
 use causeway_util::time;
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-/// Digest of an item, by which clients notice changes. It differs from Consul's, which clients cannot recompute either.
+/// Digest of an item, by which clients notice changes. It differs from Consul's, which clients
+/// cannot recompute either.
 fn hash(contents: &impl Message) -> String {
     STANDARD.encode(digest(&SHA256, &contents.encode_to_vec()))
 }
 
 /// The variables of a templated policy; `None` if the template has no variable.
 pub(super) fn variables_document(name: &str) -> Option<documents::TemplateVariables> {
-    (!name.is_empty()).then(|| documents::TemplateVariables { name: name.to_owned() })
+    (!name.is_empty()).then(|| documents::TemplateVariables {
+        name: name.to_owned(),
+    })
 }
 
 fn templated(all: &[TemplatedPolicy]) -> Vec<documents::TemplatedPolicy> {
@@ -31,7 +36,13 @@ fn templated(all: &[TemplatedPolicy]) -> Vec<documents::TemplatedPolicy> {
 }
 
 fn links(links: &[Link]) -> Vec<documents::Link> {
-    links.iter().map(|link| documents::Link { id: link.id.clone(), name: link.name.clone() }).collect()
+    links
+        .iter()
+        .map(|link| documents::Link {
+            id: link.id.clone(),
+            name: link.name.clone(),
+        })
+        .collect()
 }
 
 fn services(all: &[ServiceIdentity]) -> Vec<documents::ServiceIdentity> {
@@ -45,7 +56,10 @@ fn services(all: &[ServiceIdentity]) -> Vec<documents::ServiceIdentity> {
 
 fn nodes(all: &[NodeIdentity]) -> Vec<documents::NodeIdentity> {
     all.iter()
-        .map(|i| documents::NodeIdentity { node_name: i.node_name.clone(), datacenter: i.datacenter.clone() })
+        .map(|i| documents::NodeIdentity {
+            node_name: i.node_name.clone(),
+            datacenter: i.datacenter.clone(),
+        })
         .collect()
 }
 
@@ -61,7 +75,12 @@ pub(super) enum TokenDetail {
 }
 
 pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::Token {
-    let contents = Token { create_index: 0, modify_index: 0, secret_id: String::new(), ..token.clone() };
+    let contents = Token {
+        create_index: 0,
+        modify_index: 0,
+        secret_id: String::new(),
+        ..token.clone()
+    };
     documents::Token {
         id: (shown == TokenDetail::First).then(|| token.secret_id.clone()),
         name: token.name.clone(),
@@ -89,7 +108,11 @@ pub(super) fn token_document(token: &Token, shown: TokenDetail) -> documents::To
 
 /// `listed`: in a list, without the rules.
 pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Policy {
-    let contents = Policy { create_index: 0, modify_index: 0, ..policy.clone() };
+    let contents = Policy {
+        create_index: 0,
+        modify_index: 0,
+        ..policy.clone()
+    };
     let datacenters = Some(policy.datacenters.clone()).filter(|list| !list.is_empty());
     documents::Policy {
         id: policy.id.clone(),
@@ -97,7 +120,11 @@ pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Polic
         description: policy.description.clone(),
         rules: (!listed).then(|| policy.rules.clone()),
         // As in Consul: `null` in a list, absent in a single policy.
-        datacenters: if listed { Some(datacenters) } else { datacenters.map(Some) },
+        datacenters: if listed {
+            Some(datacenters)
+        } else {
+            datacenters.map(Some)
+        },
         hash: hash(&contents),
         create_index: policy.create_index,
         modify_index: policy.modify_index,
@@ -105,7 +132,11 @@ pub(super) fn policy_document(policy: &Policy, listed: bool) -> documents::Polic
 }
 
 pub(super) fn role_document(role: &Role) -> documents::Role {
-    let contents = Role { create_index: 0, modify_index: 0, ..role.clone() };
+    let contents = Role {
+        create_index: 0,
+        modify_index: 0,
+        ..role.clone()
+    };
     documents::Role {
         id: role.id.clone(),
         name: role.name.clone(),
@@ -135,36 +166,64 @@ fn each<T>(
 }
 
 fn read_links(fields: &Fields<'_>, name: &str) -> Result<Vec<Link>, DecodeError> {
-    each(fields, name, &["ID", "Name"], |f| Ok(Link { id: f.text("ID")?, name: f.text("Name")? }))
-}
-
-fn read_services(fields: &Fields<'_>) -> Result<Vec<ServiceIdentity>, DecodeError> {
-    each(fields, "ServiceIdentities", &["ServiceName", "Datacenters"], |f| {
-        Ok(ServiceIdentity { service_name: f.text("ServiceName")?, datacenters: f.texts("Datacenters")? })
-    })
-}
-
-fn read_nodes(fields: &Fields<'_>) -> Result<Vec<NodeIdentity>, DecodeError> {
-    each(fields, "NodeIdentities", &["NodeName", "Datacenter"], |f| {
-        Ok(NodeIdentity { node_name: f.text("NodeName")?, datacenter: f.text("Datacenter")? })
-    })
-}
-
-fn read_templated(fields: &Fields<'_>) -> Result<Vec<TemplatedPolicy>, DecodeError> {
-    each(fields, "TemplatedPolicies", &["TemplateName", "TemplateID", "TemplateVariables", "Datacenters"], |f| {
-        let name = f.text("TemplateName")?;
-        let id = f.text("TemplateID")?;
-        Ok(TemplatedPolicy {
-            template: if name.is_empty() { id } else { name },
-            name: read_variable(f, "TemplateVariables")?,
-            datacenters: f.texts("Datacenters")?,
+    each(fields, name, &["ID", "Name"], |f| {
+        Ok(Link {
+            id: f.text("ID")?,
+            name: f.text("Name")?,
         })
     })
 }
 
+fn read_services(fields: &Fields<'_>) -> Result<Vec<ServiceIdentity>, DecodeError> {
+    each(
+        fields,
+        "ServiceIdentities",
+        &["ServiceName", "Datacenters"],
+        |f| {
+            Ok(ServiceIdentity {
+                service_name: f.text("ServiceName")?,
+                datacenters: f.texts("Datacenters")?,
+            })
+        },
+    )
+}
+
+fn read_nodes(fields: &Fields<'_>) -> Result<Vec<NodeIdentity>, DecodeError> {
+    each(fields, "NodeIdentities", &["NodeName", "Datacenter"], |f| {
+        Ok(NodeIdentity {
+            node_name: f.text("NodeName")?,
+            datacenter: f.text("Datacenter")?,
+        })
+    })
+}
+
+fn read_templated(fields: &Fields<'_>) -> Result<Vec<TemplatedPolicy>, DecodeError> {
+    each(
+        fields,
+        "TemplatedPolicies",
+        &[
+            "TemplateName",
+            "TemplateID",
+            "TemplateVariables",
+            "Datacenters",
+        ],
+        |f| {
+            let name = f.text("TemplateName")?;
+            let id = f.text("TemplateID")?;
+            Ok(TemplatedPolicy {
+                template: if name.is_empty() { id } else { name },
+                name: read_variable(f, "TemplateVariables")?,
+                datacenters: f.texts("Datacenters")?,
+            })
+        },
+    )
+}
+
 /// The variable of a templated policy; empty: it has none.
 pub(super) fn read_variable(fields: &Fields<'_>, name: &str) -> Result<String, DecodeError> {
-    let Some(variables) = fields.object(name)? else { return Ok(String::new()) };
+    let Some(variables) = fields.object(name)? else {
+        return Ok(String::new());
+    };
     variables.only(&["Name"])?;
     variables.text("Name")
 }
@@ -190,7 +249,11 @@ pub(super) fn token(value: &Value) -> Result<Token, DecodeError> {
     ])?;
 
     let at = fields.text("ExpirationTime")?;
-    let bad = || DecodeError(format!("parsing time {at:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse it"));
+    let bad = || {
+        DecodeError(format!(
+            "parsing time {at:?} as \"2006-01-02T15:04:05Z07:00\": cannot parse it"
+        ))
+    };
     let expiration_time_ms = match at.as_str() {
         "" | "0001-01-01T00:00:00Z" => 0,
         at => (time::parse(at).ok_or_else(bad)? / 1_000_000).max(1),
@@ -209,7 +272,8 @@ pub(super) fn token(value: &Value) -> Result<Token, DecodeError> {
         local: fields.flag("Local")?,
         auth_method: fields.text("AuthMethod")?,
         expiration_time_ms,
-        expiration_ttl_ns: u64::try_from(fields.duration("ExpirationTTL")?.as_nanos()).unwrap_or(u64::MAX),
+        expiration_ttl_ns: u64::try_from(fields.duration("ExpirationTTL")?.as_nanos())
+            .unwrap_or(u64::MAX),
         ..Token::default()
     })
 }
@@ -229,7 +293,15 @@ pub(super) fn policy(value: &Value) -> Result<Policy, DecodeError> {
 
 pub(super) fn role(value: &Value) -> Result<Role, DecodeError> {
     let fields = Fields::of(value, false)?;
-    let known = ["ID", "Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
+    let known = [
+        "ID",
+        "Name",
+        "Description",
+        "Policies",
+        "ServiceIdentities",
+        "NodeIdentities",
+        "TemplatedPolicies",
+    ];
     fields.understood(&known)?;
     Ok(Role {
         id: fields.text("ID")?,
@@ -257,10 +329,17 @@ mod tests {
         ]);
         let token = token(&json!({ "Name": "ci", "TemplatedPolicies": templated })).unwrap();
         let shown = serde_json::to_value(token_document(&token, TokenDetail::Whole)).unwrap();
-        assert_eq!((&shown["TemplatedPolicies"], &shown["Name"]), (&templated, &json!("ci")));
+        assert_eq!(
+            (&shown["TemplatedPolicies"], &shown["Name"]),
+            (&templated, &json!("ci"))
+        );
         let role = role(&json!({ "Name": "ci", "TemplatedPolicies": templated })).unwrap();
-        assert_eq!(serde_json::to_value(role_document(&role)).unwrap()["TemplatedPolicies"], templated);
-        let misspelt = json!([{ "TemplateName": "builtin/node", "TemplateVariables": { "Node": "web" } }]);
+        assert_eq!(
+            serde_json::to_value(role_document(&role)).unwrap()["TemplatedPolicies"],
+            templated
+        );
+        let misspelt =
+            json!([{ "TemplateName": "builtin/node", "TemplateVariables": { "Node": "web" } }]);
         assert!(super::token(&json!({ "TemplatedPolicies": misspelt })).is_err());
     }
 }

@@ -18,9 +18,9 @@ use crate::message::reply::Reply;
 /// Refuses unknown fields, in Consul's words.
 fn only(fields: &Fields<'_>, known: &[&str]) -> Result<(), DecodeError> {
     match fields.unknown(known) {
-        Some(field @ "Namespace") => {
-            Err(DecodeError(format!("json: unknown field {field:?} - Namespaces are a Consul Enterprise feature")))
-        }
+        Some(field @ "Namespace") => Err(DecodeError(format!(
+            "json: unknown field {field:?} - Namespaces are a Consul Enterprise feature"
+        ))),
         _ => fields.only(known),
     }
 }
@@ -66,7 +66,10 @@ pub(super) fn rule_document(rule: &BindingRule) -> documents::BindingRule {
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
-            let mut all: Vec<_> = fields.iter().map(|(key, value)| (key.clone(), sorted(value))).collect();
+            let mut all: Vec<_> = fields
+                .iter()
+                .map(|(key, value)| (key.clone(), sorted(value)))
+                .collect();
             all.sort_by(|a, b| a.0.cmp(&b.0));
             Value::Object(all.into_iter().collect())
         }
@@ -150,10 +153,16 @@ fn request(value: &Value) -> Result<LoginRequest, DecodeError> {
 
 /// Returns the token that the servers created.
 pub(super) async fn login(call: &Call<'_>) -> Result<causeway_proto::acl::Item, Failure> {
-    let refused = |e: DecodeError| Failure::bad(format!("Bad request: Failed to decode request body: {e}"));
-    let request = decode::parse(&call.body).and_then(|value| request(&value)).map_err(refused)?;
+    let refused =
+        |e: DecodeError| Failure::bad(format!("Bad request: Failed to decode request body: {e}"));
+    let request = decode::parse(&call.body)
+        .and_then(|value| request(&value))
+        .map_err(refused)?;
     // The JWT authenticates the client, which has no token yet.
-    let meta = Meta { token: None, ..call.meta()? };
+    let meta = Meta {
+        token: None,
+        ..call.meta()?
+    };
     let (reply, _) = call_once!(call, meta, AclClient<_>, login, request)?;
     Ok(reply.item.unwrap_or_default())
 }
@@ -161,7 +170,10 @@ pub(super) async fn login(call: &Call<'_>) -> Result<causeway_proto::acl::Item, 
 pub(super) async fn logout(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
     if meta.token.is_none() {
-        return Err(Failure::new(StatusCode::FORBIDDEN, causeway_proto::access::NOT_FOUND));
+        return Err(Failure::new(
+            StatusCode::FORBIDDEN,
+            causeway_proto::access::NOT_FOUND,
+        ));
     }
     call_once!(call, meta, AclClient<_>, logout, LogoutRequest::default())?;
     call.json(&true)

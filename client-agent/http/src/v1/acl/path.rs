@@ -1,6 +1,7 @@
 //! Parses paths below `/v1/acl/`, with their methods.
 //!
-//! They share one row of the table of endpoints, and thus one label in metrics and one line on the reference page.
+//! They share one row of the table of endpoints, and thus one label in metrics and one line on the
+//! reference page.
 
 use causeway_proto::acl::Kind;
 
@@ -45,7 +46,9 @@ fn kind(word: &str) -> Option<(Kind, bool)> {
 
 /// The request behind a path, and its methods; `None`: no such path.
 pub(super) fn find(rest: &str) -> Option<(AclRequest<'_>, Methods)> {
-    let (first, tail) = rest.split_once('/').map_or((rest, None), |(first, tail)| (first, Some(tail)));
+    let (first, tail) = rest
+        .split_once('/')
+        .map_or((rest, None), |(first, tail)| (first, Some(tail)));
     Some(match (first, tail) {
         ("bootstrap", None) => (AclRequest::Bootstrap, PUT),
         ("login", None) => (AclRequest::Login, POST),
@@ -57,13 +60,16 @@ pub(super) fn find(rest: &str) -> Option<(AclRequest<'_>, Methods)> {
         ("rules", Some("translate")) => (AclRequest::Gone, POST),
         ("rules", Some(tail)) if tail.starts_with("translate/") => (AclRequest::Gone, GET),
         ("token", Some("self")) => (AclRequest::Own, GET),
-        ("token", Some(tail)) if tail.ends_with("/clone") => {
-            (AclRequest::Clone(tail.strip_suffix("/clone")?), GET_PUT_DELETE)
-        }
+        ("token", Some(tail)) if tail.ends_with("/clone") => (
+            AclRequest::Clone(tail.strip_suffix("/clone")?),
+            GET_PUT_DELETE,
+        ),
         (word, tail) => match (kind(word)?, tail) {
             ((kind, true), None) => (AclRequest::All(kind), GET),
             ((kind, false), None) => (AclRequest::New(kind), PUT),
-            ((kind @ (Kind::Policy | Kind::Role), false), Some(tail)) if tail.starts_with("name/") => {
+            ((kind @ (Kind::Policy | Kind::Role), false), Some(tail))
+                if tail.starts_with("name/") =>
+            {
                 (AclRequest::Named(kind, tail.strip_prefix("name/")?), GET)
             }
             ((kind, false), Some(id)) => (AclRequest::One(kind, id), GET_PUT_DELETE),
@@ -98,7 +104,10 @@ mod tests {
             ("rules/translate/x", AclRequest::Gone),
             ("login", AclRequest::Login),
             ("auth-method/x", AclRequest::One(Kind::AuthMethod, "x")),
-            ("auth-method/name/x", AclRequest::One(Kind::AuthMethod, "name/x")),
+            (
+                "auth-method/name/x",
+                AclRequest::One(Kind::AuthMethod, "name/x"),
+            ),
             ("binding-rules", AclRequest::All(Kind::BindingRule)),
         ] {
             assert_eq!(find(path).map(|(route, _)| route), Some(expected), "{path}");

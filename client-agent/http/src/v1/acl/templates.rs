@@ -35,7 +35,9 @@ fn admitted(call: &Call<'_>) -> Result<(), Failure> {
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     admitted(call)?;
-    let all = TEMPLATES.iter().map(|template| (template.name, template_document(template)));
+    let all = TEMPLATES
+        .iter()
+        .map(|template| (template.name, template_document(template)));
     call.json(&all.collect::<BTreeMap<_, _>>())
 }
 
@@ -49,15 +51,28 @@ pub(crate) fn one(call: &Call<'_>) -> Result<Reply, Failure> {
 /// The policy that a template produces with the variables in the body.
 pub(crate) fn preview(call: &Call<'_>) -> Result<Reply, Failure> {
     admitted(call)?;
-    let template = call.named("Bad request: Missing templated policy Name")?.to_owned();
-    let refused = |e: DecodeError| Failure::bad(format!("Bad request: Failed to decode request body: {e}"));
+    let template = call
+        .named("Bad request: Missing templated policy Name")?
+        .to_owned();
+    let refused =
+        |e: DecodeError| Failure::bad(format!("Bad request: Failed to decode request body: {e}"));
     let name = match call.body.is_empty() {
         true => String::new(),
         false => {
             let value = decode::parse(&call.body).map_err(refused)?;
-            Fields::of(&value, false).and_then(|fields| fields.text("Name")).map_err(refused)?
+            Fields::of(&value, false)
+                .and_then(|fields| fields.text("Name"))
+                .map_err(refused)?
         }
     };
-    let policy = TemplatedPolicy { template, name, datacenters: Vec::new() }.policy();
-    call.json(&policy_document(&policy.map_err(|error| Failure::bad(error.to_string()))?, false))
+    let policy = TemplatedPolicy {
+        template,
+        name,
+        datacenters: Vec::new(),
+    }
+    .policy();
+    call.json(&policy_document(
+        &policy.map_err(|error| Failure::bad(error.to_string()))?,
+        false,
+    ))
 }

@@ -18,7 +18,9 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let seen = |check: &Check| call.may(|authorizer| may(call, authorizer, check, Access::Read));
     let left_out = local.checks.values().any(|local| !seen(&local.check));
     let entries = local.checks.iter().map(|(id, local)| (id, &local.check));
-    let entries = entries.filter(|(_, check)| seen(check)).map(|(id, check)| (id, CheckJson::new(check)));
+    let entries = entries
+        .filter(|(_, check)| seen(check))
+        .map(|(id, check)| (id, CheckJson::new(check)));
     match &options.filter {
         None => call.json(&Object(entries)),
         Some(filter) => {
@@ -61,10 +63,20 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     }
 
     let local = call.ctx.registry.snapshot();
-    let service = local.services.get(check.service_id.as_str()).map(|local| local.service.name.as_str());
+    let service = local
+        .services
+        .get(check.service_id.as_str())
+        .map(|local| local.service.name.as_str());
     // If the service does not exist, the registry refuses the check.
-    service.map_or_else(|| call.must_write_node(), |name| call.must_write_service(name))?;
-    let id = if check.id.is_empty() { &check.name } else { &check.id };
+    service.map_or_else(
+        || call.must_write_node(),
+        |name| call.must_write_service(name),
+    )?;
+    let id = if check.id.is_empty() {
+        &check.name
+    } else {
+        &check.id
+    };
     if local.checks.contains_key(id) {
         may_change(call, id)?;
     }
@@ -91,7 +103,10 @@ async fn set(call: &Call<'_>, status: Status) -> Result<Reply, Failure> {
     super::token(call)?;
     may_change(call, &call.rest)?;
     let note = call.params.get("note").to_owned();
-    call.ctx.registry.update_ttl(call.rest.clone(), status, note).await?;
+    call.ctx
+        .registry
+        .update_ttl(call.rest.clone(), status, note)
+        .await?;
     Ok(Reply::empty())
 }
 
@@ -119,7 +134,10 @@ pub(crate) async fn run(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
     may_change(call, &call.rest)?;
     let (status, output) = call.ctx.registry.run_check(call.rest.clone()).await?;
-    call.json(&RunJson { status: status.as_str(), output: &output })
+    call.json(&RunJson {
+        status: status.as_str(),
+        output: &output,
+    })
 }
 
 /// Truncates the output to [`DEFAULT_OUTPUT_MAX_SIZE`] at a character boundary, with a note.
@@ -128,9 +146,15 @@ fn cut(output: String) -> String {
     if total <= DEFAULT_OUTPUT_MAX_SIZE {
         return output;
     }
-    let end = (0..=DEFAULT_OUTPUT_MAX_SIZE).rev().find(|at| output.is_char_boundary(*at)).unwrap_or(0);
+    let end = (0..=DEFAULT_OUTPUT_MAX_SIZE)
+        .rev()
+        .find(|at| output.is_char_boundary(*at))
+        .unwrap_or(0);
     let truncated = output.get(..end).unwrap_or_default();
-    format!("{truncated} ... (captured {} of {total} bytes)", truncated.len())
+    format!(
+        "{truncated} ... (captured {} of {total} bytes)",
+        truncated.len()
+    )
 }
 
 pub(crate) async fn update(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -141,9 +165,13 @@ pub(crate) async fn update(call: &Call<'_>) -> Result<Reply, Failure> {
     fields.only(&["Status", "Output"]).map_err(malformed)?;
     let status = fields.text("Status").map_err(malformed)?;
     let output = fields.text("Output").map_err(malformed)?;
-    let status = Status::parse(&status).ok_or_else(|| Failure::bad(format!("Invalid check status: '{status}'")))?;
+    let status = Status::parse(&status)
+        .ok_or_else(|| Failure::bad(format!("Invalid check status: '{status}'")))?;
     may_change(call, &call.rest)?;
-    call.ctx.registry.update_ttl(call.rest.clone(), status, cut(output)).await?;
+    call.ctx
+        .registry
+        .update_ttl(call.rest.clone(), status, cut(output))
+        .await?;
     Ok(Reply::empty())
 }
 
@@ -155,6 +183,8 @@ mod tests {
     fn long_output_is_cut_between_characters() {
         assert_eq!(cut("ok".into()), "ok");
         let long = cut("é".repeat(4000));
-        assert!(long.starts_with(&"é".repeat(2048)) && long.ends_with("(captured 4096 of 8000 bytes)"));
+        assert!(
+            long.starts_with(&"é".repeat(2048)) && long.ends_with("(captured 4096 of 8000 bytes)")
+        );
     }
 }

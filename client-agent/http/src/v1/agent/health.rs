@@ -1,4 +1,5 @@
-//! `/v1/agent/health/service/*`: the worst status among a service's checks as an HTTP code, for load balancers.
+//! `/v1/agent/health/service/*`: the worst status among a service's checks as an HTTP code, for
+//! load balancers.
 
 use causeway_agent::registry::Local;
 use causeway_api::render::{AgentHealthCheckJson, AgentServiceJson};
@@ -62,11 +63,25 @@ struct ServiceHealth<'a> {
 /// Aggregates the checks of a service and of its node: the worst status counts.
 fn aggregate<'a>(local: &'a Local, service: &'a Service) -> (Health, ServiceHealth<'a>) {
     let bears = |check: &&Check| check.service_id.is_empty() || check.service_id == service.id;
-    let checks: Vec<_> = local.checks.values().map(|local| &local.check).filter(bears).collect();
-    let worst = checks.iter().copied().map(Health::of).max().unwrap_or(Health::Passing);
+    let checks: Vec<_> = local
+        .checks
+        .values()
+        .map(|local| &local.check)
+        .filter(bears)
+        .collect();
+    let worst = checks
+        .iter()
+        .copied()
+        .map(Health::of)
+        .max()
+        .unwrap_or(Health::Passing);
     let entry = ServiceHealth {
         aggregated_status: worst.as_str(),
-        service: Some(AgentServiceJson { service, hash: None, datacenter: "" }),
+        service: Some(AgentServiceJson {
+            service,
+            hash: None,
+            datacenter: "",
+        }),
         checks: Some(checks.into_iter().map(AgentHealthCheckJson).collect()),
     };
     (worst, entry)
@@ -74,17 +89,36 @@ fn aggregate<'a>(local: &'a Local, service: &'a Service) -> (Health, ServiceHeal
 
 fn wants_text(call: &Call<'_>) -> bool {
     call.params.get("format") == "text"
-        || call.headers.get(header::ACCEPT).is_some_and(|accept| accept.as_bytes() == b"text/plain")
+        || call
+            .headers
+            .get(header::ACCEPT)
+            .is_some_and(|accept| accept.as_bytes() == b"text/plain")
 }
 
-fn reply<T: Serialize + ?Sized>(call: &Call<'_>, health: Health, body: &T) -> Result<Reply, Failure> {
-    let reply = if wants_text(call) { Reply::text(health.as_str()) } else { call.json(body)? };
+fn reply<T: Serialize + ?Sized>(
+    call: &Call<'_>,
+    health: Health,
+    body: &T,
+) -> Result<Reply, Failure> {
+    let reply = if wants_text(call) {
+        Reply::text(health.as_str())
+    } else {
+        call.json(body)?
+    };
     Ok(reply.status(health.code()).header(REASON, health.as_str()))
 }
 
 /// Consul's response for an unknown service: a 404 with a reason and a body.
-fn absent<T: Serialize + ?Sized>(call: &Call<'_>, reason: &str, body: &T) -> Result<Reply, Failure> {
-    let reply = if wants_text(call) { Reply::text(reason) } else { call.json(body)? };
+fn absent<T: Serialize + ?Sized>(
+    call: &Call<'_>,
+    reason: &str,
+    body: &T,
+) -> Result<Reply, Failure> {
+    let reply = if wants_text(call) {
+        Reply::text(reason)
+    } else {
+        call.json(body)?
+    };
     Ok(reply.status(StatusCode::NOT_FOUND).header(REASON, reason))
 }
 
@@ -102,8 +136,16 @@ pub(crate) fn by_id(call: &Call<'_>) -> Result<Reply, Failure> {
             reply(call, health, &entry)
         }
         None => {
-            let nothing = ServiceHealth { aggregated_status: Health::Critical.as_str(), service: None, checks: None };
-            absent(call, &format!("ServiceId {} not found", call.rest), &nothing)
+            let nothing = ServiceHealth {
+                aggregated_status: Health::Critical.as_str(),
+                service: None,
+                checks: None,
+            };
+            absent(
+                call,
+                &format!("ServiceId {} not found", call.rest),
+                &nothing,
+            )
         }
     }
 }
@@ -124,7 +166,11 @@ pub(crate) fn by_name(call: &Call<'_>) -> Result<Reply, Failure> {
         .unzip();
     match health.into_iter().max() {
         Some(worst) => reply(call, worst, &entries),
-        None => absent(call, &format!("ServiceName {} Not Found", call.rest), &entries),
+        None => absent(
+            call,
+            &format!("ServiceName {} Not Found", call.rest),
+            &entries,
+        ),
     }
 }
 
@@ -139,19 +185,39 @@ mod tests {
     #[test]
     fn the_worst_check_counts() {
         let check = |id: &str, service: &str, status: &str| {
-            let check = Check { id: id.into(), service_id: service.into(), status: status.into(), ..Check::default() };
+            let check = Check {
+                id: id.into(),
+                service_id: service.into(),
+                status: status.into(),
+                ..Check::default()
+            };
             (id.to_owned(), Arc::new(LocalCheck::of(check)))
         };
-        let service = Service { id: "w".into(), ..Service::default() };
+        let service = Service {
+            id: "w".into(),
+            ..Service::default()
+        };
         let health = |checks: &[(String, Arc<LocalCheck>)]| {
-            let local = Local { checks: checks.iter().cloned().collect(), ..Local::default() };
+            let local = Local {
+                checks: checks.iter().cloned().collect(),
+                ..Local::default()
+            };
             aggregate(&local, &service).0
         };
         assert_eq!(health(&[]), Health::Passing);
-        assert_eq!(health(&[check("a", "w", "warning"), check("b", "other", "critical")]), Health::Warning);
-        assert_eq!(health(&[check("a", "w", "passing"), check("n", "", "critical")]), Health::Critical);
         assert_eq!(
-            health(&[check("a", "w", "critical"), check("_node_maintenance", "", "critical")]),
+            health(&[check("a", "w", "warning"), check("b", "other", "critical")]),
+            Health::Warning
+        );
+        assert_eq!(
+            health(&[check("a", "w", "passing"), check("n", "", "critical")]),
+            Health::Critical
+        );
+        assert_eq!(
+            health(&[
+                check("a", "w", "critical"),
+                check("_node_maintenance", "", "critical")
+            ]),
             Health::Maintenance
         );
     }

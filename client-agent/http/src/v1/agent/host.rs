@@ -119,12 +119,18 @@ struct Host<'a> {
 
 #[allow(clippy::cast_precision_loss, reason = "a percentage")]
 fn percent(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 * 100.0 / whole as f64 }
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 * 100.0 / whole as f64
+    }
 }
 
 fn memory(text: &str) -> Option<Memory> {
     let kib = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         line.split_whitespace().next()?.parse::<u64>().ok()
     };
 
@@ -161,7 +167,9 @@ fn cpus(text: &str) -> Vec<Cpu<'_>> {
         .map(|(cpu, block)| {
             let field = |name: &str| {
                 let mut pairs = block.lines().filter_map(|line| line.split_once(':'));
-                pairs.find(|(key, _)| key.trim() == name).map_or("", |(_, value)| value.trim())
+                pairs
+                    .find(|(key, _)| key.trim() == name)
+                    .map_or("", |(_, value)| value.trim())
             };
             Cpu {
                 cpu,
@@ -174,7 +182,11 @@ fn cpus(text: &str) -> Vec<Cpu<'_>> {
                 cores: 1,
                 model_name: field("model name"),
                 mhz: field("cpu MHz").parse().unwrap_or(0.0),
-                cache_size: field("cache size").split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0),
+                cache_size: field("cache size")
+                    .split(' ')
+                    .next()
+                    .and_then(|n| n.parse().ok())
+                    .unwrap_or(0),
                 flags: field("flags").split_whitespace().collect(),
                 microcode: field("microcode"),
             }
@@ -201,14 +213,24 @@ fn disk([block, blocks, free, available, files, free_files]: [u64; 6]) -> Disk {
 
 /// The value of `NAME=value` or `NAME="value"` in `/etc/os-release`.
 fn release<'a>(text: &'a str, name: &str) -> &'a str {
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
     line.unwrap_or_default().trim_matches('"')
 }
 
 impl Machine {
     fn shown<'a>(&'a self, host_name: &'a str) -> Host<'a> {
-        let uptime = self.uptime.split('.').next().and_then(|s| s.parse().ok()).unwrap_or(0);
-        let family = release(&self.release, "ID_LIKE").split(' ').next().unwrap_or_default();
+        let uptime = self
+            .uptime
+            .split('.')
+            .next()
+            .and_then(|s| s.parse().ok())
+            .unwrap_or(0);
+        let family = release(&self.release, "ID_LIKE")
+            .split(' ')
+            .next()
+            .unwrap_or_default();
         let platform = release(&self.release, "ID");
         let cpus = cpus(&self.cpus);
 
@@ -263,9 +285,17 @@ mod tests {
         assert_eq!(shown["Memory"]["used"], 600 * 1024);
         assert_eq!(shown["CPU"][0]["flags"][1], "y");
         assert_eq!(shown["CPU"][1]["cpu"], 1);
-        assert_eq!((&shown["Disk"]["used"], &shown["Disk"]["free"]), (&600.into(), &300.into()));
-        assert_eq!((&shown["Host"]["bootTime"], &shown["Host"]["platformFamily"]), (&88.into(), &"debian".into()));
+        assert_eq!(
+            (&shown["Disk"]["used"], &shown["Disk"]["free"]),
+            (&600.into(), &300.into())
+        );
+        assert_eq!(
+            (&shown["Host"]["bootTime"], &shown["Host"]["platformFamily"]),
+            (&88.into(), &"debian".into())
+        );
         let nothing = serde_json::to_value(Machine::default().shown("h")).unwrap();
-        assert!(nothing["Memory"].is_null() && nothing["CPU"].is_null() && nothing["Disk"].is_null());
+        assert!(
+            nothing["Memory"].is_null() && nothing["CPU"].is_null() && nothing["Disk"].is_null()
+        );
     }
 }

@@ -24,7 +24,13 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member as JSON. `addr`: its IP address as text.
 pub(crate) fn shown<'a>(member: &'a Member, addr: &'a str) -> MemberJson<'a> {
-    MemberJson { name: &member.name, addr, port: member.addr.port(), tags: member_tags(member), status: member.status }
+    MemberJson {
+        name: &member.name,
+        addr,
+        port: member.addr.port(),
+        tags: member_tags(member),
+        status: member.status,
+    }
 }
 
 pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -45,9 +51,17 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let seen = |name: &str| call.may(|authorizer| authorizer.node(name, Access::Read));
     let left_out = members.iter().any(|member| !seen(&member.name));
     let members: Vec<_> = members.iter().filter(|member| seen(&member.name)).collect();
-    let addrs: Vec<String> = members.iter().map(|member| member.ip().to_string()).collect();
-    let members = members.iter().zip(&addrs).map(|(member, addr)| shown(member, addr));
-    Ok(call.list(members, filter.as_ref(), &filter_fields::MEMBER)?.filtered(left_out))
+    let addrs: Vec<String> = members
+        .iter()
+        .map(|member| member.ip().to_string())
+        .collect();
+    let members = members
+        .iter()
+        .zip(&addrs)
+        .map(|(member, addr)| shown(member, addr));
+    Ok(call
+        .list(members, filter.as_ref(), &filter_fields::MEMBER)?
+        .filtered(left_out))
 }
 
 /// A server of any datacenter, as a member of Consul's WAN pool: named `node.dc`.
@@ -58,7 +72,8 @@ struct WanMember {
     port: u16,
     datacenter: String,
     status: MemberStatus,
-    /// The datacenter's clock minus the local one, in milliseconds; `None` for the local datacenter and for one without a link.
+    /// The datacenter's clock minus the local one, in milliseconds; `None` for the local datacenter
+    /// and for one without a link.
     clock_skew_ms: Option<String>,
 }
 
@@ -66,7 +81,9 @@ struct WanMember {
 fn wan_members(reply: &DirectoryReply) -> Vec<WanMember> {
     let mut all: Vec<WanMember> = Vec::new();
     for status in &reply.gateways {
-        let Some(record) = &status.record else { continue };
+        let Some(record) = &status.record else {
+            continue;
+        };
         let alive = match status.state() {
             _ if status.local => MemberStatus::Alive,
             GatewayState::Unreachable => MemberStatus::Failed,
@@ -97,20 +114,38 @@ fn wan_members(reply: &DirectoryReply) -> Vec<WanMember> {
 
 /// The local servers, for a datacenter without a gateway.
 fn own_site(members: &[Member], datacenter: &str) -> DirectoryReply {
-    let servers = members
-        .iter()
-        .filter_map(|member| Some(Server { name: member.name.clone(), address: member.rpc_addr()?.to_string() }));
-    let record =
-        GatewayRecord { datacenter: datacenter.to_owned(), servers: servers.collect(), ..GatewayRecord::default() };
+    let servers = members.iter().filter_map(|member| {
+        Some(Server {
+            name: member.name.clone(),
+            address: member.rpc_addr()?.to_string(),
+        })
+    });
+    let record = GatewayRecord {
+        datacenter: datacenter.to_owned(),
+        servers: servers.collect(),
+        ..GatewayRecord::default()
+    };
     DirectoryReply {
-        gateways: vec![GatewayStatus { record: Some(record), local: true, ..GatewayStatus::default() }],
+        gateways: vec![GatewayStatus {
+            record: Some(record),
+            local: true,
+            ..GatewayStatus::default()
+        }],
         ..DirectoryReply::default()
     }
 }
 
 /// Tags of a server in the WAN pool.
-fn wan_tags<'a>(member: &'a WanMember, acls: &'a str, build: &'a str, port: &'a str) -> BTreeMap<String, &'a str> {
-    let skew = member.clock_skew_ms.as_deref().map(|skew| ("clock_skew_ms".to_owned(), skew));
+fn wan_tags<'a>(
+    member: &'a WanMember,
+    acls: &'a str,
+    build: &'a str,
+    port: &'a str,
+) -> BTreeMap<String, &'a str> {
+    let skew = member
+        .clock_skew_ms
+        .as_deref()
+        .map(|skew| ("clock_skew_ms".to_owned(), skew));
     let known = [
         (tag::DC, member.datacenter.as_str()),
         (tag::ROLE, "consul"),
@@ -133,8 +168,18 @@ fn wan_tags<'a>(member: &'a WanMember, acls: &'a str, build: &'a str, port: &'a 
 async fn wan(call: &Call<'_>, filter: Option<&Filter>) -> Result<Reply, Failure> {
     let known = call.ctx.members.members();
     let reply = if known.iter().any(|member| member.gateway_addr().is_some()) {
-        let meta = causeway_proto::meta::Meta { datacenter: None, ..call.meta()? };
-        call_once!(call, meta, DirectoryClient<_>, sites, DirectoryRequest::default())?.0
+        let meta = causeway_proto::meta::Meta {
+            datacenter: None,
+            ..call.meta()?
+        };
+        call_once!(
+            call,
+            meta,
+            DirectoryClient<_>,
+            sites,
+            DirectoryRequest::default()
+        )?
+        .0
     } else {
         own_site(&known, &call.ctx.info.datacenter)
     };
@@ -144,7 +189,10 @@ async fn wan(call: &Call<'_>, filter: Option<&Filter>) -> Result<Reply, Failure>
     let left_out = members.len() < all;
     let build = format!("{}:", call.ctx.info.version);
     let acls = if call.ctx.acls.is_some() { "1" } else { "0" };
-    let ports: Vec<String> = members.iter().map(|member| member.port.to_string()).collect();
+    let ports: Vec<String> = members
+        .iter()
+        .map(|member| member.port.to_string())
+        .collect();
     let members = members.iter().zip(&ports).map(|(member, port)| MemberJson {
         name: &member.name,
         addr: &member.addr,
@@ -152,7 +200,9 @@ async fn wan(call: &Call<'_>, filter: Option<&Filter>) -> Result<Reply, Failure>
         tags: wan_tags(member, acls, &build, port),
         status: member.status,
     });
-    Ok(call.list(members, filter, &filter_fields::MEMBER)?.filtered(left_out))
+    Ok(call
+        .list(members, filter, &filter_fields::MEMBER)?
+        .filtered(left_out))
 }
 
 pub(crate) async fn join(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -169,16 +219,27 @@ pub(crate) async fn join(call: &Call<'_>) -> Result<Reply, Failure> {
 
 pub(crate) async fn force_leave(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
-    let known = call.ctx.members.members().iter().any(|member| member.name == call.rest);
+    let known = call
+        .ctx
+        .members
+        .members()
+        .iter()
+        .any(|member| member.name == call.rest);
     if !known {
-        return Err(Failure::internal(format!("agent: No node found with name '{}'", call.rest)));
+        return Err(Failure::internal(format!(
+            "agent: No node found with name '{}'",
+            call.rest
+        )));
     }
     // As in Consul, whose agent refutes the message and answers 200.
     if call.rest == call.ctx.info.node_name {
         let text = "this agent is running and stays a member; `causeway leave` ends it";
         return Ok(Reply::empty().header(NOTICE, text));
     }
-    call.ctx.members.force_leave(call.rest.clone(), call.params.has("prune")).await?;
+    call.ctx
+        .members
+        .force_leave(call.rest.clone(), call.params.has("prune"))
+        .await?;
     Ok(Reply::empty())
 }
 
@@ -191,7 +252,10 @@ mod tests {
         let record = |dc: &str, state: GatewayState, local: bool| GatewayStatus {
             record: Some(GatewayRecord {
                 datacenter: dc.into(),
-                servers: vec![Server { name: "s1".into(), address: "10.0.0.1:8300".into() }],
+                servers: vec![Server {
+                    name: "s1".into(),
+                    address: "10.0.0.1:8300".into(),
+                }],
                 ..GatewayRecord::default()
             }),
             state: state.into(),
@@ -208,12 +272,28 @@ mod tests {
             ..DirectoryReply::default()
         };
         let members = wan_members(&reply);
-        let shown: Vec<_> = members.iter().map(|m| (m.name.as_str(), m.port, m.status)).collect();
+        let shown: Vec<_> = members
+            .iter()
+            .map(|m| (m.name.as_str(), m.port, m.status))
+            .collect();
         let alive = MemberStatus::Alive;
         let failed = MemberStatus::Failed;
-        assert_eq!(shown, [("s1.dc1", 8300, alive), ("s1.dc2", 8300, failed), ("s1.dc3", 8300, alive)]);
-        let skews: Vec<_> =
-            members.iter().map(|m| wan_tags(m, "0", "1.8.7:", "1").get("clock_skew_ms").copied()).collect();
+        assert_eq!(
+            shown,
+            [
+                ("s1.dc1", 8300, alive),
+                ("s1.dc2", 8300, failed),
+                ("s1.dc3", 8300, alive)
+            ]
+        );
+        let skews: Vec<_> = members
+            .iter()
+            .map(|m| {
+                wan_tags(m, "0", "1.8.7:", "1")
+                    .get("clock_skew_ms")
+                    .copied()
+            })
+            .collect();
         assert_eq!(skews, [None, None, Some("1900000")]);
     }
 }

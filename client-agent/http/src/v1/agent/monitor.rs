@@ -14,13 +14,20 @@ pub(crate) fn follow(call: &Call<'_>) -> Result<Reply, Failure> {
         "" | "INFO" => LogLevel::Info,
         "WARN" => LogLevel::Warn,
         "ERR" | "ERROR" => LogLevel::Error,
-        _ => return Err(Failure::bad(format!("Bad request: Unknown log level: {name}"))),
+        _ => {
+            return Err(Failure::bad(format!(
+                "Bad request: Unknown log level: {name}"
+            )));
+        }
     };
     let Some(follow) = &call.ctx.monitor else {
         return Err(Failure::internal("this agent's log cannot be followed"));
     };
     match follow(level, call.params.has("logjson")) {
-        Some(lines) => Ok(Reply { until: call.revoked()?, ..Reply::lines(lines) }),
+        Some(lines) => Ok(Reply {
+            until: call.revoked()?,
+            ..Reply::lines(lines)
+        }),
         None => Err(Failure::new(
             http::StatusCode::TOO_MANY_REQUESTS,
             "too many clients follow the log of this agent; stop one of them",

@@ -70,50 +70,100 @@ async fn known_sites(call: &Call<'_>, meta: &Meta, gateways: bool) -> usize {
         return 1;
     }
     let mut catalog = CatalogClient::new(call.channel());
-    match tokio::time::timeout(STATS_TIMEOUT, catalog.datacenters(meta.request(DatacentersRequest {}))).await {
+    match tokio::time::timeout(
+        STATS_TIMEOUT,
+        catalog.datacenters(meta.request(DatacentersRequest {})),
+    )
+    .await
+    {
         Ok(Ok(reply)) => reply.into_inner().datacenters.len().max(1),
         _ => 1,
     }
 }
 
 pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
-    let meta = Meta { datacenter: None, ..call.meta()? };
+    let meta = Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
     let info = &call.ctx.info;
-    let mut node_meta = info.meta.read().unwrap_or_else(PoisonError::into_inner).clone();
-    node_meta.entry("consul-network-segment".to_owned()).or_default();
+    let mut node_meta = info
+        .meta
+        .read()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone();
+    node_meta
+        .entry("consul-network-segment".to_owned())
+        .or_default();
     node_meta.insert(VERSION_META.to_owned(), info.version.clone());
 
     let local = call.ctx.registry.snapshot();
     let members = call.ctx.members.members();
     let own = members.iter().find(|member| member.name == info.node_name);
-    let addr = own.map(|member| member.ip().to_string()).unwrap_or_default();
+    let addr = own
+        .map(|member| member.ip().to_string())
+        .unwrap_or_default();
 
     let (server, leader) = server_stats(call, &meta).await;
-    let acl = if call.ctx.acls.is_some() { "enabled" } else { "disabled" };
+    let acl = if call.ctx.acls.is_some() {
+        "enabled"
+    } else {
+        "disabled"
+    };
     let mut consul = texts([("server", info.server.to_string()), ("acl", acl.to_owned())]);
-    let gateways = members.iter().filter(|m| m.gateway_addr().is_some()).count();
+    let gateways = members
+        .iter()
+        .filter(|m| m.gateway_addr().is_some())
+        .count();
     if info.server {
-        let is_leader = server.raft.get("state").is_some_and(|state| state.eq_ignore_ascii_case("leader"));
+        let is_leader = server
+            .raft
+            .get("state")
+            .is_some_and(|state| state.eq_ignore_ascii_case("leader"));
         consul.extend(texts([
             ("leader", is_leader.to_string()),
             ("leader_addr", leader),
             ("bootstrap", info.bootstrap.to_string()),
         ]));
-        consul.extend(texts([("known_datacenters", known_sites(call, &meta, gateways > 0).await.to_string())]));
+        consul.extend(texts([(
+            "known_datacenters",
+            known_sites(call, &meta, gateways > 0).await.to_string(),
+        )]));
     } else {
-        let known = members.iter().filter(|m| m.is_server() && m.is_alive()).count();
+        let known = members
+            .iter()
+            .filter(|m| m.is_server() && m.is_alive())
+            .count();
         consul.extend(texts([("known_servers", known.to_string())]));
     }
 
     let of_kind = |kinds: &[&str]| {
-        local.checks.values().filter(|local| kinds.contains(&local.check.r#type.as_str())).count().to_string()
+        local
+            .checks
+            .values()
+            .filter(|local| kinds.contains(&local.check.r#type.as_str()))
+            .count()
+            .to_string()
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).to_string();
-    let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let threads = std::thread::available_parallelism()
+        .map_or(1, usize::from)
+        .to_string();
+    let tasks = tokio::runtime::Handle::current()
+        .metrics()
+        .num_alive_tasks();
     let mut lan = call.ctx.members.stats();
-    for missing in ["coordinate_resets", "event_time", "intent_queue", "member_time", "query_queue", "query_time"] {
-        // Clocks and queues of Serf, which this gossip does not have. Tools that parse them find a number.
-        lan.entry(missing.to_owned()).or_insert_with(|| "0".to_owned());
+    for missing in [
+        "coordinate_resets",
+        "event_time",
+        "intent_queue",
+        "member_time",
+        "query_queue",
+        "query_time",
+    ] {
+        // Clocks and queues of Serf, which this gossip does not have. Tools that parse them find a
+        // number.
+        lan.entry(missing.to_owned())
+            .or_insert_with(|| "0".to_owned());
     }
 
     let mut stats = BTreeMap::from([
@@ -160,16 +210,32 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
             ("snapshot_version_max", "1"),
             ("snapshot_version_min", "0"),
         ] {
-            raft.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+            raft.entry(name.to_owned())
+                .or_insert_with(|| value.to_owned());
         }
         stats.insert("raft", raft);
 
-        // There is no gossip between datacenters. Tools find a WAN pool with this server as its only member.
-        let none = ["coordinate_resets", "event_queue", "event_time", "failed", "health_score", "intent_queue", "left"];
+        // There is no gossip between datacenters. Tools find a WAN pool with this server as its
+        // only member.
+        let none = [
+            "coordinate_resets",
+            "event_queue",
+            "event_time",
+            "failed",
+            "health_score",
+            "intent_queue",
+            "left",
+        ];
         let rest = ["member_time", "query_queue", "query_time"];
-        let mut wan: BTreeMap<String, String> =
-            none.iter().chain(&rest).map(|name| ((*name).to_owned(), "0".to_owned())).collect();
-        wan.extend(texts([("encrypted", "false".to_owned()), ("members", "1".to_owned())]));
+        let mut wan: BTreeMap<String, String> = none
+            .iter()
+            .chain(&rest)
+            .map(|name| ((*name).to_owned(), "0".to_owned()))
+            .collect();
+        wan.extend(texts([
+            ("encrypted", "false".to_owned()),
+            ("members", "1".to_owned()),
+        ]));
         stats.insert("serf_wan", wan);
     }
 
@@ -184,7 +250,11 @@ pub(crate) async fn this(call: &Call<'_>) -> Result<Reply, Failure> {
             server: info.server,
             version: info.version.clone(),
         },
-        debug_config: Object(info.debug_config.iter().map(|(name, setting): &(String, Setting)| (name, setting))),
+        debug_config: Object(
+            info.debug_config
+                .iter()
+                .map(|(name, setting): &(String, Setting)| (name, setting)),
+        ),
         coord: call.ctx.members.coordinate().as_ref().map(Coordinate::from),
         member: own.map(|member| super::members::shown(member, &addr)),
         stats,
@@ -207,7 +277,12 @@ struct Version<'a> {
 pub(crate) fn version(call: &Call<'_>) -> Result<Reply, Failure> {
     super::token(call)?;
     let info = &call.ctx.info;
-    call.json(&Version { sha: &info.revision, human_version: &info.version, build_date: &info.build_date, fips: "" })
+    call.json(&Version {
+        sha: &info.revision,
+        human_version: &info.version,
+        build_date: &info.build_date,
+        fips: "",
+    })
 }
 
 pub(crate) async fn reload(call: &Call<'_>) -> Result<Reply, Failure> {

@@ -24,13 +24,25 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let local = call.ctx.registry.snapshot();
     let seen = |name: &str| call.may(|authorizer| authorizer.service(name, Access::Read));
-    let left_out = local.services.values().any(|local| !seen(&local.service.name));
+    let left_out = local
+        .services
+        .values()
+        .any(|local| !seen(&local.service.name));
     let entries = local
         .services
         .iter()
         .map(|(id, local)| (id, &local.service))
         .filter(|(_, service)| seen(&service.name))
-        .map(|(id, service)| (id, AgentServiceJson { service, hash: None, datacenter: &call.ctx.info.datacenter }));
+        .map(|(id, service)| {
+            (
+                id,
+                AgentServiceJson {
+                    service,
+                    hash: None,
+                    datacenter: &call.ctx.info.datacenter,
+                },
+            )
+        });
     match &options.filter {
         None => call.json(&Object(entries)),
         Some(filter) => {
@@ -44,15 +56,29 @@ pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
 
 /// The requested service, if it exists, with its hash.
 fn hashed(call: &Call<'_>) -> (Option<Arc<LocalService>>, String) {
-    let service = call.ctx.registry.snapshot().services.get(&call.rest).cloned();
-    let hash = service.as_ref().map(|local| content_hash(&local.service)).unwrap_or_default();
+    let service = call
+        .ctx
+        .registry
+        .snapshot()
+        .services
+        .get(&call.rest)
+        .cloned();
+    let hash = service
+        .as_ref()
+        .map(|local| content_hash(&local.service))
+        .unwrap_or_default();
     (service, hash)
 }
 
 pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     let options = call.options()?;
     let known = call.params.get("hash");
-    let wait = Meta { wait: options.meta.wait, ..Meta::default() }.wait_time(0.0).min(MAX_WAIT);
+    let wait = Meta {
+        wait: options.meta.wait,
+        ..Meta::default()
+    }
+    .wait_time(0.0)
+    .min(MAX_WAIT);
 
     let look = async {
         loop {
@@ -67,8 +93,12 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
     };
 
     let registry = &call.ctx.registry;
-    let read =
-        |authorizer: &Authorizer, name: &str| allowed(authorizer, Permission::Of(Kind::Service, name, Access::Read));
+    let read = |authorizer: &Authorizer, name: &str| {
+        allowed(
+            authorizer,
+            Permission::Of(Kind::Service, name, Access::Read),
+        )
+    };
     let seen = |authorizer: &Authorizer| match registry.snapshot().services.get(&call.rest) {
         Some(local) => read(authorizer, &local.service.name),
         None => Ok(()),
@@ -77,7 +107,9 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
         seen(&identity.authorizer)?;
     }
 
-    let (found, identity) = call.while_allowed(tokio::time::timeout(wait, look), seen).await?;
+    let (found, identity) = call
+        .while_allowed(tokio::time::timeout(wait, look), seen)
+        .await?;
     let (service, hash) = found.unwrap_or_else(|_| hashed(call));
 
     match service {
@@ -87,9 +119,18 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
                 read(&identity.authorizer, &service.name)?;
             }
             let datacenter = &call.ctx.info.datacenter;
-            Ok(call.json(&AgentServiceJson { service, hash: Some(&hash), datacenter })?.header(CONTENT_HASH, &hash))
+            Ok(call
+                .json(&AgentServiceJson {
+                    service,
+                    hash: Some(&hash),
+                    datacenter,
+                })?
+                .header(CONTENT_HASH, &hash))
         }
-        None => Err(Failure::not_found(format!("unknown service ID: {}", call.rest))),
+        None => Err(Failure::not_found(format!(
+            "unknown service ID: {}",
+            call.rest
+        ))),
     }
 }
 
@@ -97,12 +138,15 @@ pub(crate) async fn one(call: &Call<'_>) -> Result<Reply, Failure> {
 fn may_change(call: &Call<'_>, id: &str) -> Result<(), Failure> {
     match call.ctx.registry.snapshot().services.get(id) {
         Some(local) => call.must_write_service(&local.service.name),
-        None if call.identity.is_some() => Err(Failure::internal(format!("Unknown service {id:?}"))),
+        None if call.identity.is_some() => {
+            Err(Failure::internal(format!("Unknown service {id:?}")))
+        }
         None => Ok(()),
     }
 }
 
-/// Adds tagged addresses as Consul's agent does: `lan_ipv4` and `wan_ipv4`, or the IPv6 ones, if the address is an IP address.
+/// Adds tagged addresses as Consul's agent does: `lan_ipv4` and `wan_ipv4`, or the IPv6 ones, if
+/// the address is an IP address.
 fn tag_addresses(service: &mut ServiceDefinition) {
     let family = match service.address.parse() {
         Ok(IpAddr::V4(_)) => "ipv4",
@@ -113,15 +157,24 @@ fn tag_addresses(service: &mut ServiceDefinition) {
         service
             .tagged_addresses
             .entry(format!("{net}_{family}"))
-            .or_insert_with(|| ServiceAddress { address: service.address.clone(), port: service.port });
+            .or_insert_with(|| ServiceAddress {
+                address: service.address.clone(),
+                port: service.port,
+            });
     }
 }
 
-/// IDs of the registered checks that a registration of this service replaces. They include generated IDs: `service:a:1` belongs to the first of
-/// several checks of `a`, or to the only one of `a:1`.
+/// IDs of the registered checks that a registration of this service replaces. They include
+/// generated IDs: `service:a:1` belongs to the first of several checks of `a`, or to the only one
+/// of `a:1`.
 fn replaced_checks(known: &Local, mut service: ServiceDefinition) -> Vec<String> {
     service.complete();
-    service.checks.into_iter().map(|check| check.id).filter(|id| known.checks.contains_key(id)).collect()
+    service
+        .checks
+        .into_iter()
+        .map(|check| check.id)
+        .filter(|id| known.checks.contains_key(id))
+        .collect()
 }
 
 pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -129,16 +182,20 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
     let (mut service, notice) = decode::parse(&call.body)
         .and_then(|value| Ok((decode::service(&value)?, no_effect::of_service(&value))))
         .map_err(|error| match error.0.as_str() {
-            decode::BAD_SERVICE_CHECK_STATUS | decode::BAD_SERVICE_CHECK_TTL | decode::BAD_OUTPUT_SIZE => {
-                Failure::bad(error.0)
-            }
+            decode::BAD_SERVICE_CHECK_STATUS
+            | decode::BAD_SERVICE_CHECK_TTL
+            | decode::BAD_OUTPUT_SIZE => Failure::bad(error.0),
             text => Failure::bad(format!("Request decode failed: {text}")),
         })?;
 
     if service.name.is_empty() {
         return Err(Failure::bad("Missing service name"));
     }
-    if service.address.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
+    if service
+        .address
+        .parse::<IpAddr>()
+        .is_ok_and(|ip| ip.is_unspecified())
+    {
         return Err(Failure::bad("Invalid service address"));
     }
 
@@ -147,7 +204,11 @@ pub(crate) async fn register(call: &Call<'_>) -> Result<Reply, Failure> {
         service.token = token;
     }
 
-    let id = if service.id.is_empty() { &service.name } else { &service.id };
+    let id = if service.id.is_empty() {
+        &service.name
+    } else {
+        &service.id
+    };
     call.must_write_service(&service.name)?;
     // The ID may belong to another service, which the client must be allowed to change, too.
     if let Some(old) = call.ctx.registry.snapshot().services.get(id) {
@@ -179,10 +240,15 @@ pub(crate) async fn maintenance(call: &Call<'_>) -> Result<Reply, Failure> {
     let id = call.named("Missing service ID")?.to_owned();
     let reason = super::maintenance(call)?;
     if !call.ctx.registry.snapshot().services.contains_key(&id) {
-        return Err(Failure::not_found(format!("No service registered with ID {id:?}")));
+        return Err(Failure::not_found(format!(
+            "No service registered with ID {id:?}"
+        )));
     }
     may_change(call, &id)?;
-    call.ctx.registry.service_maintenance(id, reason, token).await?;
+    call.ctx
+        .registry
+        .service_maintenance(id, reason, token)
+        .await?;
     Ok(Reply::empty())
 }
 
@@ -198,13 +264,26 @@ mod tests {
 
     #[test]
     fn generated_ids_of_checks_may_belong_to_other_services() {
-        let other = Check { id: "service:a:1".into(), service_id: "a:1".into(), ..Check::default() };
+        let other = Check {
+            id: "service:a:1".into(),
+            service_id: "a:1".into(),
+            ..Check::default()
+        };
         let mut known = Local::default();
-        known.checks.insert(other.id.clone(), Arc::new(LocalCheck::of(other)));
-        let check = CheckDefinition { ttl: Duration::from_secs(9), ..CheckDefinition::default() };
+        known
+            .checks
+            .insert(other.id.clone(), Arc::new(LocalCheck::of(other)));
+        let check = CheckDefinition {
+            ttl: Duration::from_secs(9),
+            ..CheckDefinition::default()
+        };
         for (number, replaced) in [(1, vec![]), (2, vec!["service:a:1".to_owned()])] {
             let checks = vec![check.clone(); number];
-            let service = ServiceDefinition { name: "a".into(), checks, ..ServiceDefinition::default() };
+            let service = ServiceDefinition {
+                name: "a".into(),
+                checks,
+                ..ServiceDefinition::default()
+            };
             assert_eq!(replaced_checks(&known, service), replaced);
         }
     }

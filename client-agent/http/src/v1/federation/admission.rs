@@ -1,8 +1,9 @@
 //! Permissions for the endpoints that issue certificates or make them valid again.
 //!
-//! A server's certificate gives access to all data of its datacenter, including the secrets of tokens. So these endpoints need
-//! `acl:write`, as a snapshot does. That also applies to a name that looks new: a gateway does not know datacenters that have not linked
-//! yet, or that have been cut off for days.
+//! A server's certificate gives access to all data of its datacenter, including the secrets of
+//! tokens. So these endpoints need `acl:write`, as a snapshot does. That also applies to a name
+//! that looks new: a gateway does not know datacenters that have not linked yet, or that have been
+//! cut off for days.
 
 use causeway_proto::access::{Access, DENIED, DefaultPolicy, Permission, compile};
 use causeway_proto::acl::acl_client::AclClient;
@@ -24,20 +25,31 @@ pub(super) fn must_admit(call: &Call<'_>) -> Result<(), Failure> {
     })
 }
 
-/// Refuses a token that may not have certificates issued for this datacenter. The operators of a secondary datacenter administer only
-/// that one, even if its gateway has the key of the CA.
+/// Refuses a token that may not have certificates issued for this datacenter. The operators of a
+/// secondary datacenter administer only that one, even if its gateway has the key of the CA.
 pub(super) async fn must_certify(call: &Call<'_>, datacenter: &str) -> Result<(), Failure> {
     must_admit(call)?;
     let own = &call.ctx.info.datacenter;
-    let Some(acls) = call.ctx.acls.as_ref().filter(|_| !datacenter.eq_ignore_ascii_case(own)) else { return Ok(()) };
+    let Some(acls) = call
+        .ctx
+        .acls
+        .as_ref()
+        .filter(|_| !datacenter.eq_ignore_ascii_case(own))
+    else {
+        return Ok(());
+    };
 
-    let unknown = || Failure::internal("no server says which datacenter is the primary one; try again");
+    let unknown =
+        || Failure::internal("no server says which datacenter is the primary one; try again");
     let primary = acls.primary().await.ok_or_else(unknown)?;
     if primary.eq_ignore_ascii_case(own) {
         return Ok(());
     }
 
-    let meta = Meta { datacenter: None, ..call.meta()? };
+    let meta = Meta {
+        datacenter: None,
+        ..call.meta()?
+    };
     let (token, _) = call_once!(call, meta, AclClient<_>, resolve, ResolveRequest::default())?;
     if writes_acls_in(&primary, &token) {
         return Ok(());
@@ -52,7 +64,13 @@ pub(super) async fn must_certify(call: &Call<'_>, datacenter: &str) -> Result<()
 fn writes_acls_in(datacenter: &str, token: &ResolveReply) -> bool {
     let services = &token.service_identities;
     let nodes = &token.node_identities;
-    let rights = compile(datacenter, &token.policies, services, nodes, DefaultPolicy::Deny);
+    let rights = compile(
+        datacenter,
+        &token.policies,
+        services,
+        nodes,
+        DefaultPolicy::Deny,
+    );
     !token.local && rights.is_ok_and(|rights| rights.acl(Access::Write))
 }
 
@@ -72,8 +90,16 @@ mod tests {
             (r#"acl = "read" operator = "write""#, &[][..], false, false),
         ] {
             let datacenters = datacenters.iter().map(|name| (*name).to_owned()).collect();
-            let policy = Policy { rules: rules.to_owned(), datacenters, ..Policy::default() };
-            let token = ResolveReply { local, policies: vec![policy], ..ResolveReply::default() };
+            let policy = Policy {
+                rules: rules.to_owned(),
+                datacenters,
+                ..Policy::default()
+            };
+            let token = ResolveReply {
+                local,
+                policies: vec![policy],
+                ..ResolveReply::default()
+            };
             assert_eq!(writes_acls_in("dc1", &token), allowed, "{token:?}");
         }
     }

@@ -6,12 +6,17 @@ use causeway_agent::tunnel::ListenerStatus;
 
 use crate::call::backend::Finding;
 
-/// One finding for each datacenter that programs of this machine connect to, or only for the one in `selected`.
-pub(super) fn findings(own: &str, listed: &[ListenerStatus], selected: Option<&str>) -> Vec<Finding> {
+/// One finding for each datacenter that programs of this machine connect to, or only for the one in
+/// `selected`.
+pub(super) fn findings(
+    own: &str,
+    listed: &[ListenerStatus],
+    selected: Option<&str>,
+) -> Vec<Finding> {
     let mut datacenters: BTreeMap<&str, Vec<&ListenerStatus>> = BTreeMap::new();
-    for of in
-        listed.iter().filter(|of| selected.is_none_or(|selected| selected.eq_ignore_ascii_case(&of.host.datacenter)))
-    {
+    for of in listed.iter().filter(|of| {
+        selected.is_none_or(|selected| selected.eq_ignore_ascii_case(&of.host.datacenter))
+    }) {
         datacenters.entry(&of.host.datacenter).or_default().push(of);
     }
 
@@ -26,13 +31,21 @@ pub(super) fn findings(own: &str, listed: &[ListenerStatus], selected: Option<&s
 
     let mut findings = Vec::new();
     for (datacenter, of) in datacenters {
-        let failed = of.iter().flat_map(|of| &of.failed).map(|(_, reason)| reason.as_str()).collect::<Vec<_>>();
+        let failed = of
+            .iter()
+            .flat_map(|of| &of.failed)
+            .map(|(_, reason)| reason.as_str())
+            .collect::<Vec<_>>();
         findings.push(if failed.is_empty() {
             let open: u64 = of.iter().map(|of| of.counts.open).sum();
-            let found = format!("programs of this machine use {} names of it, with {open} connections now", of.len());
+            let found = format!(
+                "programs of this machine use {} names of it, with {open} connections now",
+                of.len()
+            );
             finding("PASS", datacenter, found, "")
         } else {
-            let advice = "run `causeway reach enable` as root, which needs no listener for each address";
+            let advice =
+                "run `causeway reach enable` as root, which needs no listener for each address";
             finding("FAIL", datacenter, failed.join("; "), advice)
         });
     }
@@ -50,15 +63,40 @@ mod tests {
     fn a_port_that_cannot_be_had_is_found() {
         let listed = |datacenter: &str, failed: &[(u16, &str)]| {
             let host = Host::new(datacenter, Kind::Service, "db");
-            let failed = failed.iter().map(|(port, reason)| (*port, (*reason).to_owned())).collect();
-            let counts = Counts { open: 2, ..Counts::default() };
-            ListenerStatus { address: address::of(&host), host, ports: vec![5432], udp_ports: vec![], failed, counts }
+            let failed = failed
+                .iter()
+                .map(|(port, reason)| (*port, (*reason).to_owned()))
+                .collect();
+            let counts = Counts {
+                open: 2,
+                ..Counts::default()
+            };
+            ListenerStatus {
+                address: address::of(&host),
+                host,
+                ports: vec![5432],
+                udp_ports: vec![],
+                failed,
+                counts,
+            }
         };
-        let all = [listed("dc2", &[]), listed("dc3", &[(80, "cannot listen on 127.1.2.3:80: Permission denied")])];
+        let all = [
+            listed("dc2", &[]),
+            listed(
+                "dc3",
+                &[(80, "cannot listen on 127.1.2.3:80: Permission denied")],
+            ),
+        ];
         let found = findings("dc1", &all, None);
-        let verdicts: Vec<_> = found.iter().map(|f| (f.subject.as_str(), f.verdict)).collect();
+        let verdicts: Vec<_> = found
+            .iter()
+            .map(|f| (f.subject.as_str(), f.verdict))
+            .collect();
         assert_eq!(verdicts, [("dc2", "PASS"), ("dc3", "FAIL")]);
-        assert!(found[1].found.contains("Permission denied") && found[1].advice.contains("reach enable"));
+        assert!(
+            found[1].found.contains("Permission denied")
+                && found[1].advice.contains("reach enable")
+        );
         assert_eq!(findings("dc1", &all, Some("DC2")).len(), 1);
         assert_eq!(findings("dc1", &[], None), []);
     }

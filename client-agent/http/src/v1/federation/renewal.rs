@@ -27,14 +27,23 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> Finding
     let mut answers = vec![(own.clone(), probe(call, None).await)];
 
     if answers[0].1 != CaKey::Present {
-        let others = known.iter().filter(|status| !status.local && status.state() != GatewayState::Left);
+        let others = known
+            .iter()
+            .filter(|status| !status.local && status.state() != GatewayState::Left);
         let others: Vec<(String, bool)> = others
             .filter_map(|status| {
-                Some((status.record.as_ref()?.datacenter.clone(), status.state() == GatewayState::Linked))
+                Some((
+                    status.record.as_ref()?.datacenter.clone(),
+                    status.state() == GatewayState::Linked,
+                ))
             })
             .collect();
         let probes = futures::stream::iter(others).map(|(name, is_linked)| async move {
-            let key = if is_linked { probe(call, Some(name.clone())).await } else { CaKey::Unknown };
+            let key = if is_linked {
+                probe(call, Some(name.clone())).await
+            } else {
+                CaKey::Unknown
+            };
             (name, key)
         });
         let mut probes = probes.buffered(MAX_CONCURRENT_PROBES);
@@ -49,11 +58,21 @@ pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> Finding
     judge(own, &answers)
 }
 
-/// Requests the renewal of no certificate. Gateways of every release refuse that request for its content only if they have the CA key.
+/// Requests the renewal of no certificate. Gateways of every release refuse that request for its
+/// content only if they have the CA key.
 async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
-    let meta = Meta { datacenter, trace: Some(call.trace), ..Meta::default() };
+    let meta = Meta {
+        datacenter,
+        trace: Some(call.trace),
+        ..Meta::default()
+    };
     let mut client = DirectoryClient::new(call.channel());
-    match tokio::time::timeout(SERVERS_TIMEOUT, client.renew(meta.request(RenewRequest::default()))).await {
+    match tokio::time::timeout(
+        SERVERS_TIMEOUT,
+        client.renew(meta.request(RenewRequest::default())),
+    )
+    .await
+    {
         Ok(Err(status)) => match Reason::from_status(&status) {
             Reason::Denied => CaKey::Present,
             Reason::NoPath => CaKey::Absent,
@@ -64,25 +83,45 @@ async fn probe(call: &Call<'_>, datacenter: Option<String>) -> CaKey {
 }
 
 fn judge(own: &str, answers: &[(String, CaKey)]) -> Finding {
-    let with =
-        |has_key| answers.iter().filter(|(_, key)| *key == has_key).map(|(name, _)| name.as_str()).collect::<Vec<_>>();
+    let with = |has_key| {
+        answers
+            .iter()
+            .filter(|(_, key)| *key == has_key)
+            .map(|(name, _)| name.as_str())
+            .collect::<Vec<_>>()
+    };
     let holders = with(CaKey::Present);
     let silent = with(CaKey::Unknown);
 
     let (verdict, found, advice) = match (holders.first(), silent.is_empty()) {
-        (Some(holder), _) => ("PASS", format!("a gateway of {holder} has the CA key and renews certificates"), ""),
+        (Some(holder), _) => (
+            "PASS",
+            format!("a gateway of {holder} has the CA key and renews certificates"),
+            "",
+        ),
         (None, true) => (
             "WARN",
-            "no gateway has the CA key, so no certificate is renewed and no datacenter can join".to_owned(),
+            "no gateway has the CA key, so no certificate is renewed and no datacenter can join"
+                .to_owned(),
             "set \"gateway.ca_key_file\" on the gateways of one datacenter, or replace all certificates by hand before they expire",
         ),
         (None, false) => (
             "WARN",
-            format!("no reachable gateway has the CA key, and {} did not answer", silent.join(", ")),
+            format!(
+                "no reachable gateway has the CA key, and {} did not answer",
+                silent.join(", ")
+            ),
             "restore the link to the datacenter that has the CA key before certificates are due for renewal",
         ),
     };
     let at = own.to_owned();
     let subject = own.to_owned();
-    Finding { at, verdict, check: "renewal".to_owned(), subject, found, advice: advice.to_owned() }
+    Finding {
+        at,
+        verdict,
+        check: "renewal".to_owned(),
+        subject,
+        found,
+        advice: advice.to_owned(),
+    }
 }

@@ -1,9 +1,13 @@
-//! `/v1/internal/federation`: the datacenters of [`crate::v1::federation`], with every link of the gateway that answers.
+//! `/v1/internal/federation`: the datacenters of [`crate::v1::federation`], with every link of the
+//! gateway that answers.
 //!
-//! For an agent without a gateway, one of its datacenter's gateways answers, with its own links only. Unknown values are absent, never 0:
-//! over TCP, the kernel does not report packets, loss, windows and MTU.
+//! For an agent without a gateway, one of its datacenter's gateways answers, with its own links
+//! only. Unknown values are absent, never 0: over TCP, the kernel does not report packets, loss,
+//! windows and MTU.
 
-use causeway_api::documents::federation::{DatacenterLinks, FederationStatus, Link, TrafficByClass};
+use causeway_api::documents::federation::{
+    DatacenterLinks, FederationStatus, Link, TrafficByClass,
+};
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::federation::directory_client::DirectoryClient;
@@ -39,7 +43,10 @@ impl Serialize for HistoryJson<'_> {
         let mut out = s.serialize_struct("History", 2)?;
         // Earlier changes may be missing.
         time(&mut out, "Since", reply.changes_since_ms)?;
-        out.serialize_field("Changes", &reply.changes.iter().map(ChangeJson).collect::<Vec<_>>())?;
+        out.serialize_field(
+            "Changes",
+            &reply.changes.iter().map(ChangeJson).collect::<Vec<_>>(),
+        )?;
         out.end()
     }
 }
@@ -49,7 +56,11 @@ struct ChangeJson<'a>(&'a PathChange);
 /// Previous and current status of a datacenter's link, as JSON fields.
 pub(crate) fn fields(change: &PathChange) -> [(&'static str, &str); 6] {
     // Empty: the datacenter was not known before.
-    let was = if change.was() == GatewayState::Unspecified { "" } else { state(change.was()) };
+    let was = if change.was() == GatewayState::Unspecified {
+        ""
+    } else {
+        state(change.was())
+    };
     [
         ("Datacenter", &change.datacenter),
         ("Was", was),
@@ -94,7 +105,11 @@ fn link(l: &LinkStatus) -> Link {
         cwnd_bytes: l.cwnd,
         mtu_bytes: l.mtu,
         migrations: l.migrations,
-        bytes: TrafficByClass { rpc: l.rpc.into(), gossip: l.gossip.into(), relay: l.relay.into() },
+        bytes: TrafficByClass {
+            rpc: l.rpc.into(),
+            gossip: l.gossip.into(),
+            relay: l.relay.into(),
+        },
         clock_skew_ms: l.clock_skew_ms,
         calls: l.calls,
         fallbacks: l.fallbacks,
@@ -105,29 +120,53 @@ fn link(l: &LinkStatus) -> Link {
 }
 
 fn with_links(status: &GatewayStatus) -> Option<DatacenterLinks> {
-    Some(DatacenterLinks { status: status_document(status)?, links: status.links.iter().map(link).collect() })
+    Some(DatacenterLinks {
+        status: status_document(status)?,
+        links: status.links.iter().map(link).collect(),
+    })
 }
 
-/// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway instead.
+/// Whether the requested datacenter answered. Servers of earlier releases ask their own gateway
+/// instead.
 fn is_of(reply: &DirectoryReply, datacenter: &str) -> bool {
-    let own = reply.gateways.iter().filter(|status| status.local).filter_map(|status| status.record.as_ref());
-    own.into_iter().any(|record| record.datacenter.eq_ignore_ascii_case(datacenter))
+    let own = reply
+        .gateways
+        .iter()
+        .filter(|status| status.local)
+        .filter_map(|status| status.record.as_ref());
+    own.into_iter()
+        .any(|record| record.datacenter.eq_ignore_ascii_case(datacenter))
 }
 
-/// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The gateway in this process answers if there is
-/// one.
-pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(DirectoryReply, ResponseMeta), Failure> {
+/// Asks a gateway of this datacenter, or of `?dc=`, for its links and its last `changes`. The
+/// gateway in this process answers if there is one.
+pub(crate) async fn query_gateway(
+    call: &Call<'_>,
+    changes: u32,
+) -> Result<(DirectoryReply, ResponseMeta), Failure> {
     let mut options = call.options()?;
     let datacenter = options.meta.datacenter.clone();
-    let gateway = call.ctx.federation.as_ref().filter(|_| datacenter.is_none()).map(|port| port.directory());
+    let gateway = call
+        .ctx
+        .federation
+        .as_ref()
+        .filter(|_| datacenter.is_none())
+        .map(|port| port.directory());
     let channel = gateway.unwrap_or_else(|| call.channel());
     let pending = current(&mut options, |meta| {
-        let mut client = DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let request = meta.request(DirectoryRequest { links: true, changes });
+        let mut client =
+            DirectoryClient::new(channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let request = meta.request(DirectoryRequest {
+            links: true,
+            changes,
+        });
         async move { client.sites(request).await }
     });
-    let (answer, _) =
-        call.while_allowed(pending, |authorizer| allowed(authorizer, Permission::Operator(Access::Read))).await?;
+    let (answer, _) = call
+        .while_allowed(pending, |authorizer| {
+            allowed(authorizer, Permission::Operator(Access::Read))
+        })
+        .await?;
     let (reply, answer) = answer?;
     if let Some(datacenter) = datacenter.filter(|datacenter| !is_of(&reply, datacenter)) {
         return Err(Failure::internal(format!(
@@ -140,13 +179,20 @@ pub(crate) async fn query_gateway(call: &Call<'_>, changes: u32) -> Result<(Dire
 pub(crate) async fn federation(call: &Call<'_>) -> Result<Reply, Failure> {
     let changes = match call.params.get("changes") {
         "" => 0,
-        text => text.parse().map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
+        text => text
+            .parse()
+            .map_err(|_| Failure::bad(format!("changes is {text:?}: it must be a whole number")))?,
     };
     let (reply, answer) = query_gateway(call, changes).await?;
     let datacenters = reply.gateways.iter().filter_map(with_links).collect();
-    let status = FederationStatus { gateway: reply.gateway.clone(), datacenters };
+    let status = FederationStatus {
+        gateway: reply.gateway.clone(),
+        datacenters,
+    };
     let history = (changes > 0).then_some(HistoryJson(&reply));
-    Ok(call.json(&FederationJson { status, history })?.meta(&answer))
+    Ok(call
+        .json(&FederationJson { status, history })?
+        .meta(&answer))
 }
 
 #[cfg(test)]
@@ -161,15 +207,25 @@ mod tests {
             id: 3,
             gateway: "g".into(),
             transport: "tcp".into(),
-            rpc: Some(LinkTraffic { sent: 7, received: 0 }),
+            rpc: Some(LinkTraffic {
+                sent: 7,
+                received: 0,
+            }),
             fallbacks: 1,
             fallback_reason: "quic: no answer to probes".into(),
             fallback_ms: Some(0),
             ..LinkStatus::default()
         };
-        let quic = LinkStatus { lost_packets: Some(0), clock_skew_ms: Some(-4), ..tcp.clone() };
+        let quic = LinkStatus {
+            lost_packets: Some(0),
+            clock_skew_ms: Some(-4),
+            ..tcp.clone()
+        };
         let status = GatewayStatus {
-            record: Some(GatewayRecord { datacenter: "dc2".into(), ..GatewayRecord::default() }),
+            record: Some(GatewayRecord {
+                datacenter: "dc2".into(),
+                ..GatewayRecord::default()
+            }),
             state: GatewayState::Linked.into(),
             links: vec![tcp, quic],
             ..GatewayStatus::default()
@@ -178,12 +234,29 @@ mod tests {
         assert_eq!(json["Datacenter"], "dc2");
         let tcp = &json["Links"][0];
         let quic = &json["Links"][1];
-        for key in ["RttUs", "LostPackets", "MtuBytes", "Migrations", "ClockSkewMs", "Via", "LastError"] {
+        for key in [
+            "RttUs",
+            "LostPackets",
+            "MtuBytes",
+            "Migrations",
+            "ClockSkewMs",
+            "Via",
+            "LastError",
+        ] {
             assert!(tcp.get(key).is_none(), "{key}: {tcp}");
         }
-        assert_eq!(tcp["Bytes"]["RPC"], serde_json::json!({"Sent": 7, "Received": 0}));
-        assert_eq!((&tcp["Fallbacks"], &tcp["FallbackMs"]), (&1.into(), &0.into()));
-        assert_eq!((&quic["LostPackets"], &quic["ClockSkewMs"]), (&0.into(), &(-4).into()));
+        assert_eq!(
+            tcp["Bytes"]["RPC"],
+            serde_json::json!({"Sent": 7, "Received": 0})
+        );
+        assert_eq!(
+            (&tcp["Fallbacks"], &tcp["FallbackMs"]),
+            (&1.into(), &0.into())
+        );
+        assert_eq!(
+            (&quic["LostPackets"], &quic["ClockSkewMs"]),
+            (&0.into(), &(-4).into())
+        );
     }
 
     #[test]
@@ -195,7 +268,11 @@ mod tests {
             reason: "connection refused".into(),
             ..PathChange::default()
         };
-        let reply = DirectoryReply { changes: vec![change], changes_since_ms: 1000, ..DirectoryReply::default() };
+        let reply = DirectoryReply {
+            changes: vec![change],
+            changes_since_ms: 1000,
+            ..DirectoryReply::default()
+        };
         let expected = serde_json::json!({
             "Since": "1970-01-01T00:00:01Z",
             "Changes": [{
@@ -209,12 +286,17 @@ mod tests {
     #[test]
     fn another_datacenter_is_not_taken_for_the_one_that_was_asked() {
         let record = |datacenter: &str, local| GatewayStatus {
-            record: Some(GatewayRecord { datacenter: datacenter.into(), ..GatewayRecord::default() }),
+            record: Some(GatewayRecord {
+                datacenter: datacenter.into(),
+                ..GatewayRecord::default()
+            }),
             local,
             ..GatewayStatus::default()
         };
-        let reply =
-            DirectoryReply { gateways: vec![record("dc1", true), record("dc2", false)], ..DirectoryReply::default() };
+        let reply = DirectoryReply {
+            gateways: vec![record("dc1", true), record("dc2", false)],
+            ..DirectoryReply::default()
+        };
         assert!(is_of(&reply, "DC1") && !is_of(&reply, "dc2"));
     }
 }

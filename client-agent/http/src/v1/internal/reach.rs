@@ -1,4 +1,5 @@
-//! `/v1/internal/reach`: services and nodes of other datacenters that programs of this machine connect to.
+//! `/v1/internal/reach`: services and nodes of other datacenters that programs of this machine
+//! connect to.
 
 use causeway_agent::tunnel::ListenerStatus;
 use causeway_agent::tunnel::host::{Host, Kind};
@@ -9,7 +10,14 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 fn document(listed: ListenerStatus) -> TunnelHost {
-    let (counts, Host { datacenter, kind, name }) = (listed.counts, listed.host);
+    let (
+        counts,
+        Host {
+            datacenter,
+            kind,
+            name,
+        },
+    ) = (listed.counts, listed.host);
     let (service, node) = match kind {
         Kind::Service => (name, String::new()),
         Kind::Node => (String::new(), name),
@@ -21,7 +29,11 @@ fn document(listed: ListenerStatus) -> TunnelHost {
         address: listed.address.to_string(),
         ports: listed.ports,
         udp_ports: listed.udp_ports,
-        failed: listed.failed.into_iter().map(|(_, reason)| reason).collect(),
+        failed: listed
+            .failed
+            .into_iter()
+            .map(|(_, reason)| reason)
+            .collect(),
         open: counts.open,
         total: counts.total,
         refused: counts.refused,
@@ -32,6 +44,11 @@ fn document(listed: ListenerStatus) -> TunnelHost {
 }
 
 pub(crate) fn list(call: &Call<'_>) -> Result<Reply, Failure> {
-    let listed = call.ctx.tunnel.as_ref().map(causeway_agent::tunnel::Tunnel::list).unwrap_or_default();
+    let listed = call
+        .ctx
+        .tunnel
+        .as_ref()
+        .map(causeway_agent::tunnel::Tunnel::list)
+        .unwrap_or_default();
     call.json(&listed.into_iter().map(document).collect::<Vec<_>>())
 }

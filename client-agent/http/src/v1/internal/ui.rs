@@ -1,4 +1,5 @@
-//! `/v1/internal/ui/*` and other endpoints of Consul's web UI and tools: summaries of the catalog, each from a single read.
+//! `/v1/internal/ui/*` and other endpoints of Consul's web UI and tools: summaries of the catalog,
+//! each from a single read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,9 @@ use causeway_api::filter_fields;
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{CheckJson, Rendering, Seq, ServiceHealthJson, ServiceJson};
 use causeway_proto::catalog::catalog_client::CatalogClient;
-use causeway_proto::catalog::{Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
+use causeway_proto::catalog::{
+    Check, InventoryRequest, Node, NodeInventory, Service, ServiceCount, ServiceHealth,
+};
 use causeway_proto::meta::ResponseMeta;
 use causeway_util::time::TimeText;
 use serde::{Serialize, Serializer};
@@ -24,10 +27,17 @@ struct Catalog {
 
 /// Reads all nodes, or the one with this name, with their services and checks.
 async fn catalog(call: &Call<'_>, options: &mut Options, node: &str) -> Result<Catalog, Failure> {
-    let request = InventoryRequest { node: node.to_owned(), counts: false };
+    let request = InventoryRequest {
+        node: node.to_owned(),
+        counts: false,
+    };
     let (reply, answer) = read!(call, options, CatalogClient<_>, inventory, request)?;
     // The store always sets it.
-    let nodes = reply.nodes.into_iter().filter(|node| node.node.is_some()).collect();
+    let nodes = reply
+        .nodes
+        .into_iter()
+        .filter(|node| node.node.is_some())
+        .collect();
     Ok(Catalog { nodes, answer })
 }
 
@@ -53,8 +63,23 @@ fn ui_node<'a>(all: &'a NodeInventory, rendering: Rendering<'a>) -> Option<UiNod
         address: &node.address,
         tagged_addresses: Some(&node.tagged_addresses).filter(|map| !map.is_empty()),
         meta: Some(&node.meta).filter(|map| !map.is_empty()),
-        services: all.services.iter().map(|service| ServiceJson { service, rendering, tags_null: true }).collect(),
-        checks: all.checks.iter().map(|check| CheckJson { check, tags_null: true }).collect(),
+        services: all
+            .services
+            .iter()
+            .map(|service| ServiceJson {
+                service,
+                rendering,
+                tags_null: true,
+            })
+            .collect(),
+        checks: all
+            .checks
+            .iter()
+            .map(|check| CheckJson {
+                check,
+                tags_null: true,
+            })
+            .collect(),
     })
 }
 
@@ -72,8 +97,13 @@ pub(crate) async fn nodes(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let catalog = catalog(call, &mut options, "").await?;
     let rendering = call.rendering(&options.meta);
-    let entries = catalog.nodes.iter().filter_map(|node| ui_node(node, rendering));
-    Ok(call.list(entries, options.filter.as_ref(), &UI_NODE)?.meta(&catalog.answer))
+    let entries = catalog
+        .nodes
+        .iter()
+        .filter_map(|node| ui_node(node, rendering));
+    Ok(call
+        .list(entries, options.filter.as_ref(), &UI_NODE)?
+        .meta(&catalog.answer))
 }
 
 pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -81,7 +111,11 @@ pub(crate) async fn node(call: &Call<'_>) -> Result<Reply, Failure> {
     let name = call.named("Missing node name")?;
     let catalog = catalog(call, &mut options, name).await?;
     let rendering = call.rendering(&options.meta);
-    match catalog.nodes.first().and_then(|node| ui_node(node, rendering)) {
+    match catalog
+        .nodes
+        .first()
+        .and_then(|node| ui_node(node, rendering))
+    {
         Some(node) => Ok(call.json(&node)?.meta(&catalog.answer)),
         None => Ok(Reply::empty().status(http::StatusCode::NOT_FOUND)),
     }
@@ -122,7 +156,9 @@ impl Time {
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        TimeText::from_unix_nanos(self.0.saturating_mul(1_000_000)).as_str().serialize(s)
+        TimeText::from_unix_nanos(self.0.saturating_mul(1_000_000))
+            .as_str()
+            .serialize(s)
     }
 }
 
@@ -151,19 +187,27 @@ impl<'a> Summary<'a> {
 struct Nothing {}
 
 fn null_if_none<S: Serializer>(values: &BTreeSet<&str>, s: S) -> Result<S::Ok, S::Error> {
-    if values.is_empty() { s.serialize_none() } else { values.serialize(s) }
+    if values.is_empty() {
+        s.serialize_none()
+    } else {
+        values.serialize(s)
+    }
 }
 
 /// Selects instances, with their checks.
 type InstanceFilter<'a> = dyn Fn(&Node, &Service, &[&Check]) -> Result<bool, Failure> + 'a;
 
 /// As in Consul, each check of an instance counts, including those of its node.
-fn summaries<'a>(catalog: &'a Catalog, selection: &InstanceFilter<'_>) -> Result<Vec<Summary<'a>>, Failure> {
+fn summaries<'a>(
+    catalog: &'a Catalog,
+    selection: &InstanceFilter<'_>,
+) -> Result<Vec<Summary<'a>>, Failure> {
     let mut all: BTreeMap<&str, Summary<'_>> = BTreeMap::new();
     for on in &catalog.nodes {
         let Some(node) = &on.node else { continue };
         for service in &on.services {
-            let bears = |check: &&Check| check.service_id.is_empty() || check.service_id == service.id;
+            let bears =
+                |check: &&Check| check.service_id.is_empty() || check.service_id == service.id;
             let checks: Vec<&Check> = on.checks.iter().filter(bears).collect();
             if !selection(node, service, &checks)? {
                 continue;
@@ -175,7 +219,9 @@ fn summaries<'a>(catalog: &'a Catalog, selection: &InstanceFilter<'_>) -> Result
             summary.modify_time = summary.modify_time.max(Time::of(service.modify_time_ms));
             summary.nodes.insert(&node.name);
             summary.tags.extend(service.tags.iter().map(String::as_str));
-            summary.external_sources.extend(service.meta.get("external-source").map(String::as_str));
+            summary
+                .external_sources
+                .extend(service.meta.get("external-source").map(String::as_str));
             for check in checks {
                 match check.status.as_str() {
                     "passing" => summary.checks_passing += 1,
@@ -193,19 +239,34 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
     if let Some(filter) = &options.filter {
         filter.check(&filter_fields::SERVICE_HEALTH)?;
     }
-    // Filters need the instances. So do counts for a token that may not read all of them, which the servers do not make.
-    let request = InventoryRequest { node: String::new(), counts: options.filter.is_none() };
+    // Filters need the instances. So do counts for a token that may not read all of them, which the
+    // servers do not make.
+    let request = InventoryRequest {
+        node: String::new(),
+        counts: options.filter.is_none(),
+    };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, inventory, request)?;
     if let Some(counts) = &reply.counts {
-        return Ok(call.json(&Seq(counts.services.iter().map(Summary::of)))?.meta(&answer));
+        return Ok(call
+            .json(&Seq(counts.services.iter().map(Summary::of)))?
+            .meta(&answer));
     }
-    let catalog = Catalog { nodes: reply.nodes, answer };
+    let catalog = Catalog {
+        nodes: reply.nodes,
+        answer,
+    };
     let rendering = call.rendering(&options.meta);
     // As on `health/service`, a filter selects instances.
     let all = summaries(&catalog, &|node, service, checks| {
-        let Some(filter) = &options.filter else { return Ok(true) };
+        let Some(filter) = &options.filter else {
+            return Ok(true);
+        };
         let checks = checks.iter().map(|check| (*check).clone()).collect();
-        let entry = ServiceHealth { node: Some(node.clone()), service: Some(service.clone()), checks };
+        let entry = ServiceHealth {
+            node: Some(node.clone()),
+            service: Some(service.clone()),
+            checks,
+        };
         let shown = serde_json::to_value(ServiceHealthJson::new(&entry, rendering));
         Ok(filter.matches(&shown.map_err(|e| Failure::internal(e.to_string()))?))
     })?;
@@ -224,7 +285,14 @@ struct Health {
 
 impl Health {
     fn add<'a>(&mut self, statuses: impl Iterator<Item = &'a str>) {
-        let worst = statuses.map(|s| ["passing", "warning"].iter().position(|known| *known == s).unwrap_or(2)).max();
+        let worst = statuses
+            .map(|s| {
+                ["passing", "warning"]
+                    .iter()
+                    .position(|known| *known == s)
+                    .unwrap_or(2)
+            })
+            .max();
         self.total += 1;
         match worst.unwrap_or(0) {
             0 => self.passing += 1,
@@ -266,16 +334,34 @@ fn counted(catalog: &Catalog) -> Overview<'_> {
         };
         nodes.add(statuses(""));
         for service in &on.services {
-            services.entry(&service.name).or_default().add(statuses(&service.id));
+            services
+                .entry(&service.name)
+                .or_default()
+                .add(statuses(&service.id));
         }
         for check in &on.checks {
-            checks.entry(&check.name).or_default().add(std::iter::once(check.status.as_str()));
+            checks
+                .entry(&check.name)
+                .or_default()
+                .add(std::iter::once(check.status.as_str()));
         }
     }
     fn named(all: BTreeMap<&str, Health>) -> Vec<NamedHealth<'_>> {
-        all.into_iter().map(|(name, health)| NamedHealth { name: Some(name), health }).collect()
+        all.into_iter()
+            .map(|(name, health)| NamedHealth {
+                name: Some(name),
+                health,
+            })
+            .collect()
     }
-    Overview { nodes: [NamedHealth { name: None, health: nodes }], services: named(services), checks: named(checks) }
+    Overview {
+        nodes: [NamedHealth {
+            name: None,
+            health: nodes,
+        }],
+        services: named(services),
+        checks: named(checks),
+    }
 }
 
 pub(crate) async fn overview(call: &Call<'_>) -> Result<Reply, Failure> {
@@ -286,11 +372,16 @@ pub(crate) async fn overview(call: &Call<'_>) -> Result<Reply, Failure> {
 
 fn nothing_federated(call: &Call<'_>, empty: &impl Serialize) -> Result<Reply, Failure> {
     crate::message::params::token(&call.params, call.headers)?;
-    let answer = ResponseMeta { index: 1, known_leader: true, ..ResponseMeta::default() };
+    let answer = ResponseMeta {
+        index: 1,
+        known_leader: true,
+        ..ResponseMeta::default()
+    };
     Ok(call.json(empty)?.meta(&answer))
 }
 
-/// Causeway has no mesh gateways. `federation list` and `/v1/federation/sites` show the datacenters.
+/// Causeway has no mesh gateways. `federation list` and `/v1/federation/sites` show the
+/// datacenters.
 pub(crate) fn federation_states(call: &Call<'_>) -> Result<Reply, Failure> {
     nothing_federated(call, &Seq(std::iter::empty::<()>()))
 }
@@ -311,7 +402,13 @@ mod tests {
     fn check(node: &str, service: &str, status: &str) -> Check {
         let node = node.into();
         let service_id = service.into();
-        Check { node, service_id, name: "c".into(), status: status.into(), ..Check::default() }
+        Check {
+            node,
+            service_id,
+            name: "c".into(),
+            status: status.into(),
+            ..Check::default()
+        }
     }
 
     #[test]
@@ -323,7 +420,10 @@ mod tests {
             modify_time_ms: if id == "2" { 1_000 } else { 0 },
             ..Service::default()
         };
-        let node = |name: &str| Node { name: name.into(), ..Node::default() };
+        let node = |name: &str| Node {
+            name: name.into(),
+            ..Node::default()
+        };
         let on = |name: &str, services: &[Service], checks: &[Check]| NodeInventory {
             node: Some(node(name)),
             services: services.to_vec(),
@@ -334,17 +434,49 @@ mod tests {
             on("a", &[service("1", "x"), service("2", "y")], &of_a),
             on("b", &[service("1", "x")], &[check("b", "1", "critical")]),
         ];
-        let catalog = Catalog { nodes, answer: ResponseMeta::default() };
+        let catalog = Catalog {
+            nodes,
+            answer: ResponseMeta::default(),
+        };
         let all = summaries(&catalog, &|_, _, _| Ok(true)).unwrap();
         assert_eq!(all.len(), 1);
-        assert!(summaries(&catalog, &|node, _, _| Ok(node.name == "c")).unwrap().is_empty());
+        assert!(
+            summaries(&catalog, &|node, _, _| Ok(node.name == "c"))
+                .unwrap()
+                .is_empty()
+        );
         let web = &all[0];
-        assert_eq!((web.instance_count, web.nodes.len(), web.tags.len()), (3, 2, 2));
-        assert_eq!((web.checks_passing, web.checks_warning, web.checks_critical), (2, 1, 1));
-        assert_eq!(serde_json::to_value(web).unwrap()["ModifyTime"], "1970-01-01T00:00:01Z");
+        assert_eq!(
+            (web.instance_count, web.nodes.len(), web.tags.len()),
+            (3, 2, 2)
+        );
+        assert_eq!(
+            (web.checks_passing, web.checks_warning, web.checks_critical),
+            (2, 1, 1)
+        );
+        assert_eq!(
+            serde_json::to_value(web).unwrap()["ModifyTime"],
+            "1970-01-01T00:00:01Z"
+        );
         let overview = counted(&catalog);
-        assert_eq!(overview.nodes[0].health, Health { total: 2, passing: 2, warning: 0, critical: 0 });
-        assert_eq!(overview.services[0].health, Health { total: 3, passing: 1, warning: 1, critical: 1 });
+        assert_eq!(
+            overview.nodes[0].health,
+            Health {
+                total: 2,
+                passing: 2,
+                warning: 0,
+                critical: 0
+            }
+        );
+        assert_eq!(
+            overview.services[0].health,
+            Health {
+                total: 3,
+                passing: 1,
+                warning: 1,
+                critical: 1
+            }
+        );
         let json = serde_json::to_value(&overview).unwrap();
         assert_eq!(json["Checks"][0]["Total"], 3);
     }

@@ -23,8 +23,8 @@ pub(super) struct Root {
     pub(super) not_after: String,
 }
 
-/// The root of this process. Its key is dropped at once, so that nothing is ever signed with it: clients that trust the root trust no
-/// certificate.
+/// The root of this process. Its key is dropped at once, so that nothing is ever signed with it:
+/// clients that trust the root trust no certificate.
 pub(super) fn root() -> Result<&'static Root, IssueError> {
     static ROOT: OnceLock<Root> = OnceLock::new();
     if let Some(root) = ROOT.get() {
@@ -37,14 +37,33 @@ pub(super) fn root() -> Result<&'static Root, IssueError> {
 fn make(now: SystemTime) -> Result<Root, IssueError> {
     let authority = Authority::create(VALIDITY_DAYS, &[], now)?;
     let certificate = authority.cert_pem().to_owned();
-    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|error| IssueError(error.to_string()))?;
-    let id: Vec<_> = digest(&SHA1_FOR_LEGACY_USE_ONLY, &der).as_ref().iter().map(|b| format!("{b:02x}")).collect();
-    let hex: String = digest(&SHA256, &der).as_ref().iter().take(16).map(|b| format!("{b:02x}")).collect();
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes())
+        .map_err(|error| IssueError(error.to_string()))?;
+    let id: Vec<_> = digest(&SHA1_FOR_LEGACY_USE_ONLY, &der)
+        .as_ref()
+        .iter()
+        .map(|b| format!("{b:02x}"))
+        .collect();
+    let hex: String = digest(&SHA256, &der)
+        .as_ref()
+        .iter()
+        .take(16)
+        .map(|b| format!("{b:02x}"))
+        .collect();
     // In the form of a UUID, as in Consul.
-    let parts = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| hex.get(range).unwrap_or_default());
+    let parts =
+        [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| hex.get(range).unwrap_or_default());
     let written = |time: SystemTime| {
-        let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        time::format(Duration::from_secs(seconds).as_nanos().try_into().unwrap_or(u64::MAX))
+        let seconds = time
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_secs();
+        time::format(
+            Duration::from_secs(seconds)
+                .as_nanos()
+                .try_into()
+                .unwrap_or(u64::MAX),
+        )
     };
     Ok(Root {
         id: id.join(":"),
@@ -63,8 +82,17 @@ mod tests {
     fn the_root_is_a_certificate_and_stays_the_same() {
         let root = root().unwrap();
         assert_eq!((root.id.len(), root.trust_domain.len()), (59, 36));
-        assert!(root.certificate.starts_with("-----BEGIN CERTIFICATE-----"), "{}", root.certificate);
-        assert!(root.not_before < root.not_after, "{} {}", root.not_before, root.not_after);
+        assert!(
+            root.certificate.starts_with("-----BEGIN CERTIFICATE-----"),
+            "{}",
+            root.certificate
+        );
+        assert!(
+            root.not_before < root.not_after,
+            "{} {}",
+            root.not_before,
+            root.not_after
+        );
         assert!(std::ptr::eq(root, super::root().unwrap()));
     }
 }

@@ -9,8 +9,8 @@ use causeway_api::documents::operator::{
 };
 use causeway_proto::operator::operator_client::OperatorClient;
 use causeway_proto::operator::{
-    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest, ServerHealth,
-    SetAutopilotRequest,
+    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelRequest,
+    ServerHealth, SetAutopilotRequest,
 };
 use causeway_util::{duration, time};
 use http::{Method, StatusCode, header};
@@ -41,7 +41,9 @@ pub(crate) fn decode_body(body: &[u8]) -> Result<Autopilot, DecodeError> {
         "ModifyIndex",
     ])?;
 
-    let time = |name| Ok::<_, DecodeError>(u64::try_from(f.duration(name)?.as_nanos()).unwrap_or(u64::MAX));
+    let time = |name| {
+        Ok::<_, DecodeError>(u64::try_from(f.duration(name)?.as_nanos()).unwrap_or(u64::MAX))
+    };
     Ok(Autopilot {
         cleanup_dead_servers: f.flag("CleanupDeadServers")?,
         last_contact_threshold_ns: time("LastContactThreshold")?,
@@ -58,21 +60,34 @@ pub(crate) fn decode_body(body: &[u8]) -> Result<Autopilot, DecodeError> {
 /// `/v1/operator/autopilot/configuration`.
 pub(crate) async fn configuration(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::PUT {
-        let config = decode_body(&call.body)
-            .map_err(|e| Failure::bad(format!("Bad request: Error parsing autopilot config: {e}")))?;
-        let cas_index = call
-            .params
-            .number("cas")
-            .map_err(|e| Failure::bad(format!("Bad request: Error parsing cas value: {}", e.text)))?;
+        let config = decode_body(&call.body).map_err(|e| {
+            Failure::bad(format!("Bad request: Error parsing autopilot config: {e}"))
+        })?;
+        let cas_index = call.params.number("cas").map_err(|e| {
+            Failure::bad(format!("Bad request: Error parsing cas value: {}", e.text))
+        })?;
         let meta = call.meta()?;
         let notice = no_effect::of_autopilot(&config);
-        let request = SetAutopilotRequest { config: Some(config), cas_index };
+        let request = SetAutopilotRequest {
+            config: Some(config),
+            cas_index,
+        };
         let (reply, _) = call_once!(call, meta, OperatorClient<_>, set_autopilot, request)?;
-        return Ok(no_effect::report(call.json(&reply.done)?, "autopilot", notice.filter(|_| reply.done)));
+        return Ok(no_effect::report(
+            call.json(&reply.done)?,
+            "autopilot",
+            notice.filter(|_| reply.done),
+        ));
     }
 
     let mut options = call.options()?;
-    let (config, _) = read!(call, &mut options, OperatorClient<_>, get_autopilot, GetAutopilotRequest {})?;
+    let (config, _) = read!(
+        call,
+        &mut options,
+        OperatorClient<_>,
+        get_autopilot,
+        GetAutopilotRequest {}
+    )?;
     call.json(&AutopilotConfig {
         cleanup_dead_servers: config.cleanup_dead_servers,
         last_contact_threshold: nanos(config.last_contact_threshold_ns),
@@ -92,11 +107,13 @@ async fn query_health(call: &Call<'_>) -> Result<HealthReply, Failure> {
     Ok(call_once!(call, meta, OperatorClient<_>, health, HealthRequest {})?.0)
 }
 
-/// `/v1/operator/feature-level`: the feature level of the log, and the one that each server supports.
+/// `/v1/operator/feature-level`: the feature level of the log, and the one that each server
+/// supports.
 pub(crate) async fn feature_level(call: &Call<'_>) -> Result<Reply, Failure> {
     if call.method == Method::PUT {
         let level = call.params.number("level")?.unwrap_or_default();
-        let level = u32::try_from(level).map_err(|_| Failure::bad("Bad request: there is no such feature level"))?;
+        let level = u32::try_from(level)
+            .map_err(|_| Failure::bad("Bad request: there is no such feature level"))?;
         let meta = call.meta()?;
         let request = RaiseFeatureLevelRequest { level };
         let (reply, _) = call_once!(call, meta, OperatorClient<_>, raise_feature_level, request)?;
@@ -109,7 +126,10 @@ pub(crate) async fn feature_level(call: &Call<'_>) -> Result<Reply, Failure> {
         address: s.address.clone(),
         feature_level: s.feature_level.max(1),
     });
-    call.json(&FeatureLevels { feature_level: reply.feature_level.max(1), servers: servers.collect() })
+    call.json(&FeatureLevels {
+        feature_level: reply.feature_level.max(1),
+        servers: servers.collect(),
+    })
 }
 
 /// Unix milliseconds as `2026-11-21T19:40:46Z`.
@@ -120,7 +140,11 @@ fn utc(ms: u64) -> String {
 
 /// `-1ns`, as in Consul, if it is unknown.
 fn last_contact(server: &ServerHealth) -> String {
-    if server.answered { nanos(server.last_contact_ns) } else { "-1ns".to_owned() }
+    if server.answered {
+        nanos(server.last_contact_ns)
+    } else {
+        "-1ns".to_owned()
+    }
 }
 
 #[derive(Serialize)]
@@ -182,7 +206,9 @@ pub(crate) async fn health(call: &Call<'_>) -> Result<Reply, Failure> {
         return Ok(json);
     }
     // Consul labels this response as text.
-    Ok(json.status(StatusCode::TOO_MANY_REQUESTS).header(header::CONTENT_TYPE, "text/plain; charset=utf-8"))
+    Ok(json
+        .status(StatusCode::TOO_MANY_REQUESTS)
+        .header(header::CONTENT_TYPE, "text/plain; charset=utf-8"))
 }
 
 /// `/v1/operator/autopilot/state`, as in later releases of Consul.
@@ -217,8 +243,18 @@ pub(crate) async fn state(call: &Call<'_>) -> Result<Reply, Failure> {
         failure_tolerance: reply.failure_tolerance,
         optimistic_failure_tolerance: reply.failure_tolerance,
         servers: servers.collect(),
-        leader: reply.servers.iter().find(|s| s.leader).map(|s| s.id.clone()).unwrap_or_default(),
-        voters: reply.servers.iter().filter(|s| s.voter).map(|s| s.id.clone()).collect(),
+        leader: reply
+            .servers
+            .iter()
+            .find(|s| s.leader)
+            .map(|s| s.id.clone())
+            .unwrap_or_default(),
+        voters: reply
+            .servers
+            .iter()
+            .filter(|s| s.voter)
+            .map(|s| s.id.clone())
+            .collect(),
     })
 }
 
@@ -244,12 +280,21 @@ mod tests {
         let body = br#"{"CleanupDeadServers":true,"LastContactThreshold":"1m30s","ServerStabilizationTime":5000,"MinQuorum":3}"#;
         let config = decode_body(body).unwrap();
         assert!(config.cleanup_dead_servers);
-        assert_eq!((config.last_contact_threshold_ns, config.server_stabilization_time_ns), (90_000_000_000, 5000));
+        assert_eq!(
+            (
+                config.last_contact_threshold_ns,
+                config.server_stabilization_time_ns
+            ),
+            (90_000_000_000, 5000)
+        );
         assert_eq!((config.min_quorum, config.max_trailing_logs), (3, 0));
         for (body, text) in [
             ("", "EOF"),
             (r#"{"Foo":1}"#, "json: unknown field \"Foo\""),
-            (r#"{"LastContactThreshold":"x"}"#, "time: invalid duration \"x\""),
+            (
+                r#"{"LastContactThreshold":"x"}"#,
+                "time: invalid duration \"x\"",
+            ),
         ] {
             assert_eq!(decode_body(body.as_bytes()).unwrap_err().to_string(), text);
         }

@@ -1,11 +1,13 @@
 //! `/v1/operator/keyring`: the gossip keys of this datacenter, or of the one that `?dc=` names.
 //!
-//! Consul's command covers all datacenters. Here each has gossip keys of its own and may have another operator. So a change, with its new
-//! key and the client's token, reaches only the requested datacenter. A list without a token includes other datacenters whose `exports`
-//! name `keyring`.
+//! Consul's command covers all datacenters. Here each has gossip keys of its own and may have
+//! another operator. So a change, with its new key and the client's token, reaches only the
+//! requested datacenter. A list without a token includes other datacenters whose `exports` name
+//! `keyring`.
 //!
-//! Consul returns nothing if a single datacenter does not answer. Here a list has the known keys, and the errors of the other datacenters.
-//! As in Consul, a change that did not reach all members fails and names those that it did not reach.
+//! Consul returns nothing if a single datacenter does not answer. Here a list has the known keys,
+//! and the errors of the other datacenters. As in Consul, a change that did not reach all members
+//! fails and names those that it did not reach.
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
@@ -28,7 +30,12 @@ fn errors(replies: &[OperateReply]) -> Option<String> {
     let mut all = Vec::new();
     for reply in replies.iter().filter(|r| !r.error.is_empty()) {
         all.push(format!("{} (LAN) error: {}", reply.datacenter, reply.error));
-        all.extend(reply.messages.iter().map(|(node, text)| format!("{node}: {text}")));
+        all.extend(
+            reply
+                .messages
+                .iter()
+                .map(|(node, text)| format!("{node}: {text}")),
+        );
     }
     let plural = if all.len() == 1 { "" } else { "s" };
     let lines: String = all.iter().map(|line| format!("\t* {line}\n")).collect();
@@ -44,7 +51,10 @@ fn relay_factor(params: &Params) -> Result<u32, Failure> {
         Failure::bad(format!("Bad request: Error parsing relay factor: strconv.Atoi: parsing {text:?}: invalid syntax"))
     })?;
     let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
-    u32::try_from(number).ok().filter(|n| *n <= 5).ok_or_else(|| Failure::bad(range))
+    u32::try_from(number)
+        .ok()
+        .filter(|n| *n <= 5)
+        .ok_or_else(|| Failure::bad(range))
 }
 
 fn local_only(params: &Params, verb: Verb) -> Result<bool, Failure> {
@@ -72,18 +82,33 @@ fn key(body: &[u8]) -> Result<String, DecodeError> {
     fields.text("Key")
 }
 
-/// Asks one datacenter; an error becomes part of the reply. `None`: another datacenter that does not export its keyring, and was not
-/// `named`.
-async fn of_datacenter(call: &Call<'_>, meta: Meta, request: OperateRequest, named: bool) -> Option<OperateReply> {
+/// Asks one datacenter; an error becomes part of the reply. `None`: another datacenter that does
+/// not export its keyring, and was not `named`.
+async fn of_datacenter(
+    call: &Call<'_>,
+    meta: Meta,
+    request: OperateRequest,
+    named: bool,
+) -> Option<OperateReply> {
     let foreign = meta.datacenter.is_some();
-    let datacenter = meta.datacenter.clone().unwrap_or_else(|| call.ctx.info.datacenter.clone());
+    let datacenter = meta
+        .datacenter
+        .clone()
+        .unwrap_or_else(|| call.ctx.info.datacenter.clone());
     match call_once!(call, meta, KeyringsClient<_>, operate, request) {
         Ok((reply, _)) => Some(reply),
         Err(failure) if foreign && !named && failure.not_exported => {
-            tracing::info!(datacenter, "skipped a datacenter that does not export its gossip keyring");
+            tracing::info!(
+                datacenter,
+                "skipped a datacenter that does not export its gossip keyring"
+            );
             None
         }
-        Err(failure) => Some(OperateReply { datacenter, error: failure.text, ..OperateReply::default() }),
+        Err(failure) => Some(OperateReply {
+            datacenter,
+            error: failure.text,
+            ..OperateReply::default()
+        }),
     }
 }
 
@@ -96,23 +121,53 @@ pub(crate) async fn keyring(call: &Call<'_>) -> Result<Reply, Failure> {
         _ => Verb::List,
     };
     let malformed = |error| Failure::bad(format!("Bad request: Request decode failed: {error}"));
-    let key = if verb == Verb::List { String::new() } else { key(&call.body).map_err(malformed)? };
+    let key = if verb == Verb::List {
+        String::new()
+    } else {
+        key(&call.body).map_err(malformed)?
+    };
     let relay_factor = relay_factor(&call.params)?;
 
     let requested = call.meta()?;
-    let own = Meta { datacenter: None, ..requested.clone() };
+    let own = Meta {
+        datacenter: None,
+        ..requested.clone()
+    };
     // A request that names a datacenter covers only that one, and reports a refusal.
     let named = call.params.has("dc");
     let mut metas = vec![if named { requested } else { own.clone() }];
     if !local_only(&call.params, verb)? && !named && verb == Verb::List && own.token.is_none() {
-        let (all, _) = call_once!(call, own, CatalogClient<_>, datacenters, DatacentersRequest {})?;
-        let others = all.datacenters.into_iter().filter(|dc| *dc != call.ctx.info.datacenter);
-        metas.extend(others.map(|dc| Meta { datacenter: Some(dc), ..own.clone() }));
+        let (all, _) = call_once!(
+            call,
+            own,
+            CatalogClient<_>,
+            datacenters,
+            DatacentersRequest {}
+        )?;
+        let others = all
+            .datacenters
+            .into_iter()
+            .filter(|dc| *dc != call.ctx.info.datacenter);
+        metas.extend(others.map(|dc| Meta {
+            datacenter: Some(dc),
+            ..own.clone()
+        }));
     }
 
-    let request = OperateRequest { verb: verb.into(), key, relay_factor, authority: None };
-    let pending = metas.into_iter().map(|meta| of_datacenter(call, meta, request.clone(), named));
-    let replies: Vec<_> = futures::future::join_all(pending).await.into_iter().flatten().collect();
+    let request = OperateRequest {
+        verb: verb.into(),
+        key,
+        relay_factor,
+        authority: None,
+    };
+    let pending = metas
+        .into_iter()
+        .map(|meta| of_datacenter(call, meta, request.clone(), named));
+    let replies: Vec<_> = futures::future::join_all(pending)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
 
     let nothing = replies.iter().all(|reply| reply.keys.is_empty());
     if let Some(text) = errors(&replies).filter(|_| verb != Verb::List || nothing) {
@@ -147,17 +202,27 @@ mod tests {
 
     #[test]
     fn errors_as_consul_lists_them() {
-        let good = OperateReply { datacenter: "dc1".into(), ..OperateReply::default() };
+        let good = OperateReply {
+            datacenter: "dc1".into(),
+            ..OperateReply::default()
+        };
         assert_eq!(errors(std::slice::from_ref(&good)), None);
         let bad = OperateReply {
             datacenter: "dc2".into(),
             error: "1/2 nodes reported failure".into(),
-            messages: [("n1".to_owned(), "Removing the primary key is not allowed".to_owned())].into(),
+            messages: [(
+                "n1".to_owned(),
+                "Removing the primary key is not allowed".to_owned(),
+            )]
+            .into(),
             ..OperateReply::default()
         };
         let expected = "2 errors occurred:\n\t* dc2 (LAN) error: 1/2 nodes reported failure\n\t* n1: Removing the primary key is not allowed\n\n";
         assert_eq!(errors(&[good, bad.clone()]).as_deref(), Some(expected));
-        let alone = OperateReply { messages: BTreeMap::new(), ..bad };
+        let alone = OperateReply {
+            messages: BTreeMap::new(),
+            ..bad
+        };
         assert!(errors(&[alone]).unwrap().starts_with("1 error occurred:\n"));
     }
 
@@ -166,12 +231,23 @@ mod tests {
         let relay = |q: &str| relay_factor(&Params::parse(q)).map_err(|f| f.text);
         assert_eq!([relay(""), relay("relay-factor=5")], [Ok(0), Ok(5)]);
         let text = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
-        assert_eq!([relay("relay-factor=6"), relay("relay-factor=-1")], [Err(text.into()), Err(text.into())]);
-        let text = "Bad request: Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax";
+        assert_eq!(
+            [relay("relay-factor=6"), relay("relay-factor=-1")],
+            [Err(text.into()), Err(text.into())]
+        );
+        let text =
+            "Bad request: Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax";
         assert_eq!(relay("relay-factor=x"), Err(text.into()));
         let local = |q: &str, verb| local_only(&Params::parse(q), verb).map_err(|f| f.text);
-        assert_eq!([local("local-only", Verb::Use), local("local-only=1", Verb::List)], [Ok(false), Ok(true)]);
-        let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
+        assert_eq!(
+            [
+                local("local-only", Verb::Use),
+                local("local-only=1", Verb::List)
+            ],
+            [Ok(false), Ok(true)]
+        );
+        let text =
+            "Bad request: Invalid use of local-only: local-only can only be set for list requests";
         assert_eq!(local("local-only=true", Verb::Install), Err(text.into()));
         assert!(key(b"{\"key\": \"a\"}").is_ok_and(|k| k == "a") && key(b"{\"Foo\": 1}").is_err());
     }

@@ -1,5 +1,6 @@
-//! `/v1/operator/rotate/*`: rotates a datacenter's secrets. Its gossip key is generated there and never leaves it. Tokens and the
-//! authority's key are replaced in the configuration of its servers. Its members migrate from one certificate authority to the next.
+//! `/v1/operator/rotate/*`: rotates a datacenter's secrets. Its gossip key is generated there and
+//! never leaves it. Tokens and the authority's key are replaced in the configuration of its
+//! servers. Its members migrate from one certificate authority to the next.
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
@@ -25,13 +26,23 @@ fn secrets(body: &[u8]) -> Result<ReplaceRequest, DecodeError> {
     let fields = Fields::of(&value, false)?;
     fields.only(&["Secrets", "Sealed"])?;
     let secrets = fields.text_map("Secrets")?.into_iter();
-    let secrets = secrets.map(|(old, new)| Replacement { old, new, ..Replacement::default() });
+    let secrets = secrets.map(|(old, new)| Replacement {
+        old,
+        new,
+        ..Replacement::default()
+    });
     let sealed = |text: String| match base64::decode(text) {
-        Ok(sealed) => Ok(Replacement { sealed, ..Replacement::default() }),
+        Ok(sealed) => Ok(Replacement {
+            sealed,
+            ..Replacement::default()
+        }),
         Err(error) => Err(DecodeError(error.to_string())),
     };
     let sealed = fields.texts("Sealed")?.into_iter().map(sealed);
-    Ok(ReplaceRequest { secrets: secrets.map(Ok).chain(sealed).collect::<Result<_, _>>()?, here: false })
+    Ok(ReplaceRequest {
+        secrets: secrets.map(Ok).chain(sealed).collect::<Result<_, _>>()?,
+        here: false,
+    })
 }
 
 /// The signed change of authority that the command line sends.
@@ -41,30 +52,43 @@ fn authority(body: &[u8]) -> Option<AuthorityChange> {
 
 /// The error, with a line for each member that failed.
 fn failed(reply: &OperateReply) -> Failure {
-    let each: String = reply.messages.iter().map(|(node, reason)| format!("\n  {node}: {reason}")).collect();
-    let code = if reply.by_hand { StatusCode::CONFLICT } else { StatusCode::INTERNAL_SERVER_ERROR };
+    let each: String = reply
+        .messages
+        .iter()
+        .map(|(node, reason)| format!("\n  {node}: {reason}"))
+        .collect();
+    let code = if reply.by_hand {
+        StatusCode::CONFLICT
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
+    };
     Failure::new(code, format!("{}{each}", reply.error))
 }
 
 /// `/v1/operator/rotate/`.
 pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
     let meta = call.meta()?;
-    let mut client = KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let mut client =
+        KeyringsClient::new(call.channel()).max_decoding_message_size(MAX_RESPONSE_BYTES);
 
     let mut is_earlier = false;
     let mut note_release = |reply: Result<Response<OperateReply>, Status>| {
-        is_earlier = reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
+        is_earlier = reply
+            .as_ref()
+            .is_err_and(|status| status.code() == Code::Unimplemented);
         reply
     };
 
     let result = match call.rest.as_str() {
         "gossip" => {
-            let request = meta.request(RotateRequest { relay_factor: RELAY_FACTOR });
+            let request = meta.request(RotateRequest {
+                relay_factor: RELAY_FACTOR,
+            });
             once(&meta, async { note_release(client.rotate(request).await) }).await
         }
         "authority" => {
-            let change =
-                authority(&call.body).ok_or_else(|| Failure::bad("the body is no signed change of authority"))?;
+            let change = authority(&call.body)
+                .ok_or_else(|| Failure::bad("the body is no signed change of authority"))?;
             let request = OperateRequest {
                 verb: Verb::Authority.into(),
                 relay_factor: RELAY_FACTOR,
@@ -75,22 +99,32 @@ pub(crate) async fn rotate(call: &Call<'_>) -> Result<Reply, Failure> {
             once(&meta, async { note_release(client.operate(request).await) }).await
         }
         "secrets" => {
-            let secrets = secrets(&call.body).map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
+            let secrets = secrets(&call.body)
+                .map_err(|e| Failure::bad(format!("Request decode failed: {e}")))?;
             let request = meta.request(secrets);
             once(&meta, async { note_release(client.replace(request).await) }).await
         }
-        _ => return Err(Failure::new(StatusCode::NOT_FOUND, "rotate gossip, secrets or authority")),
+        _ => {
+            return Err(Failure::new(
+                StatusCode::NOT_FOUND,
+                "rotate gossip, secrets or authority",
+            ));
+        }
     };
 
     if is_earlier {
-        let text = "its servers or gateways run an earlier release, which cannot take part: upgrade them";
+        let text =
+            "its servers or gateways run an earlier release, which cannot take part: upgrade them";
         return Err(Failure::new(StatusCode::CONFLICT, text));
     }
     let (reply, _) = result?;
     if !reply.error.is_empty() {
         return Err(failed(&reply));
     }
-    call.json(&Rotation { datacenter: reply.datacenter, num_nodes: reply.nodes })
+    call.json(&Rotation {
+        datacenter: reply.datacenter,
+        num_nodes: reply.nodes,
+    })
 }
 
 #[cfg(test)]
@@ -103,11 +137,25 @@ mod tests {
     #[test]
     fn bodies_are_read_or_refused() {
         let read = secrets(br#"{"Secrets": {"a": "b"}}"#).unwrap();
-        assert_eq!(read.secrets, [Replacement { old: "a".into(), new: "b".into(), ..Replacement::default() }]);
-        assert_eq!(secrets(br#"{"Sealed": ["AQI="]}"#).unwrap().secrets[0].sealed, [1, 2]);
+        assert_eq!(
+            read.secrets,
+            [Replacement {
+                old: "a".into(),
+                new: "b".into(),
+                ..Replacement::default()
+            }]
+        );
+        assert_eq!(
+            secrets(br#"{"Sealed": ["AQI="]}"#).unwrap().secrets[0].sealed,
+            [1, 2]
+        );
         assert!(secrets(br#"{"Secret": {}}"#).is_err() && secrets(b"[]").is_err());
         assert!(secrets(br#"{"Sealed": ["!"]}"#).is_err());
-        let change = AuthorityChange { step: 1, old: b"a".to_vec(), ..AuthorityChange::default() };
+        let change = AuthorityChange {
+            step: 1,
+            old: b"a".to_vec(),
+            ..AuthorityChange::default()
+        };
         let body = STANDARD.encode(change.encode_to_vec());
         assert_eq!(authority(body.as_bytes()), Some(change));
         assert!(authority(b"!").is_none());

@@ -25,12 +25,19 @@ pub(crate) fn answer(message: Bytes) -> Response {
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let body = Full::new(message).with_trailers(async move { Some(Ok(trailers)) });
     let mut response = Response::new(Body::new(body.map_err(|never| match never {})));
-    response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response.headers_mut().insert(
+        http::header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     response
 }
 
 /// Filters a complete response.
-pub(crate) async fn filtered(response: Response, sees: ReplyFilter, identity: &Authorizer) -> Result<Response, Status> {
+pub(crate) async fn filtered(
+    response: Response,
+    sees: ReplyFilter,
+    identity: &Authorizer,
+) -> Result<Response, Status> {
     let (mut parts, body) = response.into_parts();
     let whole = body.collect().await?;
     let trailers = whole.trailers().cloned();
@@ -43,7 +50,9 @@ pub(crate) async fn filtered(response: Response, sees: ReplyFilter, identity: &A
         put(&mut out, &message);
     }
     if left_out {
-        parts.headers.insert(FILTERED, HeaderValue::from_static("true"));
+        parts
+            .headers
+            .insert(FILTERED, HeaderValue::from_static("true"));
     }
     let body = Full::new(out.freeze()).with_trailers(async move { trailers.map(Ok) });
     Ok(Response::from_parts(parts, Body::new(body)))
@@ -59,8 +68,9 @@ struct FilteredStream {
     over: bool,
 }
 
-/// Filters a view. It ends when the token's rights change, so that the client subscribes again. `token`: the presented token, and
-/// whether another datacenter presented it (see [`Credential::new`]).
+/// Filters a view. It ends when the token's rights change, so that the client subscribes again.
+/// `token`: the presented token, and whether another datacenter presented it (see
+/// [`Credential::new`]).
 pub(crate) fn follow(
     response: Response,
     sees: Option<ReplyFilter>,
@@ -70,7 +80,10 @@ pub(crate) fn follow(
 ) -> Response {
     response.map(|body| {
         let was = identity.clone();
-        let lapse = Box::pin(async move { acls.until_changed(Credential::new(token.as_deref(), foreign), &was).await });
+        let lapse = Box::pin(async move {
+            acls.until_changed(Credential::new(token.as_deref(), foreign), &was)
+                .await
+        });
         let following = FilteredStream {
             body,
             buffer: BytesMut::new(),
@@ -80,10 +93,13 @@ pub(crate) fn follow(
             lapse,
             over: false,
         };
-        Body::new(StreamBody::new(futures::stream::unfold(following, |mut following| async move {
-            let frame = following.next().await?;
-            Some((frame, following))
-        })))
+        Body::new(StreamBody::new(futures::stream::unfold(
+            following,
+            |mut following| async move {
+                let frame = following.next().await?;
+                Some((frame, following))
+            },
+        )))
     })
 }
 
@@ -100,7 +116,9 @@ impl FilteredStream {
                 Ok(Err(other)) => return Some(Ok(other)),
                 Err(status) => return Some(Err(status)),
             };
-            let Some(sees) = self.sees else { return Some(Ok(Frame::data(data))) };
+            let Some(sees) = self.sees else {
+                return Some(Ok(Frame::data(data)));
+            };
             self.buffer.extend_from_slice(&data);
             match self.messages(sees) {
                 Ok(out) if out.is_empty() => {}
@@ -129,7 +147,9 @@ impl FilteredStream {
         self.over = true;
         let mut trailers = HeaderMap::new();
         // Fails only for text that is invalid in a header.
-        let _ = Reason::Draining.status("the permissions of the token changed; retry").add_header(&mut trailers);
+        let _ = Reason::Draining
+            .status("the permissions of the token changed; retry")
+            .add_header(&mut trailers);
         Ok(Frame::trailers(trailers))
     }
 }

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use causeway_proto::access::{ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID};
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
-use causeway_proto::acl::{Bootstrap, Change, Item, Kind, ListRequest, PrimaryRecord, ReplicationReply};
+use causeway_proto::acl::{
+    Bootstrap, Change, Item, Kind, ListRequest, PrimaryRecord, ReplicationReply,
+};
 use causeway_proto::command::{Command, command};
 use causeway_proto::jobs::Job;
 use causeway_proto::member::{servers_accept_derived_tokens, servers_support_level};
@@ -45,7 +47,8 @@ pub(super) struct Comparison {
     inputs: ComparisonInputs,
 }
 
-/// Everything else on which a comparison depends. If it is unchanged, the primary need not send its items again.
+/// Everything else on which a comparison depends. If it is unchanged, the primary need not send its
+/// items again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ComparisonInputs {
     /// Index of our own tables.
@@ -88,8 +91,8 @@ impl Acls {
         }
     }
 
-    /// Replicates from the primary until dropped. `propose` writes a command to the log and returns once it is applied or has
-    /// failed. `job` gets the result of each attempt.
+    /// Replicates from the primary until dropped. `propose` writes a command to the log and returns
+    /// once it is applied or has failed. `job` gets the result of each attempt.
     pub(crate) async fn copy<F: Future<Output = ()>>(
         &self,
         gateways: &Gateways,
@@ -125,7 +128,10 @@ impl Acls {
                 }
                 Err(status) => {
                     (last, failures) = (Comparison::default(), failures.saturating_add(1));
-                    (status.message().to_owned(), Reason::from_status(&status) == Reason::Denied)
+                    (
+                        status.message().to_owned(),
+                        Reason::from_status(&status) == Reason::Denied,
+                    )
                 }
             };
 
@@ -136,10 +142,15 @@ impl Acls {
             {
                 let mut copied = inner.copied.lock();
                 if error.is_empty() {
-                    (copied.index, copied.equal, copied.success_ms) = (last.index, Some(Instant::now()), now_ms());
+                    (copied.index, copied.equal, copied.success_ms) =
+                        (last.index, Some(Instant::now()), now_ms());
                 } else {
                     if copied.error != error {
-                        tracing::warn!(primary, error, "cannot replicate tokens, policies and roles");
+                        tracing::warn!(
+                            primary,
+                            error,
+                            "cannot replicate tokens, policies and roles"
+                        );
                     }
                     copied.error_ms = now_ms();
                 }
@@ -183,8 +194,18 @@ impl Acls {
         let may_derive = servers_accept_derived_tokens(&self.0.gateways.members.borrow());
         let list_items = |derived| {
             let unless_same = self.inputs(derived) == last.inputs;
-            let request = ListRequest { copies: true, derived, unless_same, ..ListRequest::default() };
-            gateways.call(&meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT, request, client!(AclClient::list))
+            let request = ListRequest {
+                copies: true,
+                derived,
+                unless_same,
+                ..ListRequest::default()
+            };
+            gateways.call(
+                &meta,
+                BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT,
+                request,
+                client!(AclClient::list),
+            )
         };
         let mut derived = may_derive && !have_legacy_secrets(&self.0.store.state());
         let mut reply = list_items(derived).await;
@@ -200,27 +221,41 @@ impl Acls {
         let reply = reply?;
         let at = ResponseMeta::from_response(&reply).index;
         let mut reply = reply.into_inner();
-        // While servers are being upgraded, the copies omit what earlier releases do not know, and so until an operator rules out
-        // a downgrade; the use of such features elsewhere must not do that. Once the log may contain them, all servers know them:
-        // a server of an earlier release that appears later cannot join, and no longer affects the copies.
+        // While servers are being upgraded, the copies omit what earlier releases do not know, and
+        // so until an operator rules out a downgrade; the use of such features elsewhere must not
+        // do that. Once the log may contain them, all servers know them: a server of an earlier
+        // release that appears later cannot join, and no longer affects the copies.
         let (may_go_back, primary_record) = {
             let state = self.0.store.state();
-            (!derived && have_legacy_secrets(&state), state.acl_primary().cloned())
+            (
+                !derived && have_legacy_secrets(&state),
+                state.acl_primary().cloned(),
+            )
         };
 
         let mut inputs = self.inputs(derived);
         let mut lacking = 0;
         if inputs.level < feature::TEMPLATED_POLICIES_LEVEL && (!inputs.upgraded || may_go_back) {
-            lacking = reply.items.iter().filter(|item| feature::needs_feature_level_3(item)).count();
+            lacking = reply
+                .items
+                .iter()
+                .filter(|item| feature::needs_feature_level_3(item))
+                .count();
             reply.items.iter_mut().for_each(feature::as_first);
         }
 
         let own = &self.0.datacenter;
-        let step = primary::next_step(own, primary_record.as_deref(), reply.primary_record.as_ref());
+        let step = primary::next_step(
+            own,
+            primary_record.as_deref(),
+            reply.primary_record.as_ref(),
+        );
         match &step {
             PrimaryStep::Copy | PrimaryStep::Take(_) => {}
             PrimaryStep::NotYet => {
-                let text = format!("{primary} is to be the primary datacenter, and has not taken over yet");
+                let text = format!(
+                    "{primary} is to be the primary datacenter, and has not taken over yet"
+                );
                 return Err(Reason::Draining.status(text));
             }
             PrimaryStep::Follow(primary_record) => {
@@ -238,7 +273,10 @@ impl Acls {
             return match &step {
                 // The new primary needs the complete items, with secrets.
                 PrimaryStep::Take(_) => Ok(Comparison::default()),
-                _ => Ok(Comparison { index: at, ..last.clone() }),
+                _ => Ok(Comparison {
+                    index: at,
+                    ..last.clone()
+                }),
             };
         }
 
@@ -247,14 +285,23 @@ impl Acls {
             return Err(Reason::Denied.status(text));
         }
 
-        let keep = if derived && step == PrimaryStep::Copy { TokenCopy::Derived(own) } else { TokenCopy::Secret };
+        let keep = if derived && step == PrimaryStep::Copy {
+            TokenCopy::Derived(own)
+        } else {
+            TokenCopy::Secret
+        };
         let plan = || {
             let state = self.0.store.state();
             let ours: Vec<Item> = state.acl_items().filter(is_copied).collect();
             let (delete, set) = changes(primary, keep, &ours, &reply.items);
-            (state.acl_index(Kind::Unspecified), CopyPlan::new(&state, delete, set))
+            (
+                state.acl_index(Kind::Unspecified),
+                CopyPlan::new(&state, delete, set),
+            )
         };
-        let term = primary_record.as_ref().map_or(0, |primary_record| primary_record.term);
+        let term = primary_record
+            .as_ref()
+            .map_or(0, |primary_record| primary_record.term);
         let (own_index, left) = self.write_copies(primary, term, plan, propose).await;
         inputs.own = own_index;
         if !left.is_empty() {
@@ -268,10 +315,15 @@ impl Acls {
             let lacks = format!(
                 "everything is replicated except tokens whose accessor ID or secret a local token of {own} has: {tokens}; delete one token of each pair"
             );
-            return Ok(Comparison { index: at, lacks, inputs });
+            return Ok(Comparison {
+                index: at,
+                lacks,
+                inputs,
+            });
         }
 
-        // Reported as an error, so that this datacenter cannot become the primary: the omitted parts would be lost everywhere.
+        // Reported as an error, so that this datacenter cannot become the primary: the omitted
+        // parts would be lost everywhere.
         if lacking > 0 {
             let then = match inputs.upgraded {
                 true => format!(
@@ -282,18 +334,30 @@ impl Acls {
             let lacks = format!(
                 "{lacking} tokens and roles are copied without names and templated policies, which earlier releases do not know: {then}"
             );
-            return Ok(Comparison { index: at, lacks, inputs });
+            return Ok(Comparison {
+                index: at,
+                lacks,
+                inputs,
+            });
         }
 
         if let PrimaryStep::Take(primary_record) = &step {
             self.record_primary(primary_record, true, propose).await?;
-            tracing::info!(before = primary, term = primary_record.term, "this datacenter became the primary");
+            tracing::info!(
+                before = primary,
+                term = primary_record.term,
+                "this datacenter became the primary"
+            );
         }
-        Ok(Comparison { index: at, lacks: String::new(), inputs })
+        Ok(Comparison {
+            index: at,
+            lacks: String::new(),
+            inputs,
+        })
     }
 
-    /// Writes the differences to the log. `plan` computes them from the current state, and also returns the index of its tables. Returns
-    /// its result after the last write.
+    /// Writes the differences to the log. `plan` computes them from the current state, and also
+    /// returns the index of its tables. Returns its result after the last write.
     async fn write_copies<F: Future<Output = ()>>(
         &self,
         primary: &str,
@@ -302,7 +366,10 @@ impl Acls {
         propose: &impl Fn(Command) -> F,
     ) -> (u64, CopyPlan) {
         let write = |change: Change| {
-            propose(Command { call: None, command: Some(command::Command::Acl(Change { term, ..change })) })
+            propose(Command {
+                call: None,
+                command: Some(command::Command::Acl(Change { term, ..change })),
+            })
         };
         let table_index = || self.0.store.state().acl_index(Kind::Unspecified);
 
@@ -339,8 +406,16 @@ impl Acls {
     /// The current dependencies of a comparison.
     fn inputs(&self, derived: bool) -> ComparisonInputs {
         let state = self.0.store.state();
-        let upgraded = servers_support_level(&self.0.gateways.members.borrow(), feature::TEMPLATED_POLICIES_LEVEL);
-        ComparisonInputs { own: state.acl_index(Kind::Unspecified), level: state.feature_level(), upgraded, derived }
+        let upgraded = servers_support_level(
+            &self.0.gateways.members.borrow(),
+            feature::TEMPLATED_POLICIES_LEVEL,
+        );
+        ComparisonInputs {
+            own: state.acl_index(Kind::Unspecified),
+            level: state.feature_level(),
+            upgraded,
+            derived,
+        }
     }
 
     /// Records the new primary in the log. `taken`: it is this datacenter.
@@ -350,19 +425,31 @@ impl Acls {
         taken: bool,
         propose: &impl Fn(Command) -> F,
     ) -> Result<(), Status> {
-        let change = Change { primary_record: Some(primary_record.clone()), taken, ..Change::default() };
-        propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+        let change = Change {
+            primary_record: Some(primary_record.clone()),
+            taken,
+            ..Change::default()
+        };
+        propose(Command {
+            call: None,
+            command: Some(command::Command::Acl(change)),
+        })
+        .await;
         let written = term(&self.0.store.state()) >= primary_record.term;
-        written.then_some(()).ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
+        written
+            .then_some(())
+            .ok_or_else(|| Reason::Internal.status("cannot record the primary datacenter"))
     }
 
-    /// Logs which configured tokens are missing. They are not created again, since they may have been deleted on purpose.
+    /// Logs which configured tokens are missing. They are not created again, since they may have
+    /// been deleted on purpose.
     fn log_missing_tokens(&self) {
         let state = self.0.store.state();
         if state.acl_bootstrap() == 0 || self.primary_of(&state).is_some() {
             return;
         }
-        let missing = |token: &&super::super::InitialToken| state.acl_by_secret(&token.secret.0).is_none();
+        let missing =
+            |token: &&super::super::InitialToken| state.acl_by_secret(&token.secret.0).is_none();
         for token in self.0.settings.initial_tokens.iter().filter(missing) {
             tracing::info!(
                 name = token.name,
@@ -377,14 +464,22 @@ impl Acls {
         self.log_missing_tokens();
         loop {
             let state = inner.store.state();
-            let mut change = Change { delete: state.acl_expired(now_ms()), term: term(&state), ..Change::default() };
+            let mut change = Change {
+                delete: state.acl_expired(now_ms()),
+                term: term(&state),
+                ..Change::default()
+            };
             let primary = self.primary_of(&state);
             if primary.is_none() {
                 if state.acl_policy(GLOBAL_MANAGEMENT_ID).is_none() {
                     change.set.push(write::global_management());
                 }
                 // A policy with that name may have been created by a user.
-                if state.acl(Kind::Policy, "", write::GLOBAL_READ_ONLY).0.is_none() {
+                if state
+                    .acl(Kind::Policy, "", write::GLOBAL_READ_ONLY)
+                    .0
+                    .is_none()
+                {
                     change.set.push(write::global_read_only());
                 }
                 if state.acl_by_secret(ANONYMOUS_SECRET).is_none() {
@@ -406,21 +501,28 @@ impl Acls {
                     if change.bootstrap.is_some() {
                         let id = || v4_from_bits(rand::random());
                         let tokens = inner.settings.initial_tokens.iter();
-                        change.set.extend(tokens.flat_map(|token| write::initial(token, id(), id(), now_ns())));
+                        change.set.extend(
+                            tokens.flat_map(|token| write::initial(token, id(), id(), now_ns())),
+                        );
                     }
                 }
             }
 
             drop(state);
             if !(change.delete.is_empty() && change.set.is_empty()) {
-                propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+                propose(Command {
+                    call: None,
+                    command: Some(command::Command::Acl(change)),
+                })
+                .await;
             }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
     }
 }
 
-/// Whether the primary's items of this kind apply everywhere. Auth methods and binding rules belong to their own datacenter.
+/// Whether the primary's items of this kind apply everywhere. Auth methods and binding rules belong
+/// to their own datacenter.
 fn is_copied(item: &Item) -> bool {
     matches!(&item.item, Some(Of::Token(_) | Of::Policy(_) | Of::Role(_)))
 }

@@ -45,18 +45,23 @@ fn gateways_of(level: &str, primary: Channel) -> Gateways {
     let server = Member {
         name: "s1".into(),
         addr: "127.0.0.1:1".parse().unwrap(),
-        tags: [(tag::ROLE, "consul"), (tag::FEATURE_LEVEL, level)].map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
+        tags: [(tag::ROLE, "consul"), (tag::FEATURE_LEVEL, level)]
+            .map(|(k, v)| (k.to_owned(), v.to_owned()))
+            .into(),
         status: MemberStatus::Alive,
     };
     assert!(servers_accept_derived_tokens(std::slice::from_ref(&server)));
     Gateways {
         members: tokio::sync::watch::Sender::new(Arc::new(vec![server])).subscribe(),
-        dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+        dial: Arc::new(|_| {
+            Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })
+        }),
         local: Some(primary),
     }
 }
 
-/// After an upgrade a downgrade stays possible: the new form is written only once an operator or the primary datacenter rules that out.
+/// After an upgrade a downgrade stays possible: the new form is written only once an operator or
+/// the primary datacenter rules that out.
 #[tokio::test]
 async fn copies_keep_their_secrets_until_that_is_ended() {
     let gives_secrets = Arc::new(AtomicBool::new(true));
@@ -69,26 +74,65 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
             if !list.derived && !gives {
                 return Ok(Reason::Denied.status("no secrets").into_http());
             }
-            let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
-            let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
-            let items = vec![Item { item: Some(Of::Token(token)) }];
-            Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
+            let token = Token {
+                accessor_id: "a".into(),
+                secret_id: SECRET.into(),
+                ..Token::default()
+            };
+            let token = if list.derived {
+                copy_for_datacenter(token, "dc2", false)
+            } else {
+                token
+            };
+            let items = vec![Item {
+                item: Some(Of::Token(token)),
+            }];
+            Ok(answer(frame::body(&ItemsReply {
+                items,
+                ..ItemsReply::default()
+            })))
         }
     });
     let gateways = gateways(primary);
     let (store, acls, propose) = copying(&gateways);
-    let secret = || store.state().acl_by_secret(SECRET).unwrap().secret_id.clone();
+    let secret = || {
+        store
+            .state()
+            .acl_by_secret(SECRET)
+            .unwrap()
+            .secret_id
+            .clone()
+    };
 
-    let before = Token { accessor_id: "a".into(), secret_id: SECRET.into(), origin: "dc1".into(), ..Token::default() };
-    let set = vec![Item { item: Some(Of::Token(before)) }];
-    let change = Change { set, copied: true, ..Change::default() };
-    propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap();
+    let before = Token {
+        accessor_id: "a".into(),
+        secret_id: SECRET.into(),
+        origin: "dc1".into(),
+        ..Token::default()
+    };
+    let set = vec![Item {
+        item: Some(Of::Token(before)),
+    }];
+    let change = Change {
+        set,
+        copied: true,
+        ..Change::default()
+    };
+    propose(Command {
+        call: None,
+        command: Some(command::Command::Acl(change)),
+    })
+    .await;
+    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap();
     assert_eq!(secret(), SECRET);
     assert!(acls.replication().with_secrets);
 
     gives_secrets.store(false, Ordering::SeqCst);
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap();
+    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap();
     assert_eq!(secret(), "");
     assert!(!acls.replication().with_secrets);
 }
@@ -96,7 +140,13 @@ async fn copies_keep_their_secrets_until_that_is_ended() {
 /// A datacenter that replicates from dc1, and a function that writes to its log.
 fn copying(gateways: &Gateways) -> (Arc<Store>, Acls, impl Fn(Command) -> std::future::Ready<()>) {
     let store = Arc::new(Store::of("dc2"));
-    let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), Arc::clone(&store), gateways.clone());
+    let acls = Acls::new(
+        settings(),
+        "dc2".into(),
+        Some("dc1".into()),
+        Arc::clone(&store),
+        gateways.clone(),
+    );
     let log = Arc::clone(&store);
     let index = AtomicU64::new(5);
     let propose = move |command: Command| {
@@ -106,45 +156,99 @@ fn copying(gateways: &Gateways) -> (Arc<Store>, Acls, impl Fn(Command) -> std::f
     (store, acls, propose)
 }
 
-/// During an upgrade the copies omit these items, and the replication reports it. A server of an earlier release started later
-/// changes nothing.
+/// During an upgrade the copies omit these items, and the replication reports it. A server of an
+/// earlier release started later changes nothing.
 #[tokio::test]
 async fn an_earlier_release_among_the_members_takes_no_policies_away() {
     let gateways = gateways(Channel::from_fn(|_: Request| async {
-        let templated = TemplatedPolicy { template: "builtin/dns".into(), ..TemplatedPolicy::default() };
-        let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
-        let token = Token { templated_policies: vec![templated], ..token };
-        let items = vec![Item { item: Some(Of::Token(token)) }];
-        Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
+        let templated = TemplatedPolicy {
+            template: "builtin/dns".into(),
+            ..TemplatedPolicy::default()
+        };
+        let token = Token {
+            accessor_id: "a".into(),
+            secret_id: SECRET.into(),
+            ..Token::default()
+        };
+        let token = Token {
+            templated_policies: vec![templated],
+            ..token
+        };
+        let items = vec![Item {
+            item: Some(Of::Token(token)),
+        }];
+        Ok(answer(frame::body(&ItemsReply {
+            items,
+            ..ItemsReply::default()
+        })))
     }));
     let (store, acls, propose) = copying(&gateways);
-    let policies = || store.state().acl_by_secret(SECRET).unwrap().templated_policies.len();
-    let lacks = acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap().lacks;
-    assert!(lacks.contains("1 tokens and roles are copied without names and templated policies"), "{lacks}");
+    let policies = || {
+        store
+            .state()
+            .acl_by_secret(SECRET)
+            .unwrap()
+            .templated_policies
+            .len()
+    };
+    let lacks = acls
+        .copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap()
+        .lacks;
+    assert!(
+        lacks.contains("1 tokens and roles are copied without names and templated policies"),
+        "{lacks}"
+    );
     assert_eq!(policies(), 0);
     propose(feature::raise(feature::TEMPLATED_POLICIES_LEVEL)).await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap();
+    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap();
     assert_eq!(policies(), 1);
 }
 
-/// All servers are upgraded, but a downgrade may still be wanted: another datacenter's use of new features does not rule it out.
+/// All servers are upgraded, but a downgrade may still be wanted: another datacenter's use of new
+/// features does not rule it out.
 #[tokio::test]
 async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
-    let token = || Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
+    let token = || Token {
+        accessor_id: "a".into(),
+        secret_id: SECRET.into(),
+        ..Token::default()
+    };
     let level = feature::KNOWN.to_string();
     let gateways = gateways_of(
         &level,
         Channel::from_fn(move |request: Request| async move {
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let list: ListRequest = frame::message(&body).unwrap();
-            let token = Token { name: "deploy".into(), ..token() };
-            let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
-            let items = vec![Item { item: Some(Of::Token(token)) }];
-            Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
+            let token = Token {
+                name: "deploy".into(),
+                ..token()
+            };
+            let token = if list.derived {
+                copy_for_datacenter(token, "dc2", false)
+            } else {
+                token
+            };
+            let items = vec![Item {
+                item: Some(Of::Token(token)),
+            }];
+            Ok(answer(frame::body(&ItemsReply {
+                items,
+                ..ItemsReply::default()
+            })))
         }),
     );
     let store = Arc::new(Store::of("dc2"));
-    let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), Arc::clone(&store), gateways.clone());
+    let acls = Acls::new(
+        settings(),
+        "dc2".into(),
+        Some("dc1".into()),
+        Arc::clone(&store),
+        gateways.clone(),
+    );
     let index = AtomicU64::new(5);
     let highest = AtomicU32::new(0);
     let propose = |command: Command| {
@@ -153,32 +257,77 @@ async fn only_an_operator_ends_the_way_back_of_an_upgraded_datacenter() {
         std::future::ready(())
     };
     let name = || store.state().acl_by_secret(SECRET).unwrap().name.clone();
-    let set = vec![Item { item: Some(Of::Token(Token { origin: "dc1".into(), ..token() })) }];
-    let copy = Change { set, copied: true, ..Change::default() };
-    propose(Command { call: None, command: Some(command::Command::Acl(copy)) }).await;
+    let set = vec![Item {
+        item: Some(Of::Token(Token {
+            origin: "dc1".into(),
+            ..token()
+        })),
+    }];
+    let copy = Change {
+        set,
+        copied: true,
+        ..Change::default()
+    };
+    propose(Command {
+        call: None,
+        command: Some(command::Command::Acl(copy)),
+    })
+    .await;
 
-    let lacks = acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap().lacks;
+    let lacks = acls
+        .copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap()
+        .lacks;
     assert!(lacks.contains("feature-level -raise"), "{lacks}");
-    assert_eq!((highest.load(Ordering::SeqCst), name().as_str()), (feature::FIRST, ""));
+    assert_eq!(
+        (highest.load(Ordering::SeqCst), name().as_str()),
+        (feature::FIRST, "")
+    );
 
     propose(feature::raise(feature::KNOWN)).await;
-    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose).await.unwrap();
+    acls.copy_once("dc1", &gateways, &Comparison::default(), &propose)
+        .await
+        .unwrap();
     assert_eq!(name(), "deploy");
 }
 
-/// dc2, with a copy of a token of its primary dc1 and a local token. What is written in another datacenter may have one in the body.
+/// dc2, with a copy of a token of its primary dc1 and a local token. What is written in another
+/// datacenter may have one in the body.
 #[tokio::test]
 async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
     const LOCAL: &str = "9f2b7c1e-0000-4000-8000-000000000002";
     for (primary, unknown_may_leave) in [(Reason::Denied, true), (Reason::Unreachable, false)] {
-        let gateways = gateways(Channel::from_fn(move |_: Request| async move { Ok(primary.status("").into_http()) }));
+        let gateways = gateways(Channel::from_fn(move |_: Request| async move {
+            Ok(primary.status("").into_http())
+        }));
         let (_, acls, propose) = copying(&gateways);
         let derived = DerivedToken::new(SECRET, "dc2").as_bytes().to_vec();
-        let copy = Token { accessor_id: "a".into(), derived, origin: "dc1".into(), ..Token::default() };
-        let local = Token { accessor_id: "b".into(), secret_id: LOCAL.into(), local: true, ..Token::default() };
+        let copy = Token {
+            accessor_id: "a".into(),
+            derived,
+            origin: "dc1".into(),
+            ..Token::default()
+        };
+        let local = Token {
+            accessor_id: "b".into(),
+            secret_id: LOCAL.into(),
+            local: true,
+            ..Token::default()
+        };
         for (token, copied) in [(copy, true), (local, false)] {
-            let change = Change { set: vec![Item { item: Some(Of::Token(token)) }], copied, ..Change::default() };
-            propose(Command { call: None, command: Some(command::Command::Acl(change)) }).await;
+            let change = Change {
+                set: vec![Item {
+                    item: Some(Of::Token(token)),
+                }],
+                copied,
+                ..Change::default()
+            };
+            propose(Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            })
+            .await;
         }
 
         for (token, to_primary, to_another) in [
@@ -188,21 +337,43 @@ async fn tokens_in_bodies_are_sent_to_the_primary_datacenter_alone() {
             (LOCAL, false, false),
             ("of dc3", true, unknown_may_leave),
         ] {
-            let query = PreparedQuery { token: token.to_owned(), ..PreparedQuery::default() };
-            let query = frame::body(&ApplyRequest { verb: Verb::Create.into(), query: Some(query) });
-            let item = Item { item: Some(Of::Token(Token { secret_id: token.to_owned(), ..Token::default() })) };
-            let item = frame::body(&SetRequest { item: Some(item), ..SetRequest::default() });
-            for (path, body) in [("/causeway.query.v1.Queries/Apply", query), ("/causeway.acl.v1.Acl/Set", item)] {
+            let query = PreparedQuery {
+                token: token.to_owned(),
+                ..PreparedQuery::default()
+            };
+            let query = frame::body(&ApplyRequest {
+                verb: Verb::Create.into(),
+                query: Some(query),
+            });
+            let item = Item {
+                item: Some(Of::Token(Token {
+                    secret_id: token.to_owned(),
+                    ..Token::default()
+                })),
+            };
+            let item = frame::body(&SetRequest {
+                item: Some(item),
+                ..SetRequest::default()
+            });
+            for (path, body) in [
+                ("/causeway.query.v1.Queries/Apply", query),
+                ("/causeway.acl.v1.Acl/Set", item),
+            ] {
                 for (to, may_leave) in [("dc1", to_primary), ("dc3", to_another)] {
                     let checked = acls.check_body(to, path, &body).await;
-                    assert_eq!(checked.is_ok(), may_leave, "{token:?} to {to} by {path}, {primary:?}");
+                    assert_eq!(
+                        checked.is_ok(),
+                        may_leave,
+                        "{token:?} to {to} by {path}, {primary:?}"
+                    );
                 }
             }
         }
     }
 }
 
-/// Omitted items must not be requested over and over, but must be once they need not be omitted any more.
+/// Omitted items must not be requested over and over, but must be once they need not be omitted any
+/// more.
 #[tokio::test]
 async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
     let whole = Arc::new(AtomicU32::new(0));
@@ -216,48 +387,97 @@ async fn copies_that_lack_something_are_not_sent_again_while_nothing_changes() {
                 let body = request.into_body().collect().await.unwrap().to_bytes();
                 let list: ListRequest = frame::message(&body).unwrap();
                 if list.unless_same {
-                    return Ok(answer(frame::body(&ItemsReply { same: true, ..ItemsReply::default() })));
+                    return Ok(answer(frame::body(&ItemsReply {
+                        same: true,
+                        ..ItemsReply::default()
+                    })));
                 }
                 count.fetch_add(1, Ordering::SeqCst);
-                let token = Token { accessor_id: "a".into(), secret_id: SECRET.into(), ..Token::default() };
-                let token = Token { name: "deploy".into(), ..token };
-                let token = if list.derived { copy_for_datacenter(token, "dc2", false) } else { token };
-                let items = vec![Item { item: Some(Of::Token(token)) }];
-                Ok(answer(frame::body(&ItemsReply { items, ..ItemsReply::default() })))
+                let token = Token {
+                    accessor_id: "a".into(),
+                    secret_id: SECRET.into(),
+                    ..Token::default()
+                };
+                let token = Token {
+                    name: "deploy".into(),
+                    ..token
+                };
+                let token = if list.derived {
+                    copy_for_datacenter(token, "dc2", false)
+                } else {
+                    token
+                };
+                let items = vec![Item {
+                    item: Some(Of::Token(token)),
+                }];
+                Ok(answer(frame::body(&ItemsReply {
+                    items,
+                    ..ItemsReply::default()
+                })))
             }
         }),
     );
     let (store, acls, propose) = copying(&gateways);
-    let before = Token { accessor_id: "a".into(), secret_id: SECRET.into(), origin: "dc1".into(), ..Token::default() };
-    let set = vec![Item { item: Some(Of::Token(before)) }];
+    let before = Token {
+        accessor_id: "a".into(),
+        secret_id: SECRET.into(),
+        origin: "dc1".into(),
+        ..Token::default()
+    };
+    let set = vec![Item {
+        item: Some(Of::Token(before)),
+    }];
     propose(Command {
         call: None,
-        command: Some(command::Command::Acl(Change { set, copied: true, ..Change::default() })),
+        command: Some(command::Command::Acl(Change {
+            set,
+            copied: true,
+            ..Change::default()
+        })),
     })
     .await;
 
     let mut last = Comparison::default();
     for _ in 0..3 {
-        last = acls.copy_once("dc1", &gateways, &last, &propose).await.unwrap();
-        assert!(last.lacks.contains("feature-level -raise"), "{}", last.lacks);
+        last = acls
+            .copy_once("dc1", &gateways, &last, &propose)
+            .await
+            .unwrap();
+        assert!(
+            last.lacks.contains("feature-level -raise"),
+            "{}",
+            last.lacks
+        );
     }
     assert_eq!(whole.load(Ordering::SeqCst), 1);
     propose(feature::raise(feature::KNOWN)).await;
-    last = acls.copy_once("dc1", &gateways, &last, &propose).await.unwrap();
+    last = acls
+        .copy_once("dc1", &gateways, &last, &propose)
+        .await
+        .unwrap();
     assert_eq!((whole.load(Ordering::SeqCst), last.lacks.as_str()), (2, ""));
     assert_eq!(store.state().acl_by_secret(SECRET).unwrap().name, "deploy");
 }
 
-/// dc3, where dc2 executes prepared queries copied from dc1. dc3 has copies of dc1's tokens without secrets.
+/// dc3, where dc2 executes prepared queries copied from dc1. dc3 has copies of dc1's tokens without
+/// secrets.
 #[tokio::test]
 async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
     let gateways = Gateways {
         members: tokio::sync::watch::Sender::new(Arc::default()).subscribe(),
-        dial: Arc::new(|_| Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })),
+        dial: Arc::new(|_| {
+            Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) })
+        }),
         local: None,
     };
     let store = Arc::new(Store::of("dc3"));
-    let acls = Acls::new(settings(), "dc3".into(), Some("dc1".into()), Arc::clone(&store), gateways);
+    let acls = Acls::new(
+        settings(),
+        "dc3".into(),
+        Some("dc1".into()),
+        Arc::clone(&store),
+        gateways,
+    );
     let derived = DerivedToken::new(SECRET, "dc3");
     let copy = Token {
         accessor_id: "a".into(),
@@ -265,22 +485,42 @@ async fn what_was_lent_of_a_token_is_taken_from_its_borrower() {
         origin: "dc1".into(),
         ..Token::default()
     };
-    let set = vec![Item { item: Some(Of::Token(copy)) }];
-    let change = Change { set, copied: true, ..Change::default() };
-    store.apply(5, &Command { call: None, command: Some(command::Command::Acl(change)) });
+    let set = vec![Item {
+        item: Some(Of::Token(copy)),
+    }];
+    let change = Change {
+        set,
+        copied: true,
+        ..Change::default()
+    };
+    store.apply(
+        5,
+        &Command {
+            call: None,
+            command: Some(command::Command::Acl(change)),
+        },
+    );
 
     // As it arrives through a gateway, which derives a key from it.
     let credential = DerivedToken::new(&derived.for_prepared_queries_of("dc2").to_text(), "dc3");
     assert_eq!(acls.lent("dc2", &credential).unwrap().accessor, "a");
-    assert!(acls.lent("dc4", &credential).is_none(), "dc4 shows what was lent to dc2");
+    assert!(
+        acls.lent("dc4", &credential).is_none(),
+        "dc4 shows what was lent to dc2"
+    );
     assert!(acls.lent("dc2", &derived).is_none());
-    assert!(acls.resolve(Credential::Derived(credential)).await.is_err(), "it is no token");
+    assert!(
+        acls.resolve(Credential::Derived(credential)).await.is_err(),
+        "it is no token"
+    );
 }
 
 /// The leader creates it at the first start. Nobody is told to bootstrap access control meanwhile.
 #[tokio::test(start_paused = true)]
 async fn calls_wait_for_the_first_token_of_the_configuration() {
-    let gateways = gateways(Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
+    let gateways = gateways(Channel::from_fn(|_: Request| async {
+        Ok(Reason::Unreachable.status("").into_http())
+    }));
     let store = Arc::new(Store::of("dc1"));
     let settings = settings();
     settings.initial_management.set(Some(SECRET.to_owned()));
@@ -298,17 +538,25 @@ async fn calls_wait_for_the_first_token_of_the_configuration() {
         () = leading => return,
     };
     assert!(identity.is_ok(), "{identity:?}");
-    let unknown = acls.resolve(Credential::Secret("another")).await.unwrap_err();
-    assert_eq!((Reason::from_status(&unknown), unknown.message()), (Reason::Denied, NOT_FOUND));
+    let unknown = acls
+        .resolve(Credential::Secret("another"))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (Reason::from_status(&unknown), unknown.message()),
+        (Reason::Denied, NOT_FOUND)
+    );
 }
 
-/// The settings of servers differ while they are changed. A leader without this one never creates the token.
+/// The settings of servers differ while they are changed. A leader without this one never creates
+/// the token.
 #[tokio::test(start_paused = true)]
 async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
     let store = Arc::new(Store::of("dc1"));
     let server = |first: Option<&str>| {
-        let gateways =
-            gateways(Channel::from_fn(|_: Request| async { Ok(Reason::Unreachable.status("").into_http()) }));
+        let gateways = gateways(Channel::from_fn(|_: Request| async {
+            Ok(Reason::Unreachable.status("").into_http())
+        }));
         let settings = settings();
         settings.initial_management.set(first.map(str::to_owned));
         Acls::new(settings, "dc1".into(), None, Arc::clone(&store), gateways)
@@ -325,7 +573,11 @@ async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
         unknown = follower.resolve(Credential::Secret("unknown")) => unknown.unwrap_err(),
         () = leading => return,
     };
-    assert_eq!(unknown.message(), acl_not_bootstrapped().message(), "it waited until its timeout");
+    assert_eq!(
+        unknown.message(),
+        acl_not_bootstrapped().message(),
+        "it waited until its timeout"
+    );
 }
 
 /// A refused replication is shown as a failed job, and differs from one that is cut off.
@@ -333,10 +585,17 @@ async fn no_call_waits_for_a_first_token_that_the_leader_does_not_set() {
 async fn a_replication_that_is_refused_is_a_failed_job() {
     use causeway_proto::jobs;
     for (reason, refused) in [(Reason::Denied, true), (Reason::Unreachable, false)] {
-        let gateways =
-            gateways(Channel::from_fn(move |_: Request| async move { Ok(reason.status("ACL not found").into_http()) }));
+        let gateways = gateways(Channel::from_fn(move |_: Request| async move {
+            Ok(reason.status("ACL not found").into_http())
+        }));
         let store = Arc::new(Store::of("dc2"));
-        let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), store, gateways.clone());
+        let acls = Acls::new(
+            settings(),
+            "dc2".into(),
+            Some("dc1".into()),
+            store,
+            gateways.clone(),
+        );
         let job = jobs::job(reason.as_str(), "tested", 0);
         let notified = async {
             while acls.replication().error.is_empty() {
@@ -349,12 +608,20 @@ async fn a_replication_that_is_refused_is_a_failed_job() {
                 () = notified => {}
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), copying).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), copying)
+            .await
+            .unwrap();
 
         let says = acls.replication();
         assert_eq!(says.refused, refused, "{says:?}");
-        let credential = jobs::list(Instant::now()).into_iter().find(|job| job.name == reason.as_str()).unwrap();
-        assert!(credential.failures > 0 && credential.runs == 0, "{credential:?}");
+        let credential = jobs::list(Instant::now())
+            .into_iter()
+            .find(|job| job.name == reason.as_str())
+            .unwrap();
+        assert!(
+            credential.failures > 0 && credential.runs == 0,
+            "{credential:?}"
+        );
         assert_eq!(credential.last_error.unwrap().1, says.error);
     }
 }

@@ -1,5 +1,8 @@
 //! Reads the log's files at the start.
-#![allow(clippy::disallowed_methods, reason = "this file reads and repairs the log's files")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads and repairs the log's files"
+)]
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -36,10 +39,19 @@ impl Reader {
             let path = entry.map_err(io_error("list", &self.dir))?.path();
             match path.extension().and_then(|e| e.to_str()) {
                 Some("wal") => {
-                    let stem = path.file_stem().and_then(|s| s.to_str()).unwrap_or_default();
+                    let stem = path
+                        .file_stem()
+                        .and_then(|s| s.to_str())
+                        .unwrap_or_default();
                     match u64::from_str_radix(stem, 16) {
                         Ok(sequence) => names.push((sequence, path)),
-                        Err(_) => return Err(self.damaged(&path, 0, "its name is not one that the log gives")),
+                        Err(_) => {
+                            return Err(self.damaged(
+                                &path,
+                                0,
+                                "its name is not one that the log gives",
+                            ));
+                        }
                     }
                 }
                 Some("tmp") => leftovers.push(path),
@@ -48,9 +60,12 @@ impl Reader {
         }
         names.sort();
 
-        // The newest segment may have been created when nothing was written to it yet, not even the seal of the one before.
+        // The newest segment may have been created when nothing was written to it yet, not even the
+        // seal of the one before.
         let unused_newest = match names.last() {
-            Some((sequence, path)) if names.len() > 1 && is_unused(*sequence, path)? => Some(path.clone()),
+            Some((sequence, path)) if names.len() > 1 && is_unused(*sequence, path)? => {
+                Some(path.clone())
+            }
             _ => None,
         };
 
@@ -67,17 +82,27 @@ impl Reader {
                 leftovers.push(path);
                 break;
             }
-            tail = self.read_segment(sequence, &path, i + 1 == count || unused_newest.is_some() && i + 2 == count)?;
+            tail = self.read_segment(
+                sequence,
+                &path,
+                i + 1 == count || unused_newest.is_some() && i + 2 == count,
+            )?;
         }
 
         if tail.is_none()
             && let Some(newest) = self.segments.last()
         {
-            let reason = format!("it is full and segment {:016x} after it is missing", newest.sequence + 1);
+            let reason = format!(
+                "it is full and segment {:016x} after it is missing",
+                newest.sequence + 1
+            );
             return Err(self.damaged(&newest.path, 0, &reason));
         }
         self.memory.check_complete().map_err(|e| {
-            let path = self.segments.first().map_or_else(|| self.dir.clone(), |s| s.path.clone());
+            let path = self
+                .segments
+                .first()
+                .map_or_else(|| self.dir.clone(), |s| s.path.clone());
             self.damaged(&path, 0, &e.0)
         })?;
 
@@ -93,23 +118,40 @@ impl Reader {
         Ok(tail)
     }
 
-    /// Replays one segment, and returns the position to continue at unless it is sealed. `last`: it may contain the last write.
-    fn read_segment(&mut self, sequence: u64, path: &Path, last: bool) -> Result<Option<Tail>, LogError> {
+    /// Replays one segment, and returns the position to continue at unless it is sealed. `last`: it
+    /// may contain the last write.
+    fn read_segment(
+        &mut self,
+        sequence: u64,
+        path: &Path,
+        last: bool,
+    ) -> Result<Option<Tail>, LogError> {
         let mut bytes = std::fs::read(path).map_err(io_error("read", path))?;
         let length = bytes.len() as u64;
         match format::read_header(&bytes) {
             Header::Segment(found) if found == sequence => {}
             Header::Version(version) => {
-                return Err(LogError::Version { path: path.to_owned(), version, known: format::VERSION });
+                return Err(LogError::Version {
+                    path: path.to_owned(),
+                    version,
+                    known: format::VERSION,
+                });
             }
             _ => return Err(self.damaged(path, 0, "it does not begin as a segment of this log")),
         }
 
         // A segment gets its name only once this record is on disk.
-        let RecordScan::Record(format::Record { kind: Kind::State, payload, .. }) =
-            format::read(&bytes, format::HEADER_BYTES, sequence)
+        let RecordScan::Record(format::Record {
+            kind: Kind::State,
+            payload,
+            ..
+        }) = format::read(&bytes, format::HEADER_BYTES, sequence)
         else {
-            return Err(self.damaged(path, format::HEADER_BYTES, "its first record does not match its checksum"));
+            return Err(self.damaged(
+                path,
+                format::HEADER_BYTES,
+                "its first record does not match its checksum",
+            ));
         };
         let size = created_size(payload);
         if (bytes.len() as u64) < size {
@@ -120,8 +162,19 @@ impl Reader {
             ));
         }
 
-        let file = Arc::new(OpenOptions::new().read(true).write(true).open(path).map_err(io_error("open", path))?);
-        let mut segment = Segment { sequence, path: path.to_owned(), file: file.clone(), last: None };
+        let file = Arc::new(
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .open(path)
+                .map_err(io_error("open", path))?,
+        );
+        let mut segment = Segment {
+            sequence,
+            path: path.to_owned(),
+            file: file.clone(),
+            last: None,
+        };
         let mut at = format::HEADER_BYTES;
         let mut sealed = false;
         let mut torn = false;
@@ -129,11 +182,19 @@ impl Reader {
             match format::read(&bytes, at, sequence) {
                 RecordScan::Record(record) => {
                     if sealed {
-                        return Err(self.damaged(path, at, "records follow the one that ends the segment"));
+                        return Err(self.damaged(
+                            path,
+                            at,
+                            "records follow the one that ends the segment",
+                        ));
                     }
                     let head = format::RECORD_OVERHEAD_BYTES - 1;
                     let len = u32::try_from(record.payload.len()).unwrap_or(u32::MAX);
-                    let location = EntryLocation { segment: sequence, offset: (at + head) as u64, len };
+                    let location = EntryLocation {
+                        segment: sequence,
+                        offset: (at + head) as u64,
+                        len,
+                    };
                     if let Err(error) = self.memory.replay(record.kind, record.payload, location) {
                         return Err(self.damaged(path, at, &error.0));
                     }
@@ -148,13 +209,21 @@ impl Reader {
                 RecordScan::Bad(_) if !last || sealed => {
                     return Err(self.damaged(path, at, "a record does not match its checksum"));
                 }
-                RecordScan::Bad(end) => match format::classify(&bytes, at, end, sequence, self.batch) {
-                    TailState::Torn => {
-                        torn = true;
-                        break;
+                RecordScan::Bad(end) => {
+                    match format::classify(&bytes, at, end, sequence, self.batch) {
+                        TailState::Torn => {
+                            torn = true;
+                            break;
+                        }
+                        TailState::Damaged => {
+                            return Err(self.damaged(
+                                path,
+                                at,
+                                "a record does not match its checksum",
+                            ));
+                        }
                     }
-                    TailState::Damaged => return Err(self.damaged(path, at, "a record does not match its checksum")),
-                },
+                }
             }
         }
 
@@ -162,7 +231,11 @@ impl Reader {
             return Err(self.damaged(path, at, "the segment ends before its end"));
         }
         if torn {
-            let written = bytes.iter().rposition(|b| *b != 0).map_or(at, |i| i + 1).max(at);
+            let written = bytes
+                .iter()
+                .rposition(|b| *b != 0)
+                .map_or(at, |i| i + 1)
+                .max(at);
             tracing::warn!(
                 file = %path.display(), offset = at, bytes = written - at,
                 "dropped a torn write at the end of the Raft log; it was never acknowledged"
@@ -174,24 +247,41 @@ impl Reader {
         }
 
         if last {
-            self.unsynced.push(LastSegment { path: path.to_owned(), file: file.clone(), bytes });
+            self.unsynced.push(LastSegment {
+                path: path.to_owned(),
+                file: file.clone(),
+                bytes,
+            });
         }
         self.segments.push(segment);
-        // Records count as part of the batch before them or the next one; the torn write may have been either.
+        // Records count as part of the batch before them or the next one; the torn write may have
+        // been either.
         self.batch = self.batch.wrapping_add(1);
-        Ok((last && !sealed).then(|| Tail { sequence, file, at: at as u64, size: length }))
+        Ok((last && !sealed).then(|| Tail {
+            sequence,
+            file,
+            at: at as u64,
+            size: length,
+        }))
     }
 
     fn damaged(&self, path: &Path, offset: usize, reason: &str) -> LogError {
         let dir = self.dir.parent().unwrap_or(&self.dir).to_owned();
-        LogError::Damaged { path: path.to_owned(), offset: offset as u64, reason: reason.to_owned(), dir }
+        LogError::Damaged {
+            path: path.to_owned(),
+            offset: offset as u64,
+            reason: reason.to_owned(),
+            dir,
+        }
     }
 }
 
 /// Whether this segment contains only its first record.
 fn is_unused(sequence: u64, path: &Path) -> Result<bool, LogError> {
     let bytes = std::fs::read(path).map_err(io_error("read", path))?;
-    let RecordScan::Record(state) = format::read(&bytes, format::HEADER_BYTES, sequence) else { return Ok(false) };
+    let RecordScan::Record(state) = format::read(&bytes, format::HEADER_BYTES, sequence) else {
+        return Ok(false);
+    };
     Ok(format::read_header(&bytes) == Header::Segment(sequence)
         && state.kind == Kind::State
         && format::read(&bytes, state.next, sequence) == RecordScan::End)

@@ -21,12 +21,20 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
 
     let (keys, granted) = machine.redeem()?;
     let secrets = Secrets::new(tokens(&granted))?;
-    write_directory(&machine.datacenter(servers, &granted), machine, &keys, &granted, &secrets)?;
+    write_directory(
+        &machine.datacenter(servers, &granted),
+        machine,
+        &keys,
+        &granted,
+        &secrets,
+    )?;
     settle(machine, &keys, &granted, &secrets.gossip)?;
 
     let name = &machine.name;
     let access = granted.access.as_ref().filter(|_| secrets.tokens.is_none());
-    let access = access.map(|access| token_instructions(name, access)).unwrap_or_default();
+    let access = access
+        .map(|access| token_instructions(name, access))
+        .unwrap_or_default();
     let out = machine.out.display();
     let issuer = &machine.token.issuer;
     let done = format!(
@@ -43,9 +51,16 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
 
 /// The ACL tokens in the response.
 fn tokens(granted: &JoinGrant) -> Option<Tokens> {
-    let [operators, agent, replication] = granted.tokens.as_slice() else { return None };
-    let [operators, agent, replication] = [operators, agent, replication].map(|token| token.0.clone());
-    Some(Tokens { operators, agent, replication })
+    let [operators, agent, replication] = granted.tokens.as_slice() else {
+        return None;
+    };
+    let [operators, agent, replication] =
+        [operators, agent, replication].map(|token| token.0.clone());
+    Some(Tokens {
+        operators,
+        agent,
+        replication,
+    })
 }
 
 /// Writes the directory of the datacenter.
@@ -65,7 +80,11 @@ fn write_directory(
             write(&dir.join(private), &key.key_pem)?;
         }
     }
-    for (file, pem) in datacenter.pair("cli").iter().zip(command_line(keys, granted).into_iter().flatten()) {
+    for (file, pem) in datacenter
+        .pair("cli")
+        .iter()
+        .zip(command_line(keys, granted).into_iter().flatten())
+    {
         write(&dir.join(file), pem)?;
     }
     let mut settings = datacenter.config(own);
@@ -77,21 +96,31 @@ fn write_directory(
 
 /// The servers' addresses, with the port of their gateways.
 fn servers(machine: &Machine<'_>) -> Result<Vec<(String, u16)>, FederationError> {
-    let port = machine.listen.parse().map_or(443, |listen: std::net::SocketAddr| listen.port());
+    let port = machine
+        .listen
+        .parse()
+        .map_or(443, |listen: std::net::SocketAddr| listen.port());
     match machine.servers {
         Some(text) => {
-            let all = directory::addresses(text).map_err(|e| FederationError::Usage(format!("-servers: {e}")))?;
+            let all = directory::addresses(text)
+                .map_err(|e| FederationError::Usage(format!("-servers: {e}")))?;
             Ok(all.into_iter().map(|(host, _)| (host, port)).collect())
         }
         // If the address is ambiguous, the agent reports it at startup.
-        None => Ok(advertise::find(None).map(|ip| (ip.to_string(), port)).into_iter().collect()),
+        None => Ok(advertise::find(None)
+            .map(|ip| (ip.to_string(), port))
+            .into_iter()
+            .collect()),
     }
 }
 
-/// Instructions if access control is on and the response has no tokens, as from older releases: the new datacenter may not read the
-/// tokens of others.
+/// Instructions if access control is on and the response has no tokens, as from older releases: the
+/// new datacenter may not read the tokens of others.
 fn token_instructions(name: &str, access: &Access) -> String {
-    let Access { primary, default_policy } = access;
+    let Access {
+        primary,
+        default_policy,
+    } = access;
     let token = |of: &str, rules: &str| {
         format!(
             "  causeway acl policy create -name {name}-{of} -rules '{rules}'\n\
@@ -100,7 +129,10 @@ fn token_instructions(name: &str, access: &Access) -> String {
     };
     let servers = token("servers", directory::AGENT);
     // Older releases replicate tokens with their secrets.
-    let copies = token("replication", &directory::REPLICATION.replace("acl = \"read\"", "acl = \"write\""));
+    let copies = token(
+        "replication",
+        &directory::REPLICATION.replace("acl = \"read\"", "acl = \"write\""),
+    );
     format!(
         "\nAccess control is on, here too (default policy {default_policy}); {primary} keeps the tokens, and made none for {name}. There:\n\n\
          {servers}{copies}\n\
@@ -110,12 +142,33 @@ fn token_instructions(name: &str, access: &Access) -> String {
 }
 
 /// Writes separate settings for each role.
-fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str) -> Result<(), FederationError> {
-    let Machine { out, name, listen, token, .. } = machine;
+fn settle(
+    machine: &Machine<'_>,
+    keys: &Keys,
+    granted: &JoinGrant,
+    gossip: &str,
+) -> Result<(), FederationError> {
+    let Machine {
+        out,
+        name,
+        listen,
+        token,
+        ..
+    } = machine;
     // The gateway's configuration is written last: its presence means that all files are complete.
-    for ((kind, key), cert) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates).rev() {
-        let dir = if *kind == Kind::Gateway { out.to_owned() } else { out.join(kind.as_str()) };
-        let [certificate, private] = ["", "-key"].map(|suffix| format!("{}{suffix}.pem", kind.as_str()));
+    for ((kind, key), cert) in Kind::ALL
+        .iter()
+        .zip(&keys.0)
+        .zip(&granted.certificates)
+        .rev()
+    {
+        let dir = if *kind == Kind::Gateway {
+            out.to_owned()
+        } else {
+            out.join(kind.as_str())
+        };
+        let [certificate, private] =
+            ["", "-key"].map(|suffix| format!("{}{suffix}.pem", kind.as_str()));
         write(&dir.join("ca.pem"), &granted.authorities)?;
         write(&dir.join(&private), &key.key_pem)?;
         write(&dir.join(&certificate), cert)?;
@@ -127,7 +180,11 @@ fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str)
         if token.domain != "consul" {
             config["domain"] = json!(token.domain);
         }
-        if let Some(Access { primary, default_policy }) = &granted.access {
+        if let Some(Access {
+            primary,
+            default_policy,
+        }) = &granted.access
+        {
             config["primary_datacenter"] = json!(primary);
             config["acl"] = json!({ "enabled": true, "default_policy": default_policy });
         }
@@ -136,7 +193,8 @@ fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str)
             config["gateway"] = json!({
                 "listen": listen, "peers": granted.peers, "cert_file": config["cert_file"], "key_file": config["key_file"],
             });
-            // The agent in this process uses an agent's certificate: servers do not forward a gateway's calls to other datacenters.
+            // The agent in this process uses an agent's certificate: servers do not forward a
+            // gateway's calls to other datacenters.
             config["cert_file"] = json!(beside("agent/agent.pem"));
             config["key_file"] = json!(beside("agent/agent-key.pem"));
             if let Some(proxy) = machine.proxy {
@@ -146,7 +204,10 @@ fn settle(machine: &Machine<'_>, keys: &Keys, granted: &JoinGrant, gossip: &str)
                 config["data_dir"] = json!(std::path::absolute(dir).map_err(disk(dir))?);
             }
         }
-        write(&dir.join(format!("{}.json", kind.as_str())), &format!("{config:#}\n"))?;
+        write(
+            &dir.join(format!("{}.json", kind.as_str())),
+            &format!("{config:#}\n"),
+        )?;
     }
     Ok(())
 }
@@ -157,9 +218,26 @@ mod tests {
 
     #[test]
     fn a_datacenter_that_came_without_tokens_is_told_of_two_with_what_each_needs() {
-        let text = token_instructions("dc3", &Access { primary: "dc1".to_owned(), default_policy: "deny".to_owned() });
-        let rules = |of: &str| text.lines().find(|line| line.contains(&format!("create -name dc3-{of} "))).unwrap();
-        assert!(rules("servers").contains("node_prefix") && !rules("servers").contains("acl = "), "{text}");
-        assert!(rules("replication").contains("acl = \"write\"") && !rules("replication").contains("node"), "{text}");
+        let text = token_instructions(
+            "dc3",
+            &Access {
+                primary: "dc1".to_owned(),
+                default_policy: "deny".to_owned(),
+            },
+        );
+        let rules = |of: &str| {
+            text.lines()
+                .find(|line| line.contains(&format!("create -name dc3-{of} ")))
+                .unwrap()
+        };
+        assert!(
+            rules("servers").contains("node_prefix") && !rules("servers").contains("acl = "),
+            "{text}"
+        );
+        assert!(
+            rules("replication").contains("acl = \"write\"")
+                && !rules("replication").contains("node"),
+            "{text}"
+        );
     }
 }

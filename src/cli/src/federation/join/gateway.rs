@@ -1,5 +1,5 @@
-//! Joins as another gateway of an existing datacenter. It needs the servers' addresses and gossip key from the settings of another
-//! machine, since the issuer of the token does not have them.
+//! Joins as another gateway of an existing datacenter. It needs the servers' addresses and gossip
+//! key from the settings of another machine, since the issuer of the token does not have them.
 
 use std::path::Path;
 
@@ -33,35 +33,58 @@ impl Neighbour {
             )));
         };
         let mut settings = Settings::default();
-        settings.read(path, None).map_err(|e| FederationError::Usage(format!("-settings: {e}")))?;
-        Self::of(&settings, name, machine.servers)
-            .map_err(|reason| FederationError::Usage(format!("-settings {}: {reason}", path.display())))
+        settings
+            .read(path, None)
+            .map_err(|e| FederationError::Usage(format!("-settings: {e}")))?;
+        Self::of(&settings, name, machine.servers).map_err(|reason| {
+            FederationError::Usage(format!("-settings {}: {reason}", path.display()))
+        })
     }
 
     /// `servers`: value of the flag.
     fn of(settings: &Settings, name: &str, servers: Option<&str>) -> Result<Self, String> {
-        let other = settings.string_or_default(&t::DATACENTER).to_ascii_lowercase();
+        let other = settings
+            .string_or_default(&t::DATACENTER)
+            .to_ascii_lowercase();
         if other != name {
-            return Err(format!("these are settings of {other}, and the token is for {name}"));
+            return Err(format!(
+                "these are settings of {other}, and the token is for {name}"
+            ));
         }
         let servers = match servers {
-            Some(text) => directory::addresses(text)?.into_iter().map(|(host, _)| host).collect(),
-            None => [&t::RETRY_JOIN, &t::START_JOIN].into_iter().flat_map(|def| settings.list(def)).collect::<Vec<_>>(),
+            Some(text) => directory::addresses(text)?
+                .into_iter()
+                .map(|(host, _)| host)
+                .collect(),
+            None => [&t::RETRY_JOIN, &t::START_JOIN]
+                .into_iter()
+                .flat_map(|def| settings.list(def))
+                .collect::<Vec<_>>(),
         };
         if servers.is_empty() {
             return Err(format!(
                 "no servers are named there (\"retry_join\"): add -servers with the addresses of those of {name}"
             ));
         }
-        Ok(Self { gossip: settings.string(&t::ENCRYPT), servers, token: settings.string(&t::ACL_TOKENS_AGENT) })
+        Ok(Self {
+            gossip: settings.string(&t::ENCRYPT),
+            servers,
+            token: settings.string(&t::ACL_TOKENS_AGENT),
+        })
     }
 }
 
 /// Joins, and returns the instructions to print.
-pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(String, JoinGrant), FederationError> {
+pub(super) fn join(
+    machine: &Machine<'_>,
+    settings: Option<&Path>,
+) -> Result<(String, JoinGrant), FederationError> {
     let neighbour = Neighbour::read(machine, settings)?;
     let dir = machine.out.join(&machine.name);
-    let there = ["gateway.json", "server.json"].map(|file| dir.join(file)).into_iter().find(|file| file.exists());
+    let there = ["gateway.json", "server.json"]
+        .map(|file| dir.join(file))
+        .into_iter()
+        .find(|file| file.exists());
     if let Some(there) = there {
         return Err(FederationError::Exists(there));
     }
@@ -89,15 +112,25 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
     }
 
     let data = match &machine.data_dir {
-        Some(dir) => std::path::absolute(dir).map_err(disk(dir))?.display().to_string(),
+        Some(dir) => std::path::absolute(dir)
+            .map_err(disk(dir))?
+            .display()
+            .to_string(),
         None => beside("data"),
     };
-    let token = granted.tokens.first().map_or(neighbour.token.as_str(), |token| token.0.as_str());
+    let token = granted
+        .tokens
+        .first()
+        .map_or(neighbour.token.as_str(), |token| token.0.as_str());
     let mut config = config(&datacenter, &neighbour, token);
     (config["ca_file"], config["data_dir"]) = (json!(beside(&datacenter.ca())), json!(data));
     if let [[gateway, gateway_key], [client, client_key]] = pairs.as_slice() {
-        (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!(gateway), json!(gateway_key));
-        // The agent in this process uses an agent's certificate: servers do not forward a gateway's calls to other datacenters.
+        (
+            config["gateway"]["cert_file"],
+            config["gateway"]["key_file"],
+        ) = (json!(gateway), json!(gateway_key));
+        // The agent in this process uses an agent's certificate: servers do not forward a gateway's
+        // calls to other datacenters.
         (config["cert_file"], config["key_file"]) = (json!(client), json!(client_key));
     }
     let file = dir.join("gateway.json");
@@ -105,8 +138,11 @@ pub(super) fn join(machine: &Machine<'_>, settings: Option<&Path>) -> Result<(St
 
     let name = &machine.name;
     let servers = neighbour.servers.join(", ");
-    let access =
-        if granted.access.is_some() && token.is_empty() { token_instructions(name, &file) } else { String::new() };
+    let access = if granted.access.is_some() && token.is_empty() {
+        token_instructions(name, &file)
+    } else {
+        String::new()
+    };
     let done = format!(
         "This machine can be another gateway of {name}. Start it:\n\n\
          \x20 causeway agent -config-dir {}\n\n\
@@ -130,7 +166,11 @@ fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value 
     if datacenter.domain != "consul" {
         config["domain"] = json!(datacenter.domain);
     }
-    if let Some(Access { primary, default_policy }) = &datacenter.access {
+    if let Some(Access {
+        primary,
+        default_policy,
+    }) = &datacenter.access
+    {
         config["primary_datacenter"] = json!(primary);
         config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": token } });
     }
@@ -168,40 +208,64 @@ mod tests {
     #[test]
     fn what_it_needs_is_read_from_a_neighbour() {
         let of = |text: &str, servers| Neighbour::of(&settings(text), "dc3", servers);
-        let whole =
-            r#"{"datacenter": "dc3", "encrypt": "key", "retry_join": ["10.3.0.1"], "acl": {"tokens": {"agent": "t"}}}"#;
+        let whole = r#"{"datacenter": "dc3", "encrypt": "key", "retry_join": ["10.3.0.1"], "acl": {"tokens": {"agent": "t"}}}"#;
         let found = of(whole, None).unwrap();
         assert_eq!(
             (found.gossip.as_str(), found.servers, found.token.as_str()),
             ("key", vec!["10.3.0.1".to_owned()], "t")
         );
-        assert_eq!(of(whole, Some("10.3.0.7,s.example")).unwrap().servers, ["10.3.0.7", "s.example"]);
+        assert_eq!(
+            of(whole, Some("10.3.0.7,s.example")).unwrap().servers,
+            ["10.3.0.7", "s.example"]
+        );
         // A single server names no others.
         let alone = r#"{"datacenter": "dc3", "server": true}"#;
         assert!(of(alone, None).unwrap_err().contains("-servers"));
         assert_eq!(of(alone, Some("10.3.0.1")).unwrap().servers, ["10.3.0.1"]);
-        assert!(of(r#"{"datacenter": "dc2", "retry_join": ["a"]}"#, None).unwrap_err().contains("settings of dc2"));
+        assert!(
+            of(r#"{"datacenter": "dc2", "retry_join": ["a"]}"#, None)
+                .unwrap_err()
+                .contains("settings of dc2")
+        );
     }
 
     /// An agent starts with these settings, as a gateway and never as a server.
     #[test]
     fn its_settings_join_the_servers_that_there_are() {
-        let access = Some(Access { primary: "dc1".to_owned(), default_policy: "deny".to_owned() });
+        let access = Some(Access {
+            primary: "dc1".to_owned(),
+            default_policy: "deny".to_owned(),
+        });
         let listen = "0.0.0.0:443".parse().ok();
-        let datacenter =
-            Datacenter { name: "dc3".to_owned(), domain: "consul".to_owned(), listen, access, ..Datacenter::default() };
+        let datacenter = Datacenter {
+            name: "dc3".to_owned(),
+            domain: "consul".to_owned(),
+            listen,
+            access,
+            ..Datacenter::default()
+        };
         let gossip = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=".to_owned();
-        let neighbour =
-            Neighbour { gossip: gossip.clone(), servers: vec!["10.3.0.1".to_owned()], token: String::new() };
+        let neighbour = Neighbour {
+            gossip: gossip.clone(),
+            servers: vec!["10.3.0.1".to_owned()],
+            token: String::new(),
+        };
         let token = "9f2b7c1e-0000-4000-8000-000000000001";
         let mut config = config(&datacenter, &neighbour, token);
-        assert_eq!((&config["encrypt"], &config["acl"]["tokens"]["agent"]), (&json!(gossip), &json!(token)));
+        assert_eq!(
+            (&config["encrypt"], &config["acl"]["tokens"]["agent"]),
+            (&json!(gossip), &json!(token))
+        );
         for pair in [["cert_file", "key_file"], ["ca_file", "data_dir"]] {
-            pair.iter().for_each(|key| config[*key] = json!(format!("/x/{key}")));
+            pair.iter()
+                .for_each(|key| config[*key] = json!(format!("/x/{key}")));
         }
-        (config["gateway"]["cert_file"], config["gateway"]["key_file"]) = (json!("/x/cert"), json!("/x/key"));
-        let plan =
-            causeway_config::plan::plan(&settings(&config.to_string())).unwrap_or_else(|e| panic!("{e}: {config}"));
+        (
+            config["gateway"]["cert_file"],
+            config["gateway"]["key_file"],
+        ) = (json!("/x/cert"), json!("/x/key"));
+        let plan = causeway_config::plan::plan(&settings(&config.to_string()))
+            .unwrap_or_else(|e| panic!("{e}: {config}"));
         assert!(!plan.server && plan.gateway.is_some() && plan.datacenter == "dc3");
     }
 }

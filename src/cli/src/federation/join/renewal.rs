@@ -1,4 +1,5 @@
-//! Replaces the certificates of an existing datacenter, in the layout of `federation create` and `federation join`.
+//! Replaces the certificates of an existing datacenter, in the layout of `federation create` and
+//! `federation join`.
 
 use std::path::{Path, PathBuf};
 
@@ -11,10 +12,19 @@ use super::{Machine, command_line};
 
 /// Possible paths of a certificate and its key.
 fn places(out: &Path, datacenter: &Datacenter, kind: Kind) -> [[PathBuf; 2]; 3] {
-    let pair = datacenter.pair(if kind == Kind::Agent { "client" } else { kind.as_str() });
-    let alone = if kind == Kind::Gateway { out.to_owned() } else { out.join(kind.as_str()) };
+    let pair = datacenter.pair(if kind == Kind::Agent {
+        "client"
+    } else {
+        kind.as_str()
+    });
+    let alone = if kind == Kind::Gateway {
+        out.to_owned()
+    } else {
+        out.join(kind.as_str())
+    };
     [
-        pair.each_ref().map(|file| out.join(&datacenter.name).join(file)),
+        pair.each_ref()
+            .map(|file| out.join(&datacenter.name).join(file)),
         // If the output directory is the datacenter's directory itself.
         pair.each_ref().map(|file| out.join(file)),
         ["", "-key"].map(|suffix| alone.join(format!("{}{suffix}.pem", kind.as_str()))),
@@ -23,10 +33,19 @@ fn places(out: &Path, datacenter: &Datacenter, kind: Kind) -> [[PathBuf; 2]; 3] 
 
 /// Adds the authority to all CA files that lack it, and keeps their other contents.
 fn trust(out: &Path, datacenter: &Datacenter, authorities: &str) -> Result<(), FederationError> {
-    let of_datacenter = [out.join(&datacenter.name), out.join(&datacenter.name).join("agent"), out.to_owned()]
-        .map(|dir| dir.join(datacenter.ca()));
-    let alone = [out.to_owned(), out.join("server"), out.join("agent")].map(|dir| dir.join("ca.pem"));
-    for path in of_datacenter.into_iter().chain(alone).filter(|path| path.exists()) {
+    let of_datacenter = [
+        out.join(&datacenter.name),
+        out.join(&datacenter.name).join("agent"),
+        out.to_owned(),
+    ]
+    .map(|dir| dir.join(datacenter.ca()));
+    let alone =
+        [out.to_owned(), out.join("server"), out.join("agent")].map(|dir| dir.join("ca.pem"));
+    for path in of_datacenter
+        .into_iter()
+        .chain(alone)
+        .filter(|path| path.exists())
+    {
         let there = std::fs::read_to_string(&path).map_err(disk(&path))?;
         if !there.contains(authorities.trim()) {
             let both = format!("{}\n{authorities}", there.trim_end());
@@ -37,7 +56,11 @@ fn trust(out: &Path, datacenter: &Datacenter, authorities: &str) -> Result<(), F
 }
 
 /// Writes the command line's certificate and key into a directory, and returns the line to print.
-fn write_command_line(dir: &Path, datacenter: &Datacenter, pair: [&str; 2]) -> Result<String, FederationError> {
+fn write_command_line(
+    dir: &Path,
+    datacenter: &Datacenter,
+    pair: [&str; 2],
+) -> Result<String, FederationError> {
     let paths = datacenter.pair("cli").map(|file| dir.join(file));
     for (path, pem) in paths.iter().zip(pair) {
         if path.exists() {
@@ -46,7 +69,11 @@ fn write_command_line(dir: &Path, datacenter: &Datacenter, pair: [&str; 2]) -> R
             write(path, pem)?;
         }
     }
-    Ok(format!("  {} and {}\n", paths[0].display(), paths[1].display()))
+    Ok(format!(
+        "  {} and {}\n",
+        paths[0].display(),
+        paths[1].display()
+    ))
 }
 
 /// Replaces certificates, and returns the text to print.
@@ -59,7 +86,10 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
 
     let mut replaced = Vec::new();
     for ((kind, key), certificate) in Kind::ALL.iter().zip(&keys.0).zip(&granted.certificates) {
-        for [cert, private] in places(out, &datacenter, *kind).into_iter().filter(|[cert, _]| cert.exists()) {
+        for [cert, private] in places(out, &datacenter, *kind)
+            .into_iter()
+            .filter(|[cert, _]| cert.exists())
+        {
             files::update(&private, &key.key_pem).map_err(disk(&private))?;
             files::update(&cert, certificate).map_err(disk(&cert))?;
             replaced.push(format!("  {} and {}\n", cert.display(), private.display()));
@@ -67,10 +97,18 @@ pub(super) fn join(machine: &Machine<'_>) -> Result<(String, JoinGrant), Federat
     }
 
     let cli = command_line(&keys, &granted);
-    // Directories of release 0.2.0 have none for the command line yet, and get one beside that of the servers.
-    let needs_cli = |dir: &PathBuf| ["cli", "server"].iter().any(|kind| dir.join(&datacenter.pair(kind)[0]).exists());
+    // Directories of release 0.2.0 have none for the command line yet, and get one beside that of
+    // the servers.
+    let needs_cli = |dir: &PathBuf| {
+        ["cli", "server"]
+            .iter()
+            .any(|kind| dir.join(&datacenter.pair(kind)[0]).exists())
+    };
     for dir in [out.join(name), out.clone()].into_iter().filter(needs_cli) {
-        replaced.extend(cli.map(|pair| write_command_line(&dir, &datacenter, pair)).transpose()?);
+        replaced.extend(
+            cli.map(|pair| write_command_line(&dir, &datacenter, pair))
+                .transpose()?,
+        );
     }
 
     let loaded = "Running agents load them within 10 s, without a restart";

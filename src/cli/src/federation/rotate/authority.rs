@@ -1,5 +1,6 @@
-//! `federation rotate authority`: first all nodes trust both authorities, then the new one issues all certificates, then the old one is
-//! no longer trusted. Each step completes everywhere before the next starts, so that nodes never refuse each other.
+//! `federation rotate authority`: first all nodes trust both authorities, then the new one issues
+//! all certificates, then the old one is no longer trusted. Each step completes everywhere before
+//! the next starts, so that nodes never refuse each other.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -36,17 +37,24 @@ fn settings(what: &Path, reason: impl std::fmt::Display) -> ApiError {
 
 /// Paths of the CA file and of the authority's key.
 fn named(input: &Input) -> Result<(PathBuf, PathBuf), ApiError> {
-    let ca = input.value("ca-file").map(str::to_owned).or_else(|| std::env::var("CONSUL_CACERT").ok());
+    let ca = input
+        .value("ca-file")
+        .map(str::to_owned)
+        .or_else(|| std::env::var("CONSUL_CACERT").ok());
     let ca = ca.map_or_else(|| PathBuf::from("consul-agent-ca.pem"), PathBuf::from);
-    let beside =
-        || ca.to_str().and_then(|path| path.strip_suffix(".pem")).map(|path| PathBuf::from(format!("{path}-key.pem")));
+    let beside = || {
+        ca.to_str()
+            .and_then(|path| path.strip_suffix(".pem"))
+            .map(|path| PathBuf::from(format!("{path}-key.pem")))
+    };
     let key = input.value("key").map(PathBuf::from).or_else(beside);
     let key = key.ok_or_else(|| settings(&ca, "name the authority's private key with -key"))?;
     Ok((ca, key))
 }
 
 impl Succession {
-    /// Continues an earlier attempt, or creates a new authority and stores it before any node is notified.
+    /// Continues an earlier attempt, or creates a new authority and stores it before any node is
+    /// notified.
     fn begin(ca: &Path, key: &Path) -> Result<Self, ApiError> {
         let file = key.with_extension("rotation");
         let read = |path: &Path| std::fs::read_to_string(path).map_err(|e| settings(path, e));
@@ -55,11 +63,19 @@ impl Succession {
         };
 
         if file.exists() {
-            let stored: Value = serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
-            let [old_pem, old_key, new, new_key] = ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
+            let stored: Value =
+                serde_json::from_str(&read(&file)?).map_err(|e| settings(&file, e))?;
+            let [old_pem, old_key, new, new_key] =
+                ["Old", "OldKey", "New", "NewKey"].map(|name| text(&stored, name));
             let old = authority(&old_pem, &old_key)?;
             let new = authority(&new, &new_key)?;
-            return Ok(Self { old, old_pem, old_key, new, file });
+            return Ok(Self {
+                old,
+                old_pem,
+                old_key,
+                new,
+                file,
+            });
         }
 
         let trusted = read(ca)?;
@@ -68,28 +84,44 @@ impl Succession {
                 "the authority's key is needed, since it signs its successor: {e}. Name a copy with -key; it is read here, and sent nowhere"
             ))
         })?;
-        let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes()).map_err(|e| settings(ca, e))?;
-        let old_pem = succession::pem_block(&trusted, &old.der().into()).unwrap_or_default().to_owned();
+        let old = Authority::from_pem(trusted.as_bytes(), old_key.as_bytes())
+            .map_err(|e| settings(ca, e))?;
+        let old_pem = succession::pem_block(&trusted, &old.der().into())
+            .unwrap_or_default()
+            .to_owned();
 
         let permitted = old.permitted_domains().map_err(|e| settings(ca, e))?;
-        let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now()).map_err(|e| settings(key, e))?;
+        let new = Authority::create(VALIDITY_DAYS, &permitted, SystemTime::now())
+            .map_err(|e| settings(key, e))?;
         let stored = json!({ "Old": old_pem, "OldKey": old_key, "New": new.cert_pem(), "NewKey": new.key_pem() });
-        super::super::write(&file, &stored.to_string()).map_err(|e| ApiError::Settings(e.to_string()))?;
-        Ok(Self { old, old_pem, old_key, new, file })
+        super::super::write(&file, &stored.to_string())
+            .map_err(|e| ApiError::Settings(e.to_string()))?;
+        Ok(Self {
+            old,
+            old_pem,
+            old_key,
+            new,
+            file,
+        })
     }
 
     /// A signed step for a datacenter, in the API's format.
     fn step(&self, step: Step, datacenter: &str) -> Result<String, ApiError> {
         let old = self.old_pem.as_bytes();
         let new = self.new.cert_pem().as_bytes();
-        let made = succession::sign(&self.old, step.into(), old, new).map_err(|e| settings(&self.file, e))?;
+        let made = succession::sign(&self.old, step.into(), old, new)
+            .map_err(|e| settings(&self.file, e))?;
         let change = AuthorityChange {
             step: step.into(),
             old: old.to_vec(),
             new: new.to_vec(),
             scheme: made.scheme.into(),
             signature: made.bytes,
-            voucher: if step == Step::Trust { Vec::new() } else { succession::voucher(&self.new, datacenter) },
+            voucher: if step == Step::Trust {
+                Vec::new()
+            } else {
+                succession::voucher(&self.new, datacenter)
+            },
         };
         Ok(STANDARD.encode(change.encode_to_vec()))
     }
@@ -99,14 +131,24 @@ impl Succession {
 fn change(path: &Path, change: impl Fn(&str) -> Option<String>) -> Result<(), ApiError> {
     let text = std::fs::read_to_string(path).map_err(|e| settings(path, e))?;
     match change(&text) {
-        Some(new) => super::super::rewrite(path, &new).map_err(|e| ApiError::Settings(e.to_string())),
+        Some(new) => {
+            super::super::rewrite(path, &new).map_err(|e| ApiError::Settings(e.to_string()))
+        }
         None => Ok(()),
     }
 }
 
 /// Flags that a node's command for a certificate may have.
-const FLAGS: [&str; 8] =
-    ["-server", "-gateway", "-client", "-cli", "-dc", "-domain", "-additional-dnsname", "-additional-ipaddress"];
+const FLAGS: [&str; 8] = [
+    "-server",
+    "-gateway",
+    "-client",
+    "-cli",
+    "-dc",
+    "-domain",
+    "-additional-dnsname",
+    "-additional-ipaddress",
+];
 
 /// Result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,32 +159,54 @@ enum Outcome {
     Failed,
 }
 
-/// Whether a datacenter requests only certificates for itself. Its nodes provide the commands, which operators run with access to the
-/// authority's key.
+/// Whether a datacenter requests only certificates for itself. Its nodes provide the commands,
+/// which operators run with access to the authority's key.
 fn asks_for_its_own(all: &[String], datacenter: &str, text: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || " '*-.:_".contains(c);
     let is_this = |word: &str| word.eq_ignore_ascii_case(datacenter);
     let is_own = |line: &str| {
-        let words: Vec<&str> = line.split(' ').map(|word| word.trim_matches('\'')).collect();
-        let mut named = words.iter().zip(words.iter().skip(1)).filter(|(flag, _)| **flag == "-dc").map(|(_, of)| *of);
+        let words: Vec<&str> = line
+            .split(' ')
+            .map(|word| word.trim_matches('\''))
+            .collect();
+        let mut named = words
+            .iter()
+            .zip(words.iter().skip(1))
+            .filter(|(flag, _)| **flag == "-dc")
+            .map(|(_, of)| *of);
         // An additional name within another datacenter would impersonate that.
         let speaks_for_another = |word: &&str| {
             let of = word.split('.').nth(1).filter(|of| !is_this(of));
             of.is_some_and(|of| all.iter().any(|other| other.eq_ignore_ascii_case(of)))
         };
         line.chars().all(is_plain)
-            && words.iter().filter(|word| word.starts_with('-')).all(|word| FLAGS.contains(word))
+            && words
+                .iter()
+                .filter(|word| word.starts_with('-'))
+                .all(|word| FLAGS.contains(word))
             && named.next().is_some_and(is_this)
             && named.next().is_none()
             && !words.iter().any(speaks_for_another)
     };
     // Control characters could disguise a command on a terminal.
     let is_shown = !text.contains(|c: char| c.is_control() && c != '\n');
-    is_shown && text.lines().map(str::trim).filter(|line| line.starts_with("causeway ")).all(is_own)
+    is_shown
+        && text
+            .lines()
+            .map(str::trim)
+            .filter(|line| line.starts_with("causeway "))
+            .all(is_own)
 }
 
 /// Runs a step in all datacenters, and returns the worst result.
-fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], both: &Succession, step: Step, done: &str) -> Outcome {
+fn everywhere(
+    api: &Api,
+    retries: &Retries<'_>,
+    all: &[String],
+    both: &Succession,
+    step: Step,
+    done: &str,
+) -> Outcome {
     let failed = retries.everywhere(all, &|datacenter| {
         // Agents switch to certificates of the new authority during the rotation.
         api.reload_certificates();
@@ -156,7 +220,12 @@ fn everywhere(api: &Api, retries: &Retries<'_>, all: &[String], both: &Successio
     });
     match failed.as_slice() {
         [] => Outcome::Done,
-        some if some.iter().all(|(_, reason)| matches!(reason, RotationError::ByHand(_))) => Outcome::ByHand,
+        some if some
+            .iter()
+            .all(|(_, reason)| matches!(reason, RotationError::ByHand(_))) =>
+        {
+            Outcome::ByHand
+        }
         _ => Outcome::Failed,
     }
 }
@@ -176,12 +245,17 @@ pub(super) fn rotate(
     retries: &Retries<'_>,
 ) -> Result<bool, ApiError> {
     if !input.values("datacenter").is_empty() {
-        return Err(ApiError::Settings("all datacenters have one authority: leave out -datacenter".to_owned()));
+        return Err(ApiError::Settings(
+            "all datacenters have one authority: leave out -datacenter".to_owned(),
+        ));
     }
 
     let (ca, key) = named(input)?;
-    // The agent's own datacenter is last, since it may refuse this command's certificate afterwards.
-    let own = retries.retry("the own datacenter", is_transient, || api.agent_config())?.datacenter;
+    // The agent's own datacenter is last, since it may refuse this command's certificate
+    // afterwards.
+    let own = retries
+        .retry("the own datacenter", is_transient, || api.agent_config())?
+        .datacenter;
     let mut datacenters = datacenters.to_vec();
     datacenters.sort_by_key(|datacenter| *datacenter == own);
     let datacenters = datacenters.as_slice();
@@ -196,27 +270,54 @@ pub(super) fn rotate(
     };
 
     print_out("==> Announcing the new authority...\n");
-    if everywhere(api, retries, datacenters, &both, Step::Trust, "trust the new authority, too") != Outcome::Done {
+    if everywhere(
+        api,
+        retries,
+        datacenters,
+        &both,
+        Step::Trust,
+        "trust the new authority, too",
+    ) != Outcome::Done
+    {
         return missing();
     }
     // This command's copy of the file, if no agent uses it.
-    change(&ca, |text| succession::add(text, &both.old.der().into(), &both.new.der().into(), both.new.cert_pem()))?;
+    change(&ca, |text| {
+        succession::add(
+            text,
+            &both.old.der().into(),
+            &both.new.der().into(),
+            both.new.cert_pem(),
+        )
+    })?;
     api.reload_certificates();
 
     let secrets = sealed(&both.old_key, both.new.key_pem())
         .ok_or_else(|| settings(&both.file, "holds no private key that can be replaced"))?;
     let failed = retries.everywhere(std::slice::from_ref(&own), &|own| {
         let nodes = request_rotation(api, "secrets", own, secrets.clone())?;
-        Ok(format!("{nodes} servers and gateways have the new authority's key, if they had the old one"))
+        Ok(format!(
+            "{nodes} servers and gateways have the new authority's key, if they had the old one"
+        ))
     });
     if !failed.is_empty() {
         return Ok(false);
     }
     let old = both.old_key.trim();
-    change(&key, |text| text.contains(old).then(|| text.replace(old, both.new.key_pem().trim())))?;
+    change(&key, |text| {
+        text.contains(old)
+            .then(|| text.replace(old, both.new.key_pem().trim()))
+    })?;
 
     print_out("==> Renewing all certificates...\n");
-    match everywhere(api, retries, datacenters, &both, Step::Renew, "have certificates of the new authority") {
+    match everywhere(
+        api,
+        retries,
+        datacenters,
+        &both,
+        Step::Renew,
+        "have certificates of the new authority",
+    ) {
         Outcome::Done => {}
         Outcome::ByHand => {
             eprintln!(
@@ -233,7 +334,15 @@ pub(super) fn rotate(
     }
 
     print_out("==> Retiring the old authority...\n");
-    if everywhere(api, retries, datacenters, &both, Step::Retire, "trust the new authority alone") != Outcome::Done {
+    if everywhere(
+        api,
+        retries,
+        datacenters,
+        &both,
+        Step::Retire,
+        "trust the new authority alone",
+    ) != Outcome::Done
+    {
         return missing();
     }
     change(&ca, |text| succession::remove(text, &both.old.der().into()))?;
@@ -264,7 +373,10 @@ mod tests {
         symlink(&file, &link).unwrap();
         change(&link, |text| Some(format!("{text} and new"))).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "old and new");
-        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o644);
+        assert_eq!(
+            std::fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+            0o644
+        );
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
         std::fs::remove_dir_all(&dir).unwrap();
     }
@@ -282,9 +394,19 @@ mod tests {
         assert!(asks(own) && asks("another certificate of the new authority"));
         let more = "-additional-dnsname 'server.example.net' -additional-dnsname 's1.server.dc2.consul' -additional-ipaddress 2001:db8::1";
         assert!(asks(&format!("{own} {more}")));
-        for more in ["-dc dc1", "--dc dc1", "-additional-dnsname '*.DC1.consul'", "; reboot", "$(reboot)", "\r"] {
+        for more in [
+            "-dc dc1",
+            "--dc dc1",
+            "-additional-dnsname '*.DC1.consul'",
+            "; reboot",
+            "$(reboot)",
+            "\r",
+        ] {
             assert!(!asks(&format!("{own} {more}")), "{more:?}");
         }
-        assert!(!asks("causeway tls cert create -server") && !asks("causeway tls cert create -server -dc dc1"));
+        assert!(
+            !asks("causeway tls cert create -server")
+                && !asks("causeway tls cert create -server -dc dc1")
+        );
     }
 }

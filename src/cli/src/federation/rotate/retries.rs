@@ -17,7 +17,8 @@ const QUIET_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Retries<'a> {
     api: &'a Api,
     time: Duration,
-    /// Last report for each step or datacenter, without digits, to avoid repetitions that differ only in times.
+    /// Last report for each step or datacenter, without digits, to avoid repetitions that differ
+    /// only in times.
     reported: RefCell<BTreeMap<String, String>>,
 }
 
@@ -32,7 +33,11 @@ pub(super) fn is_transient(error: &ApiError) -> bool {
 
 impl<'a> Retries<'a> {
     pub(super) fn new(api: &'a Api, time: Duration) -> Self {
-        Self { api, time, reported: RefCell::default() }
+        Self {
+            api,
+            time,
+            reported: RefCell::default(),
+        }
     }
 
     /// Report for operators, unless it would repeat the last one; `left`: remaining time.
@@ -40,13 +45,20 @@ impl<'a> Retries<'a> {
         if self.time.saturating_sub(left) < QUIET_PERIOD {
             return None;
         }
-        let gist: String = reason.to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
+        let gist: String = reason
+            .to_string()
+            .chars()
+            .filter(|c| !c.is_ascii_digit())
+            .collect();
         let mut reported = self.reported.borrow_mut();
         if reported.get(what) == Some(&gist) {
             return None;
         }
         reported.insert(what.to_owned(), gist);
-        Some(format!("{what}: not yet: {reason}\n  Trying again for up to {} s", left.as_secs().max(1)))
+        Some(format!(
+            "{what}: not yet: {reason}\n  Trying again for up to {} s",
+            left.as_secs().max(1)
+        ))
     }
 
     fn report(&self, what: &str, reason: &dyn Display, left: Duration) {
@@ -56,7 +68,8 @@ impl<'a> Retries<'a> {
     }
 
     fn wait_before_retry(&self) {
-        self.api.block_on(async { tokio::time::sleep(RETRY_DELAY).await });
+        self.api
+            .block_on(async { tokio::time::sleep(RETRY_DELAY).await });
     }
 
     /// Retries an idempotent request until it succeeds, fails permanently or times out.
@@ -77,8 +90,8 @@ impl<'a> Retries<'a> {
         }
     }
 
-    /// Runs an idempotent step in each datacenter, and retries it independently of the others. Returns the datacenters that failed, with
-    /// the reasons.
+    /// Runs an idempotent step in each datacenter, and retries it independently of the others.
+    /// Returns the datacenters that failed, with the reasons.
     pub(super) fn everywhere(
         &self,
         datacenters: &[String],
@@ -119,8 +132,18 @@ mod tests {
 
     #[test]
     fn transient_errors_are_recognised() {
-        let refused = |code| ApiError::Refused { code, body: String::new() };
-        for (code, passes) in [(429, true), (500, true), (503, true), (400, false), (403, false), (409, false)] {
+        let refused = |code| ApiError::Refused {
+            code,
+            body: String::new(),
+        };
+        for (code, passes) in [
+            (429, true),
+            (500, true),
+            (503, true),
+            (400, false),
+            (403, false),
+            (409, false),
+        ] {
             assert_eq!(is_transient(&refused(code)), passes, "{code}");
         }
         assert!(!is_transient(&ApiError::Settings(String::new())));
@@ -133,11 +156,18 @@ mod tests {
         let time = Duration::from_secs(300);
         let second = Duration::from_secs(1);
         let retries = Retries::new(&api, time);
-        let progress_message =
-            |reason: &str, after: u32| retries.progress_message("dc2", &reason, time - second * after);
-        assert_eq!(progress_message("its certificate is not renewed yet", 2), None);
+        let progress_message = |reason: &str, after: u32| {
+            retries.progress_message("dc2", &reason, time - second * after)
+        };
+        assert_eq!(
+            progress_message("its certificate is not renewed yet", 2),
+            None
+        );
         let message = progress_message("no link for 11 s", 11).unwrap();
-        assert_eq!(message, "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s");
+        assert_eq!(
+            message,
+            "dc2: not yet: no link for 11 s\n  Trying again for up to 289 s"
+        );
         assert_eq!(progress_message("no link for 12 s", 12), None);
         assert!(progress_message("No cluster leader", 13).is_some());
     }
@@ -149,7 +179,11 @@ mod tests {
         let attempts = RefCell::new(Vec::new());
         let part = |datacenter: &str| {
             attempts.borrow_mut().push(datacenter.to_owned());
-            let times = attempts.borrow().iter().filter(|name| *name == datacenter).count();
+            let times = attempts
+                .borrow()
+                .iter()
+                .filter(|name| *name == datacenter)
+                .count();
             match datacenter {
                 "busy" if times < 3 => Err(RotationError::Failed("No cluster leader".to_owned())),
                 "old" => Err(RotationError::ByHand("upgrade it".to_owned())),
@@ -158,7 +192,13 @@ mod tests {
         };
         let all = ["busy", "old", "well"].map(str::to_owned);
         let failed = Retries::new(&api, Duration::from_secs(600)).everywhere(&all, &part);
-        assert_eq!(failed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["old"]);
+        assert_eq!(
+            failed
+                .iter()
+                .map(|(name, _)| name.as_str())
+                .collect::<Vec<_>>(),
+            ["old"]
+        );
         assert_eq!(*attempts.borrow(), ["busy", "old", "well", "busy", "busy"]);
         // Without time there are no retries.
         attempts.borrow_mut().clear();

@@ -1,6 +1,7 @@
-//! `federation rotate tokens`: replaces the tokens that `federation create` and `federation join` created. First it creates a token's
-//! successor, then all servers and gateways of its datacenter switch to it, then the old one is deleted, unless it has other users. The
-//! old token's description names the successor.
+//! `federation rotate tokens`: replaces the tokens that `federation create` and `federation join`
+//! created. First it creates a token's successor, then all servers and gateways of its datacenter
+//! switch to it, then the old one is deleted, unless it has other users. The old token's
+//! description names the successor.
 
 use std::collections::BTreeMap;
 
@@ -39,26 +40,37 @@ fn marked(name: &str, successor: &str) -> String {
     format!("{name}, replaced by {successor}")
 }
 
-/// Finds the tokens with this description. Operators may have created others with the same one, each of which gets its own successor.
-/// Tokens that expire are not replaced.
+/// Finds the tokens with this description. Operators may have created others with the same one,
+/// each of which gets its own successor. Tokens that expire are not replaced.
 fn matching<'a>(tokens: &'a [Value], name: &str) -> Matches<'a> {
     let mut found = Matches::default();
-    for token in tokens.iter().filter(|token| text(token, "ExpirationTime").is_empty()) {
+    for token in tokens
+        .iter()
+        .filter(|token| text(token, "ExpirationTime").is_empty())
+    {
         let description = text(token, "Description");
-        let successor = tokens.iter().find(|new| description == marked(name, &text(new, "AccessorID")));
+        let successor = tokens
+            .iter()
+            .find(|new| description == marked(name, &text(new, "AccessorID")));
         match successor {
             Some(new) => found.replaced.push([token, new]),
             // Includes tokens whose successor was deleted.
-            None if description == name || description.starts_with(&marked(name, "")) => found.current.push(token),
+            None if description == name || description.starts_with(&marked(name, "")) => {
+                found.current.push(token)
+            }
             None => {}
         }
     }
-    found.current.retain(|token| !found.replaced.iter().any(|[_, new]| new == token));
+    found
+        .current
+        .retain(|token| !found.replaced.iter().any(|[_, new]| new == token));
     found
 }
 
 fn secret(api: &Api, token: &Value) -> Result<String, ApiError> {
-    let secret = api.read::<Token>(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")))?.secret_id;
+    let secret = api
+        .read::<Token>(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")))?
+        .secret_id;
     if uuid::is_valid(&secret) {
         return Ok(secret);
     }
@@ -81,38 +93,61 @@ fn with_same_grants(token: &Value) -> Value {
         "NodeIdentities",
         "TemplatedPolicies",
     ];
-    let present = COPIED_FIELDS.into_iter().filter(|key| !token[*key].is_null());
-    present.map(|key| (key.to_owned(), token[key].clone())).collect()
+    let present = COPIED_FIELDS
+        .into_iter()
+        .filter(|key| !token[*key].is_null());
+    present
+        .map(|key| (key.to_owned(), token[key].clone()))
+        .collect()
 }
 
 /// Accessor ID of a token's successor: recorded by an earlier attempt, or new.
 fn successor(token: &Value, name: &str) -> String {
-    let noted = text(token, "Description").strip_prefix(&marked(name, "")).map(str::to_owned);
-    noted.filter(|id| uuid::is_valid(id)).unwrap_or_else(|| uuid::v4_from_bits(rand::random()))
+    let noted = text(token, "Description")
+        .strip_prefix(&marked(name, ""))
+        .map(str::to_owned);
+    noted
+        .filter(|id| uuid::is_valid(id))
+        .unwrap_or_else(|| uuid::v4_from_bits(rand::random()))
 }
 
-/// Creates a successor for a token, and returns its secret. The old token records the successor first, so that a lost response leaves no
-/// unknown token.
+/// Creates a successor for a token, and returns its secret. The old token records the successor
+/// first, so that a lost response leaves no unknown token.
 fn succeed(api: &Api, token: &Value, name: &str) -> Result<String, ApiError> {
     let accessor = successor(token, name);
     let mut body = with_same_grants(token);
     body["Description"] = marked(name, &accessor).into();
-    api.put(&format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")), body.to_string())?;
+    api.put(
+        &format!("/v1/acl/token/{}?dc=", text(token, "AccessorID")),
+        body.to_string(),
+    )?;
     (body["Description"], body["AccessorID"]) = (name.into(), accessor.into());
     let made = api.put("/v1/acl/token?dc=", body.to_string())?;
-    let new: Value = serde_json::from_slice(&made).map_err(|e| ApiError::Unreadable(e.to_string()))?;
+    let new: Value =
+        serde_json::from_slice(&made).map_err(|e| ApiError::Unreadable(e.to_string()))?;
     secret(api, &new)
 }
 
-/// Creates successors for the tokens with these descriptions, or continues an earlier attempt. `own`: secret used by this command, whose
-/// token is deleted last.
-fn successors(api: &Api, own: &str, tokens: &[Value], names: &[String]) -> Result<Successors, ApiError> {
+/// Creates successors for the tokens with these descriptions, or continues an earlier attempt.
+/// `own`: secret used by this command, whose token is deleted last.
+fn successors(
+    api: &Api,
+    own: &str,
+    tokens: &[Value],
+    names: &[String],
+) -> Result<Successors, ApiError> {
     let mut all = Successors::default();
     let mut last = None;
     for name in names {
         let found = matching(tokens, name);
-        let begun = found.replaced.into_iter().map(|[old, new]| Ok::<_, ApiError>((old, secret(api, new)?)));
-        let made = found.current.into_iter().map(|old| Ok((old, succeed(api, old, name)?)));
+        let begun = found
+            .replaced
+            .into_iter()
+            .map(|[old, new]| Ok::<_, ApiError>((old, secret(api, new)?)));
+        let made = found
+            .current
+            .into_iter()
+            .map(|old| Ok((old, succeed(api, old, name)?)));
         for pair in begun.chain(made) {
             let (old, new): (&Value, String) = pair?;
             let known = secret(api, old)?;
@@ -130,44 +165,65 @@ fn successors(api: &Api, own: &str, tokens: &[Value], names: &[String]) -> Resul
 }
 
 /// Deletes the old tokens, using the successor of this command's token if that is among them.
-fn delete(api: &Api, retries: &Retries<'_>, own: &str, successors: &Successors) -> Result<(), ApiError> {
+fn delete(
+    api: &Api,
+    retries: &Retries<'_>,
+    own: &str,
+    successors: &Successors,
+) -> Result<(), ApiError> {
     let own = successors.secrets.get(own).map_or(own, String::as_str);
     // Some servers may not have the new token yet.
-    let passes = |error: &ApiError| is_transient(error) || matches!(error, ApiError::Refused { code: 403, .. });
+    let passes = |error: &ApiError| {
+        is_transient(error) || matches!(error, ApiError::Refused { code: 403, .. })
+    };
     for accessor in &successors.old {
         let path = format!("/v1/acl/token/{accessor}?dc=");
-        retries.retry("the old tokens", passes, || api.request_as(own, "DELETE", &path)?.ok())?;
+        retries.retry("the old tokens", passes, || {
+            api.request_as(own, "DELETE", &path)?.ok()
+        })?;
     }
     Ok(())
 }
 
-/// Replaces the token in the file given by flags or environment, unless a server already did. Also if `-token` was used instead.
+/// Replaces the token in the file given by flags or environment, unless a server already did. Also
+/// if `-token` was used instead.
 fn update_token_file(input: &Input, successors: &Successors) -> Result<(), ApiError> {
     let named = input.value("token-file").map(str::to_owned);
-    let Some(path) = named.or_else(|| std::env::var("CONSUL_HTTP_TOKEN_FILE").ok()).filter(|path| !path.is_empty())
+    let Some(path) = named
+        .or_else(|| std::env::var("CONSUL_HTTP_TOKEN_FILE").ok())
+        .filter(|path| !path.is_empty())
     else {
         return Ok(());
     };
     let path = std::path::Path::new(&path);
-    let fail = |e: std::io::Error| ApiError::Settings(format!("{} has the old token: {e}", path.display()));
+    let fail = |e: std::io::Error| {
+        ApiError::Settings(format!("{} has the old token: {e}", path.display()))
+    };
     let there = match std::fs::read_to_string(path) {
         // Without a file there is nothing to replace.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         there => there.map_err(fail)?,
     };
     match successors.secrets.get(there.trim()) {
-        Some(new) => super::super::rewrite(path, &format!("{new}\n")).map_err(|e| ApiError::Settings(e.to_string())),
+        Some(new) => super::super::rewrite(path, &format!("{new}\n"))
+            .map_err(|e| ApiError::Settings(e.to_string())),
         None => Ok(()),
     }
 }
 
 /// The primary datacenter, which must be the agent's own.
 fn primary(api: &Api) -> Result<String, ApiError> {
-    let AgentConfig { datacenter: own, primary_datacenter: primary, .. } = api.agent_config()?;
+    let AgentConfig {
+        datacenter: own,
+        primary_datacenter: primary,
+        ..
+    } = api.agent_config()?;
     if primary.is_empty() || primary == own {
         return Ok(own);
     }
-    Err(ApiError::Settings(format!("{primary} keeps the tokens: run this there, with the token of its operators")))
+    Err(ApiError::Settings(format!(
+        "{primary} keeps the tokens: run this there, with the token of its operators"
+    )))
 }
 
 /// Replaces the tokens of a datacenter, continuing an earlier attempt.
@@ -178,36 +234,52 @@ fn replace(
     primary: &str,
     datacenter: &str,
 ) -> Result<String, RotationError> {
-    let mut names: Vec<String> =
-        ["operators", "servers", "replication"].iter().map(|of| format!("{datacenter}-{of}")).collect();
+    let mut names: Vec<String> = ["operators", "servers", "replication"]
+        .iter()
+        .map(|of| format!("{datacenter}-{of}"))
+        .collect();
     if datacenter == primary {
         names.push(FIRST.to_owned());
     }
 
     let own = api.token().unwrap_or_default();
     let tokens = api.get("/v1/acl/tokens?dc=")?;
-    let found = successors(api, own, tokens.as_array().map_or(&[][..], Vec::as_slice), &names)?;
+    let found = successors(
+        api,
+        own,
+        tokens.as_array().map_or(&[][..], Vec::as_slice),
+        &names,
+    )?;
     if found.old.is_empty() {
         return Ok("has no token that `federation create` or `join` made".to_owned());
     }
 
     let body = json!({ "Secrets": found.secrets }).to_string();
-    let valid = |reason: RotationError| reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"));
+    let valid = |reason: RotationError| {
+        reason.with(|reason| format!("{reason}\n  Its old tokens stay valid"))
+    };
     let servers = request_rotation(api, "secrets", datacenter, body.clone()).map_err(valid)?;
     // The configuration of the primary datacenter contains all tokens (`acl.initial_tokens`).
     if datacenter != primary {
-        let there = |reason: RotationError| valid(reason.with(|reason| format!("{primary} keeps them, too: {reason}")));
+        let there = |reason: RotationError| {
+            valid(reason.with(|reason| format!("{primary} keeps them, too: {reason}")))
+        };
         request_rotation(api, "secrets", primary, body).map_err(there)?;
     } else {
         update_token_file(input, &found)?;
     }
 
     let deleted = delete(api, retries, own, &found).map_err(RotationError::from);
-    deleted.map_err(|reason| reason.with(|reason| format!("the old tokens are still valid: {reason}")))?;
-    Ok(format!("{servers} servers and gateways use new tokens; the old ones are deleted"))
+    deleted.map_err(|reason| {
+        reason.with(|reason| format!("the old tokens are still valid: {reason}"))
+    })?;
+    Ok(format!(
+        "{servers} servers and gateways use new tokens; the old ones are deleted"
+    ))
 }
 
-/// Rotates the tokens; see the module. The primary datacenter is last, since this command uses a token of its operators.
+/// Rotates the tokens; see the module. The primary datacenter is last, since this command uses a
+/// token of its operators.
 pub(super) fn rotate(
     api: &Api,
     input: &Input,
@@ -215,7 +287,10 @@ pub(super) fn rotate(
     retries: &Retries<'_>,
 ) -> Result<bool, ApiError> {
     let primary = retries.retry("the primary datacenter", is_transient, || primary(api))?;
-    let (first, others): (Vec<_>, Vec<_>) = datacenters.iter().cloned().partition(|datacenter| *datacenter == primary);
+    let (first, others): (Vec<_>, Vec<_>) = datacenters
+        .iter()
+        .cloned()
+        .partition(|datacenter| *datacenter == primary);
     let part = |datacenter: &str| replace(api, input, retries, &primary, datacenter);
     let failed = [others, first].map(|datacenters| retries.everywhere(&datacenters, &part));
     Ok(failed.iter().all(Vec::is_empty))
@@ -240,16 +315,26 @@ mod tests {
         ];
         all.push(json!({ "AccessorID": "h", "Description": "dc1-servers", "ExpirationTime": "2030-01-01T00:00:00Z" }));
         let found = matching(&all, "dc1-servers");
-        assert_eq!(found, Matches { current: vec![&all[0], &all[1], &all[5]], replaced: vec![[&all[3], &all[4]]] });
+        assert_eq!(
+            found,
+            Matches {
+                current: vec![&all[0], &all[1], &all[5]],
+                replaced: vec![[&all[3], &all[4]]]
+            }
+        );
         assert_eq!(matching(&all, "dc3-servers"), Matches::default());
     }
 
-    /// An attempt that stopped before creating the successor continues with the recorded accessor ID.
+    /// An attempt that stopped before creating the successor continues with the recorded accessor
+    /// ID.
     #[test]
     fn a_successor_that_was_noted_is_the_one_that_is_made() {
         let noted = "9f2b7c1e-0000-4000-8000-000000000001";
         let token = |description: String| json!({ "AccessorID": "a", "Description": description });
-        assert_eq!(successor(&token(marked("dc1-servers", noted)), "dc1-servers"), noted);
+        assert_eq!(
+            successor(&token(marked("dc1-servers", noted)), "dc1-servers"),
+            noted
+        );
         for other in ["dc1-servers".to_owned(), marked("dc1-servers", "gone")] {
             let made = successor(&token(other), "dc1-servers");
             assert!(uuid::is_valid(&made) && made != noted, "{made}");

@@ -50,19 +50,34 @@ const TOKENS: &[&str] = &[
 ];
 
 fn interfaces(max: usize) -> impl Strategy<Value = Vec<Interface>> {
-    let v4 =
-        (select(&[8_u8, 10, 100, 127][..]), any::<u8>()).prop_map(|(a, b)| IpAddr::from(Ipv4Addr::new(a, b, 0, 1)));
+    let v4 = (select(&[8_u8, 10, 100, 127][..]), any::<u8>())
+        .prop_map(|(a, b)| IpAddr::from(Ipv4Addr::new(a, b, 0, 1)));
     let v6 = (select(&[0x2600_u16, 0xfd00, 0xfe80][..]), any::<u16>())
         .prop_map(|(a, b)| IpAddr::from(Ipv6Addr::new(a, 0, 0, 0, 0, 0, 0, b)));
     let names = select(&["lo", "eth0", "eth1", "docker0"][..]);
-    let interface = (names, prop_oneof![v4, v6], select(&[8_u8, 16, 24, 32][..]), any::<bool>(), any::<bool>())
-        .prop_map(|(name, ip, bits, up, default)| Interface { name: name.to_owned(), ip, bits, up, default });
+    let interface = (
+        names,
+        prop_oneof![v4, v6],
+        select(&[8_u8, 16, 24, 32][..]),
+        any::<bool>(),
+        any::<bool>(),
+    )
+        .prop_map(|(name, ip, bits, up, default)| Interface {
+            name: name.to_owned(),
+            ip,
+            bits,
+            up,
+            default,
+        });
     prop::collection::vec(interface, 0..max)
 }
 
 /// The addresses that remain after one step of a pipeline.
 fn addresses_after(step: &str, interfaces: &[Interface]) -> Vec<IpAddr> {
-    match expand(&format!(r#"{{{{ GetAllInterfaces | {step} | join "address" " " }}}}"#), interfaces) {
+    match expand(
+        &format!(r#"{{{{ GetAllInterfaces | {step} | join "address" " " }}}}"#),
+        interfaces,
+    ) {
         Ok(text) => text.split(' ').map(|ip| ip.parse().unwrap()).collect(),
         Err(TemplateError::Nothing(_)) => Vec::new(),
         Err(error) => panic!("{step}: {error}"),
@@ -76,7 +91,12 @@ fn sorted(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<IpAddr> {
 }
 
 fn cases(cases: u32) -> ProptestConfig {
-    ProptestConfig { cases, rng_seed: RngSeed::Fixed(19), failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig {
+        cases,
+        rng_seed: RngSeed::Fixed(19),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
 }
 
 proptest! {

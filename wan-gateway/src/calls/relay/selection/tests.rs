@@ -16,8 +16,12 @@ fn relays(own: &str) -> Relays {
 }
 
 fn table(routes: &[(&str, u64, u32)]) -> Table {
-    let route =
-        |(via, cost, hops): &(&str, u64, u32)| Route { conn: 1, via: (*via).into(), cost: ms(*cost), hops: *hops };
+    let route = |(via, cost, hops): &(&str, u64, u32)| Route {
+        conn: 1,
+        via: (*via).into(),
+        cost: ms(*cost),
+        hops: *hops,
+    };
     Table::from([("m".to_owned(), routes.iter().map(route).collect())])
 }
 
@@ -25,7 +29,17 @@ fn relay(conn: ConnId, via: &str, ours: bool, rtt: u64) -> Relay {
     let rtt = Some(ms(rtt));
     let hops = ours.then_some(3);
     let silent = false;
-    Relay { conn, datacenter: "m".into(), via: via.into(), ours, state: State::Up, rtt, idle: ms(0), hops, silent }
+    Relay {
+        conn,
+        datacenter: "m".into(),
+        via: via.into(),
+        ours,
+        state: State::Up,
+        rtt,
+        idle: ms(0),
+        hops,
+        silent,
+    }
 }
 
 fn nobody() -> BTreeSet<String> {
@@ -35,7 +49,13 @@ fn nobody() -> BTreeSet<String> {
 fn dials(actions: &[RelayAction]) -> Vec<&str> {
     actions
         .iter()
-        .filter_map(|d| if let RelayAction::Dial { via, .. } = d { Some(via.as_str()) } else { None })
+        .filter_map(|d| {
+            if let RelayAction::Dial { via, .. } = d {
+                Some(via.as_str())
+            } else {
+                None
+            }
+        })
         .collect()
 }
 
@@ -44,12 +64,22 @@ fn the_lesser_dials_at_once_and_the_greater_only_when_that_does_not_come_about()
     let now = start();
     let routes = table(&[("b", 20, 2), ("c", 40, 2)]);
     let mut has_lesser_name = relays("a");
-    assert_eq!(dials(&has_lesser_name.next_actions(now, &routes, &[], &nobody())), ["b"]);
-    assert_eq!(has_lesser_name.next_actions(now, &routes, &[], &nobody()), [], "one at a time");
+    assert_eq!(
+        dials(&has_lesser_name.next_actions(now, &routes, &[], &nobody())),
+        ["b"]
+    );
+    assert_eq!(
+        has_lesser_name.next_actions(now, &routes, &[], &nobody()),
+        [],
+        "one at a time"
+    );
     let mut greater = relays("z");
     assert_eq!(greater.next_actions(now, &routes, &[], &nobody()), []);
     assert_eq!(greater.next_wakeup(now), Some(now + PEER_DIALS_FIRST_DELAY));
-    assert_eq!(dials(&greater.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, &[], &nobody())), ["b"]);
+    assert_eq!(
+        dials(&greater.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, &[], &nobody())),
+        ["b"]
+    );
 }
 
 #[test]
@@ -60,7 +90,9 @@ fn a_path_that_fails_is_passed_by_and_tried_again_later() {
     for round in 0..20 {
         let actions = a.next_actions(now, &routes, &[], &nobody());
         for d in &actions {
-            let RelayAction::Dial { attempt, via, .. } = d else { panic!("{d:?}") };
+            let RelayAction::Dial { attempt, via, .. } = d else {
+                panic!("{d:?}")
+            };
             a.failed(now, "m", *attempt, format!("{via} says no"));
         }
         if round == 0 {
@@ -73,7 +105,10 @@ fn a_path_that_fails_is_passed_by_and_tried_again_later() {
         }
         now += ms(50);
     }
-    assert_eq!(dials(&a.next_actions(now + MAX_PATH_BACKOFF, &routes, &[], &nobody())), ["b"]);
+    assert_eq!(
+        dials(&a.next_actions(now + MAX_PATH_BACKOFF, &routes, &[], &nobody())),
+        ["b"]
+    );
 }
 
 #[test]
@@ -84,7 +119,9 @@ fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
     let mut dialled = 0;
     for _ in 0..1000 {
         for actions in a.next_actions(now, &routes, &[], &nobody()) {
-            let RelayAction::Dial { attempt, .. } = actions else { panic!("{actions:?}") };
+            let RelayAction::Dial { attempt, .. } = actions else {
+                panic!("{actions:?}")
+            };
             assert_eq!(a.connected("m", attempt), Some(2));
             a.refused(now, "m", "b", "not with this certificate".into());
             dialled += 1;
@@ -93,7 +130,10 @@ fn who_closes_links_before_they_work_is_dialled_ever_less_often() {
     }
     assert!((8..=20).contains(&dialled), "{dialled} dials in a minute");
     // A working link resets the failures.
-    assert_eq!(a.next_actions(now, &routes, &[relay(1, "b", true, 20)], &nobody()), []);
+    assert_eq!(
+        a.next_actions(now, &routes, &[relay(1, "b", true, 20)], &nobody()),
+        []
+    );
     assert_eq!(dials(&a.next_actions(now, &routes, &[], &nobody())), ["b"]);
 }
 
@@ -105,7 +145,14 @@ fn a_dial_that_was_too_slow_has_more_time_the_next_time() {
     let mut timeouts = Vec::new();
     for _ in 0..8 {
         let actions = a.next_actions(now, &routes, &[], &nobody());
-        let [RelayAction::Dial { attempt, deadline, .. }] = actions.as_slice() else { panic!("{actions:?}") };
+        let [
+            RelayAction::Dial {
+                attempt, deadline, ..
+            },
+        ] = actions.as_slice()
+        else {
+            panic!("{actions:?}")
+        };
         timeouts.push(*deadline);
         a.failed(now, "m", *attempt, "no answer".into());
         now += MAX_PATH_BACKOFF;
@@ -125,13 +172,28 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
     let both = table(&[("b", 20, 2), ("c", 40, 2)]);
 
     // The measured round trip decides, or the reported cost if that is higher.
-    assert_eq!(a.next_actions(now, &both, &[relay(1, "b", true, 22)], &nobody()), []);
-    let near = table(&[("b", 20, 2), ("c", 33, 2)]);
-    assert_eq!(a.next_actions(now, &near, &[relay(1, "c", true, 33)], &nobody()), [], "within the margin");
-
-    let direct = Relay { hops: Some(2), ..relay(1, "b", true, 500) };
     assert_eq!(
-        a.next_actions(now, &table(&[("b", 20, 2), ("c", 490, 2)]), &[direct], &nobody()),
+        a.next_actions(now, &both, &[relay(1, "b", true, 22)], &nobody()),
+        []
+    );
+    let near = table(&[("b", 20, 2), ("c", 33, 2)]);
+    assert_eq!(
+        a.next_actions(now, &near, &[relay(1, "c", true, 33)], &nobody()),
+        [],
+        "within the margin"
+    );
+
+    let direct = Relay {
+        hops: Some(2),
+        ..relay(1, "b", true, 500)
+    };
+    assert_eq!(
+        a.next_actions(
+            now,
+            &table(&[("b", 20, 2), ("c", 490, 2)]),
+            &[direct],
+            &nobody()
+        ),
         [],
         "b has no other way"
     );
@@ -143,16 +205,35 @@ fn a_broken_path_is_left_at_once_and_a_dear_one_when_it_pays() {
 
     let mut a = relays("a");
     assert_eq!(
-        dials(&a.next_actions(now, &table(&[("c", 40, 2), ("b", 300, 2)]), &[relay(1, "b", true, 20)], &nobody())),
+        dials(&a.next_actions(
+            now,
+            &table(&[("c", 40, 2), ("b", 300, 2)]),
+            &[relay(1, "b", true, 20)],
+            &nobody()
+        )),
         ["c"]
     );
 
     let mut a = relays("a");
-    assert_eq!(dials(&a.next_actions(now, &table(&[("c", 40, 2)]), &[relay(1, "b", true, 20)], &nobody())), ["c"]);
+    assert_eq!(
+        dials(&a.next_actions(
+            now,
+            &table(&[("c", 40, 2)]),
+            &[relay(1, "b", true, 20)],
+            &nobody()
+        )),
+        ["c"]
+    );
     // Its state shows it too.
     let mut z = relays("z");
-    let broken = Relay { state: State::Suspected, ..relay(1, "b", true, 20) };
-    assert_eq!(dials(&z.next_actions(now, &both, &[broken], &nobody())), ["b"]);
+    let broken = Relay {
+        state: State::Suspected,
+        ..relay(1, "b", true, 20)
+    };
+    assert_eq!(
+        dials(&z.next_actions(now, &both, &[broken], &nobody())),
+        ["b"]
+    );
 }
 
 #[test]
@@ -163,8 +244,12 @@ fn changes_of_mind_become_rare() {
     for tick in 0..1200_u64 {
         let now = begin + ms(250) * u32::try_from(tick).unwrap();
         // Each new path turns out to be expensive.
-        let actions =
-            a.next_actions(now, &table(&[("c", 20, 2), ("b", 30, 2)]), &[relay(tick, "b", true, 400)], &nobody());
+        let actions = a.next_actions(
+            now,
+            &table(&[("c", 20, 2), ("b", 30, 2)]),
+            &[relay(tick, "b", true, 400)],
+            &nobody(),
+        );
         for d in actions {
             if let RelayAction::Dial { attempt, .. } = d {
                 changes += 1;
@@ -184,24 +269,45 @@ fn a_direct_link_that_lasts_ends_it_and_one_that_flaps_does_not() {
     let none = table(&[("b", 20, 2)]);
     assert_eq!(a.next_actions(now, &direct, &link, &nobody()), []);
     assert_eq!(a.next_actions(now + ms(2900), &none, &link, &nobody()), []);
-    assert_eq!(a.next_actions(now + ms(3100), &direct, &link, &nobody()), []);
-    assert_eq!(a.next_actions(now + ms(6200), &direct, &link, &nobody()), [RelayAction::Retire(1)]);
+    assert_eq!(
+        a.next_actions(now + ms(3100), &direct, &link, &nobody()),
+        []
+    );
+    assert_eq!(
+        a.next_actions(now + ms(6200), &direct, &link, &nobody()),
+        [RelayAction::Retire(1)]
+    );
     assert_eq!(a.next_actions(now + ms(6300), &direct, &[], &nobody()), []);
     // Only the other end closes its own links.
     let theirs = [relay(1, "b", false, 20)];
-    assert_eq!(a.next_actions(now + ms(9300), &direct, &theirs, &nobody()), []);
+    assert_eq!(
+        a.next_actions(now + ms(9300), &direct, &theirs, &nobody()),
+        []
+    );
 }
 
 #[test]
 fn of_several_links_one_stays_and_one_end_says_which() {
-    for (theirs, ours) in [(20, 20), (20, 22), (22, 20), (20, 500), (500, 20), (100, 130), (130, 100), (40, 55)] {
+    for (theirs, ours) in [
+        (20, 20),
+        (20, 22),
+        (22, 20),
+        (20, 500),
+        (500, 20),
+        (100, 130),
+        (130, 100),
+        (40, 55),
+    ] {
         let now = start();
         let reported_cost = theirs.min(ours);
         let routes = table(&[("b", reported_cost, 2), ("c", reported_cost, 2)]);
         let mut gone = Vec::new();
         for (own, mine, other) in [("a", ours, theirs), ("z", theirs, ours)] {
             let mut end = relays(own);
-            let links = [relay(1, "b", own == "a", mine), relay(2, "c", own == "z", other)];
+            let links = [
+                relay(1, "b", own == "a", mine),
+                relay(2, "c", own == "z", other),
+            ];
             assert_eq!(end.next_actions(now, &routes, &links, &nobody()), []);
             gone.extend(end.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()));
         }
@@ -212,7 +318,11 @@ fn of_several_links_one_stays_and_one_end_says_which() {
     // The link whose path is gone is closed, however near it was.
     let now = start();
     let mut a = relays("a");
-    let links = [relay(1, "b", true, 5), relay(2, "c", false, 60), relay(3, "c", false, 50)];
+    let links = [
+        relay(1, "b", true, 5),
+        relay(2, "c", false, 60),
+        relay(3, "c", false, 50),
+    ];
     let routes = table(&[("c", 60, 2)]);
     a.next_actions(now, &routes, &links, &nobody());
     assert_eq!(
@@ -221,11 +331,19 @@ fn of_several_links_one_stays_and_one_end_says_which() {
     );
 
     // A link that was given up neither counts nor is given up again.
-    let draining = Relay { state: State::Draining, ..relay(1, "c", true, 5) };
+    let draining = Relay {
+        state: State::Draining,
+        ..relay(1, "c", true, 5)
+    };
     let mut z = relays("z");
     for i in 0..10 {
         assert_eq!(
-            z.next_actions(now + ms(500) * i, &routes, &[draining.clone(), relay(2, "c", false, 60)], &nobody()),
+            z.next_actions(
+                now + ms(500) * i,
+                &routes,
+                &[draining.clone(), relay(2, "c", false, 60)],
+                &nobody()
+            ),
             []
         );
     }
@@ -235,15 +353,28 @@ fn of_several_links_one_stays_and_one_end_says_which() {
 fn who_waits_for_the_other_end_sees_its_link_come() {
     let now = start();
     let routes = table(&[("b", 20, 2)]);
-    let is_greeting = Relay { state: State::Greeting, ..relay(1, "b", false, 20) };
+    let is_greeting = Relay {
+        state: State::Greeting,
+        ..relay(1, "b", false, 20)
+    };
     assert_eq!(
-        relays("z").next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, std::slice::from_ref(&is_greeting), &nobody()),
+        relays("z").next_actions(
+            now + PEER_DIALS_FIRST_DELAY,
+            &routes,
+            std::slice::from_ref(&is_greeting),
+            &nobody()
+        ),
         []
     );
     let mut z = relays("z");
     z.next_actions(now, &routes, &[], &nobody());
     assert_eq!(
-        z.next_actions(now + PEER_DIALS_FIRST_DELAY, &routes, std::slice::from_ref(&is_greeting), &nobody()),
+        z.next_actions(
+            now + PEER_DIALS_FIRST_DELAY,
+            &routes,
+            std::slice::from_ref(&is_greeting),
+            &nobody()
+        ),
         [],
         "nearly there"
     );
@@ -267,19 +398,40 @@ fn a_datacenter_that_is_gone_is_forgotten() {
 fn of_many_datacenters_only_those_asked_for_are_linked() {
     let t0 = start();
     let mut relays = relays("z");
-    let route = |dc: usize| (format!("s{dc}"), vec![Route { conn: 1, via: "hub".into(), cost: ms(20), hops: 2 }]);
+    let route = |dc: usize| {
+        (
+            format!("s{dc}"),
+            vec![Route {
+                conn: 1,
+                via: "hub".into(),
+                cost: ms(20),
+                hops: 2,
+            }],
+        )
+    };
     let few: Table = (0..MAX_EAGER_TARGETS).map(route).collect();
     assert_eq!(
-        relays.next_actions(t0 + PEER_DIALS_FIRST_DELAY, &few, &[], &nobody()).len(),
+        relays
+            .next_actions(t0 + PEER_DIALS_FIRST_DELAY, &few, &[], &nobody())
+            .len(),
         0,
         "the other end has the lesser name"
     );
-    assert_eq!(relays.next_actions(t0 + PEER_DIALS_FIRST_DELAY * 2, &few, &[], &nobody()).len(), MAX_EAGER_TARGETS);
+    assert_eq!(
+        relays
+            .next_actions(t0 + PEER_DIALS_FIRST_DELAY * 2, &few, &[], &nobody())
+            .len(),
+        MAX_EAGER_TARGETS
+    );
 
     let many: Table = (0..50).map(route).collect();
     let mut relays = super::Relays::new("z", StdRng::seed_from_u64(1));
     for i in 0..10 {
-        assert!(relays.next_actions(t0 + ms(i * 500), &many, &[], &nobody()).is_empty());
+        assert!(
+            relays
+                .next_actions(t0 + ms(i * 500), &many, &[], &nobody())
+                .is_empty()
+        );
     }
     let now = t0 + ms(5000);
     let promising: Vec<(&str, bool)> = relays.promising(now).collect();
@@ -287,23 +439,57 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
 
     relays.request(now, "s7");
     let actions = relays.next_actions(now, &many, &[], &nobody());
-    let [RelayAction::Dial { target, attempt, .. }] = actions.as_slice() else { panic!("{actions:?}") };
+    let [
+        RelayAction::Dial {
+            target, attempt, ..
+        },
+    ] = actions.as_slice()
+    else {
+        panic!("{actions:?}")
+    };
     assert_eq!(target, "s7", "at once, whoever has the lesser name");
 
     let attempt = *attempt;
     relays.failed(now, "s7", attempt, "no".into());
-    assert_eq!(relays.promising(now).count(), 50, "the next dial is waited for");
+    assert_eq!(
+        relays.promising(now).count(),
+        50,
+        "the next dial is waited for"
+    );
     relays.next_actions(now + ms(200), &many, &[], &nobody());
     relays.failed(now + ms(200), "s7", attempt + 1, "no".into());
-    assert_eq!(relays.promising(now + ms(200)).count(), 49, "nobody waits for what failed twice just now");
+    assert_eq!(
+        relays.promising(now + ms(200)).count(),
+        49,
+        "nobody waits for what failed twice just now"
+    );
 
     relays.next_actions(now + ms(600), &many, &[], &nobody());
     relays.connected("s7", attempt + 2);
     // Either end's link stays while it is used, and for a while afterwards.
-    let link = |idle| Relay { datacenter: "s7".into(), via: "hub".into(), idle, ..relay(9, "hub", true, 20) };
-    assert!(relays.next_actions(now + IDLE_TIMEOUT * 2, &many, &[link(IDLE_TIMEOUT / 2)], &nobody()).is_empty());
+    let link = |idle| Relay {
+        datacenter: "s7".into(),
+        via: "hub".into(),
+        idle,
+        ..relay(9, "hub", true, 20)
+    };
+    assert!(
+        relays
+            .next_actions(
+                now + IDLE_TIMEOUT * 2,
+                &many,
+                &[link(IDLE_TIMEOUT / 2)],
+                &nobody()
+            )
+            .is_empty()
+    );
     assert_eq!(
-        relays.next_actions(now + IDLE_TIMEOUT * 3, &many, &[link(IDLE_TIMEOUT)], &nobody()),
+        relays.next_actions(
+            now + IDLE_TIMEOUT * 3,
+            &many,
+            &[link(IDLE_TIMEOUT)],
+            &nobody()
+        ),
         [RelayAction::Retire(9)]
     );
 }
@@ -312,9 +498,15 @@ fn of_many_datacenters_only_those_asked_for_are_linked() {
 fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
     let now = start();
     let both = table(&[("b", 20, 2), ("c", 40, 2)]);
-    let silent = Relay { silent: true, ..relay(1, "b", true, 20) };
+    let silent = Relay {
+        silent: true,
+        ..relay(1, "b", true, 20)
+    };
     let mut a = relays("a");
-    assert_eq!(dials(&a.next_actions(now, &both, std::slice::from_ref(&silent), &nobody())), ["c"]);
+    assert_eq!(
+        dials(&a.next_actions(now, &both, std::slice::from_ref(&silent), &nobody())),
+        ["c"]
+    );
 
     let number = a.attempts;
     a.connected("m", number);
@@ -323,20 +515,50 @@ fn a_path_is_made_beside_what_is_silent_and_not_over_and_over() {
 
     let back = [relay(1, "b", true, 20), relay(2, "c", true, 40)];
     assert_eq!(a.next_actions(now + ms(200), &both, &back, &nobody()), []);
-    assert_eq!(a.next_actions(now + ms(1300), &both, &back, &nobody()), [RelayAction::Retire(2)]);
     assert_eq!(
-        a.next_actions(now + ms(1400), &both, std::slice::from_ref(&silent), &nobody()),
+        a.next_actions(now + ms(1300), &both, &back, &nobody()),
+        [RelayAction::Retire(2)]
+    );
+    assert_eq!(
+        a.next_actions(
+            now + ms(1400),
+            &both,
+            std::slice::from_ref(&silent),
+            &nobody()
+        ),
         [],
         "rarer the more there were"
     );
-    assert_eq!(dials(&a.next_actions(now + ms(4400), &both, std::slice::from_ref(&silent), &nobody())), ["c"]);
+    assert_eq!(
+        dials(&a.next_actions(
+            now + ms(4400),
+            &both,
+            std::slice::from_ref(&silent),
+            &nobody()
+        )),
+        ["c"]
+    );
 
     // The relay's own link may be silent as well, and there may be no other.
     let b = BTreeSet::from(["b".to_owned()]);
-    assert_eq!(dials(&relays("a").next_actions(now, &both, &[relay(1, "b", true, 20)], &b)), ["c"]);
-    assert_eq!(relays("a").next_actions(now, &table(&[("b", 20, 2)]), &[silent], &nobody()), []);
     assert_eq!(
-        relays("z").next_actions(now, &both, &[Relay { silent: true, ..relay(1, "b", false, 20) }], &nobody()),
+        dials(&relays("a").next_actions(now, &both, &[relay(1, "b", true, 20)], &b)),
+        ["c"]
+    );
+    assert_eq!(
+        relays("a").next_actions(now, &table(&[("b", 20, 2)]), &[silent], &nobody()),
+        []
+    );
+    assert_eq!(
+        relays("z").next_actions(
+            now,
+            &both,
+            &[Relay {
+                silent: true,
+                ..relay(1, "b", false, 20)
+            }],
+            &nobody()
+        ),
         []
     );
 }
@@ -348,16 +570,27 @@ fn a_path_is_made_beside_a_direct_link_that_is_silent() {
     let m = BTreeSet::from(["m".to_owned()]);
     let mut a = relays("z");
     assert_eq!(a.next_actions(now, &routes, &[], &nobody()), []);
-    assert_eq!(dials(&a.next_actions(now + ms(100), &routes, &[], &m)), ["c"]);
+    assert_eq!(
+        dials(&a.next_actions(now + ms(100), &routes, &[], &m)),
+        ["c"]
+    );
     let number = a.attempts;
     a.connected("m", number);
     let relayed = [relay(2, "c", true, 40)];
     assert_eq!(a.next_actions(now + ms(200), &routes, &relayed, &m), []);
-    assert_eq!(a.next_actions(now + ms(3000), &routes, &relayed, &nobody()), [], "it must last");
-    assert_eq!(a.next_actions(now + ms(3300), &routes, &relayed, &nobody()), [RelayAction::Retire(2)]);
+    assert_eq!(
+        a.next_actions(now + ms(3000), &routes, &relayed, &nobody()),
+        [],
+        "it must last"
+    );
+    assert_eq!(
+        a.next_actions(now + ms(3300), &routes, &relayed, &nobody()),
+        [RelayAction::Retire(2)]
+    );
 }
 
-/// Simulates one end for some minutes, while paths come and go, links fall silent or break, and dials succeed, fail or get no result.
+/// Simulates one end for some minutes, while paths come and go, links fall silent or break, and
+/// dials succeed, fail or get no result.
 fn simulate(seed: u64, own: &str) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut machine = relays(own);
@@ -369,7 +602,10 @@ fn simulate(seed: u64, own: &str) {
     for step in 0..1000 {
         now += ms(rng.random_range(10..500));
         if rng.random_bool(0.1) {
-            let mut paths = vec![("b", rng.random_range(10..200), 2), ("c", rng.random_range(10..200), 3)];
+            let mut paths = vec![
+                ("b", rng.random_range(10..200), 2),
+                ("c", rng.random_range(10..200), 3),
+            ];
             paths.retain(|_| rng.random_bool(0.8));
             paths.sort_by_key(|(_, cost, _)| *cost);
             if rng.random_bool(0.2) {
@@ -384,7 +620,11 @@ fn simulate(seed: u64, own: &str) {
         for link in &mut links {
             link.silent = rng.random_bool(0.05);
         }
-        let silent = ["b", "c", "m"].into_iter().filter(|_| rng.random_bool(0.05)).map(str::to_owned).collect();
+        let silent = ["b", "c", "m"]
+            .into_iter()
+            .filter(|_| rng.random_bool(0.05))
+            .map(str::to_owned)
+            .collect();
 
         let actions = machine.next_actions(now, &routes, &links, &silent);
         machine.check_invariants();
@@ -393,9 +633,15 @@ fn simulate(seed: u64, own: &str) {
         for action in actions {
             match action {
                 RelayAction::Dial { via, attempt, .. } => {
-                    let is_relay = routes["m"].iter().any(|route| route.via == via && route.hops > 1);
+                    let is_relay = routes["m"]
+                        .iter()
+                        .any(|route| route.via == via && route.hops > 1);
                     assert!(is_relay, "seed {seed}: {via} does not relay");
-                    assert_eq!(machine.error(now, "m", &via), None, "seed {seed}: {via} is in backoff");
+                    assert_eq!(
+                        machine.error(now, "m", &via),
+                        None,
+                        "seed {seed}: {via} is in backoff"
+                    );
                     dial_count += 1;
                     match rng.random_range(0..4) {
                         0 => machine.failed(now, "m", attempt, "refused".into()),
@@ -407,8 +653,12 @@ fn simulate(seed: u64, own: &str) {
                     }
                 }
                 RelayAction::Retire(conn) => {
-                    let link = links.remove(links.iter().position(|link| link.conn == conn).unwrap());
-                    assert!(link.ours || own < "m", "seed {seed}: the greater end closed a link of the other");
+                    let link =
+                        links.remove(links.iter().position(|link| link.conn == conn).unwrap());
+                    assert!(
+                        link.ours || own < "m",
+                        "seed {seed}: the greater end closed a link of the other"
+                    );
                 }
             }
             machine.check_invariants();

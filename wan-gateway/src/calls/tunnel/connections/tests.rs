@@ -28,14 +28,21 @@ async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
         handshake_time: None,
         chain: Vec::new(),
     };
-    let near = Tcp::start(near, peer(true), &settings, &tasks, &stop).await.unwrap();
-    let far = Tcp::start(far, peer(false), &settings, &tasks, &stop).await.unwrap();
+    let near = Tcp::start(near, peer(true), &settings, &tasks, &stop)
+        .await
+        .unwrap();
+    let far = Tcp::start(far, peer(false), &settings, &tasks, &stop)
+        .await
+        .unwrap();
     (Transport::Tcp(Box::new(near)), far)
 }
 
 async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
     let (near, far) = pipe(kind).await;
-    (Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)), far)
+    (
+        Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)),
+        far,
+    )
 }
 
 /// Adds a connection for flows, and returns its other end.
@@ -44,7 +51,14 @@ async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
     let datacenter = "dc2".to_owned();
     let stream_permits = Arc::new(Semaphore::new(1));
     let (serving, busy, traffic) = Default::default();
-    peer.connections.push(Arc::new(Connection { transport, datacenter, stream_permits, serving, busy, traffic }));
+    peer.connections.push(Arc::new(Connection {
+        transport,
+        datacenter,
+        stream_permits,
+        serving,
+        busy,
+        traffic,
+    }));
     far
 }
 
@@ -66,33 +80,55 @@ fn routes(up: &[Arc<Link>]) -> Arc<Routes> {
 
 #[tokio::test]
 async fn flows_leave_a_silent_link_once_another_one_answers() {
-    let ((one, _far), (two, _further)) = (link(1, TransportKind::Quic).await, link(2, TransportKind::Tcp).await);
+    let ((one, _far), (two, _further)) = (
+        link(1, TransportKind::Quic).await,
+        link(2, TransportKind::Tcp).await,
+    );
     one.set_state(State::Up);
     let table = ArcSwap::new(routes(std::slice::from_ref(&one)));
     let mut left = pin!(replaceable(&one, &table));
     assert!(left.as_mut().now_or_never().is_none(), "it answers");
     one.set_state(State::Suspected);
-    assert!(left.as_mut().now_or_never().is_none(), "there is no other link");
+    assert!(
+        left.as_mut().now_or_never().is_none(),
+        "there is no other link"
+    );
     two.set_state(State::Up);
     table.swap(routes(&[Arc::clone(&one), two])).retire();
-    timeout(Duration::from_secs(60), left).await.expect("they stay");
+    timeout(Duration::from_secs(60), left)
+        .await
+        .expect("they stay");
     one.set_state(State::Lost);
     let alone = ArcSwap::new(routes(&[]));
-    timeout(Duration::from_secs(60), replaceable(&one, &alone)).await.expect("they stay on a lost link");
+    timeout(Duration::from_secs(60), replaceable(&one, &alone))
+        .await
+        .expect("they stay on a lost link");
 }
 
 #[tokio::test]
 async fn udp_is_lost_where_links_over_tcp_still_answer() {
-    let ((quic, _far), (tcp, _further)) = (link(1, TransportKind::Quic).await, link(2, TransportKind::Tcp).await);
+    let ((quic, _far), (tcp, _further)) = (
+        link(1, TransportKind::Quic).await,
+        link(2, TransportKind::Tcp).await,
+    );
     let table = routes(&[Arc::clone(&quic), Arc::clone(&tcp)]);
     let is_lost = |states: [State; 2]| {
-        [&quic, &tcp].into_iter().zip(states).for_each(|(link, state)| link.set_state(state));
+        [&quic, &tcp]
+            .into_iter()
+            .zip(states)
+            .for_each(|(link, state)| link.set_state(state));
         table.answer_without_udp("dc2")
     };
     quic.doubt(quic.conn.progress());
-    assert!(!is_lost([State::Up, State::Up]), "one late answer proves nothing");
+    assert!(
+        !is_lost([State::Up, State::Up]),
+        "one late answer proves nothing"
+    );
     assert!(is_lost([State::Suspected, State::Up]));
-    assert!(!is_lost([State::Suspected, State::Suspected]), "nothing gets through");
+    assert!(
+        !is_lost([State::Suspected, State::Suspected]),
+        "nothing gets through"
+    );
 }
 
 #[tokio::test]
@@ -106,9 +142,17 @@ async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
             peer.desired_connections(now, TransportKind::Tcp, true),
             (count < MAX_TCP_CONNECTIONS).then_some(MAX_TCP_CONNECTIONS)
         );
-        assert_eq!(peer.desired_connections(now, TransportKind::Tcp, false), None);
-        let enough = peer.desired_connections(now, TransportKind::Quic, false).expect("flows stay on TCP");
-        assert!(peer.best(enough).is_none(), "the dial is skipped beside {count} connections");
+        assert_eq!(
+            peer.desired_connections(now, TransportKind::Tcp, false),
+            None
+        );
+        let enough = peer
+            .desired_connections(now, TransportKind::Quic, false)
+            .expect("flows stay on TCP");
+        assert!(
+            peer.best(enough).is_none(),
+            "the dial is skipped beside {count} connections"
+        );
         assert_eq!(
             peer.desired_connections(now + REDIAL_DELAY / 2, TransportKind::Quic, true),
             None,
@@ -117,14 +161,20 @@ async fn udp_is_tried_again_however_many_connections_there_are_over_tcp() {
         now += REDIAL_DELAY;
     }
     ends.push(add(&mut peer, TransportKind::Quic).await);
-    assert!(peer.best(1).is_some_and(|best| best.transport.kind().is_quic()));
+    assert!(
+        peer.best(1)
+            .is_some_and(|best| best.transport.kind().is_quic())
+    );
 }
 
 #[test]
 fn a_connection_is_given_up_sooner_where_only_udp_is_lost() {
     let ms = Duration::from_millis;
     let rtt = Duration::from_millis(80);
-    assert!(!is_dead(ms(1200), rtt, Some(ms(0))), "a keepalive may be under way");
+    assert!(
+        !is_dead(ms(1200), rtt, Some(ms(0))),
+        "a keepalive may be under way"
+    );
     assert!(is_dead(ms(1250), rtt, Some(LIVENESS_INTERVAL)) && !is_dead(ms(1250), rtt, None));
     assert!(!is_dead(ms(2500), rtt, None) && is_dead(ms(2501), rtt, None));
 }
@@ -137,13 +187,18 @@ fn a_link_that_is_still_up_in_a_blackout_closes_no_connection() {
     let closed = |progress: fn(u32) -> u32| {
         let mut links = Silence::new(began);
         (0..).find(|poll| {
-            let without_udp = links.measure(began + LIVENESS_INTERVAL * *poll, progress(*poll).into());
+            let without_udp =
+                links.measure(began + LIVENESS_INTERVAL * *poll, progress(*poll).into());
             is_dead(LIVENESS_INTERVAL * *poll, rtt, Some(without_udp))
         })
     };
     assert_eq!(closed(|poll| poll), Some(5), "only UDP is lost");
     assert_eq!(closed(|poll| poll.min(1)), Some(11));
-    assert_eq!(closed(|poll| if poll < 5 { 9 } else { 4 }), Some(11), "a link was removed");
+    assert_eq!(
+        closed(|poll| if poll < 5 { 9 } else { 4 }),
+        Some(11),
+        "a link was removed"
+    );
 }
 
 /// A stream on which `after` arrived with the head, and its connection.
@@ -152,7 +207,9 @@ async fn stream(after: &[u8]) -> (Outgoing, Incoming, impl Sized + use<>) {
     let (send, recv) = near.open_bi().await.unwrap();
     let mut out = Outgoing::new(send, 0, Arc::default());
     let head = frame::request_head(tunnel::OPEN, &HeaderMap::new()).unwrap();
-    out.write(&mut [Bytes::from([&head[..], after].concat())]).await.unwrap();
+    out.write(&mut [Bytes::from([&head[..], after].concat())])
+        .await
+        .unwrap();
     let (back, arriving) = far.accept_bi().await.unwrap();
     let mut incoming = Incoming::new(RecvHalf::Tcp(arriving), Arc::default());
     assert!(matches!(incoming.next().await, Ok(Some(Item::Head { .. }))));
@@ -160,29 +217,57 @@ async fn stream(after: &[u8]) -> (Outgoing, Incoming, impl Sized + use<>) {
 }
 
 async fn data(body: &mut Body) -> Bytes {
-    timeout(Duration::from_secs(60), body.frame()).await.unwrap().unwrap().unwrap().into_data().unwrap()
+    timeout(Duration::from_secs(60), body.frame())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .into_data()
+        .unwrap()
 }
 
 #[tokio::test]
 async fn a_frame_is_forwarded_whole_unless_its_rest_is_late() {
-    let frames = ["select 1", "commit"].map(|text| frame::data(text.into()).concat()).concat();
+    let frames = ["select 1", "commit"]
+        .map(|text| frame::data(text.into()).concat())
+        .concat();
     let (first_part, rest) = frames.split_at(11);
     let (mut out, incoming, _connection) = stream(first_part).await;
-    let mut body = pass::body(incoming, Box::pin(std::future::pending()), std::future::pending::<()>);
-    assert!(body.frame().now_or_never().is_none(), "a part was forwarded");
-    out.write(&mut [Bytes::copy_from_slice(&rest[..rest.len() - 3])]).await.unwrap();
-    assert_eq!(data(&mut body).await, "select 1com", "it does not wait for the next frame");
+    let mut body = pass::body(
+        incoming,
+        Box::pin(std::future::pending()),
+        std::future::pending::<()>,
+    );
+    assert!(
+        body.frame().now_or_never().is_none(),
+        "a part was forwarded"
+    );
+    out.write(&mut [Bytes::copy_from_slice(&rest[..rest.len() - 3])])
+        .await
+        .unwrap();
+    assert_eq!(
+        data(&mut body).await,
+        "select 1com",
+        "it does not wait for the next frame"
+    );
 
     let (_out, incoming, _connection) = stream(first_part).await;
-    let mut body = pass::body(incoming, Box::pin(std::future::pending()), || std::future::ready(()));
+    let mut body = pass::body(incoming, Box::pin(std::future::pending()), || {
+        std::future::ready(())
+    });
     assert_eq!(data(&mut body).await, "select");
 }
 
 #[tokio::test]
 async fn available_chunks_are_written_as_one_frame_before_the_end() {
     let (out, mut incoming, _connection) = stream(&[]).await;
-    let chunks = ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
-    pass::write(Body::new(StreamBody::new(futures::stream::iter(chunks))), out).await;
+    let chunks =
+        ["sel", "", "ect 1"].map(|text| Ok::<_, Status>(http_body::Frame::data(Bytes::from(text))));
+    pass::write(
+        Body::new(StreamBody::new(futures::stream::iter(chunks))),
+        out,
+    )
+    .await;
     assert!(matches!(incoming.next().await, Ok(Some(Item::Data(data))) if data == "select 1"));
     assert!(matches!(incoming.next().await, Ok(None)));
 }
@@ -193,24 +278,51 @@ async fn the_first_connection_wins() {
     let never = Duration::MAX;
     let silent = std::future::pending::<Result<&str, ConnectError>>;
     let connects = |name| async move { Ok(name) };
-    let fails = |reason: &'static str| async move { Err::<&str, _>(ConnectError::Setup(reason.into())) };
-    assert_eq!(first_to_connect(connects("quic"), silent(), never).await.unwrap(), "quic");
-    assert_eq!(first_to_connect(silent(), connects("tcp"), at_once).await.unwrap(), "tcp");
-    assert_eq!(first_to_connect(fails("refused"), connects("tcp"), never).await.unwrap(), "tcp");
+    let fails =
+        |reason: &'static str| async move { Err::<&str, _>(ConnectError::Setup(reason.into())) };
+    assert_eq!(
+        first_to_connect(connects("quic"), silent(), never)
+            .await
+            .unwrap(),
+        "quic"
+    );
+    assert_eq!(
+        first_to_connect(silent(), connects("tcp"), at_once)
+            .await
+            .unwrap(),
+        "tcp"
+    );
+    assert_eq!(
+        first_to_connect(fails("refused"), connects("tcp"), never)
+            .await
+            .unwrap(),
+        "tcp"
+    );
     let (failed, notified) = tokio::sync::oneshot::channel();
-    let late = async { notified.await.map(|()| "quic").map_err(|_| ConnectError::PeerDidNotDial) };
+    let late = async {
+        notified
+            .await
+            .map(|()| "quic")
+            .map_err(|_| ConnectError::PeerDidNotDial)
+    };
     let refused = async {
         failed.send(()).unwrap();
         Err(ConnectError::Setup("refused".into()))
     };
-    assert_eq!(first_to_connect(late, refused, at_once).await.unwrap(), "quic");
+    assert_eq!(
+        first_to_connect(late, refused, at_once).await.unwrap(),
+        "quic"
+    );
     let error = first_to_connect(fails("refused"), fails("closed"), never).await;
     assert_eq!(error.unwrap_err().to_string(), "refused; closed");
 }
 
 #[test]
 fn more_connections_get_no_more_refusals() {
-    assert_eq!([0, 1, MAX_CONNECTIONS].map(|connections| refusal_delay(connections).as_millis()), [1, 1, 16]);
+    assert_eq!(
+        [0, 1, MAX_CONNECTIONS].map(|connections| refusal_delay(connections).as_millis()),
+        [1, 1, 16]
+    );
 }
 
 /// TCP connections stay open when UDP works again, but new flows use the QUIC connection.

@@ -21,7 +21,9 @@ fn pause(time: Duration) {
 }
 
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, work).await.expect("it happens")
+    tokio::time::timeout(TEST_TIMEOUT, work)
+        .await
+        .expect("it happens")
 }
 
 /// Subscriptions that arrive at the other datacenter.
@@ -48,19 +50,33 @@ impl Server {
 impl Events {
     /// Returns once the gateway has read the event.
     async fn send(&self, reset: bool, complete: bool, change: Change) {
-        let event = ViewEvent { index: 1, reset, complete, change: Some(change) }.encode_to_vec();
+        let event = ViewEvent {
+            index: 1,
+            reset,
+            complete,
+            change: Some(change),
+        }
+        .encode_to_vec();
         let length = u32::try_from(event.len()).unwrap().to_be_bytes();
-        self.0.try_send([&[0][..], &length, &event].concat().into()).unwrap();
+        self.0
+            .try_send([&[0][..], &length, &event].concat().into())
+            .unwrap();
         // Fails if the gateway has closed the stream.
         drop(soon(self.0.reserve_many(self.0.max_capacity())).await);
     }
 
     async fn snapshot(&self, reset: bool, complete: bool) {
-        self.send(reset, complete, Change::Names(NamesChange::default())).await;
+        self.send(reset, complete, Change::Names(NamesChange::default()))
+            .await;
     }
 
     async fn heartbeat(&self, last_contact_ms: u64) {
-        self.send(false, false, Change::Heartbeat(Heartbeat { last_contact_ms })).await;
+        self.send(
+            false,
+            false,
+            Change::Heartbeat(Heartbeat { last_contact_ms }),
+        )
+        .await;
     }
 }
 
@@ -71,14 +87,29 @@ fn gateway() -> (ViewMultiplexer, Server) {
         assert!(request_body.try_send(respond).is_ok());
         async move { Ok(response.await.unwrap()) }
     });
-    let bounds = Bounds { topics: 1, subscribers: 4, bytes: 1 << 20 };
-    let views = ViewMultiplexer::with_clock(away, None, bounds, Tasks::new(), CancellationToken::new(), || NOW.get());
+    let bounds = Bounds {
+        topics: 1,
+        subscribers: 4,
+        bytes: 1 << 20,
+    };
+    let views = ViewMultiplexer::with_clock(
+        away,
+        None,
+        bounds,
+        Tasks::new(),
+        CancellationToken::new(),
+        || NOW.get(),
+    );
     (views, Server(requested_at))
 }
 
 async fn subscribe(views: &ViewMultiplexer) -> Response {
     let mut request = http::Request::new(Body::new(Full::new(Bytes::from_static(b"\0\0\0\0\0"))));
-    Meta { datacenter: Some("dc2".into()), ..Meta::default() }.write(request.headers_mut());
+    Meta {
+        datacenter: Some("dc2".into()),
+        ..Meta::default()
+    }
+    .write(request.headers_mut());
     let answer = soon(views.call(request)).await;
     assert!(Status::from_header_map(answer.headers()).is_none());
     answer
@@ -108,7 +139,12 @@ async fn a_new_subscriber_learns_how_stale_the_server_is() {
 #[tokio::test]
 async fn a_response_that_waited_through_a_pause_is_requested_again() {
     let (views, mut server) = gateway();
-    let both = async { (server.accept(TEST_TIMEOUT).await, server.accept(Duration::ZERO).await) };
+    let both = async {
+        (
+            server.accept(TEST_TIMEOUT).await,
+            server.accept(Duration::ZERO).await,
+        )
+    };
     let (answer, (late, timely)) = tokio::join!(subscribe(&views), both);
     assert!(late.0.is_closed() && !timely.0.is_closed());
     assert_eq!(last_known(answer.headers()), None);
@@ -126,7 +162,11 @@ async fn events_that_waited_through_a_pause_confirm_nothing() {
     assert_eq!(age().await, Some(TEST_TIMEOUT));
     let events = server.accept(Duration::ZERO).await;
     events.snapshot(true, false).await;
-    assert_eq!(age().await, Some(TEST_TIMEOUT), "subscribers still get the old snapshot");
+    assert_eq!(
+        age().await,
+        Some(TEST_TIMEOUT),
+        "subscribers still get the old snapshot"
+    );
     events.snapshot(false, true).await;
     assert_eq!(age().await, None);
 }
@@ -137,13 +177,25 @@ fn views_of_one_datacenter_have_their_part_of_the_memory() {
     let max = 8 << 20;
     assert!(memory.change("dc3", 0, 2 << 20, max).is_none());
     let refused = memory.change("dc3", 0, 1, max).unwrap();
-    assert!(refused.message().contains("views of dc3 take up the 2 MiB"), "{refused}");
+    assert!(
+        refused.message().contains("views of dc3 take up the 2 MiB"),
+        "{refused}"
+    );
     for other in ["dc2", "dc4"] {
-        assert!(memory.change(other, 0, 2 << 20, max).is_none(), "{other} has its own");
+        assert!(
+            memory.change(other, 0, 2 << 20, max).is_none(),
+            "{other} has its own"
+        );
     }
-    assert!(memory.change("dc3", 1, 0, max).is_none() && memory.change("dc3", 2 << 20, 1 << 20, max).is_none());
+    assert!(
+        memory.change("dc3", 1, 0, max).is_none()
+            && memory.change("dc3", 2 << 20, 1 << 20, max).is_none()
+    );
     assert!(memory.change("dc5", 0, 2 << 20, max).is_none());
-    assert!(memory.change("dc6", 0, (1 << 20) + 1, max).is_some(), "all there is");
+    assert!(
+        memory.change("dc6", 0, (1 << 20) + 1, max).is_some(),
+        "all there is"
+    );
     for (datacenter, bytes) in [("dc2", 2), ("dc4", 2), ("dc3", 1), ("dc5", 2)] {
         memory.change(datacenter, bytes << 20, 0, max);
     }

@@ -37,14 +37,16 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 /// Delay between rounds over all addresses.
 const ROUND_DELAY: Duration = Duration::from_millis(500);
-/// Head starts in the first round: of QUIC over TCP, of both over a proxy, and of each address over the next.
+/// Head starts in the first round: of QUIC over TCP, of both over a proxy, and of each address over
+/// the next.
 const TCP_DELAY: Duration = Duration::from_millis(300);
 const PROXY_DELAY: Duration = Duration::from_millis(500);
 const ADDRESS_DELAY: Duration = Duration::from_millis(150);
 /// Most addresses tried.
 const MAX_DIALLED_ADDRESSES: usize = 16;
 
-/// Key requests of a new datacenter, in the order of [`Kind::ALL`], and then that of the command line.
+/// Key requests of a new datacenter, in the order of [`Kind::ALL`], and then that of the command
+/// line.
 #[derive(Debug)]
 pub struct Keys(pub Vec<KeyRequest>);
 
@@ -52,7 +54,11 @@ impl Keys {
     /// Generates keys, or reuses those of an attempt whose response was lost.
     pub fn new(saved: Option<&[String]>) -> Result<Self, JoinError> {
         let of = |i: usize| saved.and_then(|k| k.get(i)).map(String::as_str);
-        Ok(Self((0..=Kind::ALL.len()).map(|i| KeyRequest::new(of(i))).collect::<Result<_, _>>()?))
+        Ok(Self(
+            (0..=Kind::ALL.len())
+                .map(|i| KeyRequest::new(of(i)))
+                .collect::<Result<_, _>>()?,
+        ))
     }
 
     /// The key of the command line.
@@ -83,15 +89,22 @@ struct RedeemAttempt {
     request: Vec<u8>,
 }
 
-type AttemptFuture<'a> = BoxFuture<'a, (TransportKind, String, Result<(JoinGrant, String), RedeemError>)>;
+type AttemptFuture<'a> = BoxFuture<
+    'a,
+    (
+        TransportKind,
+        String,
+        Result<(JoinGrant, String), RedeemError>,
+    ),
+>;
 
 /// Calls [`redeem_through`] without a proxy.
 pub async fn redeem(token: &Token, datacenter: &str, keys: &Keys) -> Result<JoinGrant, JoinError> {
     Box::pin(redeem_through(token, datacenter, keys, None)).await
 }
 
-/// Has the keys signed by a gateway named in the token, over the first transport that works: QUIC, TCP or the proxy. `datacenter`: name of
-/// this datacenter.
+/// Has the keys signed by a gateway named in the token, over the first transport that works: QUIC,
+/// TCP or the proxy. `datacenter`: name of this datacenter.
 pub async fn redeem_through(
     token: &Token,
     datacenter: &str,
@@ -100,10 +113,13 @@ pub async fn redeem_through(
 ) -> Result<JoinGrant, JoinError> {
     let tls = causeway_certs::tls_config::join::client(token.pin()?, &token.issuer, &token.domain)
         .map_err(|e| JoinError::Answer(e.to_string()))?;
-    let crypto = QuicClientConfig::try_from(Arc::clone(&tls)).map_err(|e| JoinError::Answer(e.to_string()))?;
+    let crypto = QuicClientConfig::try_from(Arc::clone(&tls))
+        .map_err(|e| JoinError::Answer(e.to_string()))?;
     let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
     let mut transport = quinn::TransportConfig::default();
-    transport.max_concurrent_bidi_streams(VarInt::from_u32(0)).max_concurrent_uni_streams(VarInt::from_u32(0));
+    transport
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(0));
     quic.transport_config(Arc::new(transport));
 
     // TCP may work even without a UDP socket.
@@ -113,12 +129,25 @@ pub async fn redeem_through(
     let request = JoinRequest {
         secret: token.secret().to_vec(),
         datacenter: datacenter.to_owned(),
-        requests: keys.0.iter().take(Kind::ALL.len()).map(|k| k.csr.clone()).collect(),
-        cli_request: keys.command_line().map(|k| k.csr.clone()).unwrap_or_default(),
+        requests: keys
+            .0
+            .iter()
+            .take(Kind::ALL.len())
+            .map(|k| k.csr.clone())
+            .collect(),
+        cli_request: keys
+            .command_line()
+            .map(|k| k.csr.clone())
+            .unwrap_or_default(),
     }
     .encode_to_vec();
-    let setup =
-        RedeemAttempt { endpoint, quic, tls, name: format!("gateway.{}.{}", token.issuer, token.domain), request };
+    let setup = RedeemAttempt {
+        endpoint,
+        quic,
+        tls,
+        name: format!("gateway.{}.{}", token.issuer, token.domain),
+        request,
+    };
 
     let until = Instant::now() + TOTAL_TIMEOUT;
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
@@ -131,7 +160,8 @@ pub async fn redeem_through(
                 if let Ok(endpoint) = &setup.endpoint {
                     endpoint.close(VarInt::from_u32(0), b"");
                     // Lets the last acknowledgement go out.
-                    let _ = tokio::time::timeout(Duration::from_millis(300), endpoint.wait_idle()).await;
+                    let _ = tokio::time::timeout(Duration::from_millis(300), endpoint.wait_idle())
+                        .await;
                 }
 
                 // Gateways of one datacenter do not link to each other.
@@ -155,7 +185,10 @@ pub async fn redeem_through(
         tokio::time::sleep(ROUND_DELAY).await;
     }
 
-    let all: Vec<String> = failed.into_iter().map(|(what, reason)| format!("{what}: {reason}")).collect();
+    let all: Vec<String> = failed
+        .into_iter()
+        .map(|(what, reason)| format!("{what}: {reason}"))
+        .collect();
     Err(JoinError::Unreachable(all.join("; ")))
 }
 
@@ -170,7 +203,8 @@ async fn round(
 ) -> Result<Option<(JoinGrant, String)>, JoinError> {
     let mut resolved: Vec<(String, SocketAddr)> = Vec::new();
     for address in &token.addresses {
-        match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await {
+        match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(address.as_str())).await
+        {
             Ok(Ok(found)) => resolved.extend(found.map(|addr| (address.clone(), addr))),
             Ok(Err(e)) => {
                 failed.insert(address.clone(), format!("the name is not known here ({e})"));
@@ -191,11 +225,26 @@ async fn round(
     };
     let mut attempts: FuturesUnordered<AttemptFuture<'_>> = FuturesUnordered::new();
     for (i, (address, addr)) in resolved.iter().enumerate() {
-        attempts.push(attempt(delay(Duration::ZERO, i), TransportKind::Quic, address, setup.by_quic(*addr)));
-        attempts.push(attempt(delay(TCP_DELAY, i), TransportKind::Tcp, address, setup.by_tcp(*addr)));
+        attempts.push(attempt(
+            delay(Duration::ZERO, i),
+            TransportKind::Quic,
+            address,
+            setup.by_quic(*addr),
+        ));
+        attempts.push(attempt(
+            delay(TCP_DELAY, i),
+            TransportKind::Tcp,
+            address,
+            setup.by_tcp(*addr),
+        ));
     }
     if let Some(proxy) = proxy {
-        for (i, address) in token.addresses.iter().filter(|a| proxy.serves(a)).enumerate() {
+        for (i, address) in token
+            .addresses
+            .iter()
+            .filter(|a| proxy.serves(a))
+            .enumerate()
+        {
             attempts.push(attempt(
                 delay(PROXY_DELAY, i),
                 TransportKind::Proxy,
@@ -232,8 +281,13 @@ fn attempt<'a>(
     Box::pin(async move {
         tokio::time::sleep(after).await;
         let result = match tokio::time::timeout(ATTEMPT_TIMEOUT, work).await {
-            Ok(result) => result.and_then(|reply| granted(reply, path)).map(|granted| (granted, address.clone())),
-            Err(_) => Err(RedeemError::Unreachable(format!("no answer within {} s", ATTEMPT_TIMEOUT.as_secs()))),
+            Ok(result) => result
+                .and_then(|reply| granted(reply, path))
+                .map(|granted| (granted, address.clone())),
+            Err(_) => Err(RedeemError::Unreachable(format!(
+                "no answer within {} s",
+                ATTEMPT_TIMEOUT.as_secs()
+            ))),
         };
         (path, address, result)
     })
@@ -241,23 +295,36 @@ fn attempt<'a>(
 
 fn granted(reply: JoinReply, path: TransportKind) -> Result<JoinGrant, RedeemError> {
     match reply.refusal() {
-        Refusal::None if reply.certificates.len() == Kind::ALL.len() && !reply.authorities.is_empty() => {
+        Refusal::None
+            if reply.certificates.len() == Kind::ALL.len() && !reply.authorities.is_empty() =>
+        {
             Ok(JoinGrant {
                 certificates: reply.certificates,
                 cli_certificate: Some(reply.cli_certificate).filter(|pem| !pem.is_empty()),
                 authorities: reply.authorities,
                 peers: reply.peers,
                 path: path.as_str(),
-                clock_skew_ms: (reply.unix_ms > 0)
-                    .then(|| reply.unix_ms.cast_signed().saturating_sub(unix_ms(SystemTime::now()).cast_signed())),
-                access: (!reply.primary.is_empty())
-                    .then_some(Access { primary: reply.primary, default_policy: reply.default_policy }),
+                clock_skew_ms: (reply.unix_ms > 0).then(|| {
+                    reply
+                        .unix_ms
+                        .cast_signed()
+                        .saturating_sub(unix_ms(SystemTime::now()).cast_signed())
+                }),
+                access: (!reply.primary.is_empty()).then_some(Access {
+                    primary: reply.primary,
+                    default_policy: reply.default_policy,
+                }),
                 tokens: reply.tokens.into_iter().map(Secret).collect(),
             })
         }
-        Refusal::None => Err(RedeemError::Final(JoinError::Answer("certificates are missing in it".to_owned()))),
+        Refusal::None => Err(RedeemError::Final(JoinError::Answer(
+            "certificates are missing in it".to_owned(),
+        ))),
         Refusal::Busy => Err(RedeemError::Unreachable(reply.text)),
-        refusal => Err(RedeemError::Final(JoinError::Refused { refusal, text: reply.text })),
+        refusal => Err(RedeemError::Final(JoinError::Refused {
+            refusal,
+            text: reply.text,
+        })),
     }
 }
 
@@ -267,8 +334,13 @@ fn decoded(bytes: &[u8]) -> Result<JoinReply, RedeemError> {
 
 impl RedeemAttempt {
     async fn by_quic(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        let endpoint = self.endpoint.as_ref().map_err(|e| unreachable(format!("no UDP socket can be opened: {e}")))?;
-        let connecting = endpoint.connect_with(self.quic.clone(), addr, &self.name).map_err(unreachable)?;
+        let endpoint = self
+            .endpoint
+            .as_ref()
+            .map_err(|e| unreachable(format!("no UDP socket can be opened: {e}")))?;
+        let connecting = endpoint
+            .connect_with(self.quic.clone(), addr, &self.name)
+            .map_err(unreachable)?;
         let conn = connecting.await.map_err(|e| match &e {
             ConnectionError::TimedOut => unreachable("no response over UDP"),
             other => failed(other.clone().into()),
@@ -277,19 +349,25 @@ impl RedeemAttempt {
         let (mut send, mut recv) = conn.open_bi().await.map_err(|e| closed(&e))?;
         send.write_all(&self.request).await.map_err(unreachable)?;
         send.finish().map_err(unreachable)?;
-        let bytes = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(|e| match &e {
-            quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(lost)) => closed(lost),
-            _ => unreachable(&e),
-        })?;
+        let bytes = recv
+            .read_to_end(MAX_RESPONSE_BYTES)
+            .await
+            .map_err(|e| match &e {
+                quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(lost)) => closed(lost),
+                _ => unreachable(&e),
+            })?;
         decoded(&bytes)
     }
 
     async fn by_tcp(&self, addr: SocketAddr) -> Result<JoinReply, RedeemError> {
-        self.exchange(connect(addr).await.map_err(unreachable)?).await
+        self.exchange(connect(addr).await.map_err(unreachable)?)
+            .await
     }
 
     async fn by_proxy(&self, proxy: &Proxy, address: &str) -> Result<JoinReply, RedeemError> {
-        let (stream, _) = connect_through_proxy(proxy, address).await.map_err(failed)?;
+        let (stream, _) = connect_through_proxy(proxy, address)
+            .await
+            .map_err(failed)?;
         self.exchange(stream).await
     }
 
@@ -302,8 +380,14 @@ impl RedeemAttempt {
             return Err(unreachable("the server at this address is not a gateway"));
         }
 
-        write_message(&mut stream, &self.request).await.map_err(unreachable)?;
-        decoded(&read_message(&mut stream, MAX_RESPONSE_BYTES).await.map_err(unreachable)?)
+        write_message(&mut stream, &self.request)
+            .await
+            .map_err(unreachable)?;
+        decoded(
+            &read_message(&mut stream, MAX_RESPONSE_BYTES)
+                .await
+                .map_err(unreachable)?,
+        )
     }
 }
 
@@ -320,8 +404,12 @@ fn failed(error: DialError) -> RedeemError {
 
 fn closed(error: &ConnectionError) -> RedeemError {
     let throttled = match error {
-        ConnectionError::ApplicationClosed(close) => Throttled::from_code(close.error_code.into_inner()),
+        ConnectionError::ApplicationClosed(close) => {
+            Throttled::from_code(close.error_code.into_inner())
+        }
         _ => None,
     };
-    RedeemError::Unreachable(throttled.map_or_else(|| error.to_string(), |reason| reason.text().to_owned()))
+    RedeemError::Unreachable(
+        throttled.map_or_else(|| error.to_string(), |reason| reason.text().to_owned()),
+    )
 }

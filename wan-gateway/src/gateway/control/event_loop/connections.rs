@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock and starts the tasks of connections")]
-//! The open connections of a gateway: admits them, and carries out the effects of the link state machine on them.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and starts the tasks of connections"
+)]
+//! The open connections of a gateway: admits them, and carries out the effects of the link state
+//! machine on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +28,9 @@ use crate::federation::signed_record::{self, Fingerprint};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;
 use crate::link::connection::handle::{Link, LinkEvent};
-use crate::link::peer_limits::{Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget};
+use crate::link::peer_limits::{
+    Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget,
+};
 use crate::link::{ConnId, Effect, Event, Links, State, Target, connection, peer_limits};
 use crate::transport::connection::Transport;
 use crate::transport::happy_eyeballs::race::DialTarget;
@@ -79,7 +85,8 @@ pub(super) struct GossipState {
     pub(super) claimed_identity: String,
     /// Identity that the peer proved, with the proof.
     pub(super) proven_identity: Option<(String, SignedRecord)>,
-    /// The peer's clock when it signed that proof, in Unix milliseconds, and when the proof arrived.
+    /// The peer's clock when it signed that proof, in Unix milliseconds, and when the proof
+    /// arrived.
     pub(super) peer_clock: Option<(u64, Instant)>,
 }
 
@@ -98,7 +105,13 @@ pub(super) struct RelayUsage {
 }
 
 impl ActiveLink {
-    fn new(now: Instant, link: Arc<Link>, is_outbound: bool, origin: String, hops: Option<u32>) -> Self {
+    fn new(
+        now: Instant,
+        link: Arc<Link>,
+        is_outbound: bool,
+        origin: String,
+        hops: Option<u32>,
+    ) -> Self {
         Self {
             is_outbound,
             origin,
@@ -137,7 +150,8 @@ impl ActiveLink {
 pub(super) struct EffectsOutcome {
     /// Whether a link changed its state in a way that may change paths.
     pub(super) links_changed: bool,
-    /// States for [`Connections::apply_deferred_states`], once the table of routes no longer has these links.
+    /// States for [`Connections::apply_deferred_states`], once the table of routes no longer has
+    /// these links.
     pub(super) deferred_states: Vec<(ConnId, State)>,
 }
 
@@ -172,7 +186,11 @@ pub(super) struct Connections {
 
 impl Connections {
     /// `linked_before` holds the keys of the targets that answered in an earlier run.
-    pub(super) fn new(context: Arc<Context>, now: Instant, linked_before: BTreeSet<String>) -> Self {
+    pub(super) fn new(
+        context: Arc<Context>,
+        now: Instant,
+        linked_before: BTreeSet<String>,
+    ) -> Self {
         let mut links = Links::new(&context.config.datacenter, rand::make_rng());
         links.remember(linked_before);
         Self {
@@ -209,25 +227,38 @@ impl Connections {
 
     /// The established links.
     pub(super) fn up_links(&self) -> Vec<Arc<Link>> {
-        self.links.up().filter_map(|(id, ..)| self.active.get(&id).map(|active| Arc::clone(&active.link))).collect()
+        self.links
+            .up()
+            .filter_map(|(id, ..)| self.active.get(&id).map(|active| Arc::clone(&active.link)))
+            .collect()
     }
 
     /// The established direct links, each with its datacenter and round trip.
     pub(super) fn direct_links(&self) -> Vec<(ConnId, String, Duration)> {
         let kind = |id: &ConnId| self.active.get(id).map(|active| active.link.conn.kind());
-        let up = self.links.up().filter(|(id, ..)| kind(id).is_some_and(|kind| kind != TransportKind::Relay));
-        up.map(|(id, datacenter, _, rtt)| (id, datacenter.to_owned(), rtt)).collect()
+        let up = self
+            .links
+            .up()
+            .filter(|(id, ..)| kind(id).is_some_and(|kind| kind != TransportKind::Relay));
+        up.map(|(id, datacenter, _, rtt)| (id, datacenter.to_owned(), rtt))
+            .collect()
     }
 
     /// The round trip to each neighbour, on the link that calls take.
     pub(super) fn round_trips(&self) -> BTreeMap<String, Duration> {
         let mut best: BTreeMap<String, (TransportKind, Duration)> = BTreeMap::new();
         for (id, datacenter, _) in self.direct_links() {
-            let Some(active) = self.active.get(&id) else { continue };
+            let Some(active) = self.active.get(&id) else {
+                continue;
+            };
             let rank = (active.link.conn.kind(), active.link.cost());
-            best.entry(datacenter).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
+            best.entry(datacenter)
+                .and_modify(|best| *best = rank.min(*best))
+                .or_insert(rank);
         }
-        best.into_iter().map(|(datacenter, (_, rtt))| (datacenter, rtt)).collect()
+        best.into_iter()
+            .map(|(datacenter, (_, rtt))| (datacenter, rtt))
+            .collect()
     }
 
     /// The time to sign our records with, in Unix milliseconds.
@@ -236,21 +267,31 @@ impl Connections {
         signing_time
     }
 
-    /// The time to sign our records with, and a second one for validating those of peers whose clocks differ.
+    /// The time to sign our records with, and a second one for validating those of peers whose
+    /// clocks differ.
     pub(super) fn record_times_ms(&self) -> [u64; 2] {
         let links = self.active.values().map(|active| &active.link);
         let skews = links.filter_map(|link| Some((link.datacenter.as_str(), link.skew_ms()?)));
 
-        let peer_clocks = self.active.values().filter_map(|active| active.gossip.peer_clock);
-        let advanced =
-            |(ms, at): (u64, Instant)| ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(0));
+        let peer_clocks = self
+            .active
+            .values()
+            .filter_map(|active| active.gossip.peer_clock);
+        let advanced = |(ms, at): (u64, Instant)| {
+            ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(0))
+        };
         let latest_peer_clock = peer_clocks.map(advanced).max();
 
         signed_record::record_times(unix_ms(SystemTime::now()), skews, latest_peer_clock)
     }
 
     /// Registers a new connection and starts its task. Returns `None` if the connection is refused.
-    pub(super) fn admit(&mut self, now: Instant, new: NewConnection, relays: &mut Relays) -> Option<ConnId> {
+    pub(super) fn admit(
+        &mut self,
+        now: Instant,
+        new: NewConnection,
+        relays: &mut Relays,
+    ) -> Option<ConnId> {
         let identities = self.context.tls.identities(&new.transport.chain());
         if self.is_stopping {
             new.transport.close(CloseCode::Stopping);
@@ -262,7 +303,12 @@ impl Connections {
             return None;
         }
 
-        let NewConnection { transport, dial, origin, hops } = new;
+        let NewConnection {
+            transport,
+            dial,
+            origin,
+            hops,
+        } = new;
         let from = transport.remote();
         let kind = transport.kind();
         if matches!(kind, TransportKind::Quic | TransportKind::Tcp) {
@@ -275,15 +321,41 @@ impl Connections {
         let id = self.next_id;
         self.next_id += 1;
         let budget = self.budget_or_new(now, &datacenter);
-        let link = Arc::new(Link::new(id, datacenter.clone(), transport, self.context.events.clone()));
+        let link = Arc::new(Link::new(
+            id,
+            datacenter.clone(),
+            transport,
+            self.context.events.clone(),
+        ));
         let addr = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let handler = self.call_handler(&link, from, Peer { addr: Some(addr), identities, verified: true }, &budget);
+        let handler = self.call_handler(
+            &link,
+            from,
+            Peer {
+                addr: Some(addr),
+                identities,
+                verified: true,
+            },
+            &budget,
+        );
 
         let is_outbound = dial.is_some();
-        self.active.insert(id, ActiveLink::new(now, Arc::clone(&link), is_outbound, origin, hops));
-        self.links.handle(now, Event::Connected { conn: id, dialled: dial, datacenter, kind });
+        self.active.insert(
+            id,
+            ActiveLink::new(now, Arc::clone(&link), is_outbound, origin, hops),
+        );
+        self.links.handle(
+            now,
+            Event::Connected {
+                conn: id,
+                dialled: dial,
+                datacenter,
+                kind,
+            },
+        );
         if self.links.state(id) == State::Closed {
-            // The peer is a gateway of our own datacenter. One of the effects closes the connection.
+            // The peer is a gateway of our own datacenter. One of the effects closes the
+            // connection.
             return None;
         }
         if !is_outbound {
@@ -291,12 +363,23 @@ impl Connections {
         }
 
         let calls = calls(Arc::clone(&link), handler, self.context.tasks.clone());
-        self.context.tasks.spawn(connection::run(link, budget, calls, self.context.events.clone()));
+        self.context.tasks.spawn(connection::run(
+            link,
+            budget,
+            calls,
+            self.context.events.clone(),
+        ));
         Some(id)
     }
 
-    /// Returns the datacenter that the peer's certificate names, if it belongs to the federation. Otherwise closes the connection.
-    fn check_membership(&mut self, now: Instant, new: &NewConnection, datacenter: Option<String>) -> Option<String> {
+    /// Returns the datacenter that the peer's certificate names, if it belongs to the federation.
+    /// Otherwise closes the connection.
+    fn check_membership(
+        &mut self,
+        now: Instant,
+        new: &NewConnection,
+        datacenter: Option<String>,
+    ) -> Option<String> {
         let context = &self.context;
         let from = new.transport.remote();
         let (code, reason) = match datacenter {
@@ -305,27 +388,50 @@ impl Connections {
                 if context.may_log(now, &format!("stranger {}", from.ip())) {
                     tracing::warn!(%from, domain, "refused a peer: its certificate names no gateway of this federation");
                 }
-                (CloseCode::Identity, format!("{from} shows a certificate that names no gateway of {domain}"))
+                (
+                    CloseCode::Identity,
+                    format!("{from} shows a certificate that names no gateway of {domain}"),
+                )
             }
             Some(datacenter) if context.removed.load().contains(&datacenter) => {
                 if context.may_log(now, &format!("removed {datacenter}")) {
                     tracing::info!(%from, datacenter, "refused a gateway of a removed datacenter; logged once a minute");
                 }
-                (CloseCode::Removed, format!("{datacenter} was removed from the federation"))
+                (
+                    CloseCode::Removed,
+                    format!("{datacenter} was removed from the federation"),
+                )
             }
             Some(datacenter) => return Some(datacenter),
         };
 
         new.transport.close(code);
         if let Some((key, attempt)) = new.dial.clone() {
-            self.links.handle(now, Event::DialFailed { key, attempt, reason });
+            self.links.handle(
+                now,
+                Event::DialFailed {
+                    key,
+                    attempt,
+                    reason,
+                },
+            );
         }
         None
     }
 
     /// Whether there is room for another link with this datacenter. If not, closes the connection.
-    fn check_capacity(&mut self, now: Instant, new: &NewConnection, datacenter: &str, relays: &mut Relays) -> bool {
-        let theirs = self.active.values().filter(|active| active.link.datacenter == datacenter).count();
+    fn check_capacity(
+        &mut self,
+        now: Instant,
+        new: &NewConnection,
+        datacenter: &str,
+        relays: &mut Relays,
+    ) -> bool {
+        let theirs = self
+            .active
+            .values()
+            .filter(|active| active.link.datacenter == datacenter)
+            .count();
         // The last tenth is reserved for datacenters without a link.
         let limit = self.context.config.limits.connections;
         let capacity = limit - if theirs > 0 { limit / 10 } else { 0 };
@@ -336,7 +442,10 @@ impl Connections {
         let transport = &new.transport;
         let from = transport.remote();
         transport.close(CloseCode::Full);
-        if theirs >= MAX_LINKS_PER_DATACENTER && new.dial.is_none() && transport.kind() != TransportKind::Relay {
+        if theirs >= MAX_LINKS_PER_DATACENTER
+            && new.dial.is_none()
+            && transport.kind() != TransportKind::Relay
+        {
             self.context.slowed.refused(now, from.ip());
         }
 
@@ -345,7 +454,14 @@ impl Connections {
             let reason = "this gateway has as many links as it may have".to_owned();
             match transport.via() {
                 Some(via) => relays.refused(now, datacenter, via, reason),
-                None => self.links.handle(now, Event::DialFailed { key, attempt, reason }),
+                None => self.links.handle(
+                    now,
+                    Event::DialFailed {
+                        key,
+                        attempt,
+                        reason,
+                    },
+                ),
             }
         }
         self.context.limit_exceeded(now, datacenter, Bound::Links);
@@ -354,21 +470,30 @@ impl Connections {
 
     fn budget_or_new(&mut self, now: Instant, datacenter: &str) -> Arc<PeerBudget> {
         let limits = &self.context.config.limits;
-        let budget = self.budgets.entry(datacenter.to_owned()).or_insert_with(|| {
-            let settings = LimitSettings {
-                streams: limits.streams_in,
-                calls: limits.calls_in,
-                views: limits.views_in,
-                relays: limits.relayed,
-                relayed_rate: limits.relayed_rate,
-            };
-            Arc::new(PeerBudget::new(now, datacenter, settings))
-        });
+        let budget = self
+            .budgets
+            .entry(datacenter.to_owned())
+            .or_insert_with(|| {
+                let settings = LimitSettings {
+                    streams: limits.streams_in,
+                    calls: limits.calls_in,
+                    views: limits.views_in,
+                    relays: limits.relayed,
+                    relayed_rate: limits.relayed_rate,
+                };
+                Arc::new(PeerBudget::new(now, datacenter, settings))
+            });
         Arc::clone(budget)
     }
 
     /// Builds the handler for the calls that arrive over a link.
-    fn call_handler(&self, link: &Link, remote: SocketAddr, peer: Peer, budget: &Arc<PeerBudget>) -> CallHandler {
+    fn call_handler(
+        &self,
+        link: &Link,
+        remote: SocketAddr,
+        peer: Peer,
+        budget: &Arc<PeerBudget>,
+    ) -> CallHandler {
         let context = &self.context;
         let relay = (link.conn.kind() != TransportKind::Relay).then(|| RelayHandler {
             config: Arc::clone(&context.config),
@@ -398,7 +523,9 @@ impl Connections {
 
     /// Lets calls use a link that has just been established.
     pub(super) fn allow_calls(&mut self, id: ConnId) {
-        let Some(active) = self.active.get_mut(&id) else { return };
+        let Some(active) = self.active.get_mut(&id) else {
+            return;
+        };
         active.link.allow_calls();
         if let Some(budget) = self.budgets.get(&active.link.datacenter) {
             active.widen_window(budget, self.context.config.limits.receive_window);
@@ -406,19 +533,33 @@ impl Connections {
     }
 
     /// Logs the end of a connection, before the state machine learns of it.
-    pub(super) fn log_closed(&self, now: Instant, id: ConnId, datacenter: &str, error: &DisconnectReason) {
-        // A connection that never worked is dialled over and over, so its end is logged once a minute only.
+    pub(super) fn log_closed(
+        &self,
+        now: Instant,
+        id: ConnId,
+        datacenter: &str,
+        error: &DisconnectReason,
+    ) {
+        // A connection that never worked is dialled over and over, so its end is logged once a
+        // minute only.
         let is_distrust = matches!(error.end, End::Distrusted | End::Untimely);
-        let will_repeat =
-            self.links.gateway(id).is_none() || is_distrust || matches!(error.end, End::Refused | End::NameTaken);
-        if will_repeat && !self.context.may_log(now, &format!("closed {datacenter} {:?}", error.end)) {
+        let will_repeat = self.links.gateway(id).is_none()
+            || is_distrust
+            || matches!(error.end, End::Refused | End::NameTaken);
+        if will_repeat
+            && !self
+                .context
+                .may_log(now, &format!("closed {datacenter} {:?}", error.end))
+        {
             return;
         }
 
         if is_distrust {
             let not_after = self.context.tls.material().not_after();
-            let expiry = doctor::valid_until(not_after, SystemTime::now()).filter(|_| error.end == End::Untimely);
-            let to_do = doctor::rejected_certificate(&self.context.config.datacenter, expiry.as_deref());
+            let expiry = doctor::valid_until(not_after, SystemTime::now())
+                .filter(|_| error.end == End::Untimely);
+            let to_do =
+                doctor::rejected_certificate(&self.context.config.datacenter, expiry.as_deref());
             tracing::warn!(datacenter, %error, to_do, "another datacenter rejects our certificate");
         } else {
             tracing::info!(datacenter, link = id, %error, "link closed");
@@ -428,24 +569,53 @@ impl Connections {
     /// Returns the time of the last poll, and the links on which packets were acknowledged since.
     pub(super) fn poll_acknowledgements(&mut self, now: Instant) -> (Instant, Vec<ConnId>) {
         let since = std::mem::replace(&mut self.polled_at, now);
-        (since, self.active.iter().filter(|(_, active)| active.link.acknowledged()).map(|(id, _)| *id).collect())
+        (
+            since,
+            self.active
+                .iter()
+                .filter(|(_, active)| active.link.acknowledged())
+                .map(|(id, _)| *id)
+                .collect(),
+        )
     }
 
-    /// Reports a sign of life to the state machine. Returns whether the round trip changed enough to affect the choice of paths.
-    pub(super) fn record_round_trip(&mut self, now: Instant, id: ConnId, acknowledged_since: Option<Instant>) -> bool {
-        let Some(rtt) = self.active.get(&id).map(|active| active.link.cost()) else { return false };
-        let previous = self.links.up().find(|(up, ..)| *up == id).map(|(.., rtt)| rtt);
+    /// Reports a sign of life to the state machine. Returns whether the round trip changed enough
+    /// to affect the choice of paths.
+    pub(super) fn record_round_trip(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        acknowledged_since: Option<Instant>,
+    ) -> bool {
+        let Some(rtt) = self.active.get(&id).map(|active| active.link.cost()) else {
+            return false;
+        };
+        let previous = self
+            .links
+            .up()
+            .find(|(up, ..)| *up == id)
+            .map(|(.., rtt)| rtt);
         let event = match acknowledged_since {
-            Some(since) => Event::Acknowledged { conn: id, rtt, since },
+            Some(since) => Event::Acknowledged {
+                conn: id,
+                rtt,
+                since,
+            },
             None => Event::ProbeAnswered { conn: id, rtt },
         };
         self.links.handle(now, event);
-        previous.is_some_and(|previous| !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous)))
+        previous.is_some_and(|previous| {
+            !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
+        })
     }
 
-    /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that are about to be closed.
+    /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that
+    /// are about to be closed.
     pub(super) fn report_transfers(&mut self, now: Instant, is_tick: bool) {
-        let due = self.active.iter_mut().filter(|(_, active)| is_tick || active.link.state() == State::Draining);
+        let due = self
+            .active
+            .iter_mut()
+            .filter(|(_, active)| is_tick || active.link.state() == State::Draining);
         for (id, active) in due {
             let bytes = active.link.conn.bytes();
             if bytes.saturating_sub(active.bytes) >= MIN_TRANSFER_BYTES {
@@ -457,7 +627,8 @@ impl Connections {
         }
     }
 
-    /// Reads the address and the metrics of each connection, and widens the windows that are still narrow.
+    /// Reads the address and the metrics of each connection, and widens the windows that are still
+    /// narrow.
     pub(super) fn sample(&mut self) {
         for (id, active) in &mut self.active {
             // A replacement had to wait until the old link released its permit.
@@ -485,22 +656,52 @@ impl Connections {
         let config = &self.context.config;
         let own = (config.datacenter.as_str(), config.node_name.as_str());
         let is_dialable = !self.context.advertised.load().is_empty();
-        let targets = gossip::targets(own, is_dialable, &config.peers, directory, &self.context.removed.load());
+        let targets = gossip::targets(
+            own,
+            is_dialable,
+            &config.peers,
+            directory,
+            &self.context.removed.load(),
+        );
         if targets != self.targets {
             self.targets.clone_from(&targets);
             self.links.handle(now, Event::Targets(targets));
         }
     }
 
-    /// Carries out the effects of the state machine. Probes carry `digest`, the digest of our directory.
-    pub(super) fn run_effects(&mut self, digest: u64, transports: &mut TransportHistory) -> EffectsOutcome {
+    /// Carries out the effects of the state machine. Probes carry `digest`, the digest of our
+    /// directory.
+    pub(super) fn run_effects(
+        &mut self,
+        digest: u64,
+        transports: &mut TransportHistory,
+    ) -> EffectsOutcome {
         let mut outcome = EffectsOutcome::default();
         for effect in self.links.effects() {
             match effect {
-                Effect::Dial { key, attempt, addresses, expect, gateway, transports, deadline } => {
-                    self.dial(key, attempt, DialTarget { addresses, expect, gateway, transports, deadline });
+                Effect::Dial {
+                    key,
+                    attempt,
+                    addresses,
+                    expect,
+                    gateway,
+                    transports,
+                    deadline,
+                } => {
+                    self.dial(
+                        key,
+                        attempt,
+                        DialTarget {
+                            addresses,
+                            expect,
+                            gateway,
+                            transports,
+                            deadline,
+                        },
+                    );
                 }
-                // The datacenter is not at fault: if all its gateways are gone, there are many to dial.
+                // The datacenter is not at fault: if all its gateways are gone, there are many to
+                // dial.
                 Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
                 Effect::Probe(id) => {
                     if let Some(active) = self.active.get(&id) {
@@ -510,13 +711,20 @@ impl Connections {
                 Effect::State(id, state) => self.apply_state(id, state, transports, &mut outcome),
                 Effect::SendDrain(id) => {
                     if let Some(active) = self.active.get(&id) {
-                        self.context.tasks.spawn(connection::send_drain(Arc::clone(&active.link)));
+                        self.context
+                            .tasks
+                            .spawn(connection::send_drain(Arc::clone(&active.link)));
                     }
                 }
                 Effect::Close(id, code) => {
                     if let Some(active) = self.active.get(&id) {
                         outcome.deferred_states.push((id, State::Closed));
-                        tracing::debug!(link = id, datacenter = active.link.datacenter, ?code, "closing a link");
+                        tracing::debug!(
+                            link = id,
+                            datacenter = active.link.datacenter,
+                            ?code,
+                            "closing a link"
+                        );
                         active.link.set_state(State::Closed);
                         active.link.close(code);
                     }
@@ -526,20 +734,40 @@ impl Connections {
         outcome
     }
 
-    fn apply_state(&mut self, id: ConnId, state: State, history: &mut TransportHistory, outcome: &mut EffectsOutcome) {
+    fn apply_state(
+        &mut self,
+        id: ConnId,
+        state: State,
+        history: &mut TransportHistory,
+        outcome: &mut EffectsOutcome,
+    ) {
         // The end of a link that was never used changes no path.
         outcome.links_changed |= !(self.newcomers.remove(&id) && state == State::Closed);
-        let Some(ActiveLink { link, .. }) = self.active.get(&id) else { return };
-        tracing::debug!(link = id, datacenter = link.datacenter, state = state.as_str(), "link state changed");
+        let Some(ActiveLink { link, .. }) = self.active.get(&id) else {
+            return;
+        };
+        tracing::debug!(
+            link = id,
+            datacenter = link.datacenter,
+            state = state.as_str(),
+            "link state changed"
+        );
 
         let reason = match state {
             State::Suspected => Some("no answer to probes"),
-            State::Draining => Some("closing: replaced by another link, or the other gateway is stopping"),
+            State::Draining => {
+                Some("closing: replaced by another link, or the other gateway is stopping")
+            }
             _ => None,
         };
         if let Some((gateway, reason)) = self.links.gateway(id).zip(reason) {
             let kind = link.conn.kind();
-            history.ended(&link.datacenter, gateway, kind, format!("{}: {reason}", kind.as_str()));
+            history.ended(
+                &link.datacenter,
+                gateway,
+                kind,
+                format!("{}: {reason}", kind.as_str()),
+            );
         }
 
         link.set_shares_address(self.links.may_be_forwarded(id));
@@ -575,13 +803,22 @@ impl Connections {
                 result = dial => result.map_err(|error| error.text),
             };
             // Sending fails when the gateway stops.
-            let _ = events.send(LinkEvent::Dialled { key, attempt, result }).await;
+            let _ = events
+                .send(LinkEvent::Dialled {
+                    key,
+                    attempt,
+                    result,
+                })
+                .await;
         });
     }
 
     /// Replaces a link at the request of its peer, if the peer's budget allows it.
     pub(super) fn renew_on_request(&mut self, now: Instant, id: ConnId) {
-        let budget = self.active.get(&id).and_then(|active| self.budgets.get(&active.link.datacenter));
+        let budget = self
+            .active
+            .get(&id)
+            .and_then(|active| self.budgets.get(&active.link.datacenter));
         if budget.is_some_and(|budget| budget.take_renewal(now)) {
             self.links.handle(now, Event::Renew { conn: id });
         }
@@ -590,16 +827,23 @@ impl Connections {
     /// Replaces the links whose transport matches. Calls finish on the old ones.
     pub(super) fn renew_links(&mut self, matches: impl Fn(TransportKind) -> bool) {
         let now = Instant::now();
-        for (id, active) in self.active.iter().filter(|(_, active)| matches(active.link.conn.kind())) {
+        for (id, active) in self
+            .active
+            .iter()
+            .filter(|(_, active)| matches(active.link.conn.kind()))
+        {
             if self.links.dialled(*id) {
                 self.links.handle(now, Event::Renew { conn: *id });
             } else {
-                self.context.tasks.spawn(connection::request_renewal(Arc::clone(&active.link)));
+                self.context
+                    .tasks
+                    .spawn(connection::request_renewal(Arc::clone(&active.link)));
             }
         }
     }
 
-    /// Replaces the QUIC links when tracing is switched on, since a trace begins with the handshake.
+    /// Replaces the QUIC links when tracing is switched on, since a trace begins with the
+    /// handshake.
     pub(super) fn apply_qlog_setting(&mut self) {
         let on = self.context.dialler.qlog.on();
         tracing::info!(on, "traces of QUIC connections (gateway.qlog_dir)");
@@ -608,12 +852,23 @@ impl Connections {
         }
     }
 
-    /// Stops dialling, and asks all peers for no new calls. Each is sent `last_frame`, if there is one.
-    pub(super) fn start_drain(&mut self, last_frame: Option<GossipFrame>, done: oneshot::Sender<()>) {
+    /// Stops dialling, and asks all peers for no new calls. Each is sent `last_frame`, if there is
+    /// one.
+    pub(super) fn start_drain(
+        &mut self,
+        last_frame: Option<GossipFrame>,
+        done: oneshot::Sender<()>,
+    ) {
         let links = self.active.values().map(|active| Arc::clone(&active.link));
-        let farewells =
-            links.map(|link| self.context.tasks.spawn(connection::drain(link, last_frame.clone()))).collect();
-        self.links.handle(Instant::now(), Event::Targets(Vec::new()));
+        let farewells = links
+            .map(|link| {
+                self.context
+                    .tasks
+                    .spawn(connection::drain(link, last_frame.clone()))
+            })
+            .collect();
+        self.links
+            .handle(Instant::now(), Event::Targets(Vec::new()));
         self.targets.clear();
         self.is_stopping = true;
         self.drain = Some(Drain { done, farewells });
@@ -623,7 +878,10 @@ impl Connections {
     pub(super) fn finish_drain_if_idle(&mut self) {
         let finished = self.drain.take_if(|drain| {
             drain.farewells.iter().all(JoinHandle::is_finished)
-                && self.active.values().all(|active| active.link.busy.load(Ordering::Relaxed) == 0)
+                && self
+                    .active
+                    .values()
+                    .all(|active| active.link.busy.load(Ordering::Relaxed) == 0)
                 && self.budgets.values().all(|budget| budget.is_idle())
         });
         if let Some(drain) = finished {

@@ -29,9 +29,11 @@ use crate::link::peer_limits::{self, Bound, SlowedAddresses};
 use crate::transport::happy_eyeballs::race::Dialler;
 use crate::transport::tls::Tls;
 
-/// Delay before updates are forwarded and published, so that many datacenters that appear at once are announced together.
+/// Delay before updates are forwarded and published, so that many datacenters that appear at once
+/// are announced together.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Longest interval between rebuilds of routes and paths, however long they take, because calls need them.
+/// Longest interval between rebuilds of routes and paths, however long they take, because calls
+/// need them.
 pub(super) const MAX_ROUTES_INTERVAL: Duration = Duration::from_secs(2);
 /// Most notices of removal in one frame.
 const MAX_NOTICES_PER_FRAME: usize = 512;
@@ -39,7 +41,8 @@ const MAX_NOTICES_PER_FRAME: usize = 512;
 /// The dependencies and outputs of the control loop.
 pub(crate) struct Context {
     pub(crate) config: Arc<Config>,
-    /// Addresses for other datacenters to dial. [`super::Command::AddressesChanged`] reports a change.
+    /// Addresses for other datacenters to dial. [`super::Command::AddressesChanged`] reports a
+    /// change.
     pub(crate) advertised: Arc<ArcSwap<Vec<String>>>,
     pub(crate) tls: Tls,
     pub(crate) servers: Channel,
@@ -100,7 +103,10 @@ impl Context {
 
     /// Frames that hold these notices of removal and nothing else.
     pub(super) fn notice_frames(&self, notices: &[Notice]) -> Vec<GossipFrame> {
-        let frame = |chunk: &[Notice]| GossipFrame { notices: chunk.to_vec(), ..self.frame(Vec::new()) };
+        let frame = |chunk: &[Notice]| GossipFrame {
+            notices: chunk.to_vec(),
+            ..self.frame(Vec::new())
+        };
         notices.chunks(MAX_NOTICES_PER_FRAME).map(frame).collect()
     }
 
@@ -115,8 +121,9 @@ pub(super) fn certificate_time() -> UnixTime {
     UnixTime::now()
 }
 
-/// When a computation that began at `started` and has just ended may run again. The interval is long enough for the computation to take a
-/// tenth of our time at most, but it lies between `min` and `max`.
+/// When a computation that began at `started` and has just ended may run again. The interval is
+/// long enough for the computation to take a tenth of our time at most, but it lies between `min`
+/// and `max`.
 pub(super) fn next_due(started: Instant, min: Duration, max: Duration) -> Instant {
     started + min.max((started.elapsed() * 10).min(max))
 }

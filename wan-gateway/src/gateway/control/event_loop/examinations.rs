@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "draws nonces and starts the tasks of connectivity checks")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "draws nonces and starts the tasks of connectivity checks"
+)]
 //! Requests connectivity checks from other datacenters, and answers theirs.
 
 use std::collections::BTreeMap;
@@ -28,25 +31,50 @@ pub(super) struct Examinations {
 
 impl Examinations {
     pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, pending: BTreeMap::new(), requested_at: BTreeMap::new() }
+        Self {
+            context,
+            pending: BTreeMap::new(),
+            requested_at: BTreeMap::new(),
+        }
     }
 
     /// Requests a connectivity check from a gateway of that datacenter.
-    pub(super) fn request(&mut self, datacenter: &str, done: oneshot::Sender<Report>, connections: &Connections) {
+    pub(super) fn request(
+        &mut self,
+        datacenter: &str,
+        done: oneshot::Sender<Report>,
+        connections: &Connections,
+    ) {
         self.pending.retain(|_, (_, done)| !done.is_closed());
-        let up = connections.links.up().find(|(_, dc, _, _)| *dc == datacenter).map(|(id, ..)| id);
+        let up = connections
+            .links
+            .up()
+            .find(|(_, dc, _, _)| *dc == datacenter)
+            .map(|(id, ..)| id);
         // Dropping `done` reports that there is no link for the request.
-        let Some(id) = up.filter(|_| self.pending.len() < MAX_PENDING_REQUESTS) else { return };
-        let Some(active) = connections.active.get(&id) else { return };
+        let Some(id) = up.filter(|_| self.pending.len() < MAX_PENDING_REQUESTS) else {
+            return;
+        };
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
 
-        let question = Question { nonce: rand::random() };
+        let question = Question {
+            nonce: rand::random(),
+        };
         self.pending.insert(question.nonce, (id, done));
-        self.context.tasks.spawn(connection::send_question(Arc::clone(&active.link), question));
+        self.context.tasks.spawn(connection::send_question(
+            Arc::clone(&active.link),
+            question,
+        ));
     }
 
     /// Passes a report to its requester, if it arrived over the link on which it was requested.
     pub(super) fn receive_report(&mut self, id: ConnId, report: Report) {
-        if self.pending.get(&report.nonce).is_some_and(|(link, _)| *link == id)
+        if self
+            .pending
+            .get(&report.nonce)
+            .is_some_and(|(link, _)| *link == id)
             && let Some((_, done)) = self.pending.remove(&report.nonce)
         {
             // The requester may have gone.
@@ -55,16 +83,29 @@ impl Examinations {
     }
 
     /// Checks the connectivity to the datacenter that requests it, and sends it a report.
-    pub(super) fn answer(&mut self, now: Instant, id: ConnId, question: Question, connections: &Connections) {
-        let Some(active) = connections.active.get(&id) else { return };
+    pub(super) fn answer(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        question: Question,
+        connections: &Connections,
+    ) {
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
         let link = Arc::clone(&active.link);
         let datacenter = link.datacenter.clone();
         let context = &self.context;
 
-        self.requested_at.retain(|_, at| now.saturating_duration_since(*at) < CONNECTIVITY_CHECK_INTERVAL);
+        self.requested_at
+            .retain(|_, at| now.saturating_duration_since(*at) < CONNECTIVITY_CHECK_INTERVAL);
         if self.requested_at.contains_key(&datacenter) {
-            let reason = "a gateway of your datacenter asked within the last minute; ask again in a minute";
-            context.tasks.spawn(connection::send_report(link, Report::refused(question.nonce, reason)));
+            let reason =
+                "a gateway of your datacenter asked within the last minute; ask again in a minute";
+            context.tasks.spawn(connection::send_report(
+                link,
+                Report::refused(question.nonce, reason),
+            ));
             if let Some(budget) = connections.budget(&datacenter) {
                 budget.charge_refused_check(now);
             }
@@ -80,7 +121,10 @@ impl Examinations {
             statuses: context.statuses.subscribe(),
             anomalies: context.anomalies.load_full(),
             removed: context.removed.load_full(),
-            peer_addresses: addresses.map(|addresses| (datacenter.clone(), addresses)).into_iter().collect(),
+            peer_addresses: addresses
+                .map(|addresses| (datacenter.clone(), addresses))
+                .into_iter()
+                .collect(),
         };
         let stop = context.stop.clone();
         context.tasks.spawn(async move {

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "starts the task that saves removals")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "starts the task that saves removals"
+)]
 //! Checks and applies the gossip that peers send.
 
 use std::collections::BTreeMap;
@@ -40,10 +43,15 @@ pub(super) struct GossipReceiver {
 
 impl GossipReceiver {
     pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, rate_limits: BTreeMap::new(), skew_warnings: SkewWarnings::default() }
+        Self {
+            context,
+            rate_limits: BTreeMap::new(),
+            skew_warnings: SkewWarnings::default(),
+        }
     }
 
-    /// Applies a frame: first its notices of removal and certificates, then the peer's name and greeting, and last its records.
+    /// Applies a frame: first its notices of removal and certificates, then the peer's name and
+    /// greeting, and last its records.
     pub(super) fn receive_frame(
         &mut self,
         now: Instant,
@@ -53,31 +61,55 @@ impl GossipReceiver {
         records: &mut Records,
         names: &mut NameGuard,
     ) {
-        let Some(mut received) = self.admit(now, id, frame, connections) else { return };
+        let Some(mut received) = self.admit(now, id, frame, connections) else {
+            return;
+        };
         self.apply_notices_and_chains(now, &mut received, connections, records);
 
         if let Some(proof) = received.frame.name.take() {
             names::store_proof(id, proof, connections, &records.signer);
         }
         if let Some(own) = gossip::own(&received.frame)
-            && !names.check_claim(now, id, &received.frame.from_gateway, &own.identity, connections, records)
+            && !names.check_claim(
+                now,
+                id,
+                &received.frame.from_gateway,
+                &own.identity,
+                connections,
+                records,
+            )
         {
             return;
         }
         apply_greeting(now, &received, connections, records);
 
-        let signs = connections.active.get(&id).is_some_and(|active| active.gossip.peer_signs);
+        let signs = connections
+            .active
+            .get(&id)
+            .is_some_and(|active| active.gossip.peer_signs);
         if !received.frame.signed.is_empty() {
             self.merge_signed(now, &mut received, connections, records, names);
         }
 
         // Records from a removed datacenter may return through others.
-        let Received { datacenter, mut frame, .. } = received;
+        let Received {
+            datacenter,
+            mut frame,
+            ..
+        } = received;
         let removed = self.context.removed.load();
-        frame.records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
-        let source = Source { datacenter: &datacenter, unix_ms: connections.signing_time_ms(), signs };
+        frame
+            .records
+            .retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
+        let source = Source {
+            datacenter: &datacenter,
+            unix_ms: connections.signing_time_ms(),
+            signs,
+        };
         let merged = records.directory.merge(now, source, frame.records);
-        records.directory.linked(now, &datacenter, &frame.from_gateway);
+        records
+            .directory
+            .linked(now, &datacenter, &frame.from_gateway);
         self.report_refused(now, &datacenter, &merged);
         records.announce_merged(now, id, merged);
     }
@@ -91,18 +123,28 @@ impl GossipReceiver {
         connections: &mut Connections,
     ) -> Option<Received> {
         let active = connections.active.get_mut(&id)?;
-        if frame.from_datacenter != active.link.datacenter || causeway_proto::name::node(&frame.from_gateway).is_err() {
+        if frame.from_datacenter != active.link.datacenter
+            || causeway_proto::name::node(&frame.from_gateway).is_err()
+        {
             let datacenter = &active.link.datacenter;
             let says = &frame.from_datacenter;
-            tracing::warn!(datacenter, says, "closed a link: the peer names another datacenter than its certificate");
+            tracing::warn!(
+                datacenter,
+                says,
+                "closed a link: the peer names another datacenter than its certificate"
+            );
             active.link.close(CloseCode::Identity);
             return None;
         }
 
         let datacenter = active.link.datacenter.clone();
-        let rate_limit = self.rate_limits.entry(datacenter.clone()).or_insert_with(|| TokenBucket::gossip(now));
+        let rate_limit = self
+            .rate_limits
+            .entry(datacenter.clone())
+            .or_insert_with(|| TokenBucket::gossip(now));
         let length = frame.encoded_len();
-        let is_greeting = length <= MAX_GREETING_BYTES && connections.links.state(id) == State::Greeting;
+        let is_greeting =
+            length <= MAX_GREETING_BYTES && connections.links.state(id) == State::Greeting;
         let cost = peer_limits::cost_of_frame(length, frame.records.len() + frame.signed.len());
         if !rate_limit.take(now, cost) && !is_greeting {
             self.context.limit_exceeded(now, &datacenter, Bound::Gossip);
@@ -110,7 +152,11 @@ impl GossipReceiver {
         }
 
         active.gossip.peer_signs |= !frame.signed.is_empty();
-        Some(Received { link: id, datacenter, frame })
+        Some(Received {
+            link: id,
+            datacenter,
+            frame,
+        })
     }
 
     /// Applies the notices of removal in a frame, and learns its certificates.
@@ -123,16 +169,28 @@ impl GossipReceiver {
     ) {
         let notices = self.context.removals.apply_notices(&received.frame.notices);
         if notices.forged > 0 {
-            self.context.limit_exceeded(now, &received.datacenter, Bound::Signature);
+            self.context
+                .limit_exceeded(now, &received.datacenter, Bound::Signature);
         }
         if notices.changed {
             let removals = Arc::clone(&self.context.removals);
-            // `Trust::apply_removals` announces the new notices. They apply at once, even if the disk fails.
-            self.context.tasks.spawn_blocking(move || removals.save_or_log());
+            // `Trust::apply_removals` announces the new notices. They apply at once, even if the
+            // disk fails.
+            self.context
+                .tasks
+                .spawn_blocking(move || removals.save_or_log());
         }
 
-        let untrusted = records.signer.learn(std::mem::take(&mut received.frame.chains), certificate_time());
-        charge_invalid_signatures(now, &received.datacenter, notices.forged + untrusted, connections);
+        let untrusted = records.signer.learn(
+            std::mem::take(&mut received.frame.chains),
+            certificate_time(),
+        );
+        charge_invalid_signatures(
+            now,
+            &received.datacenter,
+            notices.forged + untrusted,
+            connections,
+        );
     }
 
     /// Verifies and merges the signed records of a frame.
@@ -144,15 +202,25 @@ impl GossipReceiver {
         records: &mut Records,
         names: &mut NameGuard,
     ) {
-        let Received { link: id, datacenter, frame } = received;
+        let Received {
+            link: id,
+            datacenter,
+            frame,
+        } = received;
         let [our_ms, their_ms] = connections.record_times_ms();
-        let times = [our_ms, their_ms].map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)));
+        let times =
+            [our_ms, their_ms].map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)));
 
         let mut verified = Vec::new();
         let mut invalid = 0;
         let mut forged = 0;
-        for signed in std::mem::take(&mut frame.signed).into_iter().take(MAX_RECORDS) {
-            match records.signer.read(&signed, &times, |record| records.directory.needs(record, our_ms)) {
+        for signed in std::mem::take(&mut frame.signed)
+            .into_iter()
+            .take(MAX_RECORDS)
+        {
+            match records.signer.read(&signed, &times, |record| {
+                records.directory.needs(record, our_ms)
+            }) {
                 Ok(Some(record)) => verified.push((record, signed)),
                 Ok(None) | Err(RecordError::Unknown) => {}
                 Err(error @ (RecordError::Time | RecordError::Forged)) => {
@@ -165,12 +233,15 @@ impl GossipReceiver {
             }
         }
         if invalid > 0 {
-            self.context.limit_exceeded(now, datacenter, Bound::Signature);
+            self.context
+                .limit_exceeded(now, datacenter, Bound::Signature);
         }
         charge_invalid_signatures(now, datacenter, forged, connections);
 
         let gateway = &frame.from_gateway;
-        let own = verified.iter().find(|(record, _)| record.datacenter == *datacenter && record.gateway == *gateway);
+        let own = verified
+            .iter()
+            .find(|(record, _)| record.datacenter == *datacenter && record.gateway == *gateway);
         if let Some((own, _)) = own
             && !names.check_claim(now, *id, gateway, &own.identity, connections, records)
         {
@@ -192,7 +263,8 @@ impl GossipReceiver {
         }
     }
 
-    /// Derives the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived at `our_ms`. Warns of a large skew.
+    /// Derives the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived
+    /// at `our_ms`. Warns of a large skew.
     pub(super) fn record_clock_skew(
         &mut self,
         now: Instant,
@@ -201,9 +273,14 @@ impl GossipReceiver {
         our_ms: u64,
         connections: &Connections,
     ) {
-        let Some(active) = connections.active.get(&id) else { return };
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
         let one_way_ms = i64::try_from(active.link.conn.rtt().as_millis() / 2).unwrap_or(0);
-        let skew = their_ms.cast_signed().wrapping_add(one_way_ms).wrapping_sub(our_ms.cast_signed());
+        let skew = their_ms
+            .cast_signed()
+            .wrapping_add(one_way_ms)
+            .wrapping_sub(our_ms.cast_signed());
         active.link.set_skew_ms(skew);
 
         let datacenter = &active.link.datacenter;
@@ -217,30 +294,60 @@ impl GossipReceiver {
     }
 }
 
-/// Passes the peer's incarnation to the link state machine. If that establishes the link, sends our greeting and our directory.
-fn apply_greeting(now: Instant, received: &Received, connections: &mut Connections, records: &mut Records) {
+/// Passes the peer's incarnation to the link state machine. If that establishes the link, sends our
+/// greeting and our directory.
+fn apply_greeting(
+    now: Instant,
+    received: &Received,
+    connections: &mut Connections,
+    records: &mut Records,
+) {
     // An update in a datagram may overtake the greeting, which holds the incarnation.
-    let Some(incarnation) = gossip::sender_incarnation(&received.frame) else { return };
+    let Some(incarnation) = gossip::sender_incarnation(&received.frame) else {
+        return;
+    };
     let id = received.link;
     let gateway = &received.frame.from_gateway;
     let was_greeting = connections.links.state(id) == State::Greeting;
-    connections.links.handle(now, Event::Greeting { conn: id, gateway: gateway.clone(), incarnation });
+    connections.links.handle(
+        now,
+        Event::Greeting {
+            conn: id,
+            gateway: gateway.clone(),
+            incarnation,
+        },
+    );
     if !was_greeting || connections.links.state(id) != State::Up {
         return;
     }
 
-    if connections.active.get(&id).is_some_and(|active| !active.gossip.greeted) {
+    if connections
+        .active
+        .get(&id)
+        .is_some_and(|active| !active.gossip.greeted)
+    {
         records.greet(id, connections);
     }
-    tracing::info!(datacenter = received.datacenter, gateway, link = id, "link established");
+    tracing::info!(
+        datacenter = received.datacenter,
+        gateway,
+        link = id,
+        "link established"
+    );
     // The file also says which peers have answered.
     records.schedule_save(now);
     connections.allow_calls(id);
     records.send_directory(now, id, connections);
 }
 
-/// Charges invalid signatures to the datacenter that sent them, so that its next frame is read later.
-fn charge_invalid_signatures(now: Instant, datacenter: &str, signatures: usize, connections: &Connections) {
+/// Charges invalid signatures to the datacenter that sent them, so that its next frame is read
+/// later.
+fn charge_invalid_signatures(
+    now: Instant,
+    datacenter: &str,
+    signatures: usize,
+    connections: &Connections,
+) {
     if let Some(budget) = connections.budget(datacenter).filter(|_| signatures > 0) {
         budget.charge_invalid_signatures(now, signatures);
     }

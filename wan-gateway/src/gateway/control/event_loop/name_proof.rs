@@ -1,4 +1,5 @@
-//! The proof of our datacenter's name: a signed statement of its identity that other gateways can forward.
+//! The proof of our datacenter's name: a signed statement of its identity that other gateways can
+//! forward.
 
 use std::time::Instant;
 
@@ -24,16 +25,26 @@ impl NameProof {
         self.answers.update(now, questions);
     }
 
-    /// Whether a proof signed at `time_ms` differs from the last one that was sent. If so, it counts as sent.
+    /// Whether a proof signed at `time_ms` differs from the last one that was sent. If so, it
+    /// counts as sent.
     pub(super) fn take_renewal(&mut self, time_ms: u64) -> bool {
-        let current = (identity::proven_until(time_ms / 1000), self.answers.current().to_vec());
+        let current = (
+            identity::proven_until(time_ms / 1000),
+            self.answers.current().to_vec(),
+        );
         let is_due = self.last_sent != current;
         self.last_sent = current;
         is_due
     }
 
-    /// Signs the name and the identity in our record. Returns `None` if there is no identity yet, or if signing fails.
-    pub(super) fn sign(&self, own: &GatewayRecord, time_ms: u64, signer: &mut RecordSigner) -> Option<SignedRecord> {
+    /// Signs the name and the identity in our record. Returns `None` if there is no identity yet,
+    /// or if signing fails.
+    pub(super) fn sign(
+        &self,
+        own: &GatewayRecord,
+        time_ms: u64,
+        signer: &mut RecordSigner,
+    ) -> Option<SignedRecord> {
         if own.identity.is_empty() {
             return None;
         }
@@ -56,12 +67,20 @@ pub(super) fn fits_into_claim(proof: &SignedRecord) -> bool {
     proof.encoded_len() + 16 <= MAX_CLAIM_BYTES
 }
 
-/// Adds as many answers to a record as fit into a claim, from the first one on. `sample` is another record signed with the same key.
+/// Adds as many answers to a record as fit into a claim, from the first one on. `sample` is another
+/// record signed with the same key.
 fn with_answers(name: GatewayRecord, answers: &[u32], sample: &SignedRecord) -> GatewayRecord {
-    let mut record = GatewayRecord { answers: answers.to_vec(), ..name };
+    let mut record = GatewayRecord {
+        answers: answers.to_vec(),
+        ..name
+    };
     // ECDSA signatures vary by a few bytes.
     let signature = vec![0; sample.signature.len() + 4];
-    let mut proof = SignedRecord { record: record.encode_to_vec(), signature, ..sample.clone() };
+    let mut proof = SignedRecord {
+        record: record.encode_to_vec(),
+        signature,
+        ..sample.clone()
+    };
     while !fits_into_claim(&proof) && record.answers.pop().is_some() {
         proof.record = record.encode_to_vec();
     }
@@ -92,11 +111,19 @@ mod tests {
                 signature: vec![0; length],
             };
             let record = with_answers(name.clone(), &questions, &signed);
-            assert!(fits_into_claim(&SignedRecord { record: record.encode_to_vec(), ..signed }) || record == name);
+            assert!(
+                fits_into_claim(&SignedRecord {
+                    record: record.encode_to_vec(),
+                    ..signed
+                }) || record == name
+            );
             record.answers
         });
 
         assert_eq!((all.as_slice(), none.len()), (questions.as_slice(), 0));
-        assert!((16..32).contains(&some.len()) && questions.starts_with(&some), "{some:?}");
+        assert!(
+            (16..32).contains(&some.len()) && questions.starts_with(&some),
+            "{some:?}"
+        );
     }
 }

@@ -1,7 +1,11 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock and draws the questions for holders of names")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and draws the questions for holders of names"
+)]
 //! Keeps datacenter names unique: refuses a second datacenter with the same name.
 //!
-//! [`crate::federation::identity`] explains the protocol and holds its rules. This part applies them to links and records.
+//! [`crate::federation::identity`] explains the protocol and holds its rules. This part applies
+//! them to links and records.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +13,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use causeway_proto::federation::v1::{GatewayRecord, GatewayState, GatewayStatus, NameClaim, SignedRecord};
+use causeway_proto::federation::v1::{
+    GatewayRecord, GatewayState, GatewayStatus, NameClaim, SignedRecord,
+};
 use causeway_util::clock::unix_ms;
 use rustls_pki_types::UnixTime;
 use tokio::sync::watch;
@@ -29,11 +35,13 @@ use crate::transport::CloseCode;
 
 /// How long a refused datacenter is shown after its last attempt. It retries every few seconds.
 const REFUSAL_DISPLAY_TIME: Duration = Duration::from_secs(300);
-/// Interval at which claims of names are reviewed. The conflicts that a review finds are shown for twice as long.
+/// Interval at which claims of names are reviewed. The conflicts that a review finds are shown for
+/// twice as long.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// That interval while a name is disputed.
 const DISPUTE_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Stands for the time since which a refused datacenter is known, so that the linked one always counts as known before it.
+/// Stands for the time since which a refused datacenter is known, so that the linked one always
+/// counts as known before it.
 const REFUSED_SINCE: u64 = u64::MAX;
 
 /// A name claimed by two datacenters.
@@ -80,21 +88,39 @@ pub(super) struct NameGuard {
 
 /// Whether a datacenter is linked, so that its gossip is up to date.
 fn is_linked(statuses: &[GatewayStatus], datacenter: &str) -> bool {
-    let has_name =
-        |status: &&GatewayStatus| status.record.as_ref().is_some_and(|record| record.datacenter == datacenter);
-    statuses.iter().find(has_name).is_some_and(|status| status.state() == GatewayState::Linked)
+    let has_name = |status: &&GatewayStatus| {
+        status
+            .record
+            .as_ref()
+            .is_some_and(|record| record.datacenter == datacenter)
+    };
+    statuses
+        .iter()
+        .find(has_name)
+        .is_some_and(|status| status.state() == GatewayState::Linked)
 }
 
-/// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof may be of any time.
-pub(super) fn store_proof(id: ConnId, proof: SignedRecord, connections: &mut Connections, signer: &RecordSigner) {
-    let Some(active) = connections.active.get_mut(&id) else { return };
+/// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof
+/// may be of any time.
+pub(super) fn store_proof(
+    id: ConnId,
+    proof: SignedRecord,
+    connections: &mut Connections,
+    signer: &RecordSigner,
+) {
+    let Some(active) = connections.active.get_mut(&id) else {
+        return;
+    };
     if !fits_into_claim(&proof) {
         return;
     }
     if let Ok(record) = signer.read_ignoring_time(&proof)
         && record.datacenter == active.link.datacenter
     {
-        active.gossip.peer_clock = Some((identity::proven_at(record.until).saturating_mul(1000), Instant::now()));
+        active.gossip.peer_clock = Some((
+            identity::proven_at(record.until).saturating_mul(1000),
+            Instant::now(),
+        ));
         active.gossip.proven_identity = Some((record.identity, proof));
     }
 }
@@ -133,7 +159,9 @@ impl NameGuard {
 
     /// The names that two datacenters claim, each with its description for operators.
     pub(super) fn conflicts(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.conflicts.iter().map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
+        self.conflicts
+            .iter()
+            .map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
     }
 
     /// A number that grows whenever a conflict is recorded.
@@ -147,7 +175,8 @@ impl NameGuard {
         self.review_at = now;
     }
 
-    /// Registers the identity that a peer claims for its datacenter. If another one holds the name, closes the link and returns `false`.
+    /// Registers the identity that a peer claims for its datacenter. If another one holds the name,
+    /// closes the link and returns `false`.
     pub(super) fn check_claim(
         &mut self,
         now: Instant,
@@ -157,27 +186,38 @@ impl NameGuard {
         connections: &mut Connections,
         records: &mut Records,
     ) -> bool {
-        let Some(active) = connections.active.get_mut(&id) else { return false };
+        let Some(active) = connections.active.get_mut(&id) else {
+            return false;
+        };
         let previous = std::mem::replace(&mut active.gossip.claimed_identity, identity.to_owned());
         let datacenter = active.link.datacenter.clone();
 
-        let is_established = |id: &ConnId| matches!(connections.links.state(*id), State::Up | State::Suspected);
-        let others = connections
-            .active
-            .iter()
-            .filter(|(other, active)| **other != id && active.link.datacenter == datacenter && is_established(other));
+        let is_established =
+            |id: &ConnId| matches!(connections.links.state(*id), State::Up | State::Suspected);
+        let others = connections.active.iter().filter(|(other, active)| {
+            **other != id && active.link.datacenter == datacenter && is_established(other)
+        });
         // The holder itself may have another identity now, if its state was restored from a backup.
-        let holder = self.holders.holder(&datacenter).filter(|holder| *holder != previous);
-        let holder = holder.filter(|_| self.last_linked.is_expected(now, &datacenter)).map(str::to_owned);
-        let linked_here = others.map(|(_, active)| active.gossip.claimed_identity.as_str()).chain(holder.as_deref());
+        let holder = self
+            .holders
+            .holder(&datacenter)
+            .filter(|holder| *holder != previous);
+        let holder = holder
+            .filter(|_| self.last_linked.is_expected(now, &datacenter))
+            .map(str::to_owned);
+        let linked_here = others
+            .map(|(_, active)| active.gossip.claimed_identity.as_str())
+            .chain(holder.as_deref());
 
         // Each entry is an identity with this name, and the datacenter that is linked with it.
         let statuses = self.context.statuses.borrow().clone();
         let mut elsewhere: Vec<(&str, &str)> = match self.contests.first(&datacenter) {
             Some(first) => vec![(first.identity.as_str(), first.by.as_str())],
-            None => {
-                records.directory.linked_elsewhere(&datacenter).filter(|(_, by)| is_linked(&statuses, by)).collect()
-            }
+            None => records
+                .directory
+                .linked_elsewhere(&datacenter)
+                .filter(|(_, by)| is_linked(&statuses, by))
+                .collect(),
         };
         let is_hearsay = self.contests.first(&datacenter).is_none()
             && !identity.is_empty()
@@ -189,11 +229,20 @@ impl NameGuard {
         }
 
         let linked_elsewhere = elsewhere.iter().map(|(identity, _)| *identity);
-        match self.holders.claim(&datacenter, identity, linked_here, linked_elsewhere, unix_ms(SystemTime::now())) {
+        match self.holders.claim(
+            &datacenter,
+            identity,
+            linked_here,
+            linked_elsewhere,
+            unix_ms(SystemTime::now()),
+        ) {
             Claim::Known => {}
             Claim::New => self.file.mark_outdated(),
             Claim::Taken => {
-                let by = elsewhere.iter().find(|(other, _)| *other != identity).map(|(_, by)| (*by).to_owned());
+                let by = elsewhere
+                    .iter()
+                    .find(|(other, _)| *other != identity)
+                    .map(|(_, by)| (*by).to_owned());
                 self.refuse(now, id, gateway, by.as_deref(), connections, records);
                 return false;
             }
@@ -205,7 +254,8 @@ impl NameGuard {
         true
     }
 
-    /// Closes a link to a datacenter whose name is taken. `by` is the datacenter that is linked with the holder, if we are not.
+    /// Closes a link to a datacenter whose name is taken. `by` is the datacenter that is linked
+    /// with the holder, if we are not.
     fn refuse(
         &mut self,
         now: Instant,
@@ -215,7 +265,9 @@ impl NameGuard {
         connections: &Connections,
         records: &mut Records,
     ) {
-        let Some(active) = connections.active.get(&id) else { return };
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
         let datacenter = active.link.datacenter.clone();
         let gateway = describe_gateway(gateway, active.link.conn.remote(), active.link.conn.via());
         let by = by.map_or_else(String::new, |by| format!(" with {by}"));
@@ -223,14 +275,24 @@ impl NameGuard {
             "two datacenters answer to the name {datacenter}: the gateway {gateway} is refused while the other one is linked{by}. {RENAME_ADVICE}"
         );
 
-        // The datacenter signs the same statement anew at each attempt. Only a changed statement is announced.
+        // The datacenter signs the same statement anew at each attempt. Only a changed statement is
+        // announced.
         let proof = proof_of_claim(active);
-        let known = self.conflicts.get(&datacenter).and_then(|known| known.proof.as_ref());
-        let is_same = |known: &&SignedRecord| proof.is_some_and(|proof| proof.record == known.record);
+        let known = self
+            .conflicts
+            .get(&datacenter)
+            .and_then(|known| known.proof.as_ref());
+        let is_same =
+            |known: &&SignedRecord| proof.is_some_and(|proof| proof.record == known.record);
         let proof = known.filter(is_same).or(proof).cloned();
 
         active.link.close(CloseCode::NameTaken);
-        let conflict = Conflict { until: now + REFUSAL_DISPLAY_TIME, text, refused: true, proof };
+        let conflict = Conflict {
+            until: now + REFUSAL_DISPLAY_TIME,
+            text,
+            refused: true,
+            proof,
+        };
         self.record_conflict(now, datacenter, conflict);
         self.announce(now, connections, records);
     }
@@ -241,7 +303,12 @@ impl NameGuard {
         let text = format!(
             "{datacenter} refuses this datacenter: another one answers to the name {own} there. {RENAME_ADVICE}"
         );
-        let conflict = Conflict { until: now + REFUSAL_DISPLAY_TIME, text, refused: false, proof: None };
+        let conflict = Conflict {
+            until: now + REFUSAL_DISPLAY_TIME,
+            text,
+            refused: false,
+            proof: None,
+        };
         self.record_conflict(now, own, conflict);
     }
 
@@ -261,7 +328,9 @@ impl NameGuard {
             // A datacenter that is being refused holds no name.
             let datacenter = &active.link.datacenter;
             let holder = self.holders.holder(datacenter);
-            if let Some(identity) = holder.filter(|holder| *holder == active.gossip.claimed_identity) {
+            if let Some(identity) =
+                holder.filter(|holder| *holder == active.gossip.claimed_identity)
+            {
                 linked.insert(datacenter.clone(), identity.to_owned());
                 proofs.extend(proof_of_claim(active).map(|proof| (datacenter.as_str(), proof)));
             }
@@ -273,18 +342,32 @@ impl NameGuard {
             .filter(|(_, conflict)| conflict.refused)
             .map(|(name, conflict)| (name.as_str(), conflict))
             .collect();
-        let mut names: Vec<&str> = refused.keys().copied().chain(self.disputed.iter().map(String::as_str)).collect();
+        let mut names: Vec<&str> = refused
+            .keys()
+            .copied()
+            .chain(self.disputed.iter().map(String::as_str))
+            .collect();
         // There is room for few claims, so proven disputes come first.
         names.sort_by_key(|name| (!self.contests.is_contested(name), *name));
         names.dedup();
 
         let claims = names.into_iter().flat_map(|name| {
-            let holder = proofs.get(name).map(|proof| (self.holders.since(name), *proof));
-            let rival = refused.get(name).and_then(|conflict| conflict.proof.as_ref());
-            holder.into_iter().chain(rival.map(|proof| (REFUSED_SINCE, proof)))
+            let holder = proofs
+                .get(name)
+                .map(|proof| (self.holders.since(name), *proof));
+            let rival = refused
+                .get(name)
+                .and_then(|conflict| conflict.proof.as_ref());
+            holder
+                .into_iter()
+                .chain(rival.map(|proof| (REFUSED_SINCE, proof)))
         });
-        let claims: Vec<NameClaim> =
-            claims.map(|(since, proof)| NameClaim { since, proof: Some(proof.clone()) }).collect();
+        let claims: Vec<NameClaim> = claims
+            .map(|(since, proof)| NameClaim {
+                since,
+                proof: Some(proof.clone()),
+            })
+            .collect();
         self.own_claims.send_if_modified(|published| {
             let is_modified = *published != claims;
             published.clone_from(&claims);
@@ -293,13 +376,16 @@ impl NameGuard {
 
         let refused = refused.into_keys().map(str::to_owned).collect();
         let question = self.presence.question(now, self.in_doubt, rand::random());
-        if records.directory.set_name_claims(&linked, refused, claims, question) {
+        if records
+            .directory
+            .set_name_claims(&linked, refused, claims, question)
+        {
             records.own_record_changed(now);
         }
     }
 
-    /// The holders of disputed names, as far as they are proven at `time`. If a proof is too old, or was made by a wrong clock, notes that
-    /// its holder must be asked for a fresh signature.
+    /// The holders of disputed names, as far as they are proven at `time`. If a proof is too old,
+    /// or was made by a wrong clock, notes that its holder must be asked for a fresh signature.
     fn proven_holders(
         &mut self,
         now: Instant,
@@ -315,26 +401,36 @@ impl NameGuard {
         self.in_doubt = false;
 
         let own = self.context.config.datacenter.as_str();
-        let siblings = self.sibling_claims.iter().filter(|sibling| is_alive(&sibling.gateway));
-        let sibling_claims = siblings.flat_map(|sibling| &sibling.claims).map(|claim| (own, claim));
+        let siblings = self
+            .sibling_claims
+            .iter()
+            .filter(|sibling| is_alive(&sibling.gateway));
+        let sibling_claims = siblings
+            .flat_map(|sibling| &sibling.claims)
+            .map(|claim| (own, claim));
         for (by, claim) in records.directory.claims(is_current).chain(sibling_claims) {
-            let Some(proof) = claim.proof.as_ref().filter(|_| !liars.contains(by)) else { continue };
-            let record = match verified.entry((proof.record.as_slice(), proof.certificate.as_slice())) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => match records.signer.read_ignoring_time(proof) {
-                    Ok(record) => new.insert(record),
-                    Err(RecordError::Unknown) => continue,
-                    Err(RecordError::Time | RecordError::Forged) => {
-                        liars.insert(by);
-                        continue;
-                    }
-                },
+            let Some(proof) = claim.proof.as_ref().filter(|_| !liars.contains(by)) else {
+                continue;
             };
+            let record =
+                match verified.entry((proof.record.as_slice(), proof.certificate.as_slice())) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => match records.signer.read_ignoring_time(proof) {
+                        Ok(record) => new.insert(record),
+                        Err(RecordError::Unknown) => continue,
+                        Err(RecordError::Time | RecordError::Forged) => {
+                            liars.insert(by);
+                            continue;
+                        }
+                    },
+                };
             if record.datacenter == by || record.identity.is_empty() {
                 continue;
             }
 
-            let has_answered = self.presence.has_answered_recently(now, &record.identity, &record.answers);
+            let has_answered =
+                self.presence
+                    .has_answered_recently(now, &record.identity, &record.answers);
             // A datacenter that is linked with ours is alive.
             let is_recent = by == own || identity::is_alive_by_proof(record.until, time.as_secs());
             self.in_doubt |= !is_recent && self.presence.is_in_doubt(now, &record.identity);
@@ -343,23 +439,31 @@ impl NameGuard {
                 continue;
             }
 
-            holders.entry(record.datacenter.clone()).or_default().push(Holder {
-                since: claim.since,
-                identity: record.identity.clone(),
-                by: by.to_owned(),
-                is_alive_by_proof: is_recent || has_answered,
-            });
+            holders
+                .entry(record.datacenter.clone())
+                .or_default()
+                .push(Holder {
+                    since: claim.since,
+                    identity: record.identity.clone(),
+                    by: by.to_owned(),
+                    is_alive_by_proof: is_recent || has_answered,
+                });
         }
         holders
     }
 
-    /// Reviews disputed names. Of two datacenters with one name, linked here or elsewhere, cuts off the one that was known later.
+    /// Reviews disputed names. Of two datacenters with one name, linked here or elsewhere, cuts off
+    /// the one that was known later.
     fn review_disputes(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
         let own = self.context.config.datacenter.clone();
         let statuses = self.context.statuses.borrow().clone();
         let members = Arc::clone(&self.context.members.borrow());
         let identity = records.directory.own().identity.clone();
-        let is_alive = |gateway: &str| members.iter().any(|member| member.name == gateway && member.is_alive());
+        let is_alive = |gateway: &str| {
+            members
+                .iter()
+                .any(|member| member.name == gateway && member.is_alive())
+        };
         let is_current = |record: &GatewayRecord| {
             if record.datacenter != own {
                 return is_linked(&statuses, &record.datacenter);
@@ -370,24 +474,38 @@ impl NameGuard {
         let reported = records.directory.disputed(is_current);
         let is_quiet = reported.is_empty();
         // We can say nothing about names that are unknown here.
-        let known = reported.into_iter().filter(|name| *name == own || self.holders.holder(name).is_some());
+        let known = reported
+            .into_iter()
+            .filter(|name| *name == own || self.holders.holder(name).is_some());
         self.disputed = self.disputes.update(now, known);
         let time = UnixTime::since_unix_epoch(Duration::from_millis(connections.signing_time_ms()));
         let holders = self.proven_holders(now, time, records, is_current, is_alive);
         self.contests.update(now, holders);
-        self.disputed.extend(self.contests.all().map(|(name, _)| name.to_owned()));
+        self.disputed
+            .extend(self.contests.all().map(|(name, _)| name.to_owned()));
 
-        let questions = if self.disputed.contains(&own) { records.directory.questions(is_current) } else { Vec::new() };
+        let questions = if self.disputed.contains(&own) {
+            records.directory.questions(is_current)
+        } else {
+            Vec::new()
+        };
         records.name_proof.answer(now, questions);
         records.renew_name_proof(connections);
-        self.review_at =
-            now + if is_quiet && self.disputed.is_empty() { REVIEW_INTERVAL } else { DISPUTE_REVIEW_INTERVAL };
+        self.review_at = now
+            + if is_quiet && self.disputed.is_empty() {
+                REVIEW_INTERVAL
+            } else {
+                DISPUTE_REVIEW_INTERVAL
+            };
         self.announce(now, connections, records);
 
         let others = self.contests.all().filter(|(name, _)| *name != own);
-        let first: BTreeMap<String, Holder> =
-            others.filter_map(|(name, _)| Some((name.to_owned(), self.contests.first(name)?.clone()))).collect();
-        let identities = first.iter().map(|(name, first)| (name.clone(), first.identity.clone()));
+        let first: BTreeMap<String, Holder> = others
+            .filter_map(|(name, _)| Some((name.to_owned(), self.contests.first(name)?.clone())))
+            .collect();
+        let identities = first
+            .iter()
+            .map(|(name, first)| (name.clone(), first.identity.clone()));
         if records.directory.assign_names(identities.collect()) {
             records.other_records_changed(now);
         }
@@ -395,13 +513,15 @@ impl NameGuard {
         self.record_contests(now, &own, &identity);
     }
 
-    /// Shows the contested names to operators as conflicts. `own` and `identity` are those of our datacenter.
+    /// Shows the contested names to operators as conflicts. `own` and `identity` are those of our
+    /// datacenter.
     fn record_contests(&mut self, now: Instant, own: &str, identity: &str) {
         let descriptions: Vec<(String, String)> = self
             .contests
             .all()
             .map(|(name, holders)| {
-                // For our own name, only gateways that met the other holder have something to report.
+                // For our own name, only gateways that met the other holder have something to
+                // report.
                 let holders = holders.iter().filter(|holder| name != own || holder.identity != identity);
                 let by: BTreeSet<&str> = holders.map(|holder| holder.by.as_str()).collect();
                 let by = Vec::from_iter(by).join(" and ");
@@ -416,13 +536,31 @@ impl NameGuard {
             })
             .collect();
 
-        let is_ours = self.contests.first(own).is_some_and(|first| first.identity == identity);
+        let is_ours = self
+            .contests
+            .first(own)
+            .is_some_and(|first| first.identity == identity);
         let until = now + 2 * REVIEW_INTERVAL;
         for (name, text) in descriptions {
-            // A conflict seen by this gateway itself is more precise. But once our name is known to be ours, nobody refuses us any longer.
+            // A conflict seen by this gateway itself is more precise. But once our name is known to
+            // be ours, nobody refuses us any longer.
             let is_over = is_ours && name == own;
-            if is_over || self.conflicts.get(&name).is_none_or(|known| known.until <= until) {
-                self.record_conflict(now, name, Conflict { until, text, refused: false, proof: None });
+            if is_over
+                || self
+                    .conflicts
+                    .get(&name)
+                    .is_none_or(|known| known.until <= until)
+            {
+                self.record_conflict(
+                    now,
+                    name,
+                    Conflict {
+                        until,
+                        text,
+                        refused: false,
+                        proof: None,
+                    },
+                );
             }
         }
     }
@@ -439,10 +577,14 @@ impl NameGuard {
         for (id, active) in &connections.active {
             let datacenter = &active.link.datacenter;
             let identity = &active.gossip.claimed_identity;
-            let is_second = !identity.is_empty() && self.contests.is_second(datacenter, identity, own);
-            let Some(first) = first.get(datacenter).filter(|_| is_second) else { continue };
+            let is_second =
+                !identity.is_empty() && self.contests.is_second(datacenter, identity, own);
+            let Some(first) = first.get(datacenter).filter(|_| is_second) else {
+                continue;
+            };
 
-            self.holders.assign(datacenter, &first.identity, unix_ms(SystemTime::now()));
+            self.holders
+                .assign(datacenter, &first.identity, unix_ms(SystemTime::now()));
             self.file.mark_outdated();
             let gateway = connections.links.gateway(*id).unwrap_or_default();
             self.refuse(now, *id, gateway, Some(&first.by), connections, records);
@@ -450,17 +592,31 @@ impl NameGuard {
         }
     }
 
-    /// Removes conflicts that are over, reviews disputes if that is due, and saves who holds which name.
-    pub(super) fn review(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
+    /// Removes conflicts that are over, reviews disputes if that is due, and saves who holds which
+    /// name.
+    pub(super) fn review(
+        &mut self,
+        now: Instant,
+        connections: &Connections,
+        records: &mut Records,
+    ) {
         let before = self.conflicts.len();
         self.conflicts.retain(|_, conflict| now < conflict.until);
         if self.conflicts.len() != before {
             self.announce(now, connections, records);
         }
 
-        for (_, active) in connections.active.iter().filter(|(id, _)| connections.links.state(**id) == State::Up) {
+        for (_, active) in connections
+            .active
+            .iter()
+            .filter(|(id, _)| connections.links.state(**id) == State::Up)
+        {
             let datacenter = &active.link.datacenter;
-            if self.holders.holder(datacenter).is_some_and(|holder| holder == active.gossip.claimed_identity) {
+            if self
+                .holders
+                .holder(datacenter)
+                .is_some_and(|holder| holder == active.gossip.claimed_identity)
+            {
                 self.last_linked.linked(now, datacenter);
             }
         }
@@ -469,7 +625,9 @@ impl NameGuard {
             self.review_disputes(now, connections, records);
         }
 
-        let Some(dir) = self.context.config.data_dir.clone() else { return };
+        let Some(dir) = self.context.config.data_dir.clone() else {
+            return;
+        };
         if self.file.is_due(now) {
             let holders = self.holders.clone();
             let path = dir.clone();
@@ -483,7 +641,8 @@ impl NameGuard {
     }
 }
 
-/// Describes a gateway and its address. `remote` is the peer address of the connection, which for a relayed link is that of `via`.
+/// Describes a gateway and its address. `remote` is the peer address of the connection, which for a
+/// relayed link is that of `via`.
 fn describe_gateway(gateway: &str, remote: SocketAddr, via: Option<&str>) -> String {
     match via {
         Some(via) => format!("{gateway}, which is reached through {via} ({remote}),"),
@@ -498,7 +657,10 @@ mod tests {
     #[test]
     fn the_address_of_a_relay_is_not_shown_as_that_of_the_gateway() {
         let remote = "198.51.100.1:443".parse().unwrap();
-        assert_eq!(describe_gateway("gw", remote, None), "gw at 198.51.100.1:443");
+        assert_eq!(
+            describe_gateway("gw", remote, None),
+            "gw at 198.51.100.1:443"
+        );
         let relayed = "gw, which is reached through dc1 (198.51.100.1:443),";
         assert_eq!(describe_gateway("gw", remote, Some("dc1")), relayed);
     }

@@ -24,14 +24,22 @@ pub(super) struct OwnRecord {
     announces_servers: bool,
     /// Whether our datacenter has servers that know ACL tokens.
     knows_tokens: bool,
-    /// Whether our servers replicate ACL tokens with their secrets, or `None` if that is not known yet.
+    /// Whether our servers replicate ACL tokens with their secrets, or `None` if that is not known
+    /// yet.
     copies_secrets: Option<bool>,
 }
 
 impl OwnRecord {
     pub(super) fn new(context: Arc<Context>, knows_tokens: bool) -> Self {
         let members = context.members.clone();
-        Self { context, members, servers: Vec::new(), announces_servers: false, knows_tokens, copies_secrets: None }
+        Self {
+            context,
+            members,
+            servers: Vec::new(),
+            announces_servers: false,
+            knows_tokens,
+            copies_secrets: None,
+        }
     }
 
     /// Our servers, whether or not they are announced.
@@ -75,22 +83,36 @@ impl OwnRecord {
         let shares_address = {
             let advertised = self.context.advertised.load();
             let is_ours = |address: &str| advertised.iter().any(|ours| ours == address);
-            // Gateways that stopped just now count too, because the connections that they forwarded break next.
-            members.iter().any(|m| m.name != self.context.config.node_name && m.gateway_wan().any(is_ours))
+            // Gateways that stopped just now count too, because the connections that they forwarded
+            // break next.
+            members
+                .iter()
+                .any(|m| m.name != self.context.config.node_name && m.gateway_wan().any(is_ours))
         };
         connections.links.set_shares_address(shares_address);
 
         let alive = || members.iter().filter(|m| m.is_alive());
         self.servers = alive()
             .filter(|m| m.is_server())
-            .map(|m| Server { name: m.name.clone(), address: m.rpc_addr().map_or_else(String::new, |a| a.to_string()) })
+            .map(|m| Server {
+                name: m.name.clone(),
+                address: m.rpc_addr().map_or_else(String::new, |a| a.to_string()),
+            })
             .collect();
-        let servers = if self.announces_servers { self.servers.clone() } else { Vec::new() };
+        let servers = if self.announces_servers {
+            self.servers.clone()
+        } else {
+            Vec::new()
+        };
         let gateways = alive()
             .filter(|m| m.gateway_addr().is_some())
-            .map(|m| Gateway { name: m.name.clone(), addresses: m.gateway_wan().map(str::to_owned).collect() })
+            .map(|m| Gateway {
+                name: m.name.clone(),
+                addresses: m.gateway_wan().map(str::to_owned).collect(),
+            })
             .collect();
-        let takes_derived = self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
+        let takes_derived =
+            self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
 
         let directory = &mut records.directory;
         let mut changed = directory.update(servers, connections.links.neighbours());

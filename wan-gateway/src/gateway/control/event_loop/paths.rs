@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "measures how long its computations take")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "measures how long its computations take"
+)]
 //! Computes and caches the paths to the other datacenters.
 
 use std::collections::BTreeSet;
@@ -13,12 +16,15 @@ use crate::directory::path::DirectLink;
 use crate::directory::{Directory, path};
 use crate::link::ConnId;
 
-/// How long paths are used while nothing changes. It is short enough for them to follow round trips.
+/// How long paths are used while nothing changes. It is short enough for them to follow round
+/// trips.
 const PATHS_LIFETIME: Duration = Duration::from_millis(250);
-/// Shortest interval between recomputations for changed round trips, all of which seem to change at once on a busy machine.
+/// Shortest interval between recomputations for changed round trips, all of which seem to change at
+/// once on a busy machine.
 const MIN_REWEIGH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Established direct links, the graph of links between other datacenters, and the paths computed from both.
+/// Established direct links, the graph of links between other datacenters, and the paths computed
+/// from both.
 pub(super) struct Paths {
     pub(super) direct: Vec<(ConnId, String, Duration)>,
     pub(super) topology: Arc<path::Topology>,
@@ -40,7 +46,8 @@ pub(super) struct PathCache {
     recompute_at: Instant,
     /// When they were last discarded because a round trip had changed.
     reweighed_at: Instant,
-    /// The graph, the [`Records::topology_version`] that it was built from, and when it may be rebuilt.
+    /// The graph, the [`Records::topology_version`] that it was built from, and when it may be
+    /// rebuilt.
     topology: Arc<path::Topology>,
     topology_version: Option<u64>,
     rebuild_at: Instant,
@@ -72,7 +79,8 @@ impl PathCache {
         self.cached = None;
     }
 
-    /// Discards the paths after a round trip changed, unless that happened a moment ago. Returns whether it did.
+    /// Discards the paths after a round trip changed, unless that happened a moment ago. Returns
+    /// whether it did.
     pub(super) fn discard_for_round_trip(&mut self, now: Instant) -> bool {
         let is_due = now >= self.reweighed_at + MIN_REWEIGH_INTERVAL;
         if is_due {
@@ -89,13 +97,21 @@ impl PathCache {
 
     fn unexpired(&self, now: Instant, records: &Records) -> Option<&Arc<Paths>> {
         let cached = self.cached.as_ref()?;
-        let until =
-            if cached.topology_version == records.topology_version() { cached.until } else { self.recompute_at };
+        let until = if cached.topology_version == records.topology_version() {
+            cached.until
+        } else {
+            self.recompute_at
+        };
         (now < until).then_some(&cached.paths)
     }
 
     /// The paths to other datacenters, which are recomputed if they have expired.
-    pub(super) fn get(&mut self, now: Instant, connections: &Connections, records: &Records) -> Arc<Paths> {
+    pub(super) fn get(
+        &mut self,
+        now: Instant,
+        connections: &Connections,
+        records: &Records,
+    ) -> Arc<Paths> {
         if let Some(paths) = self.unexpired(now, records) {
             return Arc::clone(paths);
         }
@@ -103,18 +119,31 @@ impl PathCache {
         let direct = connections.direct_links();
         let topology = self.refresh_topology(now, records);
         let started = Instant::now();
-        let links: Vec<DirectLink<'_>> =
-            direct.iter().map(|(conn, dc, rtt)| DirectLink { conn: *conn, datacenter: dc, rtt: *rtt }).collect();
+        let links: Vec<DirectLink<'_>> = direct
+            .iter()
+            .map(|(conn, dc, rtt)| DirectLink {
+                conn: *conn,
+                datacenter: dc,
+                rtt: *rtt,
+            })
+            .collect();
         let mut table = topology.paths(&self.context.config.datacenter, &links, &[]);
 
-        // Datacenters known by hearsay may be invented. Only a few at a time have paths, so that real ones keep theirs.
+        // Datacenters known by hearsay may be invented. Only a few at a time have paths, so that
+        // real ones keep theirs.
         let is_indirect = |routes: &Vec<path::Route>| routes.iter().all(|route| route.hops > 1);
-        let unproven = table.iter().filter(|(dc, routes)| is_indirect(routes) && !records.directory.is_proven(dc));
+        let unproven = table
+            .iter()
+            .filter(|(dc, routes)| is_indirect(routes) && !records.directory.is_proven(dc));
         let unproven: BTreeSet<String> = unproven.map(|(dc, _)| dc.clone()).collect();
         self.introductions.update(now, &unproven);
         table.retain(|dc, _| !unproven.contains(dc) || self.introductions.is_due(dc));
 
-        let paths = Arc::new(Paths { direct, topology, table });
+        let paths = Arc::new(Paths {
+            direct,
+            topology,
+            table,
+        });
         let mut until = now + PATHS_LIFETIME;
         if self.is_topology_outdated(records) {
             until = until.min(self.rebuild_at);
@@ -132,15 +161,21 @@ impl PathCache {
         self.topology_version != Some(records.topology_version())
     }
 
-    /// Returns the graph, which is rebuilt after changes. Rebuilding takes a tenth of our time at most, however large the graph is and
-    /// however often it changes.
+    /// Returns the graph, which is rebuilt after changes. Rebuilding takes a tenth of our time at
+    /// most, however large the graph is and however often it changes.
     fn refresh_topology(&mut self, now: Instant, records: &Records) -> Arc<path::Topology> {
         if self.is_topology_outdated(records) && now >= self.rebuild_at {
             let started = Instant::now();
-            self.topology = Arc::new(path::Topology::of(&self.graph_without_removed(&records.directory)));
+            self.topology = Arc::new(path::Topology::of(
+                &self.graph_without_removed(&records.directory),
+            ));
             self.topology_version = Some(records.topology_version());
             let elapsed = started.elapsed();
-            self.rebuild_at = if elapsed < Duration::from_millis(1) { now } else { now + elapsed * 10 };
+            self.rebuild_at = if elapsed < Duration::from_millis(1) {
+                now
+            } else {
+                now + elapsed * 10
+            };
         }
         Arc::clone(&self.topology)
     }

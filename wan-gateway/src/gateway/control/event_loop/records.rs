@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "reads the clock and starts the tasks that send records")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "reads the clock and starts the tasks that send records"
+)]
 //! The records of all gateways: signs ours, sends records to peers, and saves the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,8 +64,12 @@ impl Records {
     pub(super) fn new(context: Arc<Context>, now: Instant, saved: SavedRecords) -> Self {
         let config = &context.config;
         let addresses = context.advertised.load().to_vec();
-        let mut directory =
-            Directory::new(&config.datacenter, &config.node_name, unix_ms(SystemTime::now()), addresses);
+        let mut directory = Directory::new(
+            &config.datacenter,
+            &config.node_name,
+            unix_ms(SystemTime::now()),
+            addresses,
+        );
         if !config.relay {
             directory.disable_relay();
         }
@@ -98,12 +105,14 @@ impl Records {
         self.topology_version
     }
 
-    /// Notes that the directory or the list of removed datacenters changed, so that paths are recomputed.
+    /// Notes that the directory or the list of removed datacenters changed, so that paths are
+    /// recomputed.
     pub(super) fn invalidate_topology(&mut self) {
         self.topology_version += 1;
     }
 
-    /// Notes that the digest of the directory changed, so that peers have time to catch up before all records are sent again.
+    /// Notes that the digest of the directory changed, so that peers have time to catch up before
+    /// all records are sent again.
     pub(super) fn mark_changed(&mut self, now: Instant) {
         self.changed_at = now;
     }
@@ -112,7 +121,8 @@ impl Records {
         self.save_at.get_or_insert(now + SAVE_DELAY);
     }
 
-    /// Notes that records of other gateways changed, which affects the digest, the paths and the file.
+    /// Notes that records of other gateways changed, which affects the digest, the paths and the
+    /// file.
     pub(super) fn other_records_changed(&mut self, now: Instant) {
         self.mark_changed(now);
         self.invalidate_topology();
@@ -125,7 +135,8 @@ impl Records {
         self.queue_updates(now, None, vec![self.directory.own().clone()]);
     }
 
-    /// Saves and gossips the records that a merge changed. `source` is the link over which they arrived.
+    /// Saves and gossips the records that a merge changed. `source` is the link over which they
+    /// arrived.
     pub(super) fn announce_merged(&mut self, now: Instant, source: ConnId, merged: MergeResult) {
         if merged.topology_changed || merged.own {
             self.other_records_changed(now);
@@ -141,11 +152,18 @@ impl Records {
         }
     }
 
-    /// Queues records for the peers that do not receive them from their author. `source` is the link over which they arrived, if any.
-    pub(super) fn queue_updates(&mut self, now: Instant, source: Option<ConnId>, records: Vec<GatewayRecord>) {
+    /// Queues records for the peers that do not receive them from their author. `source` is the
+    /// link over which they arrived, if any.
+    pub(super) fn queue_updates(
+        &mut self,
+        now: Instant,
+        source: Option<ConnId>,
+        records: Vec<GatewayRecord>,
+    ) {
         self.routes_version += 1;
         for record in records {
-            self.updates.insert(key_of(&record), Update { source, record });
+            self.updates
+                .insert(key_of(&record), Update { source, record });
         }
         self.updates_at.get_or_insert(now + BATCH_DELAY);
     }
@@ -162,15 +180,28 @@ impl Records {
         let updates = std::mem::take(&mut self.updates);
 
         let is_signed = |Update { source, record }: &Update| {
-            source.is_none() || self.directory.proof(&record.datacenter, &record.gateway).is_some()
+            source.is_none()
+                || self
+                    .directory
+                    .proof(&record.datacenter, &record.gateway)
+                    .is_some()
         };
-        let unsigned =
-            if updates.values().all(is_signed) { BTreeSet::new() } else { self.directory.unsigned_to_forward() };
+        let unsigned = if updates.values().all(is_signed) {
+            BTreeSet::new()
+        } else {
+            self.directory.unsigned_to_forward()
+        };
 
         let Connections { active, links, .. } = connections;
-        for (id, active) in active.iter_mut().filter(|(id, _)| links.state(**id) == State::Up) {
-            let received = updates.values().filter(|update| update.source.is_some_and(|source| source != *id));
-            let received: Vec<GatewayRecord> = received.map(|update| update.record.clone()).collect();
+        for (id, active) in active
+            .iter_mut()
+            .filter(|(id, _)| links.state(**id) == State::Up)
+        {
+            let received = updates
+                .values()
+                .filter(|update| update.source.is_some_and(|source| source != *id));
+            let received: Vec<GatewayRecord> =
+                received.map(|update| update.record.clone()).collect();
             let mut records = gossip::records_to_forward(&received, &active.link.datacenter);
             let ours = updates.values().filter(|update| update.source.is_none());
             records.extend(ours.map(|update| update.record.clone()));
@@ -179,7 +210,9 @@ impl Records {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
                 if frame.chains.is_empty() {
-                    self.context.tasks.spawn(connection::send_update(Arc::clone(&active.link), frame));
+                    self.context
+                        .tasks
+                        .spawn(connection::send_update(Arc::clone(&active.link), frame));
                 } else {
                     // Peers reject the records without these certificates, so they must arrive.
                     self.context.send_frames(&active.link, vec![frame]);
@@ -188,7 +221,8 @@ impl Records {
         }
     }
 
-    /// Sends our greeting, the first frame on a link. It holds nothing received from others, so that they cannot make it too long.
+    /// Sends our greeting, the first frame on a link. It holds nothing received from others, so
+    /// that they cannot make it too long.
     pub(super) fn greet(&mut self, id: ConnId, connections: &mut Connections) {
         let frame = self.own_frame(connections);
         if let Some(active) = connections.active.get_mut(&id) {
@@ -197,9 +231,17 @@ impl Records {
         }
     }
 
-    /// Sends all notices of removal and the whole directory over a link, in several frames if necessary.
-    pub(super) fn send_directory(&mut self, now: Instant, id: ConnId, connections: &mut Connections) {
-        let Some(active) = connections.active.get_mut(&id) else { return };
+    /// Sends all notices of removal and the whole directory over a link, in several frames if
+    /// necessary.
+    pub(super) fn send_directory(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        connections: &mut Connections,
+    ) {
+        let Some(active) = connections.active.get_mut(&id) else {
+            return;
+        };
         let mut frames = self.context.notice_frames(&self.context.removals.notices());
         active.gossip.sync.record_full_sync(now);
         active.gossip.sent_certificates.clear();
@@ -211,17 +253,31 @@ impl Records {
         self.context.send_frames(&active.link, frames);
     }
 
-    /// Compares the digest in a peer's probe with ours, and sends the whole directory if an update seems to be lost.
-    pub(super) fn compare_digest(&mut self, now: Instant, id: ConnId, digest: u64, connections: &mut Connections) {
+    /// Compares the digest in a peer's probe with ours, and sends the whole directory if an update
+    /// seems to be lost.
+    pub(super) fn compare_digest(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        digest: u64,
+        connections: &mut Connections,
+    ) {
         let is_same = digest == self.directory.digest();
-        let Some(active) = connections.active.get_mut(&id) else { return };
-        if active.gossip.sync.compare(now, is_same, self.changed_at, active.link.conn.rtt()) {
+        let Some(active) = connections.active.get_mut(&id) else {
+            return;
+        };
+        if active
+            .gossip
+            .sync
+            .compare(now, is_same, self.changed_at, active.link.conn.rtt())
+        {
             self.send_directory(now, id, connections);
         }
     }
 
-    /// Puts records into a frame for a peer. If the peer signs its records, each goes with its signature. It then receives a record
-    /// without a signature only if that belongs to our own datacenter or is in `unsigned`.
+    /// Puts records into a frame for a peer. If the peer signs its records, each goes with its
+    /// signature. It then receives a record without a signature only if that belongs to our own
+    /// datacenter or is in `unsigned`.
     fn frame_for(
         &mut self,
         peer: &mut GossipState,
@@ -232,8 +288,12 @@ impl Records {
             return self.context.frame(records);
         }
         let own = self.directory.own();
-        let proofs = records.iter().flat_map(|record| &record.claims).filter_map(|claim| claim.proof.as_ref());
-        let claim_signers: BTreeSet<Fingerprint> = proofs.map(|proof| proof.certificate.clone()).collect();
+        let proofs = records
+            .iter()
+            .flat_map(|record| &record.claims)
+            .filter_map(|claim| claim.proof.as_ref());
+        let claim_signers: BTreeSet<Fingerprint> =
+            proofs.map(|proof| proof.certificate.clone()).collect();
 
         let mut signed = Vec::new();
         let mut plain = Vec::new();
@@ -242,55 +302,96 @@ impl Records {
             let proof = if is_ours {
                 self.signer.sign(own)
             } else {
-                self.directory.proof(&record.datacenter, &record.gateway).cloned()
+                self.directory
+                    .proof(&record.datacenter, &record.gateway)
+                    .cloned()
             };
             match proof {
                 Some(proof) => signed.push(proof),
                 None => plain.push(record),
             }
         }
-        plain.retain(|record| record.datacenter == own.datacenter || unsigned.contains(&key_of(record)));
+        plain.retain(|record| {
+            record.datacenter == own.datacenter || unsigned.contains(&key_of(record))
+        });
 
-        let signers = signed.iter().map(|record| &record.certificate).chain(&claim_signers);
-        let unsent: BTreeSet<Fingerprint> =
-            signers.filter(|signer| !peer.sent_certificates.contains(*signer)).cloned().collect();
-        let chains = if unsent.is_empty() { Vec::new() } else { self.signer.chains(&unsent) };
+        let signers = signed
+            .iter()
+            .map(|record| &record.certificate)
+            .chain(&claim_signers);
+        let unsent: BTreeSet<Fingerprint> = signers
+            .filter(|signer| !peer.sent_certificates.contains(*signer))
+            .cloned()
+            .collect();
+        let chains = if unsent.is_empty() {
+            Vec::new()
+        } else {
+            self.signer.chains(&unsent)
+        };
         peer.sent_certificates.extend(unsent);
 
-        GossipFrame { signed, chains, ..self.context.frame(plain) }
+        GossipFrame {
+            signed,
+            chains,
+            ..self.context.frame(plain)
+        }
     }
 
-    /// A frame with the proof of our name and with our own record, both signed and plain. Gateways of older releases read the plain one.
+    /// A frame with the proof of our name and with our own record, both signed and plain. Gateways
+    /// of older releases read the plain one.
     fn own_frame(&mut self, connections: &Connections) -> GossipFrame {
         let own = self.directory.own().clone();
         let signed: Vec<SignedRecord> = self.signer.sign(&own).into_iter().collect();
-        let chains = self.signer.chains(&signed.iter().map(|record| record.certificate.clone()).collect());
-        let name = self.name_proof.sign(&own, connections.signing_time_ms(), &mut self.signer);
-        GossipFrame { chains, signed, name, ..self.context.frame(vec![own]) }
+        let chains = self.signer.chains(
+            &signed
+                .iter()
+                .map(|record| record.certificate.clone())
+                .collect(),
+        );
+        let name = self
+            .name_proof
+            .sign(&own, connections.signing_time_ms(), &mut self.signer);
+        GossipFrame {
+            chains,
+            signed,
+            name,
+            ..self.context.frame(vec![own])
+        }
     }
 
     /// Sends our record to all peers again, after our identity or its proof changed.
     pub(super) fn broadcast_own_record(&mut self, connections: &Connections) {
         let frame = self.own_frame(connections);
-        for active in connections.active.values().filter(|active| active.gossip.greeted) {
+        for active in connections
+            .active
+            .values()
+            .filter(|active| active.gossip.greeted)
+        {
             self.context.send_frames(&active.link, vec![frame.clone()]);
         }
     }
 
     /// Extends the validity of our record and announces it, if that is due or `force` is set.
-    pub(super) fn renew_own_record(&mut self, now: Instant, force: bool, connections: &Connections) {
+    pub(super) fn renew_own_record(
+        &mut self,
+        now: Instant,
+        force: bool,
+        connections: &Connections,
+    ) {
         let time_ms = connections.signing_time_ms();
         let force = self.directory.renumber(time_ms) || force;
         let time = time_ms / 1000;
         let until = self.directory.own().until;
-        // A validity beyond a whole lifetime dates from before our clock was set back, and peers refuse it.
+        // A validity beyond a whole lifetime dates from before our clock was set back, and peers
+        // refuse it.
         let is_fresh = until > time + (signed_record::RECORD_LIFETIME - RENEWAL_AGE).as_secs()
             && until <= time + signed_record::RECORD_LIFETIME.as_secs();
         if connections.is_stopping() || is_fresh && !force {
             return;
         }
 
-        self.directory.renew(time + signed_record::RECORD_LIFETIME.as_secs());
+        self.directory
+            .renew(time + signed_record::RECORD_LIFETIME.as_secs());
         self.own_record_changed(now);
         self.broadcast_own_record(connections);
     }
@@ -302,16 +403,29 @@ impl Records {
             return;
         }
 
-        let Some(proof) = self.name_proof.sign(self.directory.own(), time_ms, &mut self.signer) else { return };
-        let frame = GossipFrame { name: Some(proof), ..self.context.frame(Vec::new()) };
-        for active in connections.active.values().filter(|active| active.gossip.greeted && active.gossip.peer_signs) {
+        let Some(proof) = self
+            .name_proof
+            .sign(self.directory.own(), time_ms, &mut self.signer)
+        else {
+            return;
+        };
+        let frame = GossipFrame {
+            name: Some(proof),
+            ..self.context.frame(Vec::new())
+        };
+        for active in connections
+            .active
+            .values()
+            .filter(|active| active.gossip.greeted && active.gossip.peer_signs)
+        {
             self.context.send_frames(&active.link, vec![frame.clone()]);
         }
     }
 
     /// Turns our record into a tombstone, and returns the frame that announces it.
     pub(super) fn leave(&mut self, connections: &Connections) -> GossipFrame {
-        self.directory.renew(connections.signing_time_ms() / 1000 + TOMBSTONE_TTL.as_secs());
+        self.directory
+            .renew(connections.signing_time_ms() / 1000 + TOMBSTONE_TTL.as_secs());
         self.directory.leave();
         self.own_frame(connections)
     }
@@ -327,7 +441,9 @@ impl Records {
         if name == config.node_name {
             return Err(GatewayError::Own(name.to_owned()));
         }
-        let is_alive = |member: &Member| member.name == name && member.is_alive() && member.gateway_addr().is_some();
+        let is_alive = |member: &Member| {
+            member.name == name && member.is_alive() && member.gateway_addr().is_some()
+        };
         if self.context.members.borrow().iter().any(is_alive) {
             return Err(GatewayError::Alive(name.to_owned()));
         }
@@ -345,20 +461,31 @@ impl Records {
             ..GatewayRecord::default()
         };
         let proof = self.signer.sign(&tombstone).ok_or(GatewayError::Unsigned)?;
-        let merged = self.directory.merge_signed(now, time_ms, vec![(tombstone, proof)]);
-        tracing::warn!(gateway = name, "removed the record of a gateway of this datacenter");
+        let merged = self
+            .directory
+            .merge_signed(now, time_ms, vec![(tombstone, proof)]);
+        tracing::warn!(
+            gateway = name,
+            "removed the record of a gateway of this datacenter"
+        );
 
         self.other_records_changed(now);
         self.queue_updates(now, None, merged.updates);
         Ok(())
     }
 
-    /// Deletes the records that have expired. Signed validity periods count only while our clock agrees with those of the peers.
+    /// Deletes the records that have expired. Signed validity periods count only while our clock
+    /// agrees with those of the peers.
     pub(super) fn expire(&mut self, now: Instant, connections: &Connections) {
         let time = certificate_time();
-        let skews = connections.active.values().filter_map(|active| active.link.skew_ms());
+        let skews = connections
+            .active
+            .values()
+            .filter_map(|active| active.link.skew_ms());
         let clock_agrees = signed_record::clock_agrees(skews);
-        if self.directory.expire(now, |until| clock_agrees && signed_record::expired(until, time)) {
+        if self.directory.expire(now, |until| {
+            clock_agrees && signed_record::expired(until, time)
+        }) {
             self.invalidate_topology();
             self.schedule_save(now);
         }
@@ -376,7 +503,9 @@ impl Records {
         if self.save_at.take_if(|at| now >= *at).is_none() {
             return;
         }
-        let Some(dir) = self.context.config.data_dir.clone() else { return };
+        let Some(dir) = self.context.config.data_dir.clone() else {
+            return;
+        };
 
         self.file.mark_outdated();
         // If the file cannot be written now, `retry_save` tries again.

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "starts the tasks that dial relayed links")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "starts the tasks that dial relayed links"
+)]
 //! Opens and closes relayed links, as the relay selection decides.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +20,8 @@ use crate::link::{ConnId, Event, Links, State, connection};
 
 /// Time after a call during which a relayed link is probed more often.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
-/// A retired relayed link stays open for this long and two round trips, because a call may be on its way.
+/// A retired relayed link stays open for this long and two round trips, because a call may be on
+/// its way.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The relay selection, and the means to carry out its actions.
@@ -29,7 +33,10 @@ pub(super) struct RelayedLinks {
 
 impl RelayedLinks {
     pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { selection: Relays::new(&context.config.datacenter, rand::make_rng()), context }
+        Self {
+            selection: Relays::new(&context.config.datacenter, rand::make_rng()),
+            context,
+        }
     }
 
     /// Opens and retires relayed links as needed.
@@ -52,14 +59,30 @@ impl RelayedLinks {
             self.selection.request(now, datacenter);
         }
 
-        for action in self.selection.next_actions(now, &paths.table, &relayed, &silent) {
+        for action in self
+            .selection
+            .next_actions(now, &paths.table, &relayed, &silent)
+        {
             match action {
-                RelayAction::Dial { target, via, attempt, deadline } => self.dial(target, via, attempt, deadline),
+                RelayAction::Dial {
+                    target,
+                    via,
+                    attempt,
+                    deadline,
+                } => self.dial(target, via, attempt, deadline),
                 RelayAction::Retire(id) => {
-                    let Some(active) = connections.active.get_mut(&id) else { continue };
+                    let Some(active) = connections.active.get_mut(&id) else {
+                        continue;
+                    };
                     active.relay.retired = true;
-                    tracing::debug!(link = id, datacenter = active.link.datacenter, "relayed link no longer needed");
-                    self.context.tasks.spawn(connection::drain(Arc::clone(&active.link), None));
+                    tracing::debug!(
+                        link = id,
+                        datacenter = active.link.datacenter,
+                        "relayed link no longer needed"
+                    );
+                    self.context
+                        .tasks
+                        .spawn(connection::drain(Arc::clone(&active.link), None));
                     connections.links.handle(now, Event::Drain { conn: id });
                 }
             }
@@ -111,7 +134,11 @@ fn poll_usage(now: Instant, connections: &mut Connections) -> Vec<Relay> {
             usage.last_traffic_at = now;
         }
 
-        connections.links.set_active(now, *id, now.saturating_duration_since(usage.last_call_at) < ACTIVE_PERIOD);
+        connections.links.set_active(
+            now,
+            *id,
+            now.saturating_duration_since(usage.last_call_at) < ACTIVE_PERIOD,
+        );
         relayed.push(Relay {
             conn: *id,
             datacenter: link.datacenter.clone(),
@@ -136,14 +163,21 @@ fn close_drained(now: Instant, connections: &mut Connections) {
             let delay = CLOSE_DELAY + link.conn.rtt() * 2;
             link.busy.load(Ordering::Relaxed) == 0
                 && link.serving.load(Ordering::Relaxed) == 0
-                && links.since(id).is_some_and(|at| now.saturating_duration_since(at) >= delay)
+                && links
+                    .since(id)
+                    .is_some_and(|at| now.saturating_duration_since(at) >= delay)
         };
-        let is_ours_to_close = link.conn.via().is_some() && (active.is_outbound || active.relay.retired);
+        let is_ours_to_close =
+            link.conn.via().is_some() && (active.is_outbound || active.relay.retired);
         is_ours_to_close && links.state(id) == State::Draining && is_idle()
     };
 
-    let drained: Vec<ConnId> =
-        connections.active.iter().filter(|(id, active)| is_drained(**id, active)).map(|(id, _)| *id).collect();
+    let drained: Vec<ConnId> = connections
+        .active
+        .iter()
+        .filter(|(id, active)| is_drained(**id, active))
+        .map(|(id, _)| *id)
+        .collect();
     for id in drained {
         connections.links.handle(now, Event::Drained { conn: id });
     }
@@ -155,5 +189,9 @@ fn silent_neighbours(paths: &Paths, links: &Links) -> BTreeSet<String> {
     for (id, datacenter, _) in &paths.direct {
         *silent.entry(datacenter).or_insert(true) &= links.silent(*id);
     }
-    silent.into_iter().filter(|(_, is_silent)| *is_silent).map(|(datacenter, _)| datacenter.clone()).collect()
+    silent
+        .into_iter()
+        .filter(|(_, is_silent)| *is_silent)
+        .map(|(datacenter, _)| datacenter.clone())
+        .collect()
 }

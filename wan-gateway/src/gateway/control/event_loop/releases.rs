@@ -9,7 +9,8 @@ use super::saving::SavedFile;
 use crate::calls::credentials::{self, Releases, recipients};
 use crate::directory::Directory;
 
-/// Delay before a warning is shown, so that a starting datacenter has time to report on its servers.
+/// Delay before a warning is shown, so that a starting datacenter has time to report on its
+/// servers.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// A warning to operators about a datacenter.
@@ -24,21 +25,31 @@ struct Warning {
 pub(super) struct ReleaseTracker {
     context: Arc<Context>,
     releases: Releases,
-    /// The file of `releases`. It is written at the first start too, or a restart would take later datacenters for earlier ones.
+    /// The file of `releases`. It is written at the first start too, or a restart would take later
+    /// datacenters for earlier ones.
     file: SavedFile,
     warnings: BTreeMap<String, Warning>,
 }
 
 impl ReleaseTracker {
     pub(super) fn new(context: Arc<Context>, releases: Releases) -> Self {
-        Self { context, releases, file: SavedFile::new(true), warnings: BTreeMap::new() }
+        Self {
+            context,
+            releases,
+            file: SavedFile::new(true),
+            warnings: BTreeMap::new(),
+        }
     }
 
     /// Recomputes which datacenters receive ACL tokens themselves.
     pub(super) fn review(&mut self, now: Instant, directory: &Directory) {
         let removed = self.context.removed.load();
         let known = directory.takes_derived();
-        let upgraded: BTreeSet<&str> = known.iter().filter(|(_, derives)| **derives).map(|(dc, _)| *dc).collect();
+        let upgraded: BTreeSet<&str> = known
+            .iter()
+            .filter(|(_, derives)| **derives)
+            .map(|(dc, _)| *dc)
+            .collect();
         let changed = self.releases.take(&upgraded) | self.releases.forget(&removed);
 
         let configured = self.context.config.send_tokens_to.as_ref();
@@ -50,9 +61,17 @@ impl ReleaseTracker {
 
         let mut warnings = BTreeMap::new();
         for (datacenter, text) in found.warnings {
-            let warning = match self.warnings.remove(&datacenter).filter(|previous| previous.text == text) {
+            let warning = match self
+                .warnings
+                .remove(&datacenter)
+                .filter(|previous| previous.text == text)
+            {
                 Some(previous) => previous,
-                None => Warning { text, since: now, logged: false },
+                None => Warning {
+                    text,
+                    since: now,
+                    logged: false,
+                },
             };
             warnings.insert(datacenter, warning);
         }
@@ -61,7 +80,9 @@ impl ReleaseTracker {
         if changed {
             self.file.mark_outdated();
         }
-        let Some(dir) = self.context.config.data_dir.clone() else { return };
+        let Some(dir) = self.context.config.data_dir.clone() else {
+            return;
+        };
         if self.file.is_due(now) {
             let releases = self.releases.clone();
             let path = dir.clone();
@@ -76,8 +97,11 @@ impl ReleaseTracker {
 
     /// The warnings about a datacenter that are older than [`WARNING_DELAY`]. Each is logged once.
     pub(super) fn warnings_of(&mut self, now: Instant, datacenter: &str) -> Vec<String> {
-        let is_due = |warning: &&mut Warning| now.saturating_duration_since(warning.since) >= WARNING_DELAY;
-        let Some(warning) = self.warnings.get_mut(datacenter).filter(is_due) else { return Vec::new() };
+        let is_due =
+            |warning: &&mut Warning| now.saturating_duration_since(warning.since) >= WARNING_DELAY;
+        let Some(warning) = self.warnings.get_mut(datacenter).filter(is_due) else {
+            return Vec::new();
+        };
         if !std::mem::replace(&mut warning.logged, true) {
             tracing::warn!(datacenter, warning = %warning.text, "a datacenter takes no derived ACL tokens");
         }

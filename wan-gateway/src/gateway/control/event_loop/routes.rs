@@ -27,7 +27,8 @@ pub(super) struct RouteSources<'a> {
 /// Builds the table of routes, and knows when that is due.
 pub(super) struct RoutePublisher {
     context: Arc<Context>,
-    /// The [`Records::routes_version`] that the table reflects, or `None` if something else has made it outdated.
+    /// The [`Records::routes_version`] that the table reflects, or `None` if something else has
+    /// made it outdated.
     version: Option<u64>,
     next_at: Instant,
     /// The permits for calls to each datacenter, which outlive a table.
@@ -36,7 +37,12 @@ pub(super) struct RoutePublisher {
 
 impl RoutePublisher {
     pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
-        Self { context, version: None, next_at: now, permits: BTreeMap::new() }
+        Self {
+            context,
+            version: None,
+            next_at: now,
+            permits: BTreeMap::new(),
+        }
     }
 
     /// Notes that the table needs to be rebuilt.
@@ -60,7 +66,13 @@ impl RoutePublisher {
 
     /// Builds and publishes the table. The time since `started` counts as the cost of that.
     pub(super) fn publish(&mut self, now: Instant, started: Instant, sources: RouteSources<'_>) {
-        let RouteSources { connections, directory, paths, relays, siblings } = sources;
+        let RouteSources {
+            connections,
+            directory,
+            paths,
+            relays,
+            siblings,
+        } = sources;
         let context = &self.context;
 
         let removed = context.removed.load_full();
@@ -71,8 +83,10 @@ impl RoutePublisher {
         let up = connections.up_links();
         let suspected = connections.links.suspected();
         let redialled = connections.links.redialled(now);
-        let promising: BTreeMap<String, bool> =
-            relays.promising(now).map(|(dc, is_sound)| (dc.to_owned(), is_sound)).collect();
+        let promising: BTreeMap<String, bool> = relays
+            .promising(now)
+            .map(|(dc, is_sound)| (dc.to_owned(), is_sound))
+            .collect();
         let sources = Sources {
             own: &context.config.datacenter,
             known: &known,
@@ -88,7 +102,14 @@ impl RoutePublisher {
 
         let mut routes = routes::build(sources, &mut self.permits);
         for (dc, names) in siblings.reports().linked() {
-            routes.set_siblings(dc, names.into_iter().filter_map(|name| siblings.get(name)).cloned().collect());
+            routes.set_siblings(
+                dc,
+                names
+                    .into_iter()
+                    .filter_map(|name| siblings.get(name))
+                    .cloned()
+                    .collect(),
+            );
         }
         routes.mark_unlinked(&context.routes.load(), now);
         context.routes.swap(Arc::new(routes)).retire();

@@ -1,4 +1,7 @@
-#![allow(clippy::disallowed_methods, reason = "starts the threads that write files")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "starts the threads that write files"
+)]
 //! Saves a file of the control loop: one write at a time, and again after a failure.
 
 use std::io;
@@ -20,7 +23,11 @@ pub(super) struct SavedFile {
 
 impl SavedFile {
     pub(super) fn new(is_outdated: bool) -> Self {
-        Self { is_outdated, writing: None, retries: SaveRetries::default() }
+        Self {
+            is_outdated,
+            writing: None,
+            retries: SaveRetries::default(),
+        }
     }
 
     /// Records that the content changed.
@@ -28,10 +35,13 @@ impl SavedFile {
         self.is_outdated = true;
     }
 
-    /// Whether to write the file now: it is out of date, no write is in progress, and the delay after a failed one is over.
+    /// Whether to write the file now: it is out of date, no write is in progress, and the delay
+    /// after a failed one is over.
     pub(super) fn is_due(&mut self, now: Instant) -> bool {
         if let Some(writing) = &mut self.writing {
-            let Some(result) = writing.now_or_never() else { return false };
+            let Some(result) = writing.now_or_never() else {
+                return false;
+            };
             self.writing = None;
             // There is no result if the runtime shuts down.
             let saved = result.unwrap_or(true);
@@ -51,7 +61,11 @@ impl SavedFile {
         let is_logged = self.retries.is_failing();
         self.writing = Some(tokio::task::spawn_blocking(move || {
             // The panic itself is in the log already, without the file.
-            let panicked = |_| Err(io::Error::other("a defect: the thread that writes it panicked"));
+            let panicked = |_| {
+                Err(io::Error::other(
+                    "a defect: the thread that writes it panicked",
+                ))
+            };
             let written = catch_unwind(AssertUnwindSafe(write)).unwrap_or_else(panicked);
             if let Err(error) = &written
                 && !is_logged
@@ -77,8 +91,11 @@ mod tests {
         let logged = Arc::new(AtomicU32::new(0));
         let start = Instant::now();
         let mut now = start;
-        let writes: [fn() -> io::Result<()>; 3] =
-            [|| panic!("a defect"), || Err(io::Error::other("the disk is full")), || Ok(())];
+        let writes: [fn() -> io::Result<()>; 3] = [
+            || panic!("a defect"),
+            || Err(io::Error::other("the disk is full")),
+            || Ok(()),
+        ];
         for write in writes {
             assert!(file.is_due(now));
             let counter = Arc::clone(&logged);

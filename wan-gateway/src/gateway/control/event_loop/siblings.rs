@@ -28,7 +28,11 @@ pub(super) struct Siblings {
 
 impl Siblings {
     pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, reachable: BTreeMap::new(), reports: SiblingReports::default() }
+        Self {
+            context,
+            reachable: BTreeMap::new(),
+            reports: SiblingReports::default(),
+        }
     }
 
     /// The sibling with this node name, if it answers.
@@ -47,23 +51,44 @@ impl Siblings {
         statuses: Vec<GatewayStatus>,
         records: &mut Records,
     ) -> SiblingReport {
-        let Records { directory, signer, .. } = records;
+        let Records {
+            directory, signer, ..
+        } = records;
         let digest = directory.digest();
-        let mut report = SiblingReport { statuses, digest, ..SiblingReport::default() };
+        let mut report = SiblingReport {
+            statuses,
+            digest,
+            ..SiblingReport::default()
+        };
         if digest == known_digest {
             return report;
         }
 
         let removed = self.context.removed.load();
-        let others = directory.gossiped().into_iter().filter(|record| !removed.contains(&record.datacenter));
-        report.records =
-            others.filter_map(|record| directory.proof(&record.datacenter, &record.gateway).cloned()).collect();
+        let others = directory
+            .gossiped()
+            .into_iter()
+            .filter(|record| !removed.contains(&record.datacenter));
+        report.records = others
+            .filter_map(|record| {
+                directory
+                    .proof(&record.datacenter, &record.gateway)
+                    .cloned()
+            })
+            .collect();
         report.records.extend(signer.sign(directory.own()));
-        report.chains = signer.chains(&report.records.iter().map(|record| record.certificate.clone()).collect());
+        report.chains = signer.chains(
+            &report
+                .records
+                .iter()
+                .map(|record| record.certificate.clone())
+                .collect(),
+        );
         report
     }
 
-    /// Applies the report of a sibling, unless that is no longer alive. Returns whether the routes need to be rebuilt.
+    /// Applies the report of a sibling, unless that is no longer alive. Returns whether the routes
+    /// need to be rebuilt.
     pub(super) fn receive(
         &mut self,
         now: Instant,
@@ -72,7 +97,13 @@ impl Siblings {
         connections: &Connections,
         records: &mut Records,
     ) -> bool {
-        if !self.context.members.borrow().iter().any(|member| member.name == sibling.name && member.is_alive()) {
+        if !self
+            .context
+            .members
+            .borrow()
+            .iter()
+            .any(|member| member.name == sibling.name && member.is_alive())
+        {
             return false;
         }
 
@@ -84,13 +115,25 @@ impl Siblings {
         true
     }
 
-    /// Merges a sibling's records, so that this gateway saves them, dials their gateways and gossips them like any others.
-    fn merge_records(&self, now: Instant, signed: Vec<SignedRecord>, connections: &Connections, records: &mut Records) {
+    /// Merges a sibling's records, so that this gateway saves them, dials their gateways and
+    /// gossips them like any others.
+    fn merge_records(
+        &self,
+        now: Instant,
+        signed: Vec<SignedRecord>,
+        connections: &Connections,
+        records: &mut Records,
+    ) {
         let [our_ms, their_ms] = connections.record_times_ms();
-        let times = [our_ms, their_ms].map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)));
+        let times =
+            [our_ms, their_ms].map(|ms| UnixTime::since_unix_epoch(Duration::from_millis(ms)));
         let removed = self.context.removed.load_full();
         // A linked datacenter sends its records itself, and is checked for a duplicate name then.
-        let linked: BTreeSet<&str> = connections.links.up().map(|(_, datacenter, ..)| datacenter).collect();
+        let linked: BTreeSet<&str> = connections
+            .links
+            .up()
+            .map(|(_, datacenter, ..)| datacenter)
+            .collect();
         let is_needed = |record: &GatewayRecord| {
             !linked.contains(record.datacenter.as_str())
                 && !removed.contains(&record.datacenter)
@@ -118,9 +161,16 @@ impl Siblings {
     /// Applies a change of the members. Returns whether the routes need to be rebuilt.
     pub(super) fn apply_members(&mut self) -> bool {
         let members = Arc::clone(&self.context.members.borrow());
-        let find = |name: &str| members.iter().find(|member| member.name == name && member.gateway_addr().is_some());
+        let find = |name: &str| {
+            members
+                .iter()
+                .find(|member| member.name == name && member.gateway_addr().is_some())
+        };
 
-        let gone = self.reachable.keys().filter(|name| !find(name).is_some_and(|member| member.is_alive()));
+        let gone = self
+            .reachable
+            .keys()
+            .filter(|name| !find(name).is_some_and(|member| member.is_alive()));
         let gone: Vec<String> = gone.cloned().collect();
         for name in &gone {
             self.suspend(name, "gossip reports that it failed or left");

@@ -43,7 +43,8 @@ pub(super) struct StatusSources<'a> {
 /// Builds the status, and knows when that is due.
 pub(super) struct StatusPublisher {
     context: Arc<Context>,
-    /// The [`NameGuard::conflicts_version`] that the status reflects, or `None` if something else has made it outdated.
+    /// The [`NameGuard::conflicts_version`] that the status reflects, or `None` if something else
+    /// has made it outdated.
     version: Option<u64>,
     next_at: Instant,
     /// Since when each datacenter has its state.
@@ -79,8 +80,8 @@ impl StatusPublisher {
         self.next_at
     }
 
-    /// Whether a link that came or went may be published at once. It may, unless the last publication took longer than a busy machine
-    /// explains.
+    /// Whether a link that came or went may be published at once. It may, unless the last
+    /// publication took longer than a busy machine explains.
     pub(super) fn may_publish_early(&self, now: Instant) -> bool {
         self.next_at <= now + MIN_STATUS_INTERVAL * 10
     }
@@ -91,7 +92,12 @@ impl StatusPublisher {
     }
 
     /// Builds and publishes the status. The time since `started` counts as the cost of that.
-    pub(super) fn publish(&mut self, now: Instant, started: Instant, mut sources: StatusSources<'_>) {
+    pub(super) fn publish(
+        &mut self,
+        now: Instant,
+        started: Instant,
+        mut sources: StatusSources<'_>,
+    ) {
         self.version = Some(sources.names.conflicts_version());
         let removed = self.context.removed.load_full();
         let directory = sources.directory;
@@ -101,15 +107,20 @@ impl StatusPublisher {
         let mut views = self.describe_links(now, &known, &neighbours, &sources);
         mark_linked(&mut views, sources.connections);
         self.mark_relayable(now, &mut views, &known, &mut sources);
-        self.outages.record(views.iter().map(|(dc, view)| match view.up {
-            true if neighbours.contains(dc) => (dc.as_str(), Reached::Directly),
-            true => (dc.as_str(), Reached::ByRelay),
-            false => (dc.as_str(), Reached::Not),
-        }));
+        self.outages
+            .record(views.iter().map(|(dc, view)| match view.up {
+                true if neighbours.contains(dc) => (dc.as_str(), Reached::Directly),
+                true => (dc.as_str(), Reached::ByRelay),
+                false => (dc.as_str(), Reached::Not),
+            }));
         self.add_warnings(now, &mut views, &mut sources);
 
-        let is_member =
-            |status: &GatewayStatus| status.record.as_ref().is_none_or(|record| !removed.contains(&record.datacenter));
+        let is_member = |status: &GatewayStatus| {
+            status
+                .record
+                .as_ref()
+                .is_none_or(|record| !removed.contains(&record.datacenter))
+        };
         let mut statuses = Status::list(directory, &views);
         statuses.retain(is_member);
         self.without_siblings.clone_from(&statuses);
@@ -118,7 +129,11 @@ impl StatusPublisher {
 
         let mut statuses = self.status.dated(now, statuses);
         // Our own servers are shown even if other datacenters may not know them.
-        for record in statuses.iter_mut().filter(|status| status.local).filter_map(|status| status.record.as_mut()) {
+        for record in statuses
+            .iter_mut()
+            .filter(|status| status.local)
+            .filter_map(|status| status.record.as_mut())
+        {
             record.servers = sources.own_servers.to_vec();
         }
         self.context.statuses.send_replace(Arc::new(statuses));
@@ -135,33 +150,53 @@ impl StatusPublisher {
     ) -> BTreeMap<String, LinkView> {
         let mut by_datacenter: BTreeMap<&str, Vec<(ConnId, &ActiveLink)>> = BTreeMap::new();
         for (id, active) in &sources.connections.active {
-            by_datacenter.entry(&active.link.datacenter).or_default().push((*id, active));
+            by_datacenter
+                .entry(&active.link.datacenter)
+                .or_default()
+                .push((*id, active));
         }
 
         let mut views = BTreeMap::new();
         for dc in known.keys() {
             let links = by_datacenter.get(dc).map_or(&[][..], Vec::as_slice);
-            let summaries: Vec<LinkSummary> = links.iter().map(|(id, active)| sources.summary(*id, active)).collect();
+            let summaries: Vec<LinkSummary> = links
+                .iter()
+                .map(|(id, active)| sources.summary(*id, active))
+                .collect();
             let links = sources.link_statuses(now, dc, links, &summaries);
             let refusal = self.certificate_refusal(dc);
             let candidates = sources.candidates(now, dc, neighbours, summaries, refusal.as_deref());
 
-            let mut last_error = refusal.unwrap_or_else(|| sources.connections.links.last_error(dc).to_owned());
+            let mut last_error =
+                refusal.unwrap_or_else(|| sources.connections.links.last_error(dc).to_owned());
             if last_error.is_empty() {
                 last_error = sources.relays.last_error(dc).unwrap_or_default().to_owned();
             }
-            views.insert((*dc).to_owned(), LinkView { last_error, candidates, links, ..LinkView::default() });
+            views.insert(
+                (*dc).to_owned(),
+                LinkView {
+                    last_error,
+                    candidates,
+                    links,
+                    ..LinkView::default()
+                },
+            );
         }
         views
     }
 
     /// Why we refuse the certificate with which a datacenter dials us, or `None` if we accept it.
     fn certificate_refusal(&self, datacenter: &str) -> Option<String> {
-        let reason = self.context.tls.material().refused_caller(datacenter, SystemTime::now())?;
+        let reason = self
+            .context
+            .tls
+            .material()
+            .refused_caller(datacenter, SystemTime::now())?;
         Some(DialError::from(std::io::Error::other(reason)).text)
     }
 
-    /// Shows the datacenters that a relay can reach as up, since they are linked when a call needs them.
+    /// Shows the datacenters that a relay can reach as up, since they are linked when a call needs
+    /// them.
     fn mark_relayable(
         &self,
         now: Instant,
@@ -170,8 +205,14 @@ impl StatusPublisher {
         sources: &mut StatusSources<'_>,
     ) {
         let mut doubted = Vec::new();
-        for (dc, _) in sources.relays.promising(now).filter(|(dc, is_sound)| *is_sound && known.contains_key(dc)) {
-            let Some(route) = sources.paths.get(dc).and_then(|routes| routes.first()) else { continue };
+        for (dc, _) in sources
+            .relays
+            .promising(now)
+            .filter(|(dc, is_sound)| *is_sound && known.contains_key(dc))
+        {
+            let Some(route) = sources.paths.get(dc).and_then(|routes| routes.first()) else {
+                continue;
+            };
             let view = views.entry(dc.to_owned()).or_default();
             if !view.up && !self.outages.believes_path(dc) {
                 doubted.push(dc.to_owned());
@@ -183,14 +224,20 @@ impl StatusPublisher {
             }
         }
 
-        // Possibly no call will request a link to a datacenter that is shown as unreachable, so it is requested here.
+        // Possibly no call will request a link to a datacenter that is shown as unreachable, so it
+        // is requested here.
         for datacenter in &doubted {
             sources.relays.request(now, datacenter);
         }
     }
 
     /// Adds the warnings about releases and names, and the errors of configured peers.
-    fn add_warnings(&self, now: Instant, views: &mut BTreeMap<String, LinkView>, sources: &mut StatusSources<'_>) {
+    fn add_warnings(
+        &self,
+        now: Instant,
+        views: &mut BTreeMap<String, LinkView>,
+        sources: &mut StatusSources<'_>,
+    ) {
         for (dc, view) in views.iter_mut() {
             view.warnings = sources.releases.warnings_of(now, dc);
         }
@@ -200,24 +247,38 @@ impl StatusPublisher {
             view.warnings.push(conflict.to_owned());
         }
 
-        // The error of a configured peer that belongs to no known datacenter is shown with our own. An address that a known gateway
-        // advertises is dialled for that one too, and has its error there.
+        // The error of a configured peer that belongs to no known datacenter is shown with our own.
+        // An address that a known gateway advertises is dialled for that one too, and has its error
+        // there.
         let is_advertised = |peer: &str| {
-            sources.directory.dialable().any(|gateway| gateway.addresses.iter().any(|address| address == peer))
+            sources
+                .directory
+                .dialable()
+                .any(|gateway| gateway.addresses.iter().any(|address| address == peer))
         };
-        let own = views.entry(self.context.config.datacenter.clone()).or_default();
-        own.last_error = sources.connections.links.unplaced_error(is_advertised).to_owned();
+        let own = views
+            .entry(self.context.config.datacenter.clone())
+            .or_default();
+        own.last_error = sources
+            .connections
+            .links
+            .unplaced_error(is_advertised)
+            .to_owned();
     }
 }
 
-/// Shows the datacenters with an established link as up, with the path and the round trip of their best link.
+/// Shows the datacenters with an established link as up, with the path and the round trip of their
+/// best link.
 fn mark_linked(views: &mut BTreeMap<String, LinkView>, connections: &Connections) {
     let up = connections.up_links();
     let mut best: BTreeMap<&str, (TransportKind, Duration)> = BTreeMap::new();
     for link in &up {
         let rtt = link.conn.rtt();
         let rank = (link.conn.kind(), rtt);
-        if best.get(link.datacenter.as_str()).is_some_and(|other| *other <= rank) {
+        if best
+            .get(link.datacenter.as_str())
+            .is_some_and(|other| *other <= rank)
+        {
             continue;
         }
         best.insert(&link.datacenter, rank);
@@ -237,14 +298,20 @@ impl StatusSources<'_> {
         LinkSummary {
             kind: conn.kind(),
             path: conn.path(),
-            gateway: self.connections.links.gateway(id).unwrap_or_default().to_owned(),
+            gateway: self
+                .connections
+                .links
+                .gateway(id)
+                .unwrap_or_default()
+                .to_owned(),
             via: conn.via().map(str::to_owned),
             state: self.connections.links.state(id),
             rtt: conn.rtt(),
         }
     }
 
-    /// The status of the links to a datacenter, with the one that takes calls first. `summaries` describes the same links.
+    /// The status of the links to a datacenter, with the one that takes calls first. `summaries`
+    /// describes the same links.
     fn link_statuses(
         &self,
         now: Instant,
@@ -266,7 +333,10 @@ impl StatusSources<'_> {
                 opened_at: active.opened_at,
                 origin: &active.origin,
                 standing,
-                last_error: self.connections.links.gateway_error(datacenter, &summary.gateway),
+                last_error: self
+                    .connections
+                    .links
+                    .gateway_error(datacenter, &summary.gateway),
                 metrics: &active.metrics,
             };
             statuses.push(self.transports.status(now, datacenter, snapshot));
@@ -285,12 +355,21 @@ impl StatusSources<'_> {
         links: Vec<LinkSummary>,
         refusal: Option<&str>,
     ) -> Vec<Candidate> {
-        let relayed = self.paths.get(datacenter).map_or(&[][..], Vec::as_slice).iter().filter(|route| route.hops > 1);
+        let relayed = self
+            .paths
+            .get(datacenter)
+            .map_or(&[][..], Vec::as_slice)
+            .iter()
+            .filter(|route| route.hops > 1);
         let error = |via: &str| self.relays.error(now, datacenter, via).map(str::to_owned);
         explain::candidates(&KnownPaths {
             links,
             routes: relayed.map(|route| (route, error(&route.via))).collect(),
-            neighbours: neighbours.iter().map(String::as_str).filter(|name| *name != datacenter).collect(),
+            neighbours: neighbours
+                .iter()
+                .map(String::as_str)
+                .filter(|name| *name != datacenter)
+                .collect(),
             dialable: self.directory.can_dial(datacenter),
             refused: refusal,
             direct_error: self.connections.links.last_error(datacenter),

@@ -23,17 +23,29 @@ pub(super) struct Telemetry {
 /// Reports for each proven datacenter whether it is among the linked ones.
 pub(super) fn report_linked(directory: &Directory, linked: &BTreeSet<&str>) {
     for datacenter in directory.proven() {
-        let value = if linked.contains(datacenter) { 1.0 } else { 0.0 };
-        metrics::gauge!("causeway_gateway_site_linked", "datacenter" => datacenter.to_owned()).set(value);
+        let value = if linked.contains(datacenter) {
+            1.0
+        } else {
+            0.0
+        };
+        metrics::gauge!("causeway_gateway_site_linked", "datacenter" => datacenter.to_owned())
+            .set(value);
     }
 }
 
 impl Telemetry {
-    /// Reports the metrics of the established links, given with their datacenter and gateway, and which links went down.
-    pub(super) fn report_links(&mut self, up: &[(ConnId, String, String)], connections: &Connections) {
+    /// Reports the metrics of the established links, given with their datacenter and gateway, and
+    /// which links went down.
+    pub(super) fn report_links(
+        &mut self,
+        up: &[(ConnId, String, String)],
+        connections: &Connections,
+    ) {
         let mut now_up = BTreeSet::new();
         for (id, datacenter, gateway) in up {
-            let Some(active) = connections.active.get(id) else { continue };
+            let Some(active) = connections.active.get(id) else {
+                continue;
+            };
             let gateway = self.measured.name(datacenter, gateway);
             let kind = active.link.conn.kind();
             collector::gauges(datacenter, gateway, kind, &active.metrics);
@@ -53,14 +65,19 @@ impl Telemetry {
     pub(super) fn record_transports(&mut self, now: Instant, connections: &Connections) {
         let mut gateways: BTreeMap<(&str, &str), Vec<(TransportKind, &str)>> = BTreeMap::new();
         for (id, active) in &connections.active {
-            let Some(gateway) = connections.links.gateway(*id) else { continue };
-            let up = gateways.entry((&active.link.datacenter, gateway)).or_default();
+            let Some(gateway) = connections.links.gateway(*id) else {
+                continue;
+            };
+            let up = gateways
+                .entry((&active.link.datacenter, gateway))
+                .or_default();
             if connections.links.state(*id) == State::Up {
                 up.push((active.link.conn.kind(), &active.origin));
             }
         }
 
-        self.transports.set_linked(|datacenter, gateway| gateways.contains_key(&(datacenter, gateway)));
+        self.transports
+            .set_linked(|datacenter, gateway| gateways.contains_key(&(datacenter, gateway)));
         for ((datacenter, gateway), up) in gateways {
             if let Some(change) = self.transports.record(now, datacenter, gateway, &up) {
                 collector::changed(datacenter, self.measured.name(datacenter, gateway), &change);
@@ -70,6 +87,7 @@ impl Telemetry {
 
     /// Forgets the transports of datacenters that have left the directory.
     pub(super) fn forget_unknown(&mut self, directory: &Directory) {
-        self.transports.retain(|datacenter| directory.known(datacenter) != NameStatus::No);
+        self.transports
+            .retain(|datacenter| directory.known(datacenter) != NameStatus::No);
     }
 }

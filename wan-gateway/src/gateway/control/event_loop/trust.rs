@@ -1,5 +1,6 @@
 #![allow(clippy::disallowed_methods, reason = "reads the clock")]
-//! Closes links of removed datacenters and of certificates that are no longer trusted, and replaces links after our certificate changed.
+//! Closes links of removed datacenters and of certificates that are no longer trusted, and replaces
+//! links after our certificate changed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,11 +28,21 @@ pub(super) struct Trust {
 impl Trust {
     pub(super) fn new(context: Arc<Context>, now: Instant) -> Self {
         let own_certificate = context.tls.material().certificate_der();
-        Self { context, check_at: now + CERTIFICATE_CHECK_INTERVAL, own_certificate }
+        Self {
+            context,
+            check_at: now + CERTIFICATE_CHECK_INTERVAL,
+            own_certificate,
+        }
     }
 
-    /// Closes the links of removed datacenters, and checks the certificates of peers if that is due.
-    pub(super) fn review(&mut self, now: Instant, connections: &Connections, records: &mut Records) {
+    /// Closes the links of removed datacenters, and checks the certificates of peers if that is
+    /// due.
+    pub(super) fn review(
+        &mut self,
+        now: Instant,
+        connections: &Connections,
+        records: &mut Records,
+    ) {
         if !self.context.removed.load().is_empty() {
             self.close_removed_links(connections, records);
         }
@@ -40,12 +51,16 @@ impl Trust {
         }
     }
 
-    /// Applies a change in the list of removed datacenters: closes their links, deletes records known only from them, informs the others.
+    /// Applies a change in the list of removed datacenters: closes their links, deletes records
+    /// known only from them, informs the others.
     pub(super) fn apply_removals(&self, connections: &Connections, records: &mut Records) {
         self.close_removed_links(connections, records);
 
         let now = Instant::now();
-        if records.directory.forget_hearsay_from(&self.context.removed.load()) {
+        if records
+            .directory
+            .forget_hearsay_from(&self.context.removed.load())
+        {
             records.mark_changed(now);
             records.schedule_save(now);
         }
@@ -53,14 +68,21 @@ impl Trust {
         let removed = self.context.removed.load_full();
         let notices = self.context.removals.notices();
         for (id, active) in &connections.active {
-            if connections.links.state(*id) == State::Up && !removed.contains(&active.link.datacenter) {
-                self.context.send_frames(&active.link, self.context.notice_frames(&notices));
+            if connections.links.state(*id) == State::Up
+                && !removed.contains(&active.link.datacenter)
+            {
+                self.context
+                    .send_frames(&active.link, self.context.notice_frames(&notices));
             }
         }
     }
 
     /// Applies a change of our certificate or of the CAs.
-    pub(super) fn apply_certificates(&mut self, connections: &mut Connections, records: &mut Records) {
+    pub(super) fn apply_certificates(
+        &mut self,
+        connections: &mut Connections,
+        records: &mut Records,
+    ) {
         self.close_untrusted_links(connections);
 
         let now = Instant::now();
@@ -75,7 +97,10 @@ impl Trust {
             return;
         }
         self.own_certificate = certificate;
-        tracing::info!(links = connections.active.len(), "certificate renewed: replacing and draining links");
+        tracing::info!(
+            links = connections.active.len(),
+            "certificate renewed: replacing and draining links"
+        );
         connections.renew_links(|_| true);
         connections.links.handle(now, Event::Renewed);
         records.renew_own_record(now, true, connections);
@@ -84,24 +109,37 @@ impl Trust {
     fn close_removed_links(&self, connections: &Connections, records: &mut Records) {
         records.invalidate_topology();
         let removed = self.context.removed.load();
-        for active in connections.active.values().filter(|active| removed.contains(&active.link.datacenter)) {
+        for active in connections
+            .active
+            .values()
+            .filter(|active| removed.contains(&active.link.datacenter))
+        {
             active.link.close(CloseCode::Removed);
             self.context.tunnel.end_untrusted(&active.link.datacenter);
         }
     }
 
-    /// Closes links whose peer would no longer be accepted. TLS checks certificates during the handshake only.
+    /// Closes links whose peer would no longer be accepted. TLS checks certificates during the
+    /// handshake only.
     fn close_untrusted_links(&mut self, connections: &Connections) {
         self.check_at = Instant::now() + CERTIFICATE_CHECK_INTERVAL;
         let now = certificate_time();
         for (id, active) in &connections.active {
             let chain = active.link.conn.chain();
             let datacenter = &active.link.datacenter;
-            let Err(reason) = verify_gateway(self.context.tls.material(), &chain, datacenter, now) else { continue };
+            let Err(reason) = verify_gateway(self.context.tls.material(), &chain, datacenter, now)
+            else {
+                continue;
+            };
 
             if connections.links.state(*id) == State::Draining {
                 // This is expected: a link with a renewed certificate replaced it.
-                tracing::debug!(datacenter, link = id, why = reason, "closed a link that was replaced");
+                tracing::debug!(
+                    datacenter,
+                    link = id,
+                    why = reason,
+                    "closed a link that was replaced"
+                );
             } else {
                 tracing::warn!(
                     datacenter,

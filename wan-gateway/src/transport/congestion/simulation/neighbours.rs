@@ -52,7 +52,8 @@ impl Bbr {
 
     pub(super) fn sent(&mut self, now: Instant) {
         if self.sent.back().is_none_or(|last| last.0 != now) {
-            self.sent.push_back((now, self.delivered, self.delivered_at));
+            self.sent
+                .push_back((now, self.delivered, self.delivered_at));
         }
     }
 
@@ -62,7 +63,9 @@ impl Bbr {
         while self.sent.front().is_some_and(|first| first.0 < sent) {
             self.sent.pop_front();
         }
-        let Some(&(_, delivered, delivered_at)) = self.sent.front() else { return };
+        let Some(&(_, delivered, delivered_at)) = self.sent.front() else {
+            return;
+        };
         let rtt = now - sent;
         if rtt <= self.rtt.0 {
             self.rtt = (rtt, now);
@@ -73,8 +76,10 @@ impl Bbr {
             self.round += 1;
             self.round_ends = self.delivered;
         }
-        let rate = (self.delivered - delivered) as f64 / (now - delivered_at).max(rtt).as_secs_f64();
-        self.rates.retain(|(round, other)| round + 10 > self.round && *other > rate);
+        let rate =
+            (self.delivered - delivered) as f64 / (now - delivered_at).max(rtt).as_secs_f64();
+        self.rates
+            .retain(|(round, other)| round + 10 > self.round && *other > rate);
         self.rates.push_back((self.round, rate));
 
         let rate = self.rates[0].1;
@@ -82,7 +87,11 @@ impl Bbr {
         if let State::Startup = self.state
             && new_round
         {
-            self.full = if rate > self.full.0 * 1.25 { (rate, 0) } else { (self.full.0, self.full.1 + 1) };
+            self.full = if rate > self.full.0 * 1.25 {
+                (rate, 0)
+            } else {
+                (self.full.0, self.full.1 + 1)
+            };
             if self.full.1 >= 3 {
                 self.state = State::Drain;
             }
@@ -129,7 +138,9 @@ impl Bbr {
         self.window = match self.state {
             State::Startup => self.window + bytes as f64,
             State::Rtt(..) => least,
-            _ => (window * product + 3.0 * MTU as f64).max(least).min(self.window.max(least) + bytes as f64),
+            _ => (window * product + 3.0 * MTU as f64)
+                .max(least)
+                .min(self.window.max(least) + bytes as f64),
         };
     }
 
@@ -175,7 +186,10 @@ impl Cubic {
         if self.window < self.slow_until {
             self.window += 1.0;
             // HyStart: a queue has begun.
-            if rtt > self.rtt + (self.rtt / 8).clamp(Duration::from_millis(4), Duration::from_millis(16)) {
+            if rtt
+                > self.rtt
+                    + (self.rtt / 8).clamp(Duration::from_millis(4), Duration::from_millis(16))
+            {
                 self.slow_until = self.window;
             }
             return;
@@ -199,7 +213,11 @@ impl Cubic {
             return;
         }
         self.cut_at = Some(now);
-        self.max_window = if self.window < self.max_window { self.window * 0.85 } else { self.window };
+        self.max_window = if self.window < self.max_window {
+            self.window * 0.85
+        } else {
+            self.window
+        };
         self.since = Some((now, ((self.max_window - self.window * 0.7) / 0.4).cbrt()));
         self.window = (self.window * 0.7).max(2.0);
         self.slow_until = self.window;

@@ -1,5 +1,9 @@
-#![allow(clippy::disallowed_methods, reason = "sends and receives packets, and forwards them")]
-//! Shares the UDP socket of a gateway with the other gateways of its datacenter, by packet forwarding.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "sends and receives packets, and forwards them"
+)]
+//! Shares the UDP socket of a gateway with the other gateways of its datacenter, by packet
+//! forwarding.
 
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
@@ -35,18 +39,36 @@ pub(crate) struct Lan {
 }
 
 /// Wraps the socket of a gateway.
-pub(crate) fn share(socket: Arc<dyn AsyncUdpSocket>, own: ServerId) -> (Arc<dyn AsyncUdpSocket>, Lan) {
+pub(crate) fn share(
+    socket: Arc<dyn AsyncUdpSocket>,
+    own: ServerId,
+) -> (Arc<dyn AsyncUdpSocket>, Lan) {
     let (arrived, inbox) = mpsc::channel(MAX_QUEUED_PACKETS);
     let queues = Arc::new(ArcSwap::from_pointee(Queues::new()));
     let arrivals = Arc::<Mutex<Arrivals>>::default();
-    let lan =
-        Lan { queues: Arc::clone(&queues), arrived, arrivals: Arc::clone(&arrivals), socket: Arc::clone(&socket) };
+    let lan = Lan {
+        queues: Arc::clone(&queues),
+        arrived,
+        arrivals: Arc::clone(&arrivals),
+        socket: Arc::clone(&socket),
+    };
     let turn = AtomicBool::new(false);
-    (Arc::new(SharedSocket { socket, own, queues, inbox: Mutex::new(inbox), arrivals, turn }), lan)
+    (
+        Arc::new(SharedSocket {
+            socket,
+            own,
+            queues,
+            inbox: Mutex::new(inbox),
+            arrivals,
+            turn,
+        }),
+        lan,
+    )
 }
 
 impl Lan {
-    /// Forwards packets to and from a gateway of our datacenter over this connection, until it is closed.
+    /// Forwards packets to and from a gateway of our datacenter over this connection, until it is
+    /// closed.
     pub(crate) async fn run(&self, gateway: ServerId, conn: &Connection) {
         let (sender, mut packets) = mpsc::channel::<Bytes>(MAX_QUEUED_PACKETS);
         self.queues.rcu(|queues| {
@@ -58,7 +80,10 @@ impl Lan {
         let outward = async {
             while let Some(packet) = packets.recv().await {
                 // A packet that is too large is dropped, from which the sender learns the MTU.
-                if matches!(conn.send_datagram(packet), Err(SendDatagramError::ConnectionLost(_))) {
+                if matches!(
+                    conn.send_datagram(packet),
+                    Err(SendDatagramError::ConnectionLost(_))
+                ) {
                     return;
                 }
             }
@@ -71,16 +96,25 @@ impl Lan {
                 match ForwardedPacket::decode(datagram) {
                     Some(ForwardedPacket::From(client, packet)) => {
                         // Dropped if QUIC cannot keep up.
-                        let _ = self.arrived.try_send((Via { gateway, client }.address(), packet));
+                        let _ = self
+                            .arrived
+                            .try_send((Via { gateway, client }.address(), packet));
                     }
                     Some(ForwardedPacket::To(client, packet)) => {
                         let destination = match client.ip() {
-                            IpAddr::V4(ip) if both => SocketAddr::new(ip.to_ipv6_mapped().into(), client.port()),
+                            IpAddr::V4(ip) if both => {
+                                SocketAddr::new(ip.to_ipv6_mapped().into(), client.port())
+                            }
                             _ => client,
                         };
                         let src_ip = self.arrivals.lock().of(client);
-                        let transmit =
-                            Transmit { destination, ecn: None, contents: &packet, segment_size: None, src_ip };
+                        let transmit = Transmit {
+                            destination,
+                            ecn: None,
+                            contents: &packet,
+                            segment_size: None,
+                            src_ip,
+                        };
                         // Dropped if the socket's buffer is full.
                         let _ = self.socket.try_send(&transmit);
                     }
@@ -97,7 +131,10 @@ impl Lan {
         self.queues.rcu(|queues| {
             let mut queues = Queues::clone(queues);
             // A newer connection may have replaced this one.
-            if queues.get(&gateway).is_some_and(|there| there.same_channel(&sender)) {
+            if queues
+                .get(&gateway)
+                .is_some_and(|there| there.same_channel(&sender))
+            {
                 queues.remove(&gateway);
             }
             queues
@@ -126,12 +163,20 @@ impl SharedSocket {
             return;
         }
         let client = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
-        let Some(received) = buffer.get_mut(..meta.len).filter(|_| !queues.is_empty()) else { return };
+        let Some(received) = buffer.get_mut(..meta.len).filter(|_| !queues.is_empty()) else {
+            return;
+        };
 
-        let queue =
-            |packet: &[u8]| ServerId::of_packet(packet).filter(|id| *id != self.own).and_then(|id| queues.get(&id));
+        let queue = |packet: &[u8]| {
+            ServerId::of_packet(packet)
+                .filter(|id| *id != self.own)
+                .and_then(|id| queues.get(&id))
+        };
         let stride = meta.stride.max(1);
-        if received.chunks(stride).all(|packet| queue(packet).is_none()) {
+        if received
+            .chunks(stride)
+            .all(|packet| queue(packet).is_none())
+        {
             return;
         }
         if let Some(at) = meta.dst_ip {
@@ -150,7 +195,10 @@ impl SharedSocket {
         }
 
         meta.len = ours.len();
-        received.iter_mut().zip(ours).for_each(|(to, from)| *to = from);
+        received
+            .iter_mut()
+            .zip(ours)
+            .for_each(|(to, from)| *to = from);
     }
 
     fn poll_socket(
@@ -183,13 +231,28 @@ impl SharedSocket {
         let mut count = 0;
         for (buffer, meta) in buffers.iter_mut().zip(metas.iter_mut()) {
             // Ends when the gateway stops.
-            let Poll::Ready(Some((addr, packet))) = inbox.poll_recv(cx) else { break };
+            let Poll::Ready(Some((addr, packet))) = inbox.poll_recv(cx) else {
+                break;
+            };
             let len = packet.len().min(buffer.len());
-            buffer.iter_mut().zip(&packet).for_each(|(to, from)| *to = *from);
-            *meta = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: None };
+            buffer
+                .iter_mut()
+                .zip(&packet)
+                .for_each(|(to, from)| *to = *from);
+            *meta = RecvMeta {
+                addr,
+                len,
+                stride: len,
+                ecn: None,
+                dst_ip: None,
+            };
             count += 1;
         }
-        if count > 0 { Poll::Ready(Ok(count)) } else { Poll::Pending }
+        if count > 0 {
+            Poll::Ready(Ok(count))
+        } else {
+            Poll::Pending
+        }
     }
 }
 
@@ -199,9 +262,14 @@ impl AsyncUdpSocket for SharedSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(via) = Via::of(transmit.destination) else { return self.socket.try_send(transmit) };
+        let Some(via) = Via::of(transmit.destination) else {
+            return self.socket.try_send(transmit);
+        };
         if let Some(queue) = self.queues.load().get(&via.gateway) {
-            let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+            let size = transmit
+                .segment_size
+                .unwrap_or(transmit.contents.len())
+                .max(1);
             for packet in transmit.contents.chunks(size) {
                 // Dropped if the forwarding connection cannot keep up.
                 let _ = queue.try_send(ForwardedPacket::encode(false, via.client, packet));

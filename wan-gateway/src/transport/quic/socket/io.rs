@@ -1,8 +1,12 @@
-#![allow(clippy::disallowed_methods, reason = "sends and receives packets, and pauses between reads")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "sends and receives packets, and pauses between reads"
+)]
 //! Sends and receives packets for quinn.
 //!
-//! The runtime wakes up for every event of a registered socket, even if no task waits for it. So this one is not registered during
-//! pauses, and never for writing, of which Linux reports every packet that has left.
+//! The runtime wakes up for every event of a registered socket, even if no task waits for it. So
+//! this one is not registered during pauses, and never for writing, of which Linux reports every
+//! packet that has left.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -44,7 +48,10 @@ enum Wait {
     Pause(Pin<Box<Sleep>>),
 }
 
-#[allow(deprecated, reason = "the successor is unsafe for descriptors that may be closed early; this one is owned")]
+#[allow(
+    deprecated,
+    reason = "the successor is unsafe for descriptors that may be closed early; this one is owned"
+)]
 fn register(udp: &Arc<UdpSocket>) -> io::Result<Wait> {
     AsyncFd::with_interest(Arc::clone(udp), Interest::READABLE).map(Wait::Packet)
 }
@@ -52,15 +59,28 @@ fn register(udp: &Arc<UdpSocket>) -> io::Result<Wait> {
 impl Socket {
     pub(crate) fn new(udp: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&udp).into())?;
-        let moderation = Moderation::new(Instant::now().into_std(), state.recv_buffer_size((&udp).into())?);
+        let moderation = Moderation::new(
+            Instant::now().into_std(),
+            state.recv_buffer_size((&udp).into())?,
+        );
         let udp = Arc::new(udp);
-        let reader = Mutex::new(Reader { moderation, wait: register(&udp)? });
-        Ok(Self { udp, state, reader, is_full: AtomicBool::new(false) })
+        let reader = Mutex::new(Reader {
+            moderation,
+            wait: register(&udp)?,
+        });
+        Ok(Self {
+            udp,
+            state,
+            reader,
+            is_full: AtomicBool::new(false),
+        })
     }
 
     /// Allows pauses between reads for this time.
     pub(crate) fn moderate(&self, time: Duration) {
-        self.reader().moderation.allow((Instant::now() + time).into_std());
+        self.reader()
+            .moderation
+            .allow((Instant::now() + time).into_std());
     }
 
     fn reader(&self) -> MutexGuard<'_, Reader> {
@@ -69,19 +89,28 @@ impl Socket {
 
     /// Decides what to wait for, now that the socket is empty.
     fn drained(&self, reader: &mut Reader) {
-        match (reader.moderation.next_read(Instant::now().into_std()), &mut reader.wait) {
+        match (
+            reader.moderation.next_read(Instant::now().into_std()),
+            &mut reader.wait,
+        ) {
             (Some(at), Wait::Pause(pause)) => pause.as_mut().reset(at.into()),
             (Some(at), wait) => *wait = Wait::Pause(Box::pin(sleep_until(at.into()))),
             (None, Wait::Packet(_)) => {}
             // Fails for lack of kernel memory, and is tried again after the pause.
-            (None, wait) => *wait = register(&self.udp).unwrap_or_else(|_| Wait::Pause(Box::pin(sleep(READ_PAUSE)))),
+            (None, wait) => {
+                *wait =
+                    register(&self.udp).unwrap_or_else(|_| Wait::Pause(Box::pin(sleep(READ_PAUSE))))
+            }
         }
     }
 }
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writer { socket: self, pause: None })
+        Box::pin(Writer {
+            socket: self,
+            pause: None,
+        })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -101,9 +130,9 @@ impl AsyncUdpSocket for Socket {
         loop {
             let mut receive = || self.state.recv((&self.udp).into(), buffers, metas);
             let received = match &mut reader.wait {
-                Wait::Packet(udp) => {
-                    ready!(udp.poll_read_ready(cx))?.try_io(|_| receive()).unwrap_or(Err(ErrorKind::WouldBlock.into()))
-                }
+                Wait::Packet(udp) => ready!(udp.poll_read_ready(cx))?
+                    .try_io(|_| receive())
+                    .unwrap_or(Err(ErrorKind::WouldBlock.into())),
                 Wait::Pause(pause) => {
                     ready!(pause.as_mut().poll(cx));
                     receive()
@@ -111,12 +140,16 @@ impl AsyncUdpSocket for Socket {
             };
             match received {
                 Ok(count) => {
-                    let packets = metas.iter().take(count).map(|meta| meta.len.div_ceil(meta.stride.max(1)));
+                    let packets = metas
+                        .iter()
+                        .take(count)
+                        .map(|meta| meta.len.div_ceil(meta.stride.max(1)));
                     reader.moderation.received(packets.sum());
                     return Poll::Ready(Ok(count));
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.drained(reader),
-                // Errors concern one packet, and some systems report those of ICMP, which anybody can send.
+                // Errors concern one packet, and some systems report those of ICMP, which anybody
+                // can send.
                 Err(_) => {}
             }
         }
@@ -149,7 +182,12 @@ struct Writer {
 impl UdpPoller for Writer {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.socket.is_full.load(Ordering::Relaxed) {
-            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(READ_PAUSE))).as_mut().poll(cx));
+            ready!(
+                self.pause
+                    .get_or_insert_with(|| Box::pin(sleep(READ_PAUSE)))
+                    .as_mut()
+                    .poll(cx)
+            );
         }
         self.pause = None;
         Poll::Ready(Ok(()))
@@ -190,7 +228,10 @@ mod tests {
         assert!(!pauses(Duration::ZERO, 8));
         assert!(pauses(RATE_PERIOD * 2, 8));
         assert!(!pauses(Duration::ZERO, 8), "no longer allowed");
-        assert_eq!([0, 1, 8, 80, 8].map(|packets| pauses(TEST_TIMEOUT, packets)), [false, false, true, false, true]);
+        assert_eq!(
+            [0, 1, 8, 80, 8].map(|packets| pauses(TEST_TIMEOUT, packets)),
+            [false, false, true, false, true]
+        );
     }
 
     /// Unlike `timeout`, it does not poll again at the deadline, which would hide a lost wakeup.
@@ -204,7 +245,9 @@ mod tests {
 
     async fn receive(socket: &Socket) -> Vec<u8> {
         let (mut buffer, mut metas) = ([0; 64], [RecvMeta::default()]);
-        let count = poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut metas)).await;
+        let count =
+            poll_fn(|cx| socket.poll_recv(cx, &mut [IoSliceMut::new(&mut buffer)], &mut metas))
+                .await;
         assert_eq!(count.unwrap(), 1);
         buffer[..metas[0].len].to_vec()
     }
@@ -214,7 +257,14 @@ mod tests {
         let socket = Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.moderate(TEST_TIMEOUT);
-        for (number, rate) in (0..).zip([0, MIN_MODERATED_RATE, MIN_MODERATED_RATE, 0, MIN_MODERATED_RATE, 0]) {
+        for (number, rate) in (0..).zip([
+            0,
+            MIN_MODERATED_RATE,
+            MIN_MODERATED_RATE,
+            0,
+            MIN_MODERATED_RATE,
+            0,
+        ]) {
             {
                 let mut reader = socket.reader();
                 // A period that does not end during the test.
@@ -224,7 +274,8 @@ mod tests {
                 assert_eq!(matches!(reader.wait, Wait::Pause(_)), rate > 0);
             }
             assert_eq!(receive(&socket).now_or_never(), None);
-            peer.send_to(&[number], socket.local_addr().unwrap()).unwrap();
+            peer.send_to(&[number], socket.local_addr().unwrap())
+                .unwrap();
             assert_eq!(woken(receive(&socket)).await, [number]);
         }
     }
@@ -233,11 +284,22 @@ mod tests {
     async fn a_connection_tries_again_after_the_send_buffer_was_full() {
         let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
         let mut writer = Arc::clone(&socket).create_io_poller();
-        assert!(poll_fn(|cx| writer.as_mut().poll_writable(cx)).now_or_never().is_some());
+        assert!(
+            poll_fn(|cx| writer.as_mut().poll_writable(cx))
+                .now_or_never()
+                .is_some()
+        );
         socket.is_full.store(true, Ordering::Relaxed);
         for _ in 0..2 {
-            assert!(poll_fn(|cx| writer.as_mut().poll_writable(cx)).now_or_never().is_none(), "quinn would spin");
-            woken(poll_fn(|cx| writer.as_mut().poll_writable(cx))).await.unwrap();
+            assert!(
+                poll_fn(|cx| writer.as_mut().poll_writable(cx))
+                    .now_or_never()
+                    .is_none(),
+                "quinn would spin"
+            );
+            woken(poll_fn(|cx| writer.as_mut().poll_writable(cx)))
+                .await
+                .unwrap();
         }
     }
 }

@@ -36,7 +36,9 @@ async fn over(here: DuplexStream, there: DuplexStream) -> (Tcp, Tcp) {
 async fn check_call(from: &Tcp, by: &Tcp) {
     let call = async {
         let (send, mut recv) = from.open_bi().await.unwrap();
-        send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
+        send.write(&mut [Bytes::from_static(b"a question")])
+            .await
+            .unwrap();
         send.finish();
         recv.read().await
     };
@@ -52,11 +54,16 @@ async fn check_call(from: &Tcp, by: &Tcp) {
             }
         }
     };
-    let ((call, ()), _) = tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(call, answer) })
-        .await
-        .map(|both| (both, ()))
-        .expect("no answer");
-    assert!(matches!(&call, Ok(Some(bytes)) if bytes == &b"a question"[..]), "{call:?}");
+    let ((call, ()), _) = tokio::time::timeout(Duration::from_secs(60), async {
+        tokio::join!(call, answer)
+    })
+    .await
+    .map(|both| (both, ()))
+    .expect("no answer");
+    assert!(
+        matches!(&call, Ok(Some(bytes)) if bytes == &b"a question"[..]),
+        "{call:?}"
+    );
 }
 
 #[test]
@@ -67,10 +74,20 @@ fn a_silence_is_no_round_trip() {
         (rtt, was_leap) = smoothed(rtt, new, false, was_leap);
         rtt
     };
-    assert_eq!([after(60_000), after(40_000)], [60_000, 50_000], "up at once, down by and by");
+    assert_eq!(
+        [after(60_000), after(40_000)],
+        [60_000, 50_000],
+        "up at once, down by and by"
+    );
     // A blackout, and a queue that stays.
-    assert_eq!([after(1_100_000), after(40_000), after(40_000)], [1_100_000, 40_000, 40_000]);
-    assert_eq!([after(1_100_000), after(900_000), after(800_000)], [1_100_000, 900_000, 850_000]);
+    assert_eq!(
+        [after(1_100_000), after(40_000), after(40_000)],
+        [1_100_000, 40_000, 40_000]
+    );
+    assert_eq!(
+        [after(1_100_000), after(900_000), after(800_000)],
+        [1_100_000, 900_000, 850_000]
+    );
 }
 
 #[tokio::test]
@@ -89,12 +106,17 @@ async fn calls_given_up_before_they_came_harm_no_others() {
         }
         drop(calls);
         check_call(&one, &two).await;
-        assert!(two.end.borrow().is_none() && one.end.borrow().is_none(), "round {round}: {:?}", two.end.borrow());
+        assert!(
+            two.end.borrow().is_none() && one.end.borrow().is_none(),
+            "round {round}: {:?}",
+            two.end.borrow()
+        );
     }
     check_call(&two, &one).await;
 }
 
-/// A client that opens many connections and sends data that is not read takes up this much memory with each.
+/// A client that opens many connections and sends data that is not read takes up this much memory
+/// with each.
 #[tokio::test]
 async fn little_is_taken_ahead_until_a_connection_is_widened() {
     let (one, two) = pair().await;
@@ -102,7 +124,9 @@ async fn little_is_taken_ahead_until_a_connection_is_widened() {
         let mut open = Vec::new();
         for _ in 0..4 {
             let (send, recv) = one.open_bi().await.unwrap();
-            send.write(&mut [Bytes::from(vec![0; 1 << 20])]).await.unwrap();
+            send.write(&mut [Bytes::from(vec![0; 1 << 20])])
+                .await
+                .unwrap();
             open.push((send, recv));
         }
         open
@@ -127,7 +151,11 @@ async fn little_is_taken_ahead_until_a_connection_is_widened() {
         open.push(two.accept_bi().await.unwrap());
         open
     };
-    tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(writer, reader) }).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), async {
+        tokio::join!(writer, reader)
+    })
+    .await
+    .unwrap();
 }
 
 /// A network that holds back bytes from the second end to the first while the gate is closed.
@@ -178,7 +206,9 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         let mut served = Vec::new();
         for _ in 0..CALLS {
             let (send, mut recv) = one.open_bi().await.unwrap();
-            send.write(&mut [Bytes::from_static(b"a question")]).await.unwrap();
+            send.write(&mut [Bytes::from_static(b"a question")])
+                .await
+                .unwrap();
             let (answer, call) = two.accept_bi().await.unwrap();
             // The response has begun: its headers have arrived.
             if let RecvHalf::Requested(answer) = recv {
@@ -189,12 +219,18 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         }
         gate.open.send_replace(false);
         for (answer, _) in &served {
-            answer.write(&mut [Bytes::from(vec![7; 400])]).await.unwrap();
+            answer
+                .write(&mut [Bytes::from(vec![7; 400])])
+                .await
+                .unwrap();
         }
-        tokio::time::timeout(Duration::from_secs(60), gate.buffered.wait_for(|bytes| *bytes >= CALLS * 400))
-            .await
-            .expect("responses under way")
-            .unwrap();
+        tokio::time::timeout(
+            Duration::from_secs(60),
+            gate.buffered.wait_for(|bytes| *bytes >= CALLS * 400),
+        )
+        .await
+        .expect("responses under way")
+        .unwrap();
         for (send, _) in &calls {
             send.reset();
         }
@@ -202,7 +238,11 @@ async fn responses_to_thousands_of_calls_given_up_harm_no_others() {
         gate.open.send_replace(true);
         drop(served);
         check_call(&one, &two).await;
-        assert!(two.end.borrow().is_none() && one.end.borrow().is_none(), "round {round}: {:?}", one.end.borrow());
+        assert!(
+            two.end.borrow().is_none() && one.end.borrow().is_none(),
+            "round {round}: {:?}",
+            one.end.borrow()
+        );
     }
     check_call(&two, &one).await;
 }

@@ -1,4 +1,5 @@
-//! Connections to upstream resolvers over TLS and HTTPS: one for each resolver, on which hickory-net multiplexes queries.
+//! Connections to upstream resolvers over TLS and HTTPS: one for each resolver, on which
+//! hickory-net multiplexes queries.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -46,13 +47,21 @@ impl std::fmt::Debug for Connections {
 }
 
 impl Connections {
-    /// Loads the certificate authorities for recursors (`None`: those of the operating system), if any recursor is encrypted.
+    /// Loads the certificate authorities for recursors (`None`: those of the operating system), if
+    /// any recursor is encrypted.
     pub fn new(recursors: &[Recursor], ca_file: Option<&PathBuf>) -> Result<Self, LoadError> {
         if !recursors.iter().any(Recursor::is_encrypted) {
             return Ok(Self::default());
         }
         let material = match ca_file {
-            Some(path) => Material::load(Files { ca: vec![path.clone()], cert: None, key: None }, "")?,
+            Some(path) => Material::load(
+                Files {
+                    ca: vec![path.clone()],
+                    cert: None,
+                    key: None,
+                },
+                "",
+            )?,
             None => Material::system()?,
         };
         let connection = |recursor: &Recursor| {
@@ -62,10 +71,19 @@ impl Connections {
                 Transport::Https { name, .. } => (name, &b"h2"[..]),
             };
             let name = ServerName::try_from(name.clone()).ok()?;
-            Some(Connection { tls: dns_client(&material, name, protocol), current: Mutex::default() })
+            Some(Connection {
+                tls: dns_client(&material, name, protocol),
+                current: Mutex::default(),
+            })
         };
-        let all = recursors.iter().filter_map(|recursor| Some((recursor.clone(), connection(recursor)?))).collect();
-        Ok(Self { all, provider: TokioRuntimeProvider::default() })
+        let all = recursors
+            .iter()
+            .filter_map(|recursor| Some((recursor.clone(), connection(recursor)?)))
+            .collect();
+        Ok(Self {
+            all,
+            provider: TokioRuntimeProvider::default(),
+        })
     }
 
     /// Asks an encrypted recursor. If a connection broke while it was idle, a new one is opened.
@@ -75,9 +93,14 @@ impl Connections {
         query: &Message,
         timeout: Duration,
     ) -> Result<Message, NetError> {
-        let connection = self.all.get(recursor).ok_or(NetError::Message("no certificates were read for it"))?;
+        let connection = self
+            .all
+            .get(recursor)
+            .ok_or(NetError::Message("no certificates were read for it"))?;
         loop {
-            let (number, exchange, new) = connection.exchange(recursor, timeout, self.provider.clone()).await?;
+            let (number, exchange, new) = connection
+                .exchange(recursor, timeout, self.provider.clone())
+                .await?;
             let request = DnsRequest::new(query.clone(), DnsRequestOptions::default());
             let error = match exchange.send(request).next().await {
                 Some(Ok(answer)) => return Ok(answer.into_message()),
@@ -108,12 +131,22 @@ impl Connection {
             Transport::Https { name, path } => {
                 let mut builder = HttpsClientStream::builder(self.tls.clone(), provider);
                 builder.request_timeout(timeout);
-                builder.exchange(recursor.addr, name.as_str().into(), path.as_str().into()).await?
+                builder
+                    .exchange(recursor.addr, name.as_str().into(), path.as_str().into())
+                    .await?
             }
             Transport::Tls { name } => {
-                let name =
-                    ServerName::try_from(name.clone()).map_err(|_| NetError::Message("no name of a certificate"))?;
-                tls_exchange(recursor.addr, name, (*self.tls).clone(), timeout, Some(MAX_IN_FLIGHT), provider).await?
+                let name = ServerName::try_from(name.clone())
+                    .map_err(|_| NetError::Message("no name of a certificate"))?;
+                tls_exchange(
+                    recursor.addr,
+                    name,
+                    (*self.tls).clone(),
+                    timeout,
+                    Some(MAX_IN_FLIGHT),
+                    provider,
+                )
+                .await?
             }
             Transport::Clear => return Err(NetError::Message("it is not encrypted")),
         };

@@ -28,25 +28,57 @@ impl Pair {
                     *token = copy_for_datacenter(std::mem::take(token), "dc2", false);
                 }
             }
-            let response = answer(frame::body(&ItemsReply { items, ..ItemsReply::default() }));
+            let response = answer(frame::body(&ItemsReply {
+                items,
+                ..ItemsReply::default()
+            }));
             async move { Ok(response) }
         });
         let gateways = gateways(channel);
-        let acls = Acls::new(settings(), "dc2".into(), Some("dc1".into()), Arc::clone(&copy), gateways.clone());
-        Self { primary, copy, acls, gateways, index: AtomicU64::new(5) }
+        let acls = Acls::new(
+            settings(),
+            "dc2".into(),
+            Some("dc1".into()),
+            Arc::clone(&copy),
+            gateways.clone(),
+        );
+        Self {
+            primary,
+            copy,
+            acls,
+            gateways,
+            index: AtomicU64::new(5),
+        }
     }
 
     /// Applies a change, and returns whether the store accepted it.
     fn write(&self, store: &Store, change: Change) -> bool {
-        let command = Command { call: None, command: Some(command::Command::Acl(change)) };
-        store.apply(self.index.fetch_add(1, Ordering::SeqCst), &command).outcome.error.is_empty()
+        let command = Command {
+            call: None,
+            command: Some(command::Command::Acl(change)),
+        };
+        store
+            .apply(self.index.fetch_add(1, Ordering::SeqCst), &command)
+            .outcome
+            .error
+            .is_empty()
     }
 
     fn set(&self, store: &Store, items: &[Item]) {
-        assert!(self.write(store, Change { set: items.to_vec(), ..Change::default() }), "{items:?}");
+        assert!(
+            self.write(
+                store,
+                Change {
+                    set: items.to_vec(),
+                    ..Change::default()
+                }
+            ),
+            "{items:?}"
+        );
     }
 
-    /// One round of replication, and what it reports. The log of dc2 takes the entries for which `accepts` is true.
+    /// One round of replication, and what it reports. The log of dc2 takes the entries for which
+    /// `accepts` is true.
     async fn replicate_if(&self, accepts: impl Fn(&Change) -> bool) -> String {
         let propose = |command: Command| {
             if let Some(command::Command::Acl(change)) = command.command
@@ -56,7 +88,11 @@ impl Pair {
             }
             std::future::ready(())
         };
-        match self.acls.copy_once("dc1", &self.gateways, &Comparison::default(), &propose).await {
+        match self
+            .acls
+            .copy_once("dc1", &self.gateways, &Comparison::default(), &propose)
+            .await
+        {
             Ok(comparison) => comparison.lacks,
             Err(status) => status.message().to_owned(),
         }
@@ -66,22 +102,55 @@ impl Pair {
         self.replicate_if(|_| true).await
     }
 
-    /// The next of a random series of edits at the primary, which refuses some. Names and secrets are few, so that they change hands.
+    /// The next of a random series of edits at the primary, which refuses some. Names and secrets
+    /// are few, so that they change hands.
     fn edit(&self, rng: &mut StdRng) {
         let [id, name, linked] = [(); 3].map(|()| rng.random_range(0..6_u32).to_string());
-        let name = if rng.random_bool(0.5) { format!("name-{name}") } else { format!("NAME-{name}") };
-        let policies = vec![Link { id: linked, ..Link::default() }];
+        let name = if rng.random_bool(0.5) {
+            format!("name-{name}")
+        } else {
+            format!("NAME-{name}")
+        };
+        let policies = vec![Link {
+            id: linked,
+            ..Link::default()
+        }];
         let change = match rng.random_range(0..8) {
             0..=2 => policy(&id, &name, &rng.random_range(0..100_u32).to_string()),
-            3 | 4 => Item { item: Some(Of::Role(Role { id, name, policies, ..Role::default() })) },
-            5 | 6 => item(Token { policies, ..token(&id, &name.to_lowercase()) }),
+            3 | 4 => Item {
+                item: Some(Of::Role(Role {
+                    id,
+                    name,
+                    policies,
+                    ..Role::default()
+                })),
+            },
+            5 | 6 => item(Token {
+                policies,
+                ..token(&id, &name.to_lowercase())
+            }),
             _ => {
                 let kind = [Kind::Policy, Kind::Role, Kind::Token][rng.random_range(0..3_usize)];
-                self.write(&self.primary, Change { delete: vec![Ref { kind: kind.into(), id }], ..Change::default() });
+                self.write(
+                    &self.primary,
+                    Change {
+                        delete: vec![Ref {
+                            kind: kind.into(),
+                            id,
+                        }],
+                        ..Change::default()
+                    },
+                );
                 return;
             }
         };
-        self.write(&self.primary, Change { set: vec![change], ..Change::default() });
+        self.write(
+            &self.primary,
+            Change {
+                set: vec![change],
+                ..Change::default()
+            },
+        );
     }
 
     /// Compares all items, and the indexes by which they are found.
@@ -91,8 +160,19 @@ impl Pair {
         let theirs = self.primary.state();
         for name in (0..6).map(|n| format!("name-{n}")) {
             let found = |state: &State| {
-                let id = |kind| state.acl(kind, "", &name).0.map(|item| acl_reference(&item).id);
-                (id(Kind::Policy), id(Kind::Role), state.acl_by_secret(&name).map(|token| token.accessor_id.clone()))
+                let id = |kind| {
+                    state
+                        .acl(kind, "", &name)
+                        .0
+                        .map(|item| acl_reference(&item).id)
+                };
+                (
+                    id(Kind::Policy),
+                    id(Kind::Role),
+                    state
+                        .acl_by_secret(&name)
+                        .map(|token| token.accessor_id.clone()),
+                )
             };
             assert_eq!(found(&ours), found(&theirs), "{context}: {name}");
         }
@@ -100,13 +180,18 @@ impl Pair {
 }
 
 fn credential(store: &Store) -> Vec<Item> {
-    [Kind::Policy, Kind::Role, Kind::Token].map(|kind| store.state().acls(kind).0).concat()
+    [Kind::Policy, Kind::Role, Kind::Token]
+        .map(|kind| store.state().acls(kind).0)
+        .concat()
 }
 
 /// The items without what differs between an original and its copy.
 fn content(store: &Store) -> Vec<String> {
     let describe = |item: Item| match item.item.unwrap() {
-        Of::Policy(policy) => format!("policy {} {} {}", policy.id, policy.name, policy.description),
+        Of::Policy(policy) => format!(
+            "policy {} {} {}",
+            policy.id, policy.name, policy.description
+        ),
         Of::Role(role) => format!("role {} {} {:?}", role.id, role.name, role.policies),
         Of::Token(token) => format!("token {} {:?}", token.accessor_id, token.policies),
         other => panic!("{other:?}"),
@@ -115,16 +200,29 @@ fn content(store: &Store) -> Vec<String> {
 }
 
 fn policy(id: &str, name: &str, description: &str) -> Item {
-    let policy = Policy { id: id.into(), name: name.into(), description: description.into(), ..Policy::default() };
-    Item { item: Some(Of::Policy(policy)) }
+    let policy = Policy {
+        id: id.into(),
+        name: name.into(),
+        description: description.into(),
+        ..Policy::default()
+    };
+    Item {
+        item: Some(Of::Policy(policy)),
+    }
 }
 
 fn token(accessor: &str, secret: &str) -> Token {
-    Token { accessor_id: accessor.into(), secret_id: secret.into(), ..Token::default() }
+    Token {
+        accessor_id: accessor.into(),
+        secret_id: secret.into(),
+        ..Token::default()
+    }
 }
 
 fn item(token: Token) -> Item {
-    Item { item: Some(Of::Token(token)) }
+    Item {
+        item: Some(Of::Token(token)),
+    }
 }
 
 #[tokio::test]
@@ -141,13 +239,16 @@ async fn replication_converges_after_random_edits_during_a_cut() {
             if rng.random_bool(0.3) {
                 let entries = AtomicU32::new(0);
                 let last = rng.random_range(1..5);
-                pair.replicate_if(|_| (1..=last).contains(&entries.fetch_add(1, Ordering::SeqCst))).await;
+                pair.replicate_if(|_| (1..=last).contains(&entries.fetch_add(1, Ordering::SeqCst)))
+                    .await;
                 continue;
             }
 
             let context = format!("seed {seed}, cut {cut}");
             let entries = AtomicU32::new(0);
-            let report = pair.replicate_if(|_| entries.fetch_add(1, Ordering::SeqCst) == 0).await;
+            let report = pair
+                .replicate_if(|_| entries.fetch_add(1, Ordering::SeqCst) == 0)
+                .await;
             assert_eq!(report, "", "{context}: one log entry is enough");
             pair.assert_equal(&context);
         }
@@ -160,14 +261,26 @@ async fn names_rotate_over_several_batches_and_no_policy_is_ever_missing() {
     const COUNT: usize = 300;
     let pair = Pair::new();
     let named = |prefix: &str, shift: usize| -> Vec<Item> {
-        (0..COUNT).map(|n| policy(&n.to_string(), &format!("{prefix}{}", (n + shift) % COUNT), "")).collect()
+        (0..COUNT)
+            .map(|n| {
+                policy(
+                    &n.to_string(),
+                    &format!("{prefix}{}", (n + shift) % COUNT),
+                    "",
+                )
+            })
+            .collect()
     };
     pair.set(&pair.primary, &named("p", 0));
     assert_eq!(pair.replicate().await, "");
 
     pair.set(&pair.primary, &named("old", 0));
     pair.set(&pair.primary, &named("p", 1));
-    assert_eq!(pair.replicate_if(|change| change.delete.is_empty() && change.set.len() > 1).await, "");
+    assert_eq!(
+        pair.replicate_if(|change| change.delete.is_empty() && change.set.len() > 1)
+            .await,
+        ""
+    );
     pair.assert_equal("rotated");
 }
 
@@ -177,11 +290,30 @@ async fn an_item_that_is_refused_is_named_and_holds_up_no_other() {
     pair.set(&pair.primary, &[item(token("revoked", "r"))]);
     assert_eq!(pair.replicate().await, "");
 
-    let delete = vec![Ref { kind: Kind::Token.into(), id: "revoked".into() }];
-    let set = vec![policy("1", "stuck", ""), policy("2", "fine", ""), item(token("new", "n"))];
-    assert!(pair.write(&pair.primary, Change { delete, set, ..Change::default() }));
-    let report = pair.replicate_if(|change| change.set.iter().all(|item| acl_reference(item).id != "1")).await;
-    assert!(report.contains("did not write policy \"stuck\";"), "{report}");
+    let delete = vec![Ref {
+        kind: Kind::Token.into(),
+        id: "revoked".into(),
+    }];
+    let set = vec![
+        policy("1", "stuck", ""),
+        policy("2", "fine", ""),
+        item(token("new", "n")),
+    ];
+    assert!(pair.write(
+        &pair.primary,
+        Change {
+            delete,
+            set,
+            ..Change::default()
+        }
+    ));
+    let report = pair
+        .replicate_if(|change| change.set.iter().all(|item| acl_reference(item).id != "1"))
+        .await;
+    assert!(
+        report.contains("did not write policy \"stuck\";"),
+        "{report}"
+    );
     assert_eq!(content(&pair.copy), content(&pair.primary)[1..]);
 
     assert_eq!(pair.replicate().await, "");
@@ -194,17 +326,49 @@ async fn local_tokens_are_never_overwritten_and_conflicts_with_them_are_named() 
     pair.set(&pair.primary, &[item(token("a", "earlier"))]);
     assert_eq!(pair.replicate().await, "");
 
-    let local = |accessor, secret| item(Token { local: true, ..token(accessor, secret) });
+    let local = |accessor, secret| {
+        item(Token {
+            local: true,
+            ..token(accessor, secret)
+        })
+    };
     pair.set(&pair.copy, &[local("x", "same"), local("b", "of dc2")]);
-    pair.set(&pair.primary, &[item(token("a", "same")), item(token("b", "of dc1")), item(token("c", "other"))]);
+    pair.set(
+        &pair.primary,
+        &[
+            item(token("a", "same")),
+            item(token("b", "of dc1")),
+            item(token("c", "other")),
+        ],
+    );
     let report = pair.replicate().await;
-    assert!(report.contains("token a (local token x), token b (local token b);"), "{report}");
-    let accessor = |secret: &str| pair.copy.state().acl_by_secret(secret).map(|token| token.accessor_id.clone());
-    let found = ["same", "of dc2", "other", "earlier"].map(|secret| accessor(secret).unwrap_or_default());
+    assert!(
+        report.contains("token a (local token x), token b (local token b);"),
+        "{report}"
+    );
+    let accessor = |secret: &str| {
+        pair.copy
+            .state()
+            .acl_by_secret(secret)
+            .map(|token| token.accessor_id.clone())
+    };
+    let found =
+        ["same", "of dc2", "other", "earlier"].map(|secret| accessor(secret).unwrap_or_default());
     assert_eq!(found, ["x", "b", "c", ""]);
 
-    let delete = ["x", "b"].map(|id| Ref { kind: Kind::Token.into(), id: id.into() }).to_vec();
-    assert!(pair.write(&pair.copy, Change { delete, ..Change::default() }));
+    let delete = ["x", "b"]
+        .map(|id| Ref {
+            kind: Kind::Token.into(),
+            id: id.into(),
+        })
+        .to_vec();
+    assert!(pair.write(
+        &pair.copy,
+        Change {
+            delete,
+            ..Change::default()
+        }
+    ));
     assert_eq!(pair.replicate().await, "");
     pair.assert_equal("without the local tokens");
 }
