@@ -1,7 +1,7 @@
 //! Cost of a large datacenter for one member: joining, another state exchange, and a packet.
 //!
 //! ```text
-//! MEMBERS=10000 cargo test --release -p causeway-agent --lib one_of_many -- --nocapture
+//! MEMBERS=10000 cargo test --release -p causeway-gossip --lib one_of_many -- --nocapture
 //! ```
 #![allow(
     clippy::disallowed_methods,
