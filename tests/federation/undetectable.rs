@@ -82,6 +82,7 @@ const UNDETECTABLE: &[(&str, &[&str])] = &[
             "encrypted-dns-for-all",
             "idle-dns",
             "open-resolver",
+            "zone-transfers",
             "stalled-handshakes",
         ],
     ),
