@@ -65,7 +65,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> (u64, u64) {
                 syncs.retain(|(of, _)| *of != at);
             }
             1..10 if at != away && step % 1000 < 800 => {
-                drop(servers[at].propose(now, Rc::new(step)))
+                let _ = servers[at].propose(now, Rc::new(step));
             }
             10..14 => {
                 let acknowledged = log.keys().next_back().copied().unwrap_or(0_u64);

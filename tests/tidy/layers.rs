@@ -14,7 +14,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("certs/rpc", &["proto", "certs"]),
     ("dc-server", &["proto", "certs", "rpc"]),
     ("wan-gateway", &["proto", "certs", "rpc"]),
-    ("client-agent/gossip", &["proto", "certs"]),
+    ("client-agent/gossip", &["proto", "certs", "rpc"]),
     ("client-agent/api", &["proto"]),
     ("client-agent", &["proto", "certs", "rpc", "gossip", "api"]),
     (
@@ -222,9 +222,14 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "client-agent/dns",
         "lookup",
-        &["config", "response_limit", "message"],
+        &["config", "zones", "response_limit", "message"],
     ),
-    ("client-agent/dns", "config", &["response_limit", "message"]),
+    (
+        "client-agent/dns",
+        "config",
+        &["zones", "response_limit", "message"],
+    ),
+    ("client-agent/dns", "zones", &["message"]),
     ("client-agent/dns", "response_limit", &["message"]),
     ("client-agent/dns", "message", &[]),
     (
