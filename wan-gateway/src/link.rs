@@ -6,6 +6,9 @@
 //! decides about both dials and connections, since each depends on the other: a silent connection
 //! starts a dial, and an accepted connection makes one unnecessary.
 //!
+//! There are three *transport classes*, which calls prefer in this order: QUIC, TCP (directly or
+//! through a proxy), and relays.
+//!
 //! The machine is sans-IO: it has no socket and reads no clock. The gateway's control loop passes
 //! each [`Event`] with the current time to [`Links::handle`], carries out the [`Effect`]s that
 //! [`Links::effects`] returns, and sends [`Event::Tick`] at [`Links::next_wakeup`]. The module
@@ -20,6 +23,8 @@
 //!                            | +--------------------+         |
 //!                            +----------> Draining -----------+
 //! ```
+//!
+//! The diagram leaves out that Draining and Closed can follow any other state.
 //!
 //! Every connection is probed. A *sign of life* is the answer to a probe, or an acknowledgement of
 //! data.
@@ -45,7 +50,9 @@
 //! [`PROBE_TIMEOUT`] (500 ms) or three round trips, whichever is longer. So a silent link is
 //! Suspected after 1.3 s, and Lost after 4.3 s. That outlasts a blackout of three seconds, yet a
 //! call with a deadline of five seconds learns the cause. Standbys and idle relayed links are
-//! probed less often, and busy relayed links more often.
+//! probed less often, and busy relayed links more often. A probe of a relayed link is missed after
+//! 300 ms, and a Suspected connection is probed every 200 ms. A connection can be Lost sooner if
+//! another one to the same gateway fell silent first, since its 3 s count from that moment.
 //!
 //! # States of a target
 //!
@@ -57,9 +64,10 @@
 //! ```
 //!
 //! An attempt races all transports. The backoff stays below 250 ms during the first hour of an
-//! outage, so that a healed link is back within a second. It is longer if the peer refused us, and
-//! for an *unproven* gateway: one that has never answered, and that gossip may have invented. Once
-//! only one of QUIC and TCP is Up to a gateway, the other is dialled as a standby.
+//! outage, so that a healed link is back within a second, and below 5 s afterwards. It is longer if
+//! the peer refused us, and for an *unproven* gateway: one that has never answered, and that gossip
+//! may have invented. Once only one of QUIC and TCP is Up to a gateway, the other is dialled as a
+//! standby.
 //!
 //! # Failures
 //!
