@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod config_entry;
+pub mod consul_files;
 pub mod content_hash;
 pub mod decode;
 pub mod definition;
