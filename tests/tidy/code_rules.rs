@@ -167,9 +167,7 @@ fn formats_are_known_in_one_place_each() {
                 "proto/util/src/filter.rs",
                 "proto/util/src/hcl.rs",
                 "dc-server/src/access/login",
-                "dc-server/src/access/login.rs",
                 "dc-server/src/consensus/recovery",
-                "dc-server/src/consensus/recovery.rs",
             ][..],
         ),
         ("hickory_proto", &["client-agent/dns/src"]),
@@ -203,8 +201,12 @@ fn formats_are_known_in_one_place_each() {
         ),
     ] {
         for (path, text) in whole_product() {
+            // A module is its directory together with the file of the same name.
+            let is_in = |home: &&str| {
+                path.starts_with(home) || path == Path::new(home).with_extension("rs")
+            };
             assert!(
-                !code(&text).contains(word) || homes.iter().any(|home| path.starts_with(home)),
+                !code(&text).contains(word) || homes.iter().any(is_in),
                 "{} knows {word}, which lives in {homes:?}",
                 path.display()
             );
