@@ -105,7 +105,7 @@ pub fn poll_delay() {
     std::thread::park_timeout(POLL_INTERVAL);
 }
 
-/// As [`pause`], for loops that measure when a condition became true.
+/// As [`poll_delay`], for loops that measure when a condition became true.
 pub fn short_poll_delay() {
     std::thread::park_timeout(Duration::from_millis(1));
 }

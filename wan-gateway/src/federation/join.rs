@@ -151,7 +151,7 @@ pub struct JoinGrant {
 }
 
 /// Clock difference from which to warn; certificates tolerate
-/// [`causeway_certs::verify::TOLERANCE`].
+/// [`causeway_certs::verify::CLOCK_SKEW_TOLERANCE`].
 pub const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(300);
 
 impl JoinGrant {

@@ -420,7 +420,7 @@ impl Gateway {
     }
 
     /// The addresses (`host:port`) that this gateway announces now. A change is followed by an
-    /// update of [`Gateway::sites`].
+    /// update of [`Gateway::statuses`].
     pub fn advertised(&self) -> Vec<String> {
         self.advertised.load().to_vec()
     }

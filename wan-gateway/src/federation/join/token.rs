@@ -33,7 +33,7 @@ pub struct Token {
     /// Gateways to ask, as `host:port`.
     #[prost(string, repeated, tag = "1")]
     pub addresses: Vec<String>,
-    /// Fingerprint of the authority ([`causeway_certs::tls_config::join::pin`]).
+    /// Fingerprint of the authority ([`causeway_certs::tls_config::join::fingerprint`]).
     #[prost(bytes = "vec", tag = "2")]
     pub pin: Vec<u8>,
     /// One-time secret of 32 bytes.
