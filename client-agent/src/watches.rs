@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_api::watch::progress::Progress;
-use causeway_api::watch::{Handler, Plan, Value};
+use causeway_api::watch::{Handler, Plan, ResponseError, Value};
 use causeway_util::redact;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -49,7 +49,21 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-type AnswerFuture = Pin<Box<dyn Future<Output = Result<Answer, String>> + Send>>;
+/// Explains why the query of a watch has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    /// The request could not be built, or the body of its response could not be read.
+    #[error(transparent)]
+    Request(Box<dyn std::error::Error + Send + Sync>),
+    /// The HTTP API did not answer in time.
+    #[error("no answer in time")]
+    Timeout,
+    /// The response holds no result.
+    #[error(transparent)]
+    Response(ResponseError),
+}
+
+type AnswerFuture = Pin<Box<dyn Future<Output = Result<Answer, QueryError>> + Send>>;
 /// Sends a request to the HTTP API, given its path with the query, and a token.
 pub type SendRequest = Arc<dyn Fn(String, Secret) -> AnswerFuture + Send + Sync>;
 
@@ -161,19 +175,20 @@ async fn follow(plan: Plan, send_request: SendRequest, handlers: Arc<HandlerCont
         );
         let answer = match timeout(QUERY_TIMEOUT, request).await {
             Ok(answer) => answer,
-            Err(_) => Err("no answer in time".to_owned()),
+            Err(_) => Err(QueryError::Timeout),
         };
         let data = answer.and_then(|a| {
             Ok((
                 a.index,
                 plan.watch
                     .data(a.status, &a.body)
-                    .map_err(|error| error.to_string())?,
+                    .map_err(QueryError::Response)?,
             ))
         });
         match data {
             Err(error) => {
                 let wait = progress.on_failure();
+                let error = error.to_string();
                 tracing::error!(kind = ?plan.watch.kind, retry = ?wait, error, "watch errored");
                 sleep(wait).await;
             }

@@ -126,6 +126,17 @@ pub fn derive_key(authority: &Authority, purpose: &str) -> ring::hmac::Key {
     ring::hmac::Key::new(ring::hmac::HMAC_SHA256, tag.as_ref())
 }
 
+/// Explains to operators why a connected gateway is not trusted.
+#[derive(Debug, thiserror::Error)]
+pub enum UntrustedGateway {
+    /// The gateway's chain is empty.
+    #[error("it shows no certificate")]
+    NoCertificate,
+    /// The gateway's certificate failed one of the checks.
+    #[error(transparent)]
+    Rejected(rustls::Error),
+}
+
 /// Repeats the verification of a connected gateway: chain, validity, current authorities,
 /// datacenter. The error is for operators.
 pub fn verify_gateway(
@@ -133,8 +144,8 @@ pub fn verify_gateway(
     chain: &[CertificateDer<'_>],
     datacenter: &str,
     now: UnixTime,
-) -> Result<(), String> {
-    let (leaf, rest) = chain.split_first().ok_or("it shows no certificate")?;
+) -> Result<(), UntrustedGateway> {
+    let (leaf, rest) = chain.split_first().ok_or(UntrustedGateway::NoCertificate)?;
     let current = material.current();
     current
         .verify_server(leaf, rest, now)
@@ -148,7 +159,7 @@ pub fn verify_gateway(
             )
         })
         .and_then(|()| material.verify_issue_time(leaf))
-        .map_err(|e| e.to_string())
+        .map_err(UntrustedGateway::Rejected)
 }
 
 #[cfg(test)]

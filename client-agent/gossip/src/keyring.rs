@@ -3,6 +3,7 @@
 //! the operations and writes the file.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use causeway_proto::keyring::{AuthorityChange, Step};
@@ -291,8 +292,22 @@ pub struct Report {
     pub by_hand: bool,
 }
 
+/// Explains why a member gave no reply.
+#[derive(Debug, thiserror::Error)]
+pub enum NoReply {
+    /// The exchange with the member failed.
+    #[error(transparent)]
+    Exchange(Box<dyn std::error::Error + Send + Sync>),
+    /// The member at this address did not answer in time.
+    #[error("dial tcp {0}: i/o timeout")]
+    Timeout(SocketAddr),
+    /// The whole operation timed out before the member had answered.
+    #[error("the time for asking all members was over")]
+    OutOfTime,
+}
+
 /// Reply of one member, or why there is none.
-pub type MemberReply = Result<Result<Ring, KeyringError>, String>;
+pub type MemberReply = Result<Result<Ring, KeyringError>, NoReply>;
 
 impl Report {
     /// Summarises the replies. As in Consul, failures take precedence over missing answers.
@@ -453,7 +468,7 @@ mod tests {
 
         let some = vec![
             from_member("a", Ok(Err(KeyringError::Primary))),
-            from_member("b", Err("late".into())),
+            from_member("b", Err(NoReply::Exchange("late".into()))),
             from_member("c", Ok(Ok(ring(&[1])))),
         ];
         let report = Report::of(&KeyringOperation::Remove(key(1)), some);
@@ -467,7 +482,7 @@ mod tests {
 
         let late = vec![
             from_member("a", Ok(Ok(ring(&[1])))),
-            from_member("b", Err("late".into())),
+            from_member("b", Err(NoReply::Exchange("late".into()))),
         ];
         assert_eq!(
             Report::of(&KeyringOperation::List, late).error.as_deref(),
@@ -515,7 +530,10 @@ mod tests {
             );
         }
 
-        for other in [Ok(Err(KeyringError::Pending)), Err("late".into())] {
+        for other in [
+            Ok(Err(KeyringError::Pending)),
+            Err(NoReply::Exchange("late".into())),
+        ] {
             assert!(
                 !Report::of(
                     &KeyringOperation::List,

@@ -1,5 +1,6 @@
 //! Interface to the settings of this node, for rotations of secrets and of the CA.
 
+use std::error::Error;
 use std::sync::Arc;
 
 use causeway_proto::access::Secret;
@@ -9,15 +10,31 @@ use futures::future::BoxFuture;
 
 use super::keyring::KeyringError;
 
+/// Explains to operators why the node's settings could not be changed or applied.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct SettingsError(Box<dyn Error + Send + Sync>);
+
+impl SettingsError {
+    /// Wraps an error of the backend, and keeps its text.
+    pub fn new(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self(Box::new(cause))
+    }
+}
+
 /// Access to the settings of this node.
 pub trait SettingsBackend: Send + Sync {
     /// Replaces secrets in the node's settings files and applies them. Each pair is the old and the
     /// new secret. The error is for people.
-    fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>>;
+    fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), SettingsError>>;
 
     /// Writes this gossip key into `encrypt`, in place of `old` and of any other value. It is not
     /// applied, since the keyring has it already.
-    fn replace_gossip_key(&self, old: Secret, new: Secret) -> BoxFuture<'_, Result<(), String>>;
+    fn replace_gossip_key(
+        &self,
+        old: Secret,
+        new: Secret,
+    ) -> BoxFuture<'_, Result<(), SettingsError>>;
 
     /// Executes a step of the change to another CA. Idempotent.
     fn change_authority(

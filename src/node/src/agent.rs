@@ -8,7 +8,7 @@ use causeway_agent::checks::{self, Checks, TlsInUse};
 use causeway_agent::coordinates;
 use causeway_agent::events::Events;
 use causeway_agent::failover::Failover;
-use causeway_agent::registry::{Policy, Registry, Secret, Source};
+use causeway_agent::registry::{ChangeError, Policy, RegisterError, Registry, Secret, Source};
 use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
@@ -130,7 +130,7 @@ pub(super) async fn start(
     let paused = sync.pause();
     register_definitions(&registry, &plan.definitions)
         .await
-        .map_err(|e| ConfigError::new("configuration", e))?;
+        .map_err(|e| ConfigError::new("configuration", e.to_string()))?;
     let checks_settings = checks::Settings {
         channel: Some(acl.with_token(local_channel.clone(), |tokens| {
             tokens.get(TokenKind::Default)
@@ -278,12 +278,24 @@ pub(super) async fn start(
     Ok((agent, checks))
 }
 
+/// Explains why the services and checks in the configuration files could not be registered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RegistrationError {
+    #[error("service {0:?}: {1}")]
+    Service(String, #[source] RegisterError),
+    #[error("check {0:?}: {1}")]
+    Check(String, #[source] RegisterError),
+    /// Those that are no longer in the files could not be removed.
+    #[error(transparent)]
+    Remove(ChangeError),
+}
+
 /// Registers the services and checks in the configuration files, and removes those that are no
 /// longer there.
 pub(super) async fn register_definitions(
     registry: &Registry,
     definitions: &Definitions,
-) -> Result<(), String> {
+) -> Result<(), RegistrationError> {
     let mut service_ids = Vec::new();
     let mut check_ids = Vec::new();
     for service in &definitions.services {
@@ -296,7 +308,7 @@ pub(super) async fn register_definitions(
         registry
             .add_service(service, Source::Config, false)
             .await
-            .map_err(|e| format!("service {id:?}: {e}"))?;
+            .map_err(|e| RegistrationError::Service(id.clone(), e))?;
         service_ids.push(id);
     }
     for check in &definitions.checks {
@@ -308,13 +320,13 @@ pub(super) async fn register_definitions(
         registry
             .add_check(check.clone(), Source::Config)
             .await
-            .map_err(|e| format!("check {id:?}: {e}"))?;
+            .map_err(|e| RegistrationError::Check(id.clone(), e))?;
         check_ids.push(id);
     }
     registry
         .retain_config(&service_ids, &check_ids)
         .await
-        .map_err(|e| e.to_string())
+        .map_err(RegistrationError::Remove)
 }
 
 /// The node as it is registered in the catalog.

@@ -134,14 +134,13 @@ impl Materials {
     pub(super) fn stage(
         &self,
         plan: &Plan,
-    ) -> Result<Vec<(Arc<Material>, StagedMaterial)>, String> {
+    ) -> Result<Vec<(Arc<Material>, StagedMaterial)>, LoadError> {
         let mut staged = Vec::new();
         let mut read =
-            |material: &Arc<Material>, of: &Files, role: Option<Role>| -> Result<(), String> {
-                let read = material.stage(files(plan, of)).map_err(|e| e.to_string())?;
+            |material: &Arc<Material>, of: &Files, role: Option<Role>| -> Result<(), LoadError> {
+                let read = material.stage(files(plan, of))?;
                 if let Some(role) = role {
-                    read.require(role, &plan.datacenter)
-                        .map_err(|e| e.to_string())?;
+                    read.require(role, &plan.datacenter)?;
                 }
                 staged.push((material.clone(), read));
                 Ok(())

@@ -19,9 +19,20 @@ fn look_up(host: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
     Ok((host, port).to_socket_addrs()?.collect())
 }
 
+/// Explains why a configured recursor cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum UnusableRecursor {
+    #[error(transparent)]
+    Syntax(causeway_dns::config::RecursorError),
+    #[error("its address cannot be found: {0}")]
+    LookUp(#[source] std::io::Error),
+    #[error("it has no address")]
+    NoAddress,
+}
+
 /// Parses a recursor: as [`causeway_dns::Recursor`] is written, or a host name with an optional
 /// port.
-fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, String> {
+fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, UnusableRecursor> {
     let error = match text.parse::<causeway_dns::Recursor>() {
         Ok(recursor) => return Ok(recursor),
         Err(error) => error,
@@ -32,14 +43,14 @@ fn recursor(text: &str, look_up: LookUp) -> Result<causeway_dns::Recursor, Strin
     };
     let Some(port) = port.filter(|_| causeway_proto::name::is_dns(host.trim_end_matches('.')))
     else {
-        return Err(error.to_string());
+        return Err(UnusableRecursor::Syntax(error));
     };
-    let found = look_up(host, port).map_err(|e| format!("its address cannot be found: {e}"))?;
+    let found = look_up(host, port).map_err(UnusableRecursor::LookUp)?;
     found
         .first()
         .copied()
         .map(causeway_dns::Recursor::from)
-        .ok_or_else(|| "it has no address".to_owned())
+        .ok_or(UnusableRecursor::NoAddress)
 }
 
 /// Loads the files of `dns_config.zones`.
@@ -204,21 +215,20 @@ mod tests {
             ("resolver.example:8600", "192.0.2.1:8600"),
         ] {
             assert_eq!(
-                recursor(text, known),
-                Ok(causeway_dns::Recursor::from(
-                    expected.parse::<SocketAddr>().unwrap()
-                )),
+                recursor(text, known).unwrap(),
+                causeway_dns::Recursor::from(expected.parse::<SocketAddr>().unwrap()),
                 "{text}"
             );
         }
         assert_eq!(
-            recursor("nowhere.example", known),
-            Err("its address cannot be found: no such host".to_owned())
+            recursor("nowhere.example", known).unwrap_err().to_string(),
+            "its address cannot be found: no such host"
         );
         for text in ["resolver.example:dns", "http://a", "a b"] {
             assert!(
                 recursor(text, known)
                     .unwrap_err()
+                    .to_string()
                     .starts_with("write an IP address"),
                 "{text}"
             );

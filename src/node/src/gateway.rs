@@ -436,7 +436,7 @@ impl FederationBackend for GatewayAdapter {
                 .0
                 .doctor(datacenter)
                 .await
-                .map_err(BackendError::NotFound)?;
+                .map_err(|error| BackendError::NotFound(error.to_string()))?;
             Ok(findings.into_iter().map(finding).collect())
         })
     }

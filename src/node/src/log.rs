@@ -19,6 +19,11 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use self::rotate::{LogFile, Rotation};
 
+/// The level of the running log could not be changed.
+#[derive(Debug, thiserror::Error)]
+#[error("the level of the log cannot be changed: {0}")]
+pub struct LevelError(#[source] reload::Error);
+
 /// Changes the level of a running log.
 #[derive(Clone)]
 pub struct Level {
@@ -28,10 +33,8 @@ pub struct Level {
 
 impl Level {
     /// Sets a level from [`filter`].
-    pub fn set(&self, filter: EnvFilter) -> Result<(), String> {
-        self.filter
-            .reload(filter)
-            .map_err(|e| format!("the level of the log cannot be changed: {e}"))
+    pub fn set(&self, filter: EnvFilter) -> Result<(), LevelError> {
+        self.filter.reload(filter).map_err(LevelError)
     }
 
     /// Gives access to the log for followers, each with its own level.

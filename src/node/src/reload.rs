@@ -27,6 +27,25 @@ use super::rate_limits::LimitSettings;
 use super::shared::Shared;
 use super::{agent, checks, dns, gateway, server, telemetry, watches};
 
+/// Explains why the configuration could not be reloaded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReloadError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Certificates(#[from] causeway_certs::material::LoadError),
+    #[error(transparent)]
+    Checks(#[from] causeway_agent::checks::StartError),
+    #[error(transparent)]
+    Definition(#[from] causeway_agent::registry::DefinitionError),
+    #[error(transparent)]
+    Dns(#[from] causeway_dns::ConfigError),
+    #[error(transparent)]
+    LogLevel(#[from] crate::log::LevelError),
+    #[error(transparent)]
+    Registration(#[from] agent::RegistrationError),
+}
+
 /// Components that a reload changes.
 pub(super) struct Reloader {
     pub(super) sources: Sources,
@@ -55,45 +74,42 @@ pub(super) struct Reloader {
 impl Reloader {
     /// Reads the configuration and applies the reloadable settings. The error names the file or
     /// key.
-    pub(super) async fn reload(&self) -> Result<(), String> {
+    pub(super) async fn reload(&self) -> Result<(), ReloadError> {
         let _turn = self.turn.lock().await;
-        let text = |e: ConfigError| e.to_string();
         let shared = &*self.shared;
         let agent = &*self.agent;
-        let mut plan = self.sources.read().map_err(text)?;
+        let mut plan = self.sources.read()?;
         let _ = certificates::disable_rpc_tls_if_https_only(&mut plan);
-        server::check_entries(&plan).map_err(text)?;
+        server::check_entries(&plan)?;
         // Not reloadable, as in Consul: HTTP and DNS must agree.
         let translate_wan_addrs = shared.plan.settings.bool(&t::TRANSLATE_WAN_ADDRS);
-        let dns = dns::resolved(&plan).await.map_err(text)?;
+        let dns = dns::resolved(&plan).await?;
         let dns = causeway_dns::Config {
             translate_wan_addrs,
             ..dns
         };
-        let filter = crate::log::filter(&plan.settings).map_err(text)?;
-        let naming = telemetry::naming(&plan).map_err(text)?;
-        let desired = LimitSettings::of(&plan).map_err(text)?;
-        let tokens = shared.acl.stage(&plan).map_err(text)?;
+        let filter = crate::log::filter(&plan.settings)?;
+        let naming = telemetry::naming(&plan)?;
+        let desired = LimitSettings::of(&plan)?;
+        let tokens = shared.acl.stage(&plan)?;
         let staged = shared.materials.stage(&plan)?;
-        let https = TlsRules::https(&plan).map_err(|e| e.to_string())?;
+        let https = TlsRules::https(&plan)?;
         let own = plan
             .tls
             .as_ref()
             .map(|files| certificates::files(&plan, files));
-        let checks_tls = checks::tls(&plan, own).map_err(|e| e.to_string())?;
+        let checks_tls = checks::tls(&plan, own)?;
         let authority = plan
             .gateway
             .as_ref()
             .map(gateway::authority)
-            .transpose()
-            .map_err(text)?
+            .transpose()?
             .flatten();
         agent
             .registry
-            .dry_run(&plan.definitions.services, &plan.definitions.checks)
-            .map_err(|e| e.to_string())?;
+            .dry_run(&plan.definitions.services, &plan.definitions.checks)?;
         if let Some(running) = &agent.dns {
-            running.check(&dns).map_err(|e| e.to_string())?;
+            running.check(&dns)?;
         }
 
         // From here on only I/O errors can occur.
@@ -104,7 +120,7 @@ impl Reloader {
         shared.tls_rules.set(&plan, https);
         agent.checks_tls.set(checks_tls);
         if let Some(running) = &agent.dns {
-            running.reload(dns).map_err(|e| e.to_string())?;
+            running.reload(dns)?;
         }
         if let Some(metrics) = &self.metrics {
             metrics.set_naming(MetricNames {
@@ -196,7 +212,7 @@ impl Reloader {
 pub(super) fn action(reloader: Arc<Reloader>) -> Action {
     Arc::new(move || {
         let reloader = reloader.clone();
-        Box::pin(async move { reloader.reload().await })
+        Box::pin(async move { reloader.reload().await.map_err(|e| e.to_string()) })
     })
 }
 

@@ -15,7 +15,7 @@ use causeway_config::options::{ConfigError, table as t};
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use causeway_gossip::keyring::KeyringError;
-use causeway_gossip::settings::SettingsBackend;
+use causeway_gossip::settings::{SettingsBackend, SettingsError};
 use causeway_gossip::successor;
 use causeway_proto::access::{Secret, TokenKind};
 use causeway_proto::channel::Channel;
@@ -366,23 +366,27 @@ async fn signs_with(
 }
 
 impl SettingsBackend for Rotation {
-    fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>> {
+    fn replace(&self, secrets: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), SettingsError>> {
         Box::pin(async move {
             self.rewrite(move |text| replaced(text, &secrets))
                 .await
-                .map_err(|e| e.to_string())?;
-            self.reloader.reload().await
+                .map_err(SettingsError::new)?;
+            self.reloader.reload().await.map_err(SettingsError::new)
         })
     }
 
-    fn replace_gossip_key(&self, old: Secret, new: Secret) -> BoxFuture<'_, Result<(), String>> {
+    fn replace_gossip_key(
+        &self,
+        old: Secret,
+        new: Secret,
+    ) -> BoxFuture<'_, Result<(), SettingsError>> {
         Box::pin(async move {
             // The configuration may hold a key that is in no keyring, after a manual replacement.
             let settings = self
                 .reloader
                 .sources
                 .read()
-                .map_err(|e| e.to_string())?
+                .map_err(SettingsError::new)?
                 .settings;
             let written = settings
                 .optional_string(&t::ENCRYPT)
@@ -390,7 +394,7 @@ impl SettingsBackend for Rotation {
             let secrets: Vec<_> = std::iter::once((old, new)).chain(written).collect();
             self.rewrite(move |text| replaced(text, &secrets))
                 .await
-                .map_err(|e| e.to_string())
+                .map_err(SettingsError::new)
         })
     }
 

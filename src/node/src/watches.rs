@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use causeway_agent::watches::{Answer, SendRequest, Watches};
+use causeway_agent::watches::{Answer, QueryError, SendRequest, Watches};
 use causeway_config::plan::Plan;
 use causeway_config::plan::watches::WatchPlans;
 use causeway_http::Api;
@@ -21,14 +21,18 @@ pub fn start(plan: &Plan, api: Api) -> Watches {
             }
             let request = request
                 .body(Full::<bytes::Bytes>::default())
-                .map_err(|e| e.to_string())?;
+                .map_err(|e| QueryError::Request(e.into()))?;
             let (head, body) = api.answer(request).await.into_parts();
             let index = head
                 .headers
                 .get("x-consul-index")
                 .and_then(|v| v.to_str().ok()?.parse().ok())
                 .unwrap_or(0);
-            let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
+            let body = body
+                .collect()
+                .await
+                .map_err(|e| QueryError::Request(e.into()))?
+                .to_bytes();
             Ok(Answer {
                 status: head.status.as_u16(),
                 index,

@@ -47,7 +47,7 @@ use crate::calls::siblings::{self, is_from_sibling};
 use crate::calls::tunnel::connections::Tunnel;
 use crate::calls::views::multiplexer::ViewMultiplexer;
 use crate::config::Config;
-use crate::diagnostics::doctor::Finding;
+use crate::diagnostics::doctor::{Finding, UnknownDatacenter};
 use crate::diagnostics::history::History;
 use crate::directory::Anomalies;
 use crate::federation::join::service::JoinService;
@@ -384,11 +384,11 @@ impl Gateway {
 
     /// Checks the requirements of links to all known datacenters, or to one, from this end and,
     /// over existing links, from the other. Changes nothing.
-    pub async fn doctor(&self, datacenter: Option<String>) -> Result<Vec<Finding>, String> {
-        self.examiner()
-            .examine(datacenter)
-            .await
-            .map_err(|error| error.to_string())
+    pub async fn doctor(
+        &self,
+        datacenter: Option<String>,
+    ) -> Result<Vec<Finding>, UnknownDatacenter> {
+        self.examiner().examine(datacenter).await
     }
 
     fn examiner(&self) -> Examiner {

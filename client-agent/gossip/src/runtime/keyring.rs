@@ -26,7 +26,7 @@ use super::{Gossip, Link, tcp};
 use crate::StartError;
 use crate::fingerprint::fingerprint;
 use crate::key::{Key, KeyError};
-use crate::keyring::{KeyringError, KeyringOperation, MemberReply, Report, Ring};
+use crate::keyring::{KeyringError, KeyringOperation, MemberReply, NoReply, Report, Ring};
 use crate::wire::Frame;
 
 /// Number of members asked concurrently.
@@ -224,8 +224,8 @@ async fn request_from(
 ) -> MemberReply {
     match timeout(within, tcp::operation(link, addr, frame)).await {
         Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("dial tcp {addr}: i/o timeout")),
+        Ok(Err(error)) => Err(NoReply::Exchange(Box::new(error))),
+        Err(_) => Err(NoReply::Timeout(addr)),
     }
 }
 
@@ -331,8 +331,7 @@ impl Gossip {
                     request_with_relays(link, &name, addr, operation, &helpers),
                 )
                 .await;
-                let late = || Err("the time for asking all members was over".to_owned());
-                (name, reply.unwrap_or_else(|_| late()))
+                (name, reply.unwrap_or(Err(NoReply::OutOfTime)))
             });
         }
         replies.extend(

@@ -204,7 +204,11 @@ impl Gossip {
             return Ok(report);
         }
 
-        let mut done = vec![(self.0.name.clone(), settings.replace(secrets.clone()).await)];
+        let replaced_here = settings.replace(secrets.clone()).await;
+        let mut done = vec![(
+            self.0.name.clone(),
+            replaced_here.map_err(|error| error.to_string()),
+        )];
         if !message.here {
             let Some(sealed) = self.seal_for_gateways(&plain) else {
                 return Err(Reason::Internal.status("the system gave no random numbers"));

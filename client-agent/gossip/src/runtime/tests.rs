@@ -15,6 +15,7 @@ use super::super::retry_join::JoinSchedule;
 use super::super::{Config, StartError};
 use super::*;
 use crate::TEST_TIMEOUT;
+use crate::settings::SettingsError;
 
 fn config(name: &str) -> Config {
     let local: SocketAddr = ([127, 0, 0, 1], 0).into();
@@ -649,11 +650,11 @@ async fn a_member_moves() {
 struct NoFiles;
 
 impl SettingsBackend for NoFiles {
-    fn replace(&self, _: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), String>> {
+    fn replace(&self, _: Vec<(Secret, Secret)>) -> BoxFuture<'_, Result<(), SettingsError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn replace_gossip_key(&self, _: Secret, _: Secret) -> BoxFuture<'_, Result<(), String>> {
+    fn replace_gossip_key(&self, _: Secret, _: Secret) -> BoxFuture<'_, Result<(), SettingsError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 

@@ -35,6 +35,7 @@ use crate::link::State;
 use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::connection::{Tcp, TcpPeer, Transport};
+use crate::transport::fault::{DialError, Fault};
 use crate::transport::happy_eyeballs::race::{Dialler, TcpContext};
 use crate::transport::tls::{RELAY_ALPN, Tls};
 use crate::transport::traffic::Traffic;
@@ -398,6 +399,17 @@ async fn sleep_unless_zero(time: Duration) {
     }
 }
 
+/// Explains why the handshake of an incoming relayed link failed.
+#[derive(Debug, thiserror::Error)]
+enum AcceptError {
+    #[error(transparent)]
+    Tls(std::io::Error),
+    #[error("the peer is not a gateway")]
+    NotGateway,
+    #[error(transparent)]
+    Streams(h2::Error),
+}
+
 /// Error while requesting a relayed link from a neighbour.
 #[derive(Debug, thiserror::Error)]
 enum OpenError {
@@ -453,10 +465,10 @@ async fn accept(
         let stream = TlsAcceptor::from(tls.relay_server())
             .accept(io)
             .await
-            .map_err(|e| e.to_string())?;
+            .map_err(AcceptError::Tls)?;
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(RELAY_ALPN) {
-            return Err("the peer is not a gateway".to_owned());
+            return Err(AcceptError::NotGateway);
         }
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let via = Some(Arc::clone(&from));
@@ -477,6 +489,7 @@ async fn accept(
             &context.stop,
         )
         .await
+        .map_err(AcceptError::Streams)
     };
 
     let result = tokio::select! {
@@ -492,7 +505,7 @@ async fn accept(
         }
         Ok(Err(error)) => {
             metrics::counter!("causeway_gateway_handshakes_refused_total").increment(1);
-            tracing::debug!(via = %from, error, "TLS handshake of a relayed link failed");
+            tracing::debug!(via = %from, error = error.to_string(), "TLS handshake of a relayed link failed");
         }
         Err(_) => tracing::debug!(via = %from, "TLS handshake of a relayed link timed out"),
     }
@@ -505,30 +518,34 @@ pub(crate) async fn dial(
     own: &str,
     link: &Link,
     target: &str,
-) -> Result<Transport, String> {
+) -> Result<Transport, DialError> {
     let relay_request = RelayRequest {
         target: target.to_owned(),
         passed: vec![own.to_owned()],
     };
     let began = Instant::now();
-    let (out, incoming) = open(link, &relay_request)
-        .await
-        .map_err(|e| e.to_string())?;
+    let (out, incoming) = open(link, &relay_request).await.map_err(DialError::other)?;
     let refused: Arc<OnceLock<String>> = Arc::default();
     let io = pipe(incoming, out, Arc::clone(&refused), None, &dialler.context);
     let name = ServerName::try_from(format!(
         "gateway.{target}.{}",
         dialler.context.settings.domain
     ))
-    .map_err(|e| e.to_string())?;
+    .map_err(DialError::other)?;
     let connector = TlsConnector::from(dialler.tls.relay_client(target));
     let stream = connector
         .connect(name, io)
         .await
-        .map_err(|e| refused.get().cloned().unwrap_or_else(|| e.to_string()))?;
+        .map_err(|error| match refused.get() {
+            Some(reason) => DialError::new(Fault::Other, reason.as_str()),
+            None => DialError::other(error),
+        })?;
     let (_, session) = stream.get_ref();
     if session.alpn_protocol() != Some(RELAY_ALPN) {
-        return Err("the server at this address is not a gateway".to_owned());
+        return Err(DialError::new(
+            Fault::Protocol,
+            "the server at this address is not a gateway",
+        ));
     }
 
     let chain = session.peer_certificates().unwrap_or_default().to_vec();
@@ -551,6 +568,7 @@ pub(crate) async fn dial(
     )
     .await
     .map(|tcp| Transport::Tcp(Box::new(tcp)))
+    .map_err(DialError::other)
 }
 
 /// A byte stream inside the frames of a call. `refused` receives the reason of a refusal.

@@ -454,8 +454,9 @@ impl ControlLoop {
             LinkEvent::Dialled {
                 key,
                 attempt,
-                result: Err(reason),
+                result: Err(error),
             } => {
+                let reason = error.text;
                 tracing::debug!(target = key, why = reason, "cannot dial a gateway");
                 self.connections.links.handle(
                     now,
@@ -502,8 +503,9 @@ impl ControlLoop {
             LinkEvent::Relayed {
                 target,
                 attempt,
-                result: Err(reason),
+                result: Err(error),
             } => {
+                let reason = error.text;
                 tracing::debug!(target, why = reason, "cannot relay a link");
                 self.relays.selection.failed(now, &target, attempt, reason);
                 // New routes release the calls that wait for this link.

@@ -18,6 +18,7 @@ use super::message::{Probe, Question, Report};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
+use crate::transport::fault::DialError;
 use crate::transport::happy_eyeballs::race::DialledTransport;
 use crate::transport::traffic::Traffic;
 use crate::transport::{CloseCode, DisconnectReason};
@@ -226,13 +227,13 @@ pub(crate) enum LinkEvent {
     Dialled {
         key: String,
         attempt: u64,
-        result: Result<DialledTransport, String>,
+        result: Result<DialledTransport, DialError>,
     },
     Accepted(Transport),
     Relayed {
         target: String,
         attempt: u64,
-        result: Result<Transport, String>,
+        result: Result<Transport, DialError>,
     },
     /// A call needs a link to this datacenter.
     LinkRequested(String),

@@ -432,7 +432,7 @@ impl Dialler {
         )
         .await
         .map(|tcp| Transport::Tcp(Box::new(tcp)))
-        .map_err(|reason| DialError::new(Fault::Other, reason))
+        .map_err(DialError::other)
     }
 }
 

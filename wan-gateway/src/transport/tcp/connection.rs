@@ -129,7 +129,7 @@ impl Tcp {
         settings: &Settings,
         tasks: &Tasks,
         stop: &CancellationToken,
-    ) -> Result<Self, String>
+    ) -> Result<Self, h2::Error>
     where
         S: AsyncRead + AsyncWrite + Send + 'static,
     {
@@ -148,8 +148,7 @@ impl Tcp {
             .reset_stream_duration(RESET_STREAM_DURATION)
             .max_local_error_reset_streams(None)
             .max_send_buffer_size(SEND_BUFFER_BYTES);
-        let (requests, mut connection) =
-            builder.handshake(client).await.map_err(|e| e.to_string())?;
+        let (requests, mut connection) = builder.handshake(client).await?;
 
         let (window, mut wider) = watch::channel(settings.first_window());
         let wider_too = wider.clone();

@@ -800,7 +800,7 @@ impl Connections {
             let dial = Box::pin(dialler.dial(&target));
             let result = tokio::select! {
                 () = stop.cancelled() => return,
-                result = dial => result.map_err(|error| error.text),
+                result = dial => result,
             };
             // Sending fails when the gateway stops.
             let _ = events

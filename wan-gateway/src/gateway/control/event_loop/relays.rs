@@ -17,6 +17,7 @@ use crate::calls::relay;
 use crate::calls::relay::selection::{Relay, RelayAction, Relays};
 use crate::link::connection::handle::LinkEvent;
 use crate::link::{ConnId, Event, Links, State, connection};
+use crate::transport::fault::{DialError, Fault};
 
 /// Time after a call during which a relayed link is probed more often.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
@@ -99,18 +100,26 @@ impl RelayedLinks {
 
         self.context.tasks.spawn(async move {
             let result = match link {
-                None => Err(format!("no link to {via}")),
+                None => Err(DialError::new(Fault::NoRoute, format!("no link to {via}"))),
                 Some(link) => {
-                    let dial =
-                        tokio::time::timeout(deadline, Box::pin(relay::streams::dial(&dialler, &own, &link, &target)));
+                    let dial = Box::pin(relay::streams::dial(&dialler, &own, &link, &target));
+                    let dial = tokio::time::timeout(deadline, dial);
+                    let late =
+                        || DialError::new(Fault::Silent, format!("no answer within {deadline:?}"));
                     tokio::select! {
                         () = stop.cancelled() => return,
-                        result = dial => result.unwrap_or_else(|_| Err(format!("no answer within {deadline:?}"))),
+                        result = dial => result.unwrap_or_else(|_| Err(late())),
                     }
                 }
             };
             // Sending fails when the gateway stops.
-            let _ = events.send(LinkEvent::Relayed { target, attempt, result }).await;
+            let _ = events
+                .send(LinkEvent::Relayed {
+                    target,
+                    attempt,
+                    result,
+                })
+                .await;
         });
     }
 }

@@ -137,14 +137,14 @@ impl Trust {
                 tracing::debug!(
                     datacenter,
                     link = id,
-                    why = reason,
+                    why = reason.to_string(),
                     "closed a link that was replaced"
                 );
             } else {
                 tracing::warn!(
                     datacenter,
                     link = id,
-                    why = reason,
+                    why = reason.to_string(),
                     "closed a link: the peer's certificate is no longer valid"
                 );
             }
