@@ -11,6 +11,7 @@ pub mod failover;
 pub mod metrics;
 mod process;
 pub mod registry;
+pub mod resolver;
 pub mod servers;
 pub mod sync;
 pub mod tunnel;

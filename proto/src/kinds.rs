@@ -1,5 +1,9 @@
 //! Kinds of config entries.
 
+/// The fields of a `service-resolver` that choose instances. Every agent reads them, whatever its
+/// tokens.
+pub const ROUTING_FIELDS: [&str; 4] = ["DefaultSubset", "Subsets", "Redirect", "Failover"];
+
 /// Configures the failover of a service.
 pub const SERVICE_RESOLVER: &str = "service-resolver";
 

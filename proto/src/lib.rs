@@ -13,6 +13,7 @@
 //!   has the errors, and [`peer`] the identity of the caller. [`tunnel`] has the paths and headers
 //!   with which the tunnel carries connections between datacenters.
 //! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names,
+//!   [`selector`] the conditions on the instances of a service,
 //!   [`imports`] the datacenters that may answer for a service, [`member`] the gossip tags,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
 //!   and [`vivaldi`] the network coordinates.
@@ -26,6 +27,7 @@ pub mod kinds;
 pub mod member;
 pub mod name;
 pub mod registration;
+pub mod selector;
 pub mod tunnel;
 pub mod vivaldi;
 

@@ -158,6 +158,7 @@ const PATHS: &[(&str, &str)] = &[
     ("GET", "/v1/internal/federation"),
     ("GET", "/v1/changes?kind=link"),
     ("GET", "/v1/internal/reach"),
+    ("GET", "/v1/internal/resolve/web"),
 ];
 
 #[test]

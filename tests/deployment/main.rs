@@ -14,5 +14,6 @@ mod import;
 mod manual;
 mod permissions;
 mod programs;
+mod resolver;
 mod tokens;
 mod zones;

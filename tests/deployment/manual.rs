@@ -146,12 +146,12 @@ fn datacenters_are_listed_and_reached(deployment: &Deployment) {
     }
 }
 
-/// Writes the entry of `docs/federation.md`, and lets `web` fail in one datacenter after the other.
+/// Writes the entry of `docs/resolving.md`, and lets `web` fail in one datacenter after the other.
 fn web_fails_over(deployment: &Deployment) {
     let operator = deployment.server("dc1");
     std::fs::write(
         operator.home.join("web.hcl"),
-        &code_blocks("federation.md", "## Fail over to another datacenter")[0],
+        &code_blocks("resolving.md", "## Fail over to another datacenter")[0],
     )
     .unwrap();
     operator.run(&["config", "write", "web.hcl"]);

@@ -25,10 +25,10 @@ fn installed(program: &str) -> PathBuf {
 }
 
 /// A program in the background. It is interrupted on drop, so that it can end its own children.
-struct Daemon(Child);
+pub(crate) struct Daemon(Child);
 
 impl Daemon {
-    fn start(machine: &Machine, mut command: Command, log: &str) -> Self {
+    pub(crate) fn start(machine: &Machine, mut command: Command, log: &str) -> Self {
         let log = fs::File::create(machine.home.join(log)).unwrap();
         command.stdout(log.try_clone().unwrap()).stderr(log);
         Self(machine.within(|| command.spawn()).unwrap())

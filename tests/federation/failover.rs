@@ -3,10 +3,13 @@
 //! each view.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use causeway_agent::failover::machine::{Availability, Candidate, Machine};
-use causeway_agent::failover::{self, Definitions, is_suitable};
+use causeway_agent::resolver::machine::Machine;
+use causeway_agent::resolver::{
+    KnownDatacenter, Plan, Request, Rules, Snapshot, Target, TargetId, resolve,
+};
 use causeway_gateway_testkit::world::World;
 use causeway_proto::config::{Entry, Failover as Rule, Import, Imports, ServiceResolver};
 
@@ -24,10 +27,10 @@ pub(crate) struct Failover {
     /// instead of by distance.
     imported: Vec<usize>,
     is_listed: bool,
-    definitions: Definitions,
+    plan: Plan,
     /// Which start of the agent has this machine.
     incarnation: u64,
-    machine: Machine,
+    machine: Machine<TargetId>,
     /// The datacenter that answers.
     chosen: usize,
     /// Since when each datacenter has had a healthy instance in a current view.
@@ -69,13 +72,14 @@ impl Failover {
             resolver: Some(resolver),
             ..Entry::default()
         };
-        let definitions = Definitions::of(&[entry], Some(Imports { rules }));
+        let rules = Rules::new(&format!("dc{own}"), &[entry], Some(Imports { rules }));
+        let plan = Arc::new(rules).plan(&Request::plain(SERVICE)).unwrap();
         let (machine, healthy_since) = Default::default();
         Self {
             own,
             imported,
             is_listed,
-            definitions,
+            plan,
             incarnation: 0,
             machine,
             chosen: own,
@@ -104,53 +108,28 @@ impl Failover {
             let rtt = Route::find(self.own, (datacenter, AGENT), datacenters, wan, 0.0)
                 .map(|route| 2 * route.delay(wan));
             let rtt_us = rtt.map(|rtt| rtt.as_micros() as u64);
-            failover::KnownDatacenter {
+            KnownDatacenter {
                 datacenter: datacenters[datacenter].name().into(),
                 rtt_us,
                 linked: rtt.is_some(),
             }
         };
-        let known: Vec<failover::KnownDatacenter> = (0..datacenters.len()).map(known).collect();
+        let known: Vec<KnownDatacenter> = (0..datacenters.len()).map(known).collect();
         let number = |name: &str| {
             datacenters
                 .iter()
                 .position(|datacenter| datacenter.name() == name)
                 .expect("a known datacenter")
         };
-        let fit = |datacenter: usize, linked: bool| {
-            let view = views[datacenter].seen();
-            let mut instances = view.value.iter().flat_map(|value| value.instances.iter());
-            Availability::of(
-                instances.any(|it| is_suitable(it, &[], false)),
-                view.up && linked,
-                datacenter == self.own,
-            )
+        let view = |target: &Target| {
+            let seen = views[number(&target.id.datacenter)].seen();
+            Some(Snapshot {
+                view: seen.value.clone()?,
+                is_current: seen.up,
+            })
         };
-        let rule = self
-            .definitions
-            .find(SERVICE)
-            .expect("the service fails over");
-        let others = rule.candidates(&known, datacenters[self.own].name(), |from| {
-            self.definitions.is_imported(from, SERVICE)
-        });
-        let others = others.into_iter().map(|(name, cost, linked)| Candidate {
-            availability: fit(number(&name), linked),
-            datacenter: Some(name),
-            cost,
-        });
-        let own = Candidate {
-            datacenter: None,
-            availability: fit(self.own, true),
-            cost: 0,
-        };
-        let candidates: Vec<Candidate> = std::iter::once(own).chain(others).collect();
-        self.machine.step(
-            start + now,
-            rule.hysteresis,
-            rule.is_measured(),
-            &candidates,
-        );
-        let chosen = self.machine.current().map_or(self.own, |name| number(name));
+        let resolution = resolve(&self.plan, &known, &mut self.machine, start + now, view);
+        let chosen = number(&resolution.target.id.datacenter);
         let before = std::mem::replace(&mut self.chosen, chosen);
         if before != chosen {
             self.trace.event(

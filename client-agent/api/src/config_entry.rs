@@ -1,13 +1,16 @@
 //! Config entries as JSON with Consul's fields. A `service-resolver` is parsed; entries of the
 //! service mesh are stored unchanged.
 
+pub mod routing;
+
 use std::collections::BTreeMap;
 
-use causeway_proto::config::{Entry, Failover, ServiceResolver};
+use causeway_proto::config::{Entry, ServiceResolver};
 use causeway_proto::kinds;
 use serde::Serialize;
 use serde_json::Value;
 
+use self::routing::Routing;
 use super::decode::{DecodeError, Fields};
 
 const RESOLVER: &str = kinds::SERVICE_RESOLVER;
@@ -29,93 +32,48 @@ const UNCHANGED_FIELDS: &[&str] = &[
     "PrioritizeByLocality",
 ];
 
-fn resolver(f: &Fields<'_>) -> Result<ServiceResolver, DecodeError> {
-    let own = [
-        "Kind",
-        "Name",
-        "Failover",
-        "ConnectTimeout",
-        "Hysteresis",
-        "OnlyPassing",
-        "CreateIndex",
-        "ModifyIndex",
-    ];
-    known(f, &[&own, UNCHANGED_FIELDS].concat())?;
+/// Parses a `service-resolver`.
+fn resolver(f: &Fields<'_>) -> Result<Entry, DecodeError> {
+    let own = ["ConnectTimeout", "Hysteresis", "OnlyPassing"];
+    known(
+        f,
+        &[
+            SEPARATE_FIELDS,
+            &own,
+            &kinds::ROUTING_FIELDS,
+            UNCHANGED_FIELDS,
+        ]
+        .concat(),
+    )?;
 
-    let mut failover = None;
-    if let Some(value) = f.get("Failover") {
-        let Value::Object(subsets) = value else {
-            return Err(DecodeError(
-                "Failover must be an object with the key \"*\"".to_owned(),
-            ));
-        };
-        for (subset, value) in subsets {
-            if subset != "*" {
-                return Err(DecodeError(format!(
-                    "Bad Failover[{subset:?}]: not a valid subset; only \"*\" is known"
-                )));
-            }
-            // HCL may represent a block as a list with one element.
-            let value = match value {
-                Value::Array(one) if one.len() == 1 => one.first().unwrap_or(value),
-                value => value,
-            };
-            let f = Fields::of(value, true)?;
-            known(&f, &["Datacenters", "Nearest", "Targets", "Policy"])?;
-            let mut datacenters = f.texts("Datacenters")?;
-            for target in f.list("Targets")? {
-                let f = Fields::of(target, true)?;
-                known(&f, &["Datacenter", "Peer"])?;
-                let named = [f.text("Datacenter")?, f.text("Peer")?];
-                datacenters.extend(named.into_iter().filter(|name| !name.is_empty()));
-            }
-            failover = Some(Failover {
-                datacenters,
-                nearest: f.flag("Nearest")?,
-            });
-        }
-    }
-
-    Ok(ServiceResolver {
+    let name = f.text("Name")?;
+    let routing = Routing::parse(f)?;
+    routing.validate(&name)?;
+    let resolver = ServiceResolver {
         connect_timeout: f.text("ConnectTimeout")?,
-        failover,
+        failover: routing.typed_failover(&name),
         hysteresis: f.text("Hysteresis")?,
         only_passing: f.flag("OnlyPassing")?,
-    })
-}
+    };
 
-/// The parts of a resolver that are returned unchanged: the fields in [`UNCHANGED_FIELDS`], and
-/// failover as later releases of Consul write it.
-fn resolver_rest(value: &Value) -> String {
-    let of_later = |value: &Value| {
-        let subsets = value.as_object().into_iter().flat_map(|all| all.values());
-        subsets
-            .flat_map(|one| one.as_object().into_iter().flatten())
-            .any(|(key, _)| {
-                ["Targets", "Policy"]
-                    .iter()
-                    .any(|name| key.eq_ignore_ascii_case(name))
-            })
-    };
-    let name = |key: &str, value: &Value| {
-        let plain = key.replace('_', "");
-        let unchanged = UNCHANGED_FIELDS
-            .iter()
-            .find(|name| name.eq_ignore_ascii_case(&plain))
-            .copied();
-        unchanged.or_else(|| {
-            Some("Failover").filter(|name| name.eq_ignore_ascii_case(&plain) && of_later(value))
-        })
-    };
-    let fields = value.as_object().into_iter().flatten();
-    let rest: serde_json::Map<_, _> = fields
-        .filter_map(|(key, value)| Some((name(key, value)?.to_owned(), value.clone())))
-        .collect();
-    if rest.is_empty() {
-        String::new()
-    } else {
-        Value::Object(rest).to_string()
+    let mut other = routing.into_stored();
+    for field in UNCHANGED_FIELDS {
+        other.extend(
+            f.get(field)
+                .map(|value| ((*field).to_owned(), value.clone())),
+        );
     }
+    Ok(Entry {
+        kind: RESOLVER.to_owned(),
+        name,
+        resolver: Some(resolver),
+        other: if other.is_empty() {
+            String::new()
+        } else {
+            Value::Object(other).to_string()
+        },
+        ..Entry::default()
+    })
 }
 
 /// Fields that are stored separately.
@@ -165,14 +123,7 @@ pub fn config_entry(value: &Value) -> Result<Entry, DecodeError> {
     if kind != RESOLVER {
         return other(&f, value, kind);
     }
-    let other = resolver_rest(value);
-    Ok(Entry {
-        name: f.text("Name")?,
-        resolver: Some(resolver(&f)?),
-        kind,
-        other,
-        ..Entry::default()
-    })
+    resolver(&f)
 }
 
 /// A `service-resolver` that has only fields that Causeway interprets.
@@ -294,12 +245,27 @@ mod tests {
             entry.resolver.unwrap().failover.unwrap().datacenters,
             ["dc2", "dc3"]
         );
-        let service = json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Targets": [{"Service": "x"}]}}});
-        assert!(
-            config_entry(&service)
-                .unwrap_err()
-                .0
-                .contains("\"Service\"")
+    }
+
+    #[test]
+    fn routing_is_returned_with_consuls_names() {
+        let written = json!({"kind": RESOLVER, "name": "web", "default_subset": "v1",
+            "subsets": [{"v1": [{"filter": "Service.Meta.version == 1"}]}, {"v2": {"only_passing": true}}],
+            "redirect": [{"datacenter": "dc2", "namespace": "default"}],
+            "failover": {"v1": {"service_subset": "v2"}, "*": {"service": "sorry", "datacenters": ["dc3"]}}});
+        let entry = config_entry(&written).unwrap();
+        assert_eq!(
+            serde_json::to_value(render(&entry)).unwrap(),
+            json!({"Kind": RESOLVER, "Name": "web", "DefaultSubset": "v1",
+                "Subsets": {"v1": {"Filter": "Service.Meta.version == 1"}, "v2": {"OnlyPassing": true}},
+                "Redirect": {"Datacenter": "dc2"},
+                "Failover": {"v1": {"ServiceSubset": "v2"}, "*": {"Service": "sorry", "Datacenters": ["dc3"]}},
+                "CreateIndex": 0, "ModifyIndex": 0})
+        );
+        assert_eq!(
+            entry.resolver.unwrap().failover,
+            None,
+            "an agent of release 0.2.0 would fail over to web in dc3"
         );
     }
 
@@ -316,16 +282,32 @@ mod tests {
                 "invalid config key \"Foo\"",
             ),
             (
-                json!({"Kind": RESOLVER, "Name": "w", "Subsets": {}}),
-                "invalid config key \"Subsets\"",
+                json!({"Kind": RESOLVER, "Name": "w", "DefaultSubset": "v1"}),
+                "DefaultSubset \"v1\" is not a valid subset",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Subsets": {"v1": {"Filter": "Service.Nope == 1"}}}),
+                "Subset \"v1\" is invalid: its filter",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Subsets": {"V.1": {}}}),
+                "must be a DNS label",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Redirect": {}}),
+                "Redirect is empty",
+            ),
+            (
+                json!({"Kind": RESOLVER, "Name": "w", "Redirect": {"Service": "x", "Namespace": "shop"}}),
+                "no namespaces",
             ),
             (
                 json!({"Kind": RESOLVER, "Name": "w", "Failover": {"v1": {}}}),
                 "Bad Failover[\"v1\"]: not a valid subset",
             ),
             (
-                json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"Service": "x"}}}),
-                "\"Service\"",
+                json!({"Kind": RESOLVER, "Name": "w", "Failover": {"*": {"ServiceSubset": "x"}}}),
+                "ServiceSubset \"x\" is not a valid subset",
             ),
             (
                 json!({"Kind": RESOLVER, "Name": "w", "Failover": []}),

@@ -23,6 +23,7 @@ pub mod exports;
 pub mod federation;
 pub mod kv;
 pub mod operator;
+pub mod resolve;
 #[cfg(test)]
 mod tests;
 

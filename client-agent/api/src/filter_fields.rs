@@ -5,6 +5,18 @@ pub use causeway_util::filter::Shape;
 
 const WEIGHTS: Shape = Fields(&[("Passing", Int), ("Warning", Int)]);
 const ADDRESSES: Shape = Map(&Fields(&[("Address", Text), ("Port", Int)]));
+/// The position of the first filter that an entry does not match. An entry that cannot be rendered
+/// matches none.
+pub fn first_mismatch<'a>(
+    entry: &impl serde::Serialize,
+    filters: impl IntoIterator<Item = &'a causeway_util::filter::Filter>,
+) -> Option<usize> {
+    let entry = serde_json::to_value(entry).ok();
+    filters
+        .into_iter()
+        .position(|filter| !entry.as_ref().is_some_and(|entry| filter.matches(entry)))
+}
+
 /// A node.
 pub const NODE: Shape = Fields(&[
     ("ID", Text),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use causeway_proto::catalog::{Service, ServicePort};
+use causeway_proto::catalog::ServicePort;
 
 /// Why the named ports of a service are refused, in Consul's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,22 +30,6 @@ pub enum PortsError {
         /// The default of its named ports.
         default: i32,
     },
-}
-
-/// The port that a tag in a DNS name selects: `http.port` in `http.port.web.service.consul`.
-pub fn port_for_tag(service: &Service, tag: &str) -> Option<i32> {
-    let name = tag.strip_suffix(".port")?;
-    service
-        .ports
-        .iter()
-        .find(|port| port.name.eq_ignore_ascii_case(name))
-        .map(|port| port.port)
-}
-
-/// Whether a tag in a DNS name (in lower case) matches a service: as one of its tags, or as the
-/// name of a port.
-pub fn matches_tag(service: &Service, tag: &str) -> bool {
-    service.tags.iter().any(|own| own.to_lowercase() == tag) || port_for_tag(service, tag).is_some()
 }
 
 /// The default port of a service with these ports, and with `port` as its own.
@@ -90,31 +74,6 @@ mod tests {
             name: name.into(),
             port,
             default,
-        }
-    }
-
-    #[test]
-    fn names_of_ports_are_tags_of_a_kind() {
-        let ports = vec![port("HTTP", 8080, true), port("grpc", 9090, false)];
-        let service = Service {
-            tags: vec!["V1".into(), "old.port".into()],
-            ports,
-            ..Service::default()
-        };
-        for (tag, expected) in [
-            ("http.port", (true, Some(8080))),
-            ("grpc.port", (true, Some(9090))),
-            ("v1", (true, None)),
-            ("old.port", (true, None)),
-            ("http", (false, None)),
-            ("port", (false, None)),
-            ("udp.port", (false, None)),
-        ] {
-            assert_eq!(
-                (matches_tag(&service, tag), port_for_tag(&service, tag)),
-                expected,
-                "{tag}"
-            );
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use causeway_agent::resolver::Matcher;
+use causeway_agent::tunnel::Addressing;
 use causeway_agent::views::fake::{check, instance};
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
 use causeway_proto::catalog::{ServiceAddress, ServiceHealth, Weights};
@@ -75,7 +77,8 @@ fn service_with(
     };
     let of = ServiceLookup {
         name: "web",
-        tag,
+        matcher: &Matcher::of_dns(tag, config.only_passing),
+        addressing: &Addressing::Direct,
         dc: "dc1",
         reports_datacenter: false,
     };
@@ -380,7 +383,13 @@ fn nodes() {
         let view = NodeView {
             node: instance.node.map(Into::into),
         };
-        answer::node(&setup, &context("n1.node.consul.", qtype), "dc1", &view)
+        answer::node(
+            &setup,
+            &context("n1.node.consul.", qtype),
+            "dc1",
+            &view,
+            &Addressing::Direct,
+        )
     };
     let one = || web().remove(0);
     let texts = ["TXT a`=b=c``d", "TXT env=prod", "TXT raw value"];
@@ -409,6 +418,7 @@ fn nodes() {
         &context("n1.node.consul.", RecordType::A),
         "dc1",
         &NodeView::default(),
+        &Addressing::Direct,
     );
     assert_eq!(missing.code, ResponseCode::NXDomain);
 }
@@ -438,7 +448,8 @@ fn other_datacenters_as_seen_from_outside() {
         };
         let of = ServiceLookup {
             name: "web",
-            tag: None,
+            matcher: &Matcher::default(),
+            addressing: &Addressing::Direct,
             dc,
             reports_datacenter: false,
         };
@@ -483,6 +494,7 @@ fn other_datacenters_as_seen_from_outside() {
             &context("n1.consul.", RecordType::A),
             dc,
             &view,
+            &Addressing::Direct,
         ))
         .join("; ")
     };
@@ -547,7 +559,8 @@ fn every_instance_comes_first_equally_often() {
     let context = context("web.service.consul.", RecordType::A);
     let of = ServiceLookup {
         name: "web",
-        tag: None,
+        matcher: &Matcher::default(),
+        addressing: &Addressing::Direct,
         dc: "dc1",
         reports_datacenter: false,
     };

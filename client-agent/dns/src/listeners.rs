@@ -126,7 +126,7 @@ impl Dns {
         } = sources.into();
         let listen = config.listen.clone();
         let mut encrypted = config.encrypted.clone();
-        let setup = setup(config, tunnel)?;
+        let setup = setup(config, tunnel, failover.as_ref())?;
         let clock = Clock {
             now: Instant::now,
             unix: SystemTime::now,
@@ -238,13 +238,17 @@ impl Dns {
 
     /// Validates a configuration for [`Dns::reload`].
     pub fn check(&self, config: &Config) -> Result<(), ConfigError> {
-        setup(config.clone(), None).map(drop)
+        setup(config.clone(), None, None).map(drop)
     }
 
     /// Applies a new configuration, except for its listeners.
     pub fn reload(&self, config: Config) -> Result<(), ConfigError> {
         let tunnel = self.shared.setup.load().tunnel.clone();
-        self.shared.setup.store(Arc::new(setup(config, tunnel)?));
+        self.shared.setup.store(Arc::new(setup(
+            config,
+            tunnel,
+            self.shared.failover.as_ref(),
+        )?));
         Ok(())
     }
 
@@ -256,10 +260,17 @@ impl Dns {
 }
 
 /// Validates a configuration and loads its files.
-fn setup(config: Config, tunnel: Option<Tunnel>) -> Result<Setup, ConfigError> {
+fn setup(
+    config: Config,
+    tunnel: Option<Tunnel>,
+    failover: Option<&Failover>,
+) -> Result<Setup, ConfigError> {
     let connections = Connections::new(&config.recursors, config.recursor_ca_file.as_ref())?;
     let mut setup = Setup::new(config)?;
     setup.connections = Arc::new(connections);
     setup.tunnel = tunnel;
+    if let Some(failover) = failover {
+        failover.set_dns_only_passing(setup.config.only_passing);
+    }
     Ok(setup)
 }

@@ -1,6 +1,7 @@
 //! Resolves a question to records: from views or static zones, or by upstream resolvers. Never
 //! names a listener or the cache of responses.
 
+pub mod addressing;
 pub mod answer;
 mod chain;
 pub mod question;

@@ -464,6 +464,12 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
         node: "n1".to_owned(),
         routed: Vec::new(),
         names_file: None,
+        failover: causeway_agent::failover::Failover::idle(
+            fake.channel(),
+            views.clone(),
+            stop.clone(),
+        ),
+        files: causeway_agent::tunnel::FileBudget::new(100),
         local_ports: Arc::new(LocalPorts::new),
     };
     let reach = Some(Tunnel::start(parts, stop.clone()));

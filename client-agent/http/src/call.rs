@@ -3,14 +3,14 @@
 pub mod backend;
 pub(crate) mod view;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use causeway_agent::acl::{AclError, TokenIdentity};
-use causeway_agent::tunnel::host::{Host, Kind};
-use causeway_agent::tunnel::{Addressing, Tunnel};
+use causeway_agent::tunnel::host::Host;
+use causeway_agent::tunnel::{Demand, Tunnel};
 use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
@@ -365,29 +365,31 @@ impl Call<'_> {
         self.ctx.tunnel.as_ref().filter(|_| is_here)
     }
 
-    /// [`Self::rendering`] for the instances of one service, with its virtual address if it has
-    /// one. `any`: whether it has instances.
-    pub(crate) async fn rendering_of_service<'b>(
-        &'b self,
-        meta: &'b Meta,
-        service: &str,
-        any: bool,
-    ) -> Rendering<'b> {
-        let virtual_address = match (self.tunnel().filter(|_| any), meta.datacenter.as_deref()) {
-            (Some(tunnel), Some(datacenter)) if datacenter != self.ctx.info.datacenter => {
-                let host = Host::new(datacenter, Kind::Service, service);
-                // Has timeouts of its own.
-                match tunnel.decide(&host, self.now + MAX_WAIT * 2).await {
-                    Addressing::Virtual(address) => Some(address),
-                    Addressing::Direct => None,
-                }
-            }
-            _ => None,
-        };
-        Rendering {
-            virtual_address,
-            ..self.rendering(meta)
+    /// As [`Self::tunnel`], if this is another datacenter than the agent's.
+    pub(crate) fn tunnel_to(&self, datacenter: &str) -> Option<&Tunnel> {
+        self.tunnel()
+            .filter(|_| !datacenter.eq_ignore_ascii_case(&self.ctx.info.datacenter))
+    }
+
+    /// The virtual address of a selection with healthy instances, once it accepts connections.
+    pub(crate) async fn virtual_address(
+        &self,
+        tunnel: &Tunnel,
+        host: &Host,
+        demand: &Demand,
+    ) -> Option<Ipv4Addr> {
+        if demand.ports.is_empty() {
+            return None;
         }
+        tunnel
+            .decide(host, demand, self.tunnel_deadline())
+            .await
+            .virtual_address()
+    }
+
+    /// A deadline that never comes first, since the tunnel has timeouts of its own.
+    pub(crate) fn tunnel_deadline(&self) -> Instant {
+        self.now + MAX_WAIT * 2
     }
 
     /// Renders the entries that pass the filter. Without a filter, no JSON value is built.

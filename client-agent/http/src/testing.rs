@@ -568,6 +568,7 @@ impl causeway_proto::status::status_server::Status for Servers {
             .into_iter()
             .collect();
         Ok(self.answer(status::ExportsReply {
+            honours_selectors: true,
             datacenter: "dc1".into(),
             open: false,
             rules: vec![rule],

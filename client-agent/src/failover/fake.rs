@@ -7,7 +7,8 @@ use causeway_proto::config::{Entry, Failover as Definition, ServiceResolver};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{Failover, FailoverQuery, KnownDatacenter, Selection};
+use super::{Failover, Selection};
+use crate::resolver::{KnownDatacenter, Request};
 use crate::views::fake::{Fake, check, instance};
 use crate::views::{Limits, Views};
 
@@ -69,33 +70,33 @@ pub fn stage() -> Stage {
     }
 }
 
-pub fn plain(name: &str) -> FailoverQuery<'_> {
-    FailoverQuery {
-        name,
-        tags: &[],
-        strict: false,
-        any: false,
-    }
+pub fn plain(name: &str) -> Request {
+    Request::plain(name)
 }
 
 pub fn at(selection: &Selection) -> &str {
-    selection.datacenter.as_deref().unwrap_or("own")
+    if selection.is_fallback {
+        &selection.target.id.datacenter
+    } else {
+        "own"
+    }
 }
 
 impl Stage {
-    pub async fn decide(&self, query: FailoverQuery<'_>) -> Selection {
+    pub async fn decide(&self, request: Request) -> Selection {
         self.failover
-            .decide(query, Instant::now() + TEST_TIMEOUT)
+            .decide(&request, Instant::now() + TEST_TIMEOUT)
             .await
+            .unwrap()
     }
 
     /// Waits until the lookup selects this datacenter, and runs the ticks.
-    pub async fn until(&self, query: FailoverQuery<'_>, datacenter: &str) {
+    pub async fn until(&self, request: Request, datacenter: &str) {
         let end = Instant::now() + TEST_TIMEOUT;
         loop {
             let now = Instant::now();
             self.failover.reevaluate(now);
-            let selection = self.decide(query).await;
+            let selection = self.decide(request.clone()).await;
             self.failover.check_invariants();
             if at(&selection) == datacenter {
                 return;

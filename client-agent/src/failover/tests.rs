@@ -9,9 +9,9 @@ use causeway_proto::rejection::Reason;
 use futures::FutureExt as _;
 use tokio::time::sleep;
 
-use super::FailoverQuery;
 use super::fake::{at, entry, plain, site, stage};
 use crate::TEST_TIMEOUT;
+use crate::resolver::{Matcher, Place, Request};
 use crate::views::Lookup;
 use crate::views::fake::instance;
 
@@ -71,12 +71,11 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
     tagged.service.as_mut().unwrap().tags = vec!["V1".into()];
     s.fake.put("dc2", tagged);
     s.set("dc1", 81, "warning");
-    let tags = ["v1".to_owned()];
     assert_eq!(at(&s.decide(plain("web")).await), "own");
     assert_eq!(
         at(&s
-            .decide(FailoverQuery {
-                strict: true,
+            .decide(Request {
+                matcher: Matcher::of_dns(None, true),
                 ..plain("web")
             })
             .await),
@@ -84,8 +83,8 @@ async fn a_lookup_fails_over_when_no_instance_suits_it() {
     );
     assert_eq!(
         at(&s
-            .decide(FailoverQuery {
-                tags: &tags,
+            .decide(Request {
+                matcher: Matcher::of_dns(Some("v1"), false),
                 ..plain("web")
             })
             .await),
@@ -116,8 +115,8 @@ async fn lookups_of_one_service_are_answered_from_one_datacenter() {
     assert_eq!(at(&s.decide(plain("web")).await), "dc2");
     assert_eq!(
         at(&s
-            .decide(FailoverQuery {
-                strict: true,
+            .decide(Request {
+                matcher: Matcher::of_dns(None, true),
                 ..plain("web")
             })
             .await),
@@ -128,18 +127,18 @@ async fn lookups_of_one_service_are_answered_from_one_datacenter() {
 #[tokio::test]
 async fn any_asks_the_own_first_then_the_nearest() {
     let s = stage();
-    let any = FailoverQuery {
-        any: true,
+    let any = Request {
+        place: Place::Any,
         ..plain("web")
     };
-    assert_eq!(at(&s.decide(any).await), "own");
+    assert_eq!(at(&s.decide(any.clone()).await), "own");
     s.set("dc1", 81, "critical");
-    s.until(any, "dc3").await;
+    s.until(any.clone(), "dc3").await;
     s.failover
         .set_datacenters(vec![site("dc2", 1_000), site("dc3", 5_000)]);
-    s.until(any, "dc2").await;
+    s.until(any.clone(), "dc2").await;
     s.set("dc1", 81, "passing");
-    s.until(any, "own").await;
+    s.until(any.clone(), "own").await;
     assert_eq!(
         at(&s.decide(plain("web")).await),
         "own",
@@ -230,30 +229,28 @@ async fn a_datacenter_that_did_not_answer_yet_may_take_over() {
     s.views
         .wait_for_service("dc1", "web", |live| live.index >= index)
         .await;
-    let mut taken_over = pin!(s.failover.settle(
-        plain("web"),
-        &selection,
-        index,
-        Instant::now() + TEST_TIMEOUT
-    ));
+    let mut taken_over = pin!(
+        s.failover
+            .settle(&selection, index, Instant::now() + TEST_TIMEOUT)
+    );
     assert!(
         futures::poll!(&mut taken_over).is_pending(),
         "dc2 may have an instance"
     );
     s.fake.hold(None);
-    assert_eq!(at(&taken_over.await), "dc2");
+    assert_eq!(at(&taken_over.await.unwrap()), "dc2");
     // A refusal is an answer.
     s.fake.refuse("dc2", Some(Reason::Denied));
     s.until(plain("web"), "own").await;
     let selection = s.decide(plain("web")).await;
-    let settled = s.failover.settle(
-        plain("web"),
-        &selection,
-        index,
-        Instant::now() + 2 * TEST_TIMEOUT,
-    );
+    let settled = s
+        .failover
+        .settle(&selection, index, Instant::now() + 2 * TEST_TIMEOUT);
     assert_eq!(
-        at(&tokio::time::timeout(TEST_TIMEOUT, settled).await.unwrap()),
+        at(&tokio::time::timeout(TEST_TIMEOUT, settled)
+            .await
+            .unwrap()
+            .unwrap()),
         "own"
     );
 }
@@ -266,24 +263,20 @@ async fn a_view_older_than_the_response_is_waited_for() {
     let selection = s.decide(plain("web")).await;
     let index = *s.fake.version.borrow();
     let settle = |index| {
-        s.failover.settle(
-            plain("web"),
-            &selection,
-            index,
-            Instant::now() + TEST_TIMEOUT,
-        )
+        s.failover
+            .settle(&selection, index, Instant::now() + TEST_TIMEOUT)
     };
     let same = settle(index)
         .now_or_never()
         .expect("the view is as new as the response");
-    assert_eq!(at(&same), "own");
+    assert_eq!(at(&same.unwrap()), "own");
     let mut taken_over = pin!(settle(index + 1));
     assert!(
         futures::poll!(&mut taken_over).is_pending(),
         "the view is older"
     );
     s.set("dc1", 81, "critical");
-    assert_eq!(at(&taken_over.await), "dc2");
+    assert_eq!(at(&taken_over.await.unwrap()), "dc2");
 }
 
 #[tokio::test]
@@ -292,8 +285,7 @@ async fn a_waiter_is_woken_by_a_change() {
     s.failover.define(&[entry("web", &["dc2"], false, "0s")]);
     let selection = s.decide(plain("web")).await;
     let failover = s.failover.clone();
-    let waiting =
-        tokio::spawn(async move { failover.wait_for_change(plain("web"), &selection).await });
+    let waiting = tokio::spawn(async move { failover.wait_for_change(&selection).await });
     s.set("dc1", 81, "critical");
     s.until(plain("web"), "dc2").await;
     tokio::time::timeout(TEST_TIMEOUT, waiting)
@@ -302,10 +294,7 @@ async fn a_waiter_is_woken_by_a_change() {
         .unwrap();
     let selection = s.decide(plain("web")).await;
     s.failover.define(&[]);
-    tokio::time::timeout(
-        TEST_TIMEOUT,
-        s.failover.wait_for_change(plain("web"), &selection),
-    )
-    .await
-    .unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, s.failover.wait_for_change(&selection))
+        .await
+        .unwrap();
 }

@@ -1,36 +1,33 @@
-//! The failover tracker: keeps the decisions of [`super::machine`] current, and tells DNS and HTTP
-//! which datacenter a service is served from.
+//! The failover tracker: keeps the decisions of the [resolver](crate::resolver) current, and tells
+//! DNS and HTTP which target answers a request.
 //!
-//! This is the side of failover that has the clock, the tasks and the calls. It has three inputs:
-//! the rules and imports, which it follows at the servers ([`rules`]); the datacenters with their
-//! round-trip times, which it follows at a gateway once a rule or a lookup needs them
-//! ([`datacenters`]); and the views of the service in the candidate datacenters.
+//! This is the side of the resolver that has the clock, the tasks and the calls. It has three
+//! inputs: the rules and imports, which it follows at the servers ([`rules`]); the datacenters with
+//! their round-trip times, which it follows at a gateway once a rule or a lookup needs them
+//! ([`datacenters`]); and the views of the targets.
 //!
 //! # The life of a choice
 //!
-//! A [`Choice`] is a machine with its last [`Decision`], for one service with one set of tags and
-//! one notion of health. The choices of a service prefer the same datacenter, so that DNS and HTTP
-//! agree. Clients whose token reads other instances than the agent's have choices of their own
-//! ([`clients`]).
+//! A request that cannot fail over depends on the rules alone, and needs no state. Every other one
+//! has a [`Choice`]: a machine with its last [`Decision`]. The choices of a service prefer the same
+//! target, so that DNS and HTTP agree. Clients whose token reads other instances than the agent's
+//! have choices of their own ([`clients`]).
 //!
-//! 1. **Made** by the first lookup to which a rule applies. If the needed views are not open,
+//! 1. **Made** by the first lookup. If the needed views are not open,
 //!    [`Failover::cached_selection`] has no answer, and [`Failover::decide`] opens them and waits.
 //!    No choice is kept for a service that exists nowhere, so made-up names take no memory here.
 //! 2. **Evaluated** by every lookup and every tick. A decision records the versions of its inputs,
-//!    and the machine runs only if one has changed, a timer is due, or a view had no content.
-//! 3. **Moved** when the machine picks another datacenter. That invalidates the [`Guard`]s of
-//!    cached answers, and wakes the blocking queries in [`Failover::wait_for_change`].
+//!    and the resolver runs only if one has changed, a timer is due, or a view had no content.
+//! 3. **Moved** when the resolver picks another target. That invalidates the [`Guard`]s of cached
+//!    answers, and wakes the blocking queries in [`Failover::wait_for_change`].
 //! 4. **Dropped**, with the same effects, when the rules change or nobody has used it for a while.
-//!
-//! While the own datacenter serves, the views of the next three stay open, so that failing over to
-//! them costs no network. Otherwise those of all candidates do.
 //!
 //! # Invariants
 //!
-//! - The published decision of a choice names the current datacenter of its machine, and waiters
-//!   have been sent its number of changes. `Failover::check_invariants` asserts this in tests.
+//! - The published decision of a choice names the current target of its machine, and waiters have
+//!   been sent its number of changes. `Failover::check_invariants` asserts this in tests.
 //! - There are at most [`MAX_CHOICES`] choices. Further lookups are decided each time.
-//! - A guard's version is read before the datacenter, so a later move always invalidates it.
+//! - A guard's version is read before the target, so a later move always invalidates it.
 //!
 //! # Timeouts
 //!
@@ -44,11 +41,12 @@
 //!
 //! # Failures
 //!
-//! Without servers the last rules stay valid, and without a gateway the last datacenters do. Until
-//! the servers have sent the imports once, no other datacenter is a candidate. A view that cannot
-//! be read counts as a datacenter without instances, and is opened again. A view may lag behind a
-//! server's response; [`Failover::settle`] waits for it, so that a client does not get an empty
-//! answer while another datacenter is about to take over.
+//! Lookups of an agent that has just started wait for the rules. Without servers the last rules
+//! stay valid, and without a gateway the last datacenters do. Until the servers have sent the
+//! imports once, no other datacenter is a fallback. A view that cannot be read counts as a target
+//! without instances, and is opened again. A view may lag behind a server's response;
+//! [`Failover::settle`] waits for it, so that a client does not get an empty answer while another
+//! target is about to take over.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, draws jitter and owns the tasks"
@@ -56,7 +54,9 @@
 
 mod clients;
 mod datacenters;
+mod report;
 mod rules;
+mod takeover;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -67,66 +67,40 @@ use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
 use causeway_proto::config::{Entry, Imports};
 use causeway_util::tasks::Tasks;
+use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
 pub use self::clients::ClientFailover;
 use self::clients::Clients;
-use super::machine::{Availability, Candidate, Machine};
-use super::{Definition, Definitions, KnownDatacenter, is_suitable};
-use crate::views::{LiveValue, Lookup, ServiceView, ViewVersion, Views};
+pub use self::report::{Explanation, RemoteServices};
+use crate::resolver::machine::Machine;
+use crate::resolver::{
+    self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Target, TargetId,
+};
+use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 
 /// Interval at which idle choices are re-evaluated, and so the maximum delay of a reported change.
 const REEVALUATE_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of a call, on top of the time for which it blocks.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the first lookup waits for other datacenters.
+/// How long the first lookup waits for the rules, and for other datacenters.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum time between attempts to open the views of a choice.
 const MIN_PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of other datacenters whose views stay open while the own one answers.
-const PREFETCHED_DATACENTERS: usize = 3;
 /// Idle time after which a choice is dropped.
 const CHOICE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of choices. Beyond it, lookups are decided each time.
 const MAX_CHOICES: usize = 4096;
-/// Maximum number of services with a rule of their own that are checked for a report of failovers.
-const MAX_REPORTED_SERVICES: usize = 1000;
-/// Maximum number of services for which such a report opens views of other datacenters.
-const MAX_OPENED_FOR_REPORT: usize = 32;
 /// Maximum size of a response with entries or datacenters.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The distance between the first change counts of two versions of the rules. It keeps the counts
+/// of a new plan from repeating those that the previous one had after some moves.
+const COUNTS_PER_VERSION: u64 = 61;
 
-/// A lookup to decide.
-#[derive(Debug, Clone, Copy)]
-pub struct FailoverQuery<'a> {
-    /// Service name in lower case.
-    pub name: &'a str,
-    /// Required tags, in lower case.
-    pub tags: &'a [String],
-    /// Whether instances with warnings count as unhealthy.
-    pub strict: bool,
-    /// Whether to use the nearest datacenter, starting with the own, whatever the definitions are.
-    pub any: bool,
-}
-
-/// Interval at which a service that exists nowhere is looked for again while a client waits.
-const MISSING_SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay before a datacenter that did not answer is asked again while a client waits for failover.
-const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Services that are served from other datacenters.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RemoteServices {
-    /// Services with their datacenter.
-    pub found: Vec<(String, Arc<str>)>,
-    /// Services that are unavailable here, and that were not looked for elsewhere yet.
-    pub unchecked: Vec<String>,
-}
-
-/// Invalidated when the datacenter of an answer may have changed.
+/// Invalidated when the target of an answer may have changed.
 #[derive(Debug, Clone)]
 pub struct Guard {
     view_version: Arc<ViewVersion>,
@@ -134,7 +108,14 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Whether the selected datacenter is still valid.
+    fn of(view_version: &Arc<ViewVersion>) -> Self {
+        Self {
+            version: view_version.version(),
+            view_version: view_version.clone(),
+        }
+    }
+
+    /// Whether the selected target is still valid.
     pub fn is_valid(&self) -> bool {
         self.view_version.version() == self.version
     }
@@ -145,57 +126,74 @@ impl Guard {
     }
 }
 
-/// The lookup of a service without tags.
-fn plain(name: &str) -> FailoverQuery<'_> {
-    FailoverQuery {
-        name,
-        tags: &[],
-        strict: false,
-        any: false,
-    }
-}
-
-/// The datacenter selected for a lookup.
+/// The target that was selected for a request.
 #[derive(Debug, Clone)]
 pub struct Selection {
-    /// The datacenter; `None`: the own.
-    pub datacenter: Option<Arc<str>>,
+    /// The target.
+    pub target: Arc<Target>,
+    /// Whether that is not the plan's first target.
+    pub is_fallback: bool,
+    /// The request, with the meaning that the rules give it.
+    pub plan: Arc<Plan>,
     /// `None`: the answer must not be cached.
     pub guard: Option<Guard>,
-    /// Number of changes of datacenter; set if a definition or `any` applies.
+    /// A number that changes with the target. It is set if a failover, a redirect or a subset
+    /// applies.
     pub change_count: Option<u64>,
     changes: Option<watch::Receiver<u64>>,
 }
 
 impl Selection {
-    fn own(guard: Option<Guard>) -> Self {
+    /// The first target of a plan, without a choice.
+    fn first(plan: Arc<Plan>, guard: Option<Guard>) -> Self {
         Self {
-            datacenter: None,
+            target: plan.first.clone(),
+            is_fallback: false,
+            change_count: first_change_count(&plan).filter(|_| !plan.can_fail_over()),
+            plan,
             guard,
-            change_count: None,
             changes: None,
         }
     }
+
+    /// The answer of an agent that follows no rules. `own` is its datacenter.
+    pub fn without_rules(own: &str, request: &Request) -> Result<Self, RuleError> {
+        let plan = Arc::new(Rules::unknown(own)).plan(request)?;
+        let guard = Guard::of(&Arc::new(ViewVersion::new(Instant::now())));
+        Ok(Self::first(Arc::new(plan), Some(guard)))
+    }
+
+    /// Whether the target is another one than the request names by itself.
+    pub fn is_diverted(&self) -> bool {
+        self.is_fallback || self.plan.routing_version.is_some()
+    }
+}
+
+fn first_change_count(plan: &Plan) -> Option<u64> {
+    let version = plan.routing_version?;
+    Some((version & u64::from(u32::MAX)) * COUNTS_PER_VERSION)
 }
 
 /// A decision, and the versions of its inputs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Decision {
-    datacenter: Option<Arc<str>>,
+    target: Arc<Target>,
+    is_fallback: bool,
     change_count: u64,
     /// The views and their versions.
     from: Vec<(Arc<ViewVersion>, u64)>,
-    /// Version of definitions and datacenters.
-    inputs_version: u64,
-    /// Whether some view had no content yet.
-    unsettled: bool,
+    /// Version of the datacenters; `None`: nothing was decided yet.
+    inputs_version: Option<u64>,
+    /// The targets whose views had no content.
+    unknown: Vec<Arc<Target>>,
     /// When to decide again even without a change.
     wakeup: Option<Instant>,
 }
 
 impl Decision {
     fn is_current(&self, inputs_version: u64, now: Instant) -> bool {
-        self.inputs_version == inputs_version
+        self.unknown.is_empty()
+            && self.inputs_version == Some(inputs_version)
             && self.wakeup.is_none_or(|at| now < at)
             && self
                 .from
@@ -205,13 +203,10 @@ impl Decision {
 }
 
 struct Choice {
-    name: Box<str>,
-    tags: Vec<String>,
-    strict: bool,
-    definition: Arc<Definition>,
-    machine: Mutex<Machine>,
-    /// The last datacenter that a choice of this service moved to, shared by all of them.
-    shared: Arc<Mutex<Option<Arc<str>>>>,
+    plan: Arc<Plan>,
+    machine: Mutex<Machine<TargetId>>,
+    /// The last fallback that a choice of this service moved to, shared by all of them.
+    shared: Arc<Mutex<Option<TargetId>>>,
     decided: ArcSwap<Decision>,
     view_version: Arc<ViewVersion>,
     changes: watch::Sender<u64>,
@@ -219,12 +214,25 @@ struct Choice {
 }
 
 impl Choice {
-    fn query(&self) -> FailoverQuery<'_> {
-        FailoverQuery {
-            name: &self.name,
-            tags: &self.tags,
-            strict: self.strict,
-            any: false,
+    fn new(plan: Arc<Plan>, shared: Arc<Mutex<Option<TargetId>>>, started: Instant) -> Self {
+        let change_count = first_change_count(&plan).unwrap_or(0);
+        let undecided = Decision {
+            target: plan.first.clone(),
+            is_fallback: false,
+            change_count,
+            from: Vec::new(),
+            inputs_version: None,
+            unknown: Vec::new(),
+            wakeup: None,
+        };
+        Self {
+            plan,
+            machine: Mutex::default(),
+            shared,
+            decided: ArcSwap::from_pointee(undecided),
+            view_version: Arc::new(ViewVersion::new(started)),
+            changes: watch::Sender::new(change_count),
+            prefetched_at: Mutex::new(None),
         }
     }
 }
@@ -236,29 +244,46 @@ struct Datacenters {
     known: bool,
 }
 
-/// The fields in an [`Arc`], and `has_definitions`, are shared with the decisions for the tokens of
+/// How far the agent has come with reading the rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RulesState {
+    /// The agent has just started, and lookups wait.
+    Awaited,
+    /// The servers refuse, or have not answered for a while. Lookups go on without rules.
+    Unavailable,
+    /// The servers have sent them.
+    Loaded,
+}
+
+impl RulesState {
+    fn is_loaded(self) -> bool {
+        self == Self::Loaded
+    }
+}
+
+/// The fields in an [`Arc`], and `rules_state`, are shared with the decisions for the tokens of
 /// clients.
 struct Inner {
     views: Views,
     channel: Channel,
     own: Arc<str>,
-    definitions: Arc<ArcSwap<Definitions>>,
-    /// Whether the servers have sent the definitions and imports. Until then nothing is imported.
-    has_definitions: watch::Sender<bool>,
+    rules: Arc<ArcSwap<Rules>>,
+    /// Sent again whenever the rules change.
+    rules_state: watch::Sender<RulesState>,
     datacenters: Arc<ArcSwap<Datacenters>>,
-    choices: RwLock<HashMap<Box<str>, Arc<Choice>>>,
+    choices: RwLock<HashMap<Request, Arc<Choice>>>,
     /// Wakes the re-evaluation of choices, which rests while there are none.
     chosen: Notify,
     /// Services that were looked for in other datacenters only for a report.
     opened: Mutex<BTreeSet<String>>,
-    /// Version of the definitions.
-    definitions_version: Arc<ViewVersion>,
-    /// Version of definitions and datacenters.
+    rules_version: Arc<ViewVersion>,
+    /// Version of the datacenters.
     inputs_version: Arc<AtomicU64>,
     /// Whether the datacenters are needed.
     needs_datacenters: Arc<AtomicBool>,
     wake: Arc<Notify>,
-    any: Arc<Definition>,
+    /// The agent's `dns_config.only_passing`.
+    dns_only_passing: Arc<AtomicBool>,
     clients: Clients,
     started: Instant,
     tasks: Tasks,
@@ -276,12 +301,13 @@ impl std::fmt::Debug for Failover {
 }
 
 impl Failover {
-    /// Follows the definitions of the servers behind `channel` until `stop`.
+    /// Follows the rules of the servers behind `channel` until `stop`.
     pub fn start(channel: Channel, views: Views, stop: CancellationToken) -> Self {
         let failover = Self::idle(channel, views, stop);
         let inner = &failover.0;
-        inner.has_definitions.send_replace(false);
-        inner.tasks.spawn(inner.clone().follow_definitions());
+        inner.rules.store(Arc::new(Rules::unknown(&inner.own)));
+        inner.rules_state.send_replace(RulesState::Awaited);
+        inner.tasks.spawn(inner.clone().follow_rules());
         inner.tasks.spawn(inner.clone().follow_datacenters());
         inner.tasks.spawn(failover.clone().tick());
         inner.tasks.spawn(inner.clone().expire_clients());
@@ -289,25 +315,25 @@ impl Failover {
         failover
     }
 
-    /// Without definitions or tasks.
-    pub(crate) fn idle(channel: Channel, views: Views, stop: CancellationToken) -> Self {
+    /// Without rules or tasks.
+    pub fn idle(channel: Channel, views: Views, stop: CancellationToken) -> Self {
         let started = Instant::now();
-        let own = Arc::from(views.datacenter());
+        let own: Arc<str> = views.datacenter().into();
         Self(Arc::new(Inner {
             views,
             channel,
+            rules: Arc::new(ArcSwap::from_pointee(Rules::new(&own, &[], None))),
             own,
-            definitions: Arc::default(),
-            has_definitions: watch::Sender::new(true),
+            rules_state: watch::Sender::new(RulesState::Loaded),
             datacenters: Arc::default(),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
-            definitions_version: Arc::new(ViewVersion::new(started)),
+            rules_version: Arc::new(ViewVersion::new(started)),
             inputs_version: Arc::default(),
             needs_datacenters: Arc::default(),
             wake: Arc::default(),
-            any: Arc::new(Definition::any()),
+            dns_only_passing: Arc::default(),
             clients: Clients::default(),
             started,
             tasks: Tasks::new(),
@@ -331,352 +357,132 @@ impl Failover {
         &self.0.own
     }
 
-    /// The datacenter for a lookup, if known from memory.
-    pub fn cached_selection(&self, query: FailoverQuery<'_>, now: Instant) -> Option<Selection> {
-        self.select(query, now, false)
+    /// The current rules.
+    pub fn rules(&self) -> Arc<Rules> {
+        self.0.rules.load_full()
     }
 
-    /// As [`Failover::cached_selection`], but waits for the first snapshots of the views until the
-    /// deadline.
-    pub async fn decide(&self, query: FailoverQuery<'_>, deadline: Instant) -> Selection {
-        if let Some(selection) = self.select(query, Instant::now(), false) {
-            return selection;
+    /// Whether the agent has just started, and still waits for its first rules.
+    pub fn awaits_rules(&self) -> bool {
+        *self.0.rules_state.borrow() == RulesState::Awaited
+    }
+
+    /// Waits briefly while [`Failover::awaits_rules`] holds.
+    pub async fn wait_for_rules(&self) {
+        if self.awaits_rules() {
+            let mut state = self.0.rules_state.subscribe();
+            let read = state.wait_for(|state| *state != RulesState::Awaited);
+            let _ = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, read).await;
         }
-        let inner = &*self.0;
-        let Some(definition) = inner.definition(query) else {
-            return Selection::own(None);
+    }
+
+    /// Records `dns_config.only_passing`, which applies to connections as well.
+    pub fn set_dns_only_passing(&self, only_passing: bool) {
+        self.0
+            .dns_only_passing
+            .store(only_passing, Ordering::Relaxed);
+    }
+
+    /// Whether this agent's DNS leaves out instances with warnings.
+    pub fn dns_only_passing(&self) -> bool {
+        self.0.dns_only_passing.load(Ordering::Relaxed)
+    }
+
+    /// The target for a request, if it is known from memory.
+    pub fn cached_selection(
+        &self,
+        request: &Request,
+        now: Instant,
+    ) -> Result<Option<Selection>, RuleError> {
+        if self.awaits_rules() {
+            return Ok(None);
+        }
+        Ok(self.select(request, now, false)?.ok())
+    }
+
+    /// As [`Failover::cached_selection`], but waits for the rules and for the first snapshots of
+    /// the views until the deadline.
+    pub async fn decide(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Selection, RuleError> {
+        self.wait_for_rules().await;
+        let plan = match self.select(request, Instant::now(), false)? {
+            Ok(selection) => return Ok(selection),
+            Err(plan) => plan,
         };
-        if query.any {
-            let mut has_definitions = inner.has_definitions.subscribe();
-            let first = deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT);
-            let _ = timeout_at(
-                first.into(),
-                has_definitions.wait_for(|has_definitions| *has_definitions),
-            )
-            .await;
-        }
-        let _ = inner
-            .views
-            .live_service(&inner.own, query.name, deadline)
-            .await;
-        if !self.is_available_locally(query, definition.only_passing) {
-            self.query_candidates(
-                query,
-                &definition,
-                deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT),
-            )
-            .await;
-        }
-        self.select(query, Instant::now(), true)
-            .unwrap_or_else(|| Selection::own(None))
+
+        // Boxed to keep the future small: few requests wait here.
+        Box::pin(self.0.open_views(&plan, deadline)).await;
+        self.select_known(request)
     }
 
-    /// Waits for the first snapshots of the other datacenters that may answer. Returns whether one
-    /// of them can: it has a suitable instance, or it neither answered nor refused.
-    async fn query_candidates(
-        &self,
-        query: FailoverQuery<'_>,
-        definition: &Definition,
-        deadline: Instant,
-    ) -> bool {
-        let inner = &*self.0;
-        if definition.is_measured() && !inner.datacenters.load().known {
-            let _ = timeout_at(deadline.into(), inner.fetch_datacenters(0)).await;
-        }
-        let candidates = inner.candidates(definition, query.name);
-        let lookups = candidates
-            .iter()
-            .map(|(dc, ..)| inner.views.live_service(dc, query.name, deadline));
-        let found = futures::future::join_all(lookups).await;
-        found.iter().any(|found| match found {
-            Ok(live) => {
-                has_suitable_instance(live, query.tags, query.strict || definition.only_passing)
-            }
-            Err(error) => error.is_transient(),
-        })
+    /// Selects from the views that have content now.
+    fn select_known(&self, request: &Request) -> Result<Selection, RuleError> {
+        let selected = self.select(request, Instant::now(), true)?;
+        Ok(selected.unwrap_or_else(|plan| Selection::first(plan, None)))
     }
 
-    /// Call this after the servers of the selected datacenter returned no suitable instance, as of
-    /// `index`. Waits until another datacenter takes over, or until it is certain that none does:
-    /// the agent's view lags behind the servers, and others may not have answered yet. After the
-    /// deadline, returns the decision so far.
-    pub async fn settle(
-        &self,
-        query: FailoverQuery<'_>,
-        selection: &Selection,
-        index: u64,
-        deadline: Instant,
-    ) -> Selection {
-        let waits = async {
-            tokio::select! {
-                // One datacenter may take over before all have answered.
-                () = self.wait_for_change(query, selection) => {}
-                () = self.follow_up(query, selection, index, deadline) => {}
-            }
-        };
-        let _ = timeout_at(deadline.into(), waits).await;
-        self.decide(query, deadline).await
-    }
-
-    /// Whether the datacenter that was asked has a suitable instance again, in a view that is newer
-    /// than `index`.
-    pub fn is_back(&self, query: FailoverQuery<'_>, selection: &Selection, index: u64) -> bool {
-        let inner = &*self.0;
-        let strict = query.strict
-            || inner
-                .definition(query)
-                .is_some_and(|definition| definition.only_passing);
-        let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
-        let view = inner.views.cached_service(from, query.name);
-        matches!(view, Lookup::Warm(live) if live.index > index && has_suitable_instance(&live, query.tags, strict))
-    }
-
-    async fn follow_up(
-        &self,
-        query: FailoverQuery<'_>,
-        selection: &Selection,
-        index: u64,
-        deadline: Instant,
-    ) {
-        let inner = &*self.0;
-        let from = selection.datacenter.as_ref().unwrap_or(&inner.own);
-        while let Some(definition) = inner.definition(query) {
-            let strict = query.strict || definition.only_passing;
-            let is_up_to_date = |live: &LiveValue<ServiceView>| {
-                live.index >= index || !has_suitable_instance(live, query.tags, strict)
-            };
-            inner
-                .views
-                .wait_for_service(from, query.name, is_up_to_date)
-                .await;
-            let known = match inner.views.cached_service(from, query.name) {
-                Lookup::Warm(live) if has_suitable_instance(&live, query.tags, strict) => {
-                    Some(live.index)
-                }
-                _ => None,
-            };
-            let may_move = match known {
-                // With a view as new as the response, the instance is back, or the request has
-                // conditions that failover does not know.
-                Some(known) => known < index,
-                // The own datacenter can take over from any other.
-                None => {
-                    selection.datacenter.is_some()
-                        || self.query_candidates(query, &definition, deadline).await
-                }
-            };
-
-            if !may_move || self.decide(query, deadline).await.datacenter != selection.datacenter {
-                return;
-            }
-            sleep(SETTLE_RETRY_DELAY).await;
-        }
-    }
-
-    /// Services that are currently served from other datacenters, among those with a rule of their
-    /// own and those recently looked up by this agent.
-    ///
-    /// For services that were not looked up, this opens views of other datacenters, up to a limit.
-    pub async fn remote_services(&self, deadline: Instant) -> RemoteServices {
-        let inner = &*self.0;
-        let mut known = BTreeSet::new();
-        let mut names = BTreeSet::new();
-        for choice in inner.choices.read().values() {
-            known.insert(choice.name.to_string());
-            if choice.decided.load().datacenter.is_some() {
-                names.insert(choice.name.to_string());
-            }
-        }
-
-        let defined: Vec<String> = inner
-            .definitions
-            .load()
-            .names()
-            .take(MAX_REPORTED_SERVICES)
-            .map(str::to_owned)
-            .collect();
-        let here = defined
-            .iter()
-            .map(|name| inner.views.live_service(&inner.own, name, deadline));
-        // Services that cannot be read here are looked for elsewhere.
-        let _ = futures::future::join_all(here).await;
-        names.extend(defined.into_iter().filter(|name| {
-            let query = plain(name);
-            !self.is_available_locally(
-                query,
-                inner.definition(query).is_some_and(|d| d.only_passing),
-            )
-        }));
-        {
-            let mut opened = inner.opened.lock();
-            opened.retain(|name| names.contains(name));
-            for name in names.iter().filter(|name| !known.contains(*name)) {
-                if opened.len() < MAX_OPENED_FOR_REPORT {
-                    opened.insert(name.clone());
-                }
-            }
-            known.extend(opened.iter().cloned());
-        }
-
-        let (to_decide, unasked): (Vec<String>, Vec<String>) =
-            names.into_iter().partition(|name| known.contains(name));
-        let lookups = to_decide.iter().map(|name| async move {
-            Some((
-                name.clone(),
-                self.decide(plain(name), deadline).await.datacenter?,
-            ))
-        });
-        let found = futures::future::join_all(lookups)
-            .await
-            .into_iter()
-            .flatten()
-            .collect();
-        RemoteServices {
-            found,
-            unchecked: unasked,
-        }
-    }
-
-    /// Completes when failover selects another datacenter. Stays pending if the service has no
-    /// failover rule.
-    pub async fn wait_for_change(&self, query: FailoverQuery<'_>, selection: &Selection) {
-        if let (Some(changes), Some(turn)) = (&selection.changes, selection.change_count) {
-            // Fails if the choice was dropped; the caller then decides again.
-            let _ = changes.clone().wait_for(|now| *now != turn).await;
-            return;
-        }
-        if selection.guard.is_some() {
-            return std::future::pending().await;
-        }
-        loop {
-            sleep(MISSING_SERVICE_POLL_INTERVAL).await;
-            if self
-                .decide(query, Instant::now() + FIRST_LOOKUP_TIMEOUT)
-                .await
-                .change_count
-                .is_some()
-            {
-                return;
-            }
-        }
-    }
-
-    /// Whether an instance qualifies for this lookup.
-    pub fn is_suitable(
-        &self,
-        query: FailoverQuery<'_>,
-        instance: &causeway_proto::catalog::ServiceHealth,
-    ) -> bool {
-        let only_passing = self.0.definition(query).is_some_and(|d| d.only_passing);
-        is_suitable(instance, query.tags, query.strict || only_passing)
-    }
-
-    fn is_available_locally(&self, query: FailoverQuery<'_>, only_passing: bool) -> bool {
-        match self.0.views.cached_service(&self.0.own, query.name) {
-            Lookup::Warm(live) => {
-                has_suitable_instance(&live, query.tags, query.strict || only_passing)
-            }
-            Lookup::Failed(_) | Lookup::Cold => false,
-        }
-    }
-
-    /// `has_waited`: the caller has waited already, so missing content counts as unavailable.
+    /// The inner error is the plan whose views must be opened first. `has_waited`: the caller has
+    /// waited already, so missing content counts as unavailable.
     fn select(
         &self,
-        query: FailoverQuery<'_>,
+        request: &Request,
         now: Instant,
         has_waited: bool,
-    ) -> Option<Selection> {
+    ) -> Result<Result<Selection, Arc<Plan>>, RuleError> {
         let inner = &*self.0;
-        let guard = Guard {
-            version: inner.definitions_version.version(),
-            view_version: inner.definitions_version.clone(),
-        };
-        let Some(definition) = inner.definition(query) else {
-            return Some(Selection::own(Some(guard)));
-        };
-        if query.any {
+        let guard = Guard::of(&inner.rules_version);
+        let rules = inner.rules.load();
+        // A choice created just after new rules arrived may still hold the old ones.
+        let is_current = |choice: &&Arc<Choice>| choice.plan.is_of(&rules);
+        let found = inner
+            .choices
+            .read()
+            .get(request)
+            .filter(is_current)
+            .cloned();
+        if let Some(choice) = found {
+            return Ok(Ok(inner.selection_of(&choice, now)));
+        }
+
+        let plan = Arc::new(rules.plan(request)?);
+        if !plan.can_fail_over() {
+            return Ok(Ok(Selection::first(plan, Some(guard))));
+        }
+        if request.place == Place::Any {
             inner.request_datacenters();
-            if !has_waited && !*inner.has_definitions.borrow() {
-                return None;
-            }
         }
-
-        let key = key(query);
-        let found = inner.choices.read().get(&*key).cloned();
-        // A choice created just after new definitions arrived may still hold the old one.
-        let current = |choice: &Arc<Choice>| Arc::ptr_eq(&choice.definition, &definition);
-        if let Some(choice) = found.filter(current) {
-            return Some(inner.selection_of(&choice, now));
-        }
-
-        // First lookup: decides only from known content, and keeps a choice only for services that
-        // exist.
-        let strict = query.strict || definition.only_passing;
-        let own = match inner.views.cached_service(&inner.own, query.name) {
-            Lookup::Warm(live) => Some(live),
-            Lookup::Failed(_) => None,
-            Lookup::Cold if has_waited => None,
-            Lookup::Cold => return None,
-        };
-        if !own
-            .as_ref()
-            .is_some_and(|live| has_suitable_instance(live, query.tags, strict))
-        {
-            if definition.is_measured() && !inner.datacenters.load().known && !has_waited {
-                return None;
-            }
-            let mut exists = own
-                .as_ref()
-                .is_some_and(|live| !live.value.instances.is_empty());
-            for (dc, ..) in inner.candidates(&definition, query.name) {
-                match inner.views.cached_service(&dc, query.name) {
-                    Lookup::Warm(live) => exists |= !live.value.instances.is_empty(),
-                    Lookup::Cold if !has_waited => return None,
-                    Lookup::Cold | Lookup::Failed(_) => {}
-                }
-            }
-            if !exists {
-                return Some(Selection::own(None));
-            }
+        match inner.exists_anywhere(&plan, has_waited) {
+            None => return Ok(Err(plan)),
+            Some(false) => return Ok(Ok(Selection::first(plan, None))),
+            Some(true) => {}
         }
 
         let choice = {
             let mut choices = inner.choices.write();
-            match choices
-                .get(&*key)
-                .filter(|other| Arc::ptr_eq(&other.definition, &definition))
-            {
-                Some(other) => other.clone(),
-                None => {
-                    let same = choices.values().find(|other| *other.name == *query.name);
-                    let choice = Arc::new(Choice {
-                        name: query.name.into(),
-                        tags: query.tags.to_vec(),
-                        strict,
-                        definition,
-                        machine: Mutex::default(),
-                        shared: same.map(|other| other.shared.clone()).unwrap_or_default(),
-                        decided: ArcSwap::from_pointee(Decision {
-                            inputs_version: u64::MAX,
-                            ..Decision::default()
-                        }),
-                        view_version: Arc::new(ViewVersion::new(inner.started)),
-                        changes: watch::Sender::new(0),
-                        prefetched_at: Mutex::new(None),
-                    });
+            choices
+                .get(request)
+                .filter(is_current)
+                .cloned()
+                .unwrap_or_else(|| {
+                    let same = choices
+                        .iter()
+                        .find(|(other, _)| other.service == request.service);
+                    let shared = same.map(|(_, other)| other.shared.clone());
+                    let choice =
+                        Arc::new(Choice::new(plan, shared.unwrap_or_default(), inner.started));
                     if choices.len() < MAX_CHOICES {
-                        choices.insert(key.into(), choice.clone());
+                        choices.insert(request.clone(), choice.clone());
                         inner.chosen.notify_one();
                     }
                     choice
-                }
-            }
+                })
         };
-
         let selection = inner.selection_of(&choice, now);
         self.0.prefetch_views(&choice, now);
-        Some(selection)
+        Ok(Ok(selection))
     }
 
     /// Re-evaluates idle choices, so that their timers advance, and keeps their views open.
@@ -701,31 +507,18 @@ impl Failover {
 
     pub(super) fn reevaluate(&self, now: Instant) {
         let inner = &*self.0;
-        let all: Vec<_> = {
-            let choices = inner.choices.read();
-            choices
-                .iter()
-                .map(|(key, choice)| (key.clone(), choice.clone()))
-                .collect()
-        };
-
-        for (key, choice) in all {
-            // New definitions drop only the choices for the agent's own token at once.
-            let is_rule =
-                |definition: &Arc<Definition>| Arc::ptr_eq(definition, &choice.definition);
-            let is_outdated = !is_rule(&inner.any)
-                && !inner
-                    .definitions
-                    .load()
-                    .find(&choice.name)
-                    .is_some_and(is_rule);
+        let all: Vec<_> = inner.choices.read().values().cloned().collect();
+        for choice in all {
+            // New rules drop only the choices for the agent's own token at once.
+            let is_outdated = !choice.plan.is_of(&inner.rules.load());
             if is_outdated || choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
+                let request = &choice.plan.request;
                 let mut choices = inner.choices.write();
                 if choices
-                    .get(&*key)
+                    .get(request)
                     .is_some_and(|stored| Arc::ptr_eq(stored, &choice))
                 {
-                    choices.remove(&*key);
+                    choices.remove(request);
                 }
                 choice.view_version.invalidate();
                 continue;
@@ -749,13 +542,14 @@ impl Failover {
             choices.len()
         );
 
-        for choice in choices.values() {
+        for (request, choice) in choices.iter() {
             // Decisions are published under this lock.
             let machine = choice.machine.lock();
             let decision = choice.decided.load();
-            let name = &choice.name;
+            let name = &request.service;
+            let fallback = decision.is_fallback.then_some(&decision.target.id);
             assert_eq!(
-                decision.datacenter.as_ref(),
+                fallback,
                 machine.current(),
                 "the decision for {name} is not its machine's"
             );
@@ -767,7 +561,7 @@ impl Failover {
         }
     }
 
-    /// Applies new definitions.
+    /// Applies new rules.
     #[cfg(any(test, fuzzing, feature = "testing"))]
     pub fn define(&self, entries: &[Entry]) {
         self.0.define(entries, None);
@@ -780,59 +574,110 @@ impl Failover {
     }
 }
 
-/// The key of a choice. For plain lookups it is the name, without allocation.
-fn key<'a>(query: FailoverQuery<'a>) -> std::borrow::Cow<'a, str> {
-    if query.tags.is_empty() && !query.strict && !query.any {
-        return query.name.into();
-    }
-    // Names contain no line feeds.
-    let mut key = String::from(if query.any { "any\n" } else { "\n" });
-    key.push_str(if query.strict { "strict\n" } else { "\n" });
-    for tag in query.tags {
-        key.push_str(tag);
-        key.push('\n');
-    }
-    key.push_str(query.name);
-    key.into()
-}
-
-fn has_suitable_instance(live: &LiveValue<ServiceView>, tags: &[String], strict: bool) -> bool {
-    live.value
-        .instances
-        .iter()
-        .any(|instance| is_suitable(instance, tags, strict))
+fn has_instance(target: &Target, live: &LiveValue<ServiceView>) -> bool {
+    target.select(&live.value).next().is_some()
 }
 
 impl Inner {
-    fn definition(&self, query: FailoverQuery<'_>) -> Option<Arc<Definition>> {
-        if query.any {
-            Some(self.any.clone())
-        } else {
-            self.definitions.load().find(query.name).cloned()
+    fn lookup(&self, target: &Target) -> Lookup<ServiceView> {
+        self.views
+            .cached_service(&target.id.datacenter, &target.id.service)
+    }
+
+    fn cached_view(&self, target: &Target) -> Option<LiveValue<ServiceView>> {
+        match self.lookup(target) {
+            Lookup::Warm(live) => Some(live),
+            Lookup::Failed(_) | Lookup::Cold => None,
         }
     }
 
-    /// The other datacenters that may answer for a service.
-    fn candidates(&self, definition: &Definition, service: &str) -> Vec<(Arc<str>, u64, bool)> {
-        let definitions = self.definitions.load();
-        let has_definitions = *self.has_definitions.borrow();
-        definition.candidates(&self.datacenters.load().list, &self.own, |dc| {
-            has_definitions && definitions.is_imported(dc, service)
-        })
+    async fn live_view(
+        &self,
+        target: &Target,
+        deadline: Instant,
+    ) -> Result<LiveValue<ServiceView>, ViewError> {
+        self.views
+            .live_service(&target.id.datacenter, &target.id.service, deadline)
+            .await
+    }
+
+    /// Whether any target of a plan has instances, healthy or not. `None`: the caller must wait for
+    /// a view that the first decision needs.
+    fn exists_anywhere(&self, plan: &Plan, has_waited: bool) -> Option<bool> {
+        let content = |target: &Target| match self.lookup(target) {
+            Lookup::Warm(live) => Some(Some(live)),
+            Lookup::Cold if !has_waited => None,
+            Lookup::Cold | Lookup::Failed(_) => Some(None),
+        };
+        let first = content(&plan.first)?;
+        if first
+            .as_ref()
+            .is_some_and(|live| has_instance(&plan.first, live))
+        {
+            return Some(true);
+        }
+
+        let datacenters = self.datacenters.load();
+        if plan.is_by_distance() && !datacenters.known && !has_waited {
+            return None;
+        }
+        let is_registered = |view: Option<LiveValue<ServiceView>>| {
+            view.is_some_and(|live| !live.value.instances.is_empty())
+        };
+        let mut exists = is_registered(first);
+        for fallback in plan.fallbacks(&datacenters.list).0 {
+            exists |= is_registered(content(&fallback.target)?);
+        }
+        Some(exists)
+    }
+
+    /// Waits for the views that the first decision of a plan needs.
+    async fn open_views(&self, plan: &Plan, deadline: Instant) {
+        let soon = || deadline.min(Instant::now() + FIRST_LOOKUP_TIMEOUT);
+        let is_here = plan.first.id.datacenter == self.own;
+        let first = self
+            .live_view(&plan.first, if is_here { deadline } else { soon() })
+            .await;
+        if !first.is_ok_and(|live| has_instance(&plan.first, &live)) {
+            self.query_fallbacks(plan, soon()).await;
+        }
+    }
+
+    async fn wait_for_datacenters(&self, plan: &Plan, deadline: Instant) {
+        if plan.is_by_distance() && !self.datacenters.load().known {
+            let _ = timeout_at(deadline.into(), self.fetch_datacenters(0)).await;
+        }
+    }
+
+    /// Waits for the first snapshots of the fallbacks. Returns whether one of them can take over:
+    /// it has a suitable instance, or it neither answered nor refused.
+    async fn query_fallbacks(&self, plan: &Plan, deadline: Instant) -> bool {
+        self.wait_for_datacenters(plan, deadline).await;
+        let (fallbacks, _) = plan.fallbacks(&self.datacenters.load().list);
+        let views = fallbacks
+            .iter()
+            .map(|fallback| self.live_view(&fallback.target, deadline));
+        let views = join_all(views).await;
+        fallbacks
+            .iter()
+            .zip(views)
+            .any(|(fallback, view)| match view {
+                Ok(live) => has_instance(&fallback.target, &live),
+                Err(error) => error.is_transient(),
+            })
     }
 
     fn selection_of(&self, choice: &Choice, now: Instant) -> Selection {
         choice.view_version.touch(now);
         self.update_decision(choice, now);
-        // Read before the datacenter, so that any later change invalidates the guard.
-        let version = choice.view_version.version();
-        let decided = choice.decided.load_full();
+        // Read before the target, so that any later change invalidates the guard.
+        let guard = Guard::of(&choice.view_version);
+        let decided = choice.decided.load();
         Selection {
-            datacenter: decided.datacenter.clone(),
-            guard: Some(Guard {
-                view_version: choice.view_version.clone(),
-                version,
-            }),
+            target: decided.target.clone(),
+            is_fallback: decided.is_fallback,
+            plan: choice.plan.clone(),
+            guard: Some(guard),
             change_count: Some(decided.change_count),
             changes: Some(choice.changes.subscribe()),
         }
@@ -841,96 +686,69 @@ impl Inner {
     /// Decides again if an input changed.
     fn update_decision(&self, choice: &Choice, now: Instant) {
         let inputs_version = self.inputs_version.load(Ordering::Acquire);
-        let last = choice.decided.load();
-        if !last.unsettled && last.is_current(inputs_version, now) {
+        if choice.decided.load().is_current(inputs_version, now) {
             return;
         }
-        drop(last);
 
         let mut machine = choice.machine.lock();
-        let query = choice.query();
-        let mut candidates = self.candidates(&choice.definition, &choice.name);
-        let mut from = Vec::with_capacity(candidates.len() + 1);
-        let mut unsettled = false;
-        let mut availability_in =
-            |dc: &str, linked: bool, own: bool| match self.views.cached_service(dc, query.name) {
-                Lookup::Warm(live) => {
-                    let fit = Availability::of(
-                        has_suitable_instance(&live, query.tags, choice.strict),
-                        live.up && linked,
-                        own,
-                    );
-                    from.push((live.view_version, live.version));
-                    fit
-                }
-                Lookup::Failed(_) | Lookup::Cold => {
-                    unsettled = true;
-                    Availability::No
-                }
-            };
-
-        let mut availabilities = vec![Candidate {
-            datacenter: None,
-            availability: availability_in(&self.own, true, true),
-            cost: 0,
-        }];
-        if machine.current().is_none()
-            && availabilities
-                .iter()
-                .all(|own| own.availability == Availability::Yes)
-        {
-            // The other datacenters are not needed yet.
-            candidates.truncate(PREFETCHED_DATACENTERS);
-        }
-        for (dc, cost, linked) in candidates {
-            let fit = availability_in(&dc, linked, false);
-            availabilities.push(Candidate {
-                datacenter: Some(dc),
-                availability: fit,
-                cost,
-            });
-        }
-
-        let begun = choice.decided.load().inputs_version != u64::MAX;
         machine.share(choice.shared.lock().clone());
-        let wakeup = machine.step(
+        let mut from = Vec::new();
+        let view = |target: &Target| {
+            let live = self.cached_view(target)?;
+            from.push((live.view_version, live.version));
+            Some(Snapshot {
+                view: live.value,
+                is_current: live.up,
+            })
+        };
+        let resolution = resolver::resolve(
+            &choice.plan,
+            &self.datacenters.load().list,
+            &mut machine,
             now,
-            choice.definition.hysteresis,
-            choice.definition.is_measured(),
-            &availabilities,
+            view,
         );
-        let datacenter = machine.current().cloned();
 
-        let last = choice.decided.load();
-        let moved = last.datacenter != datacenter;
-        let turn = last.change_count + u64::from(moved);
+        let last = choice.decided.load_full();
+        let target = resolution.target;
+        let has_moved = last.target.id != target.id;
+        let change_count = last.change_count + u64::from(has_moved);
+        let unknown = resolution
+            .considered
+            .into_iter()
+            .filter(|(_, availability)| availability.is_none());
         choice.decided.store(Arc::new(Decision {
-            datacenter: datacenter.clone(),
-            change_count: turn,
+            target: target.clone(),
+            is_fallback: resolution.is_fallback,
+            change_count,
             from,
-            inputs_version,
-            unsettled,
-            wakeup,
+            inputs_version: Some(inputs_version),
+            unknown: unknown.map(|(target, _)| target).collect(),
+            wakeup: resolution.wakeup,
         }));
 
-        if moved {
-            if datacenter.is_some() {
-                choice.shared.lock().clone_from(&datacenter);
+        if has_moved {
+            if resolution.is_fallback {
+                *choice.shared.lock() = Some(target.id.clone());
             }
             choice.view_version.invalidate();
-            choice.changes.send_replace(turn);
-            if begun || datacenter.is_some() {
-                let to = datacenter.as_deref().unwrap_or(&self.own);
-                tracing::info!(service = %choice.name, datacenter = to, "service failed over to another datacenter");
-                metrics::counter!("causeway_failover_changes").increment(1);
+            choice.changes.send_replace(change_count);
+
+            let service = &choice.plan.request.service;
+            let datacenter = &*target.id.datacenter;
+            if datacenter == &*last.target.id.datacenter {
+                tracing::info!(%service, to = %target.id, "service failed over to another service or subset");
+            } else {
+                tracing::info!(%service, datacenter, "service failed over to another datacenter");
             }
+            metrics::counter!("causeway_failover_changes").increment(1);
         }
     }
 
-    /// Opens missing views: of the next datacenters, or of all if the own one has no suitable
-    /// instance.
+    /// Opens the views that the last decision lacked.
     fn prefetch_views(self: &Arc<Self>, choice: &Choice, now: Instant) {
-        if !choice.decided.load().unsettled {
+        let decided = choice.decided.load();
+        if decided.unknown.is_empty() {
             return;
         }
         {
@@ -943,31 +761,14 @@ impl Inner {
             *prefetched_at = Some(now);
         }
 
-        let away = choice.decided.load().datacenter.is_some();
-        let has = matches!(self.views.cached_service(&self.own, &choice.name), Lookup::Warm(live) if has_suitable_instance(&live, &choice.tags, choice.strict));
-        let max_prefetched = if has && !away {
-            PREFETCHED_DATACENTERS
-        } else {
-            usize::MAX
-        };
-        let candidates = self.candidates(&choice.definition, &choice.name);
-        let next = candidates.iter().take(max_prefetched).map(|(dc, ..)| dc);
-        let cold: Vec<_> = std::iter::once(&self.own)
-            .chain(next)
-            .filter(|dc| !matches!(self.views.cached_service(dc, &choice.name), Lookup::Warm(_)))
-            .cloned()
-            .collect();
         let inner = self.clone();
-        let name = choice.name.clone();
+        let unknown = decided.unknown.clone();
         self.tasks.spawn(async move {
             let deadline = Instant::now() + FIRST_LOOKUP_TIMEOUT * 2;
-            let lookups = cold
+            let lookups = unknown
                 .iter()
-                .map(|dc| inner.views.live_service(dc, &name, deadline));
-            tokio::select! {
-                () = inner.stop.cancelled() => {}
-                _ = futures::future::join_all(lookups) => {}
-            }
+                .map(|target| inner.live_view(target, deadline));
+            inner.stop.run_until_cancelled(join_all(lookups)).await;
         });
     }
 
@@ -978,30 +779,26 @@ impl Inner {
     }
 
     fn define(&self, entries: &[Entry], imports: Option<Imports>) {
-        let new = Definitions::of(entries, imports);
-        if new == **self.definitions.load() {
-            return self.mark_definitions_loaded();
+        let new = Rules::new(&self.own, entries, imports);
+        let was_loaded = self.rules_state.borrow().is_loaded();
+        if was_loaded && new == **self.rules.load() {
+            return;
         }
-        tracing::info!(entries = entries.len(), "failover definitions reloaded");
-        if !new.is_empty() {
+        if was_loaded || !entries.is_empty() {
+            tracing::info!(entries = entries.len(), "failover definitions reloaded");
+        }
+        if new.may_lead_elsewhere() {
             self.request_datacenters();
         }
-        self.definitions.store(Arc::new(new));
-        self.mark_definitions_loaded();
-        // Choices hold their definition, so all are dropped, and cached answers are invalidated.
+        self.rules.store(Arc::new(new));
+
+        // Choices hold their rules, so all are dropped, and cached answers are invalidated.
         let old = std::mem::take(&mut *self.choices.write());
         for choice in old.values() {
             choice.view_version.invalidate();
-            choice.changes.send_modify(|turn| *turn += 1);
+            choice.changes.send_modify(|count| *count += 1);
         }
-        self.inputs_version.fetch_add(1, Ordering::AcqRel);
-        self.definitions_version.invalidate();
-    }
-
-    /// Records that the definitions are those of the servers. Earlier choices are re-evaluated.
-    fn mark_definitions_loaded(&self) {
-        if !self.has_definitions.send_replace(true) {
-            self.inputs_version.fetch_add(1, Ordering::AcqRel);
-        }
+        self.rules_version.invalidate();
+        self.rules_state.send_replace(RulesState::Loaded);
     }
 }

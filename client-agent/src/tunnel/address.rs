@@ -3,10 +3,11 @@
 //! Every agent computes the same address for a name, so programs may pass addresses between
 //! machines. They lie in 127.64.0.0/10, which needs no setup and no privileges, and does not
 //! collide with 127.0.0.1 and its usual neighbours. Two names may share an address (the chance is 1
-//! in 8 with 1,000 names). Only if their ports collide as well, the second name keeps its real
-//! address, and [`super::Tunnel::list`] reports that.
+//! in 8 with 1,000 names). Only if their ports collide as well, the second name gets no address, and [`super::Tunnel::list`] reports that.
 
 use std::net::Ipv4Addr;
+
+use prost::Message;
 
 use super::host::Host;
 
@@ -33,7 +34,12 @@ pub fn is_virtual(ip: Ipv4Addr) -> bool {
 /// back to it.
 pub fn of(host: &Host) -> Ipv4Addr {
     let name = format!("{}/{}/{}", host.kind.as_str(), host.datacenter, host.name);
-    let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
+    let mut name = name.into_bytes();
+    if let Some(scope) = &host.scope {
+        name.push(0);
+        name.extend(scope.encode_to_vec());
+    }
+    let digest = ring::digest::digest(&ring::digest::SHA256, &name);
     let bits = digest
         .as_ref()
         .iter()
@@ -44,6 +50,8 @@ pub fn of(host: &Host) -> Ipv4Addr {
 
 #[cfg(test)]
 mod tests {
+    use causeway_proto::selector::{Selector, normalized};
+
     use super::*;
     use crate::tunnel::host::Kind;
 
@@ -63,6 +71,27 @@ mod tests {
         assert_ne!(
             super::of(&Host::new("dc2", Kind::Node, "db")),
             of_service("dc2", "db")
+        );
+    }
+
+    #[test]
+    fn each_selection_has_an_address_of_its_own() {
+        let tagged = |subset: &str, tags: &[&str]| {
+            let selector = Selector {
+                tags: normalized(tags),
+                ..Selector::default()
+            };
+            of(&Host::selection("dc2", "db", subset, selector)).to_string()
+        };
+        assert_eq!(tagged("", &[]), "127.79.46.247", "that of the plain name");
+        assert_eq!(tagged("", &["a", "B", "a"]), tagged("", &["b", "a"]));
+        assert_eq!(
+            [
+                tagged("", &["primary"]),
+                tagged("", &["replica"]),
+                tagged("v1", &[])
+            ],
+            ["127.120.130.33", "127.101.142.60", "127.81.52.6"]
         );
     }
 

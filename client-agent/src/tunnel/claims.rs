@@ -24,6 +24,16 @@ impl Claims {
             .or_default();
     }
 
+    /// Frees the ports of a name that is forgotten.
+    pub(super) fn release(&mut self, address: Ipv4Addr, host: &Host) {
+        if let Some(names) = self.0.get_mut(&address) {
+            names.remove(host);
+            if names.is_empty() {
+                self.0.remove(&address);
+            }
+        }
+    }
+
     /// Gives a name those of these ports that are free, instead of its earlier ones. Returns the
     /// others, with their owners.
     pub(super) fn claim(

@@ -36,6 +36,11 @@ pub enum DestinationError {
     /// A Causeway process listens there.
     #[error("connections never lead to a port of Causeway itself")]
     OwnPort,
+    /// IPv6 has no other loopback address to give the caller.
+    #[error(
+        "a service at ::1 would take the caller for a local one; register it at 127.0.0.1, or add ::1/128 to \"networks\" in the block of \"exports\""
+    )]
+    Ipv6Loopback,
     /// Only the catalog says that the service is there.
     #[error(
         "the address does not belong to an agent that has the service; to allow it, add it to \"networks\" in the block of \"exports\""
@@ -71,6 +76,11 @@ impl Surroundings<'_> {
         }
         if self.is_port_of_member(SocketAddr::new(ip, to.port()), is_local) {
             return Err(DestinationError::OwnPort);
+        }
+
+        if ip.is_ipv6() && ip.is_loopback() {
+            let allowed = in_networks(self.networks, ip).then_some(Basis::Network(ip));
+            return allowed.ok_or(DestinationError::Ipv6Loopback);
         }
 
         let node = instance.node.as_ref().map_or("", |node| node.name.as_str());
@@ -158,7 +168,7 @@ mod tests {
     use causeway_proto::member::{MemberStatus, tag};
     use causeway_util::network;
 
-    use super::DestinationError::{OwnPort, Reserved, Unconfirmed};
+    use super::DestinationError::{Ipv6Loopback, OwnPort, Reserved, Unconfirmed};
     use super::*;
     use crate::views::fake::instance;
 
@@ -238,7 +248,12 @@ mod tests {
             check("external", "127.0.0.1:5432", &["0.0.0.0/0"]),
             Err(Unconfirmed)
         );
-        assert_eq!(check("external", "[::1]:5432", &["::/0"]), Err(Unconfirmed));
+        assert_eq!(
+            check("external", "[::1]:5432", &["::/0"]),
+            Err(Ipv6Loopback)
+        );
+        assert_eq!(check("gw", "[::1]:5432", &[]), Err(Ipv6Loopback));
+        assert_eq!(check("gw", "[::1]:5432", &["::1/128"]), allowed("::1"));
         assert_eq!(
             check("external", "127.0.0.1:5432", &["127.0.0.1/32"]),
             allowed("127.0.0.1")

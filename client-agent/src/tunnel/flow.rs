@@ -602,6 +602,11 @@ impl Flow {
         .unwrap_or(usize::MAX)
     }
 
+    /// Whether bytes of the program, or their end, have not been sent on the current connection.
+    pub fn has_unsent(&self) -> bool {
+        self.send.next < self.send.end + u64::from(self.send.finished)
+    }
+
     /// Whether an acknowledgement is due, which may wait briefly to travel with data.
     pub fn owes_acknowledgement(&self) -> bool {
         self.connected && self.reset == Reset::No && self.receive.has_unacknowledged()

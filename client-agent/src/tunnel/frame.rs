@@ -3,6 +3,7 @@
 //! Unknown kinds are skipped, so that later releases can add some.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use causeway_proto::selector::Selector;
 use prost::Message;
 
 /// Size of a frame's header, in bytes.
@@ -68,6 +69,12 @@ pub struct Target {
     /// Whether the program sends datagrams. Then only frames of [`Frame::Datagram`] follow.
     #[prost(bool, tag = "6")]
     pub udp: bool,
+    /// The conditions on the instance. If it is absent, any healthy one will do.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub selector: Option<Box<Selector>>,
+    /// Nodes whose instances have refused this flow already.
+    #[prost(string, repeated, tag = "8")]
+    pub avoided_nodes: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -82,6 +89,10 @@ struct OpenMessage {
     limit: u64,
     #[prost(string, tag = "5")]
     holder: String,
+    /// The port of a target with a narrow selector, whose own port is then 0. Release 0.2.0 drops
+    /// the selector and this field, and refuses port 0 instead of choosing a wrong instance.
+    #[prost(uint32, tag = "6")]
+    selected_port: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -157,7 +168,8 @@ pub enum Frame {
     Open(FlowId, Target, Position),
     /// Resumes a flow on a new connection. Names the node from [`Frame::Holder`].
     Resume(FlowId, Position, String),
-    /// Names the node where the flow ends. Precedes [`Frame::Accept`].
+    /// Names the node where the flow ends, before [`Frame::Accept`]. Before [`Frame::Refuse`], it
+    /// names the node that failed, and says that instances on other nodes are left to try.
     Holder(String),
     /// Accepts [`Frame::Open`] or [`Frame::Resume`].
     Accept(Position),
@@ -210,9 +222,16 @@ impl Frame {
     pub fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Open(id, target, at) => {
+                let mut target = target.clone();
+                let is_narrow = target.selector.as_deref().is_some_and(Selector::is_narrow);
                 let message = OpenMessage {
                     id: id.0.to_vec(),
-                    target: Some(target.clone()),
+                    selected_port: if is_narrow {
+                        std::mem::take(&mut target.port)
+                    } else {
+                        0
+                    },
+                    target: Some(target),
                     received: at.received,
                     limit: at.limit,
                     holder: String::new(),
@@ -227,6 +246,7 @@ impl Frame {
                     received: at.received,
                     limit: at.limit,
                     holder,
+                    selected_port: 0,
                 };
                 put_control(out, RESUME, &message);
             }
@@ -276,7 +296,10 @@ impl Frame {
                     limit: message.limit,
                 };
                 match (kind, message.target) {
-                    (OPEN, Some(target)) => Self::Open(id, target, at),
+                    (OPEN, Some(mut target)) => {
+                        target.port = target.port.max(message.selected_port);
+                        Self::Open(id, target, at)
+                    }
                     (RESUME, None) => Self::Resume(id, at, message.holder),
                     _ => return Err(bad),
                 }
@@ -413,6 +436,11 @@ mod tests {
             node,
             from_port: 50_000,
             udp: true,
+            selector: Some(Box::new(Selector {
+                tags: vec!["primary".into()],
+                ..Selector::default()
+            })),
+            avoided_nodes: vec!["db-2".into()],
         };
         let frames = vec![
             Frame::Open(
@@ -476,6 +504,38 @@ mod tests {
         assert!(
             !format!("{:?}", FlowId([7; 16])).contains('7'),
             "a flow's identity is a secret"
+        );
+    }
+
+    #[test]
+    fn an_earlier_release_finds_a_port_only_where_it_may_ignore_the_selector() {
+        let port_seen = |selector: Selector| {
+            let target = Target {
+                port: 5432,
+                selector: Some(Box::new(selector)),
+                ..Target::default()
+            };
+            let mut bytes = BytesMut::new();
+            Frame::Open(FlowId([1; 16]), target, Position::default()).encode(&mut bytes);
+            OpenMessage::decode(&bytes[HEADER_BYTES..])
+                .unwrap()
+                .target
+                .unwrap()
+                .port
+        };
+        assert_eq!(
+            port_seen(Selector {
+                only_passing: true,
+                ..Selector::default()
+            }),
+            5432
+        );
+        assert_eq!(
+            port_seen(Selector {
+                tags: vec!["primary".into()],
+                ..Selector::default()
+            }),
+            0
         );
     }
 }

@@ -24,7 +24,10 @@ pub struct Limits {
 
 /// Rules for services that are exported with `connect`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Grants(Vec<ExportRule>);
+pub struct Grants {
+    rules: Vec<ExportRule>,
+    honours_selectors: bool,
+}
 
 impl Grants {
     /// Reads the response of `Status.Exports`, which contains only the rules for the calling
@@ -32,11 +35,14 @@ impl Grants {
     pub fn of(reply: &ExportsReply) -> Self {
         let connects =
             |rule: &&ExportRule| rule.operations.iter().any(|operation| operation == CONNECT);
-        Self(reply.rules.iter().filter(connects).cloned().collect())
+        Self {
+            rules: reply.rules.iter().filter(connects).cloned().collect(),
+            honours_selectors: reply.honours_selectors,
+        }
     }
 
     fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
-        self.0
+        self.rules
             .iter()
             .filter(move |rule| matches_any(&rule.services, service))
     }
@@ -92,9 +98,14 @@ impl Grants {
         self.rules_for(service).any(|rule| rule.proxy_protocol)
     }
 
+    /// Whether the datacenter can limit a connection to some of a service's instances.
+    pub fn honours_selectors(&self) -> bool {
+        self.honours_selectors
+    }
+
     /// Whether no service is granted.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.rules.is_empty()
     }
 }
 

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use causeway_proto::catalog::{Service, ServiceHealth};
 
-use crate::views::ServiceView;
-
 /// Host and port of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Endpoint {
@@ -13,23 +11,6 @@ pub struct Endpoint {
     pub host: String,
     /// TCP port.
     pub port: u16,
-}
-
-/// Whether DNS returns the instance: no check is critical, and it has a port.
-pub fn is_healthy(instance: &ServiceHealth) -> bool {
-    instance
-        .checks
-        .iter()
-        .all(|check| check.status != "critical")
-        && port(instance).is_some()
-}
-
-/// The instances that DNS returns.
-pub fn healthy(view: &ServiceView) -> impl Iterator<Item = &ServiceHealth> {
-    view.instances
-        .iter()
-        .map(|instance| &**instance)
-        .filter(|instance| is_healthy(instance))
 }
 
 fn port(instance: &ServiceHealth) -> Option<u16> {
@@ -58,9 +39,12 @@ pub fn listens_at(instance: &ServiceHealth, port: u32) -> Option<u16> {
     ports_of(instance).find(|own| u32::from(*own) == port)
 }
 
-/// Ports of healthy instances.
-pub fn ports(view: &ServiceView) -> BTreeSet<u16> {
-    healthy(view).flat_map(ports_of).collect()
+/// The ports of those instances that have a default port.
+pub fn ports<'a>(instances: impl IntoIterator<Item = &'a ServiceHealth>) -> BTreeSet<u16> {
+    let listening = instances
+        .into_iter()
+        .filter(|instance| port(instance).is_some());
+    listening.flat_map(ports_of).collect()
 }
 
 /// Where the instance listens; `None`: it has no address or port.
@@ -81,27 +65,15 @@ pub fn endpoint(instance: &ServiceHealth) -> Option<Endpoint> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use causeway_proto::catalog::ServicePort;
 
     use super::*;
-    use crate::views::fake::{check, instance};
+    use crate::views::fake::instance;
 
     #[test]
-    fn only_healthy_instances_take_connections() {
-        let with = |port, status: &str| {
-            let mut one = instance("n", "10.0.0.1", "db", "db", port);
-            one.checks.push(check(status));
-            Arc::new(one)
-        };
-        let instances = vec![
-            with(1, "passing"),
-            with(2, "warning"),
-            with(3, "critical"),
-            with(0, "passing"),
-        ];
-        assert_eq!(ports(&ServiceView { instances }), BTreeSet::from([1, 2]));
+    fn an_instance_without_a_port_takes_no_connections() {
+        let with = |port| instance("n", "10.0.0.1", "db", "db", port);
+        assert_eq!(ports(&[with(1), with(2), with(0)]), BTreeSet::from([1, 2]));
     }
 
     #[test]
@@ -117,12 +89,7 @@ mod tests {
             [80, 81, 82].map(|port| listens_at(&one, port)),
             [Some(80), Some(81), None]
         );
-        assert_eq!(
-            ports(&ServiceView {
-                instances: vec![Arc::new(one)]
-            }),
-            BTreeSet::from([80, 81])
-        );
+        assert_eq!(ports([&one]), BTreeSet::from([80, 81]));
     }
 
     #[test]

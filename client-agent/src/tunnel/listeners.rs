@@ -15,7 +15,7 @@ pub struct Change {
 /// determines their number.
 pub const MAX_PORTS: usize = 1024;
 
-/// Whether a name has too many ports to listen on. It then keeps its real address.
+/// Whether a name has too many ports to listen on. It then gets no address.
 pub fn are_too_many(tcp: usize, udp: usize) -> bool {
     tcp.max(udp) > MAX_PORTS
 }

@@ -3,11 +3,11 @@
 //!
 //! | role | modules |
 //! |---|---|
-//! | calling agent | [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
+//! | calling agent | [`names`], [`selected`], [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
 //! | calling gateway | [`admission`], [`permits`] |
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
-//! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`exports`] |
-//! | both ends | [`flow_task`], [`datagrams`], [`tunnel_stream`], [`memory_budget`] |
+//! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`picker`], [`sockets`], [`exports`] |
+//! | both ends | [`flow_task`], [`program`], [`datagrams`], [`tunnel_stream`], [`limits`], [`memory_budget`] |
 #![allow(
     clippy::disallowed_methods,
     reason = "listens, connects, reads the clock and draws random numbers"
@@ -22,21 +22,27 @@ mod dial_queue;
 mod exports;
 mod flow_server;
 mod flow_task;
+mod limits;
 mod memory_budget;
 mod metrics;
+mod names;
 mod names_file;
 mod outcome;
 mod permits;
+mod picker;
+mod program;
 mod reconcile;
 mod redirect;
 mod register_with_gateways;
 mod registered_agents;
+mod selected;
+mod sockets;
 #[cfg(test)]
 mod tests;
 mod tickets;
 mod tunnel_stream;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,6 +54,9 @@ pub use admission::{AdmissionParts, admitting};
 use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
 use causeway_proto::meta::Meta;
+use causeway_proto::query::ExecuteReply;
+use causeway_proto::rejection::Reason;
+use causeway_proto::selector::Selector;
 use causeway_proto::status::ExportsRequest;
 use causeway_proto::status::status_client::StatusClient;
 use causeway_util::backoff;
@@ -59,8 +68,14 @@ pub use dial::Gateways;
 use dial::Path;
 pub use flow_server::{TunnelServer, TunnelServerParts};
 use futures::StreamExt;
+pub use limits::FileBudget;
+use limits::Sessions;
 use memory_budget::Budgets;
+pub use names::{Addressing, Demand};
+use names::{DatacenterNames, Decided, NameTable, exports_unknown};
 use parking_lot::Mutex;
+use prost::Message;
+use selected::{MAX_SELECTOR_BYTES, Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -72,7 +87,9 @@ use super::flow::INITIAL_WINDOW;
 use super::grants::Grants;
 use super::host::{Host, Kind};
 use super::{address, instances};
-use crate::views::{ViewVersion, Views};
+use crate::failover::Failover;
+use crate::resolver::{Matcher, UNRESOLVED};
+use crate::views::{LiveValue, ServiceView, ViewVersion, Views};
 
 /// Names of the services on this node; `None`: of all nodes, at a gateway.
 pub type LocalServices = Arc<dyn Fn() -> Option<Vec<String>> + Send + Sync>;
@@ -94,6 +111,15 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remote names to listen for.
 const MAX_HOSTS: usize = 4096;
+/// Maximum number of selections by tag, filter or subset besides them. Clients can make these up, so
+/// one that is not in use makes room for a new one.
+const MAX_SELECTIONS: usize = 1024;
+/// Interval at which a datacenter is asked for its exports until it has answered once.
+const FIRST_EXPORTS_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for the agent's view to get the instances that a server has just returned.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a service counts as captured by the firewall rule after its last connection.
+const CAPTURED_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of concurrent requests about names of one datacenter.
 const MAX_CONCURRENT_REFRESHES: usize = 16;
 /// Maximum size of a datacenter's exports, in bytes. Each lookup of a name searches them.
@@ -110,6 +136,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct TunnelParts {
     /// Views of remote services.
     pub views: Views,
+    /// The rules that apply to their names.
+    pub failover: Failover,
+    /// The open files that connections may use.
+    pub files: FileBudget,
     /// Channel to the servers, which forward to other datacenters.
     pub channel: Channel,
     /// The gateways of this datacenter.
@@ -125,20 +155,6 @@ pub struct TunnelParts {
     pub local_ports: Arc<dyn Fn() -> LocalPorts + Send + Sync>,
 }
 
-/// How to address a remote service or node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Addressing {
-    /// At its address in the catalog, as in Consul.
-    Direct,
-    /// At this virtual address, where the agent listens.
-    Virtual(Ipv4Addr),
-}
-
-/// The datacenter does not answer, so it is unknown whether the service or node can be connected
-/// to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnknownTarget;
-
 /// Listeners for a remote service or node, for operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListenerStatus {
@@ -150,40 +166,18 @@ pub struct ListenerStatus {
     pub ports: Vec<u16>,
     /// UDP ports with a listener.
     pub udp_ports: Vec<u16>,
-    /// Ports without a listener, with the reason.
+    /// Ports without a listener, with the reason. Port 0 stands for all.
     pub failed: Vec<(u16, String)>,
     /// Metrics of its flows.
     pub counts: Counts,
 }
 
-/// Remote names by datacenter, for DNS. Replaced as a whole and read without a lock.
-type NameTable = HashMap<String, Arc<DatacenterNames>>;
-
-#[derive(Debug, Default)]
-struct DatacenterNames {
-    grants: Arc<Grants>,
-    /// Whether a name of the datacenter was looked up since the last check.
-    was_queried: AtomicBool,
-    services: HashMap<String, Addressing>,
-    nodes: HashMap<String, Addressing>,
-}
-
-impl DatacenterNames {
-    fn addressings(&self, kind: Kind) -> &HashMap<String, Addressing> {
-        match kind {
-            Kind::Service => &self.services,
-            Kind::Node => &self.nodes,
-        }
-    }
-}
-
 /// A datacenter with names that were looked up.
 struct Datacenter {
-    /// `None`: not read yet.
+    /// `None`: the datacenter has never reported them.
     grants: Option<Arc<Grants>>,
-    /// Whether the datacenter ever reported its exports. Until then, its names keep their real
-    /// addresses.
-    has_answered: bool,
+    /// Whether a request for them has ended, with or without an answer.
+    was_asked: bool,
     refresh_at: Instant,
     /// Consecutive answers without exports.
     empty_answers: u32,
@@ -196,7 +190,7 @@ impl Datacenter {
     fn new(refresh_at: Instant) -> Self {
         Self {
             grants: None,
-            has_answered: false,
+            was_asked: false,
             refresh_at,
             empty_answers: 0,
             request_lock: Arc::default(),
@@ -212,6 +206,9 @@ struct Listener {
 
 /// Name (in lower case) and ports of a service on a node.
 type ServicePorts = (Arc<str>, Vec<u16>);
+
+/// The service of a connection, and the conditions on its instance.
+type Destination = (Arc<str>, Option<Selector>);
 
 /// Ports, each with the exported service that it belongs to.
 type Ports = BTreeMap<u16, Arc<str>>;
@@ -236,12 +233,17 @@ struct RemoteHost {
     udp: UdpListeners,
     /// Services registered on a node, once known.
     registered: Option<Vec<ServicePorts>>,
+    /// The ports that are exported in addition to the service's own.
+    further: BTreeSet<u16>,
+    /// The meaning of a service's name; `None`: it was not needed yet.
+    selected: Option<Selected>,
     /// `None`: undecided.
-    addressing: Option<Addressing>,
+    decided: Option<Decided>,
+    added_at: Instant,
     /// Whether programs may have learnt the virtual address.
     is_advertised: bool,
-    /// Whether it has too many ports to listen on.
-    has_many_ports: bool,
+    /// Why no port is listened on, if that is a fault.
+    obstacle: Option<String>,
     /// Ports on which local services run beside its listeners.
     beside: BTreeSet<u16>,
     metrics: Arc<Metrics>,
@@ -257,16 +259,19 @@ impl RemoteHost {
             ports: Ports::new(),
             udp: UdpListeners::default(),
             registered: None,
-            addressing: None,
+            further: BTreeSet::new(),
+            selected: None,
+            decided: None,
+            added_at: Instant::now(),
             is_advertised: false,
-            has_many_ports: false,
+            obstacle: None,
             beside: BTreeSet::new(),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),
         }
     }
 
     /// Ports that accept no connections, with the reason.
-    fn failures(&self) -> Vec<(u16, String)> {
+    fn failures(&self, host: &Host) -> Vec<(u16, String)> {
         let failed = self
             .failed
             .iter()
@@ -278,7 +283,12 @@ impl RemoteHost {
                 self.address
             )
         };
-        failed
+        let obstacle = self
+            .obstacle
+            .iter()
+            .map(|reason| (0, format!("cannot connect to {host}: {reason}")));
+        obstacle
+            .chain(failed)
             .chain(
                 self.taken
                     .iter()
@@ -295,6 +305,40 @@ struct State {
     claims: Claims,
     /// Ports that local programs used on all addresses, with the time they were last seen.
     in_use: BTreeMap<u16, Instant>,
+    /// Local services whose connections the firewall rule took, with the time of the last one.
+    captured: BTreeMap<SocketAddrV4, Instant>,
+}
+
+impl State {
+    /// Whether there is room for a new name. A selection that is not in use may be dropped for it.
+    fn make_room(&mut self, host: &Host) -> bool {
+        let alike = || {
+            self.hosts
+                .iter()
+                .filter(|(other, _)| other.scope.is_some() == host.scope.is_some())
+        };
+        if host.scope.is_none() {
+            return alike().count() < MAX_HOSTS;
+        }
+        if alike().count() < MAX_SELECTIONS {
+            return true;
+        }
+
+        let idle = alike()
+            .map(|(other, of)| (other, of.metrics.read(), of.added_at))
+            .filter(|(_, counts, _)| counts.open == 0);
+        let oldest = idle
+            .min_by_key(|(_, counts, added_at)| (counts.total > 0, *added_at))
+            .map(|(other, ..)| other.clone());
+        let Some((other, of)) = oldest.and_then(|other| self.hosts.remove_entry(&other)) else {
+            return false;
+        };
+        for listener in of.listeners.values().chain(of.udp.listeners.values()) {
+            listener.stop.cancel();
+        }
+        self.claims.release(of.address, &other);
+        true
+    }
 }
 
 struct Inner {
@@ -304,6 +348,7 @@ struct Inner {
     /// Invalidated when any [`Addressing`] changes.
     view_version: Arc<ViewVersion>,
     flows: Arc<Quotas<Arc<Host>>>,
+    sessions: Sessions<Arc<Host>>,
     budgets: Budgets,
     /// Whether a firewall rule redirects all virtual addresses to one listener.
     redirected: watch::Sender<bool>,
@@ -334,6 +379,7 @@ impl Tunnel {
             published: ArcSwap::default(),
             view_version: Arc::new(ViewVersion::new(std::time::Instant::now())),
             flows: Arc::default(),
+            sessions: Sessions::default(),
             budgets: Budgets::default(),
             redirected: watch::Sender::new(false),
             redirect_rule_detected: OnceCell::new(),
@@ -346,17 +392,12 @@ impl Tunnel {
         Self(inner)
     }
 
-    /// How to address a service or node, if known. Names are in lower case.
-    pub fn cached_addressing(
-        &self,
-        datacenter: &str,
-        kind: Kind,
-        name: &str,
-    ) -> Option<Addressing> {
-        if self.has_route(datacenter) {
+    /// How to address a service or node, if that is known from memory.
+    pub fn cached_addressing(&self, host: &Host, demand: &Demand) -> Option<Addressing> {
+        if self.has_route(&host.datacenter) {
             Some(Addressing::Direct)
         } else {
-            self.0.cached_addressing(datacenter, kind, name)
+            self.0.cached_addressing(host, demand)
         }
     }
 
@@ -375,26 +416,101 @@ impl Tunnel {
 
     /// Decides how to address a service or node: reads its datacenter's exports and starts to
     /// listen.
-    pub async fn decide(&self, host: &Host, deadline: std::time::Instant) -> Addressing {
+    pub async fn decide(
+        &self,
+        host: &Host,
+        demand: &Demand,
+        deadline: std::time::Instant,
+    ) -> Addressing {
         if self.has_route(&host.datacenter) {
             Addressing::Direct
         } else {
-            self.0.decide(host, deadline).await
+            self.0.decide(host, demand, deadline).await
         }
     }
 
-    /// The virtual address of a service or node, even if there is a route; `None`: it cannot be
-    /// connected to.
-    pub async fn virtual_address(
+    /// As [`Tunnel::decide`], but even for a datacenter to which this machine has a route.
+    pub async fn decide_without_route(
         &self,
         host: &Host,
+        demand: &Demand,
         deadline: std::time::Instant,
-    ) -> Result<Option<Ipv4Addr>, UnknownTarget> {
-        match self.0.decide(host, deadline).await {
-            Addressing::Virtual(address) => Ok(Some(address)),
-            Addressing::Direct if self.0.is_decided(host) => Ok(None),
-            Addressing::Direct => Err(UnknownTarget),
+    ) -> Addressing {
+        self.0.decide(host, demand, deadline).await
+    }
+
+    /// As [`Tunnel::decide`], for an answer without health: the agent's view tells which of the
+    /// instances that `matcher` selects are healthy.
+    pub async fn decide_by_view(
+        &self,
+        host: &Host,
+        matcher: &Matcher,
+        deadline: std::time::Instant,
+    ) -> Addressing {
+        if self.has_route(&host.datacenter) {
+            return Addressing::Direct;
         }
+        // The view is not opened for a service that cannot be connected to.
+        let soon = || deadline.min(std::time::Instant::now() + EXPORTS_TIMEOUT);
+        let grants = self.0.await_exports(&host.datacenter, soon(), false).await;
+        if !grants.is_some_and(|grants| grants.allow(&host.name)) {
+            return Addressing::Direct;
+        }
+
+        match self
+            .0
+            .parts
+            .views
+            .live_service(&host.datacenter, &host.name, soon())
+            .await
+        {
+            Ok(live) => {
+                let selected = matcher.select(&host.datacenter, &live.value);
+                let demand = Demand::of(selected.map(|one| &**one.instance), live.up);
+                self.0.decide(host, &demand, deadline).await
+            }
+            Err(error) => Addressing::Unavailable(error.to_string().into()),
+        }
+    }
+
+    /// As [`Tunnel::decide`], for the result of a prepared query. Its own conditions apply, and no
+    /// `service-resolver`.
+    pub async fn decide_for_query(
+        &self,
+        result: &ExecuteReply,
+        deadline: std::time::Instant,
+    ) -> Addressing {
+        let demand = Demand::of(&result.instances, true);
+        if demand.ports.is_empty() {
+            return Addressing::Direct;
+        }
+        if let Some(query) = &result.query {
+            let host = Host::selection(
+                &result.datacenter,
+                &result.service,
+                UNRESOLVED,
+                query.into(),
+            );
+            return self.decide(&host, &demand, deadline).await;
+        }
+
+        let plain = Host::new(&result.datacenter, Kind::Service, &result.service);
+        match self.decide(&plain, &demand, deadline).await {
+            Addressing::Virtual(_) => Addressing::Unavailable(
+                "the server that ran the query is of an earlier release, and does not report its conditions; upgrade it".into(),
+            ),
+            other => other,
+        }
+    }
+
+    /// Services of this machine whose connections the firewall rule has taken lately.
+    pub fn captured(&self) -> Vec<SocketAddrV4> {
+        let mut state = self.0.state.lock();
+        let is_redirected = *self.0.redirected.borrow();
+        state
+            .captured
+            .retain(|_, at| is_redirected && at.elapsed() < CAPTURED_TTL);
+        state.captured.keys().copied().collect()
     }
 
     /// All remote names with listeners.
@@ -409,7 +525,7 @@ impl Tunnel {
                 .filter(|port| !of.failed.contains_key(port))
                 .copied()
                 .collect(),
-            failed: of.failures(),
+            failed: of.failures(host),
             udp_ports: of.udp.listeners.keys().copied().collect(),
             counts: of.metrics.read(),
         };
@@ -429,71 +545,127 @@ impl Tunnel {
 }
 
 impl Inner {
-    fn cached_addressing(&self, datacenter: &str, kind: Kind, name: &str) -> Option<Addressing> {
-        let published = self.published.load();
-        let remote_names = published.get(datacenter)?;
-        if !remote_names.was_queried.load(Ordering::Relaxed) {
-            remote_names.was_queried.store(true, Ordering::Relaxed);
-        }
-        let may_be_exported = match kind {
-            Kind::Service => remote_names.grants.allow(name),
-            // Decided by the services on the node.
-            Kind::Node => !remote_names.grants.is_empty(),
-        };
-        match remote_names.addressings(kind).get(name) {
-            Some(addressing) => Some(*addressing),
-            None if may_be_exported => None,
-            None => Some(Addressing::Direct),
+    fn cached_addressing(&self, host: &Host, demand: &Demand) -> Option<Addressing> {
+        self.published
+            .load()
+            .get(&host.datacenter)?
+            .addressing(host, demand)
+    }
+
+    async fn decide(
+        self: &Arc<Self>,
+        host: &Host,
+        demand: &Demand,
+        deadline: std::time::Instant,
+    ) -> Addressing {
+        match self.cached_addressing(host, demand) {
+            Some(addressing) => addressing,
+            // Boxed to keep the future small: only the first lookup of a name waits.
+            None => Box::pin(self.decide_anew(host, demand, deadline)).await,
         }
     }
 
-    async fn decide(self: &Arc<Self>, host: &Host, deadline: std::time::Instant) -> Addressing {
-        let known = || self.cached_addressing(&host.datacenter, host.kind, &host.name);
-        if let Some(addressing) = known() {
+    async fn decide_anew(
+        self: &Arc<Self>,
+        host: &Host,
+        demand: &Demand,
+        deadline: std::time::Instant,
+    ) -> Addressing {
+        // A datacenter that answers lookups is worth a longer wait than one that may be cut off.
+        let soon = || {
+            let wait = if demand.is_current {
+                3 * EXPORTS_TIMEOUT
+            } else {
+                EXPORTS_TIMEOUT
+            };
+            deadline.min(std::time::Instant::now() + wait)
+        };
+        let grants = self
+            .await_exports(&host.datacenter, soon(), demand.is_current)
+            .await;
+        if let Some(addressing) = self.cached_addressing(host, demand) {
             return addressing;
         }
+        if grants.is_none() {
+            return exports_unknown(&host.datacenter);
+        }
 
-        let first = deadline.min(std::time::Instant::now() + EXPORTS_TIMEOUT);
-        if timeout_at(first.into(), self.read_exports(&host.datacenter, false))
+        let unavailable = |reason: &str| {
+            Addressing::Unavailable(format!("cannot connect to {host}: {reason}").into())
+        };
+        if host
+            .scope
+            .as_ref()
+            .is_some_and(|scope| scope.encoded_len() > MAX_SELECTOR_BYTES)
+        {
+            return unavailable(&SelectionError::TooLong.to_string());
+        }
+        self.detect_redirect_rule().await;
+        let registered = match host.kind {
+            Kind::Service => {
+                // The view tells the ports to listen on.
+                let _ = self
+                    .parts
+                    .views
+                    .live_service(&host.datacenter, &host.name, soon())
+                    .await;
+                None
+            }
+            Kind::Node => self.registered_services(host, soon()).await,
+        };
+        if !self.listen(host, registered) {
+            return unavailable("this agent listens for too many names already");
+        }
+
+        if host.kind == Kind::Service && self.cached_addressing(host, demand).is_none() {
+            // The answer may be a server's, and newer than the view.
+            let has_ports =
+                |live: &LiveValue<ServiceView>| self.selects_ports(host, &live.value, demand);
+            let caught_up =
+                self.parts
+                    .views
+                    .wait_for_service(&host.datacenter, &host.name, has_ports);
+            let _ = timeout(CATCH_UP_TIMEOUT, caught_up).await;
+            self.listen(host, None);
+        }
+        self.cached_addressing(host, demand).unwrap_or_else(|| {
+            unavailable("this agent cannot read its ports; check the link, and that the agent's DNS token may read it")
+        })
+    }
+
+    /// A datacenter's exports. If they are not known, it is asked, unless that has failed before and
+    /// `retries` is not set.
+    async fn await_exports(
+        &self,
+        datacenter: &str,
+        deadline: std::time::Instant,
+        retries: bool,
+    ) -> Option<Arc<Grants>> {
+        let known = || {
+            self.published
+                .load()
+                .get(datacenter)
+                .map(|names| names.grants())
+        };
+        if let Some(grants) = known().filter(|grants| grants.is_some() || !retries) {
+            return grants;
+        }
+        if timeout_at(deadline.into(), self.read_exports(datacenter, false))
             .await
             .is_err()
         {
             // Remembers the failure, so that the next lookups do not wait for a silent datacenter.
-            self.record_exports(&host.datacenter, None);
+            self.record_exports(datacenter, None);
         }
-        if known().is_none() {
-            self.detect_redirect_rule().await;
-            let registered = match host.kind {
-                Kind::Service => {
-                    // The view tells the ports to listen on.
-                    let _ = self
-                        .parts
-                        .views
-                        .live_service(&host.datacenter, &host.name, first)
-                        .await;
-                    None
-                }
-                Kind::Node => Some(
-                    self.registered_services(host, first)
-                        .await
-                        .unwrap_or_default(),
-                ),
-            };
-            self.listen(host, registered);
-        }
-        known().unwrap_or(Addressing::Direct)
+        known().flatten()
     }
 
-    /// Whether the datacenter's own answer decided this.
-    fn is_decided(&self, host: &Host) -> bool {
-        self.state
-            .lock()
-            .datacenters
-            .get(&host.datacenter)
-            .is_some_and(|of| of.has_answered)
-            && self
-                .cached_addressing(&host.datacenter, host.kind, &host.name)
-                .is_some()
+    /// Whether the instances that a name selects from a view have all the ports of an answer.
+    fn selects_ports(&self, host: &Host, view: &Arc<ServiceView>, demand: &Demand) -> bool {
+        self.state.lock().hosts.get_mut(host).is_none_or(|remote| {
+            let selected = Selected::current(&mut remote.selected, host, &self.parts.failover);
+            demand.ports.is_subset(selected.ports(view))
+        })
     }
 
     /// Reads a datacenter's exports; `again`: even if they are known.
@@ -537,7 +709,19 @@ impl Inner {
                     why = status.message(),
                     "cannot list the services that a datacenter exports"
                 );
-                self.record_exports(datacenter, None);
+                // Release 0.1.0 and datacenters that run Consul know no exports.
+                let is_refusal = status.code() == tonic::Code::Unimplemented
+                    || matches!(
+                        Reason::from_status(&status),
+                        Reason::Refused | Reason::Denied | Reason::Invalid | Reason::NotFound
+                    );
+                let is_first = self
+                    .state
+                    .lock()
+                    .datacenters
+                    .get(datacenter)
+                    .is_some_and(|of| of.grants.is_none());
+                self.record_exports(datacenter, (is_refusal && is_first).then(Grants::default));
             }
         }
     }
@@ -548,27 +732,25 @@ impl Inner {
         let Some(of) = state.datacenters.get_mut(datacenter) else {
             return;
         };
-        of.has_answered |= grants.is_some();
-        let exports = grants
-            .as_ref()
-            .or(of.grants.as_deref())
-            .is_some_and(|grants| !grants.is_empty());
-        // A datacenter that never answered is asked at the shortest interval.
-        of.empty_answers = if exports || !of.has_answered {
-            0
-        } else {
+        of.was_asked = true;
+        if let Some(grants) = grants {
+            of.grants = Some(Arc::new(grants));
+        }
+        let is_empty = of.grants.as_ref().is_some_and(|grants| grants.is_empty());
+        of.empty_answers = if is_empty {
             of.empty_answers.saturating_add(1)
+        } else {
+            0
         };
-        of.refresh_at = Instant::now()
-            + backoff::delay_without_jitter(
+        let interval = match of.grants {
+            None => FIRST_EXPORTS_INTERVAL,
+            Some(_) => backoff::delay_without_jitter(
                 REFRESH_INTERVAL,
                 MAX_REFRESH_INTERVAL,
                 of.empty_answers,
-            );
-        match grants {
-            Some(grants) => of.grants = Some(Arc::new(grants)),
-            None => drop(of.grants.get_or_insert_default()),
-        }
+            ),
+        };
+        of.refresh_at = Instant::now() + interval;
         self.publish(&state);
     }
 
@@ -602,38 +784,28 @@ impl Inner {
 
     /// Publishes the names if anything changed.
     fn publish(&self, state: &State) {
-        let mut published: NameTable = HashMap::new();
-        for (name, of) in &state.datacenters {
-            let Some(grants) = of.grants.clone() else {
-                continue;
-            };
-            let addressings = |kind| {
-                let hosts = state
+        let mut published = NameTable::new();
+        for (name, of) in state.datacenters.iter().filter(|(_, of)| of.was_asked) {
+            let hosts = || {
+                state
                     .hosts
                     .iter()
-                    .filter(|(host, _)| host.datacenter == *name && host.kind == kind);
-                hosts
-                    .filter_map(|(host, of)| Some((host.name.clone(), of.addressing?)))
-                    .collect()
+                    .filter(|(host, _)| host.datacenter == *name)
             };
-            let services = addressings(Kind::Service);
-            let nodes = addressings(Kind::Node);
             let names = DatacenterNames {
-                grants,
+                grants: of.grants.clone(),
+                was_tunnelled: hosts().any(|(_, of)| of.is_advertised),
+                hosts: hosts()
+                    .filter_map(|(host, of)| Some((host.clone(), of.decided.clone()?)))
+                    .collect(),
                 was_queried: AtomicBool::new(true),
-                services,
-                nodes,
             };
             published.insert(name.clone(), Arc::new(names));
         }
 
         let before = self.published.load();
-        let same = |(name, remote_names): (&String, &Arc<DatacenterNames>)| {
-            before.get(name).is_some_and(|old| {
-                old.grants == remote_names.grants
-                    && old.services == remote_names.services
-                    && old.nodes == remote_names.nodes
-            })
+        let same = |(name, names): (&String, &Arc<DatacenterNames>)| {
+            before.get(name).is_some_and(|old| old.is_same(names))
         };
         if published.len() != before.len() || !published.iter().all(same) {
             self.published.store(Arc::new(published));
@@ -641,11 +813,13 @@ impl Inner {
         }
     }
 
-    /// Starts to listen for a service or node, as far as it is exported.
-    fn listen(self: &Arc<Self>, host: &Host, registered: Option<Vec<ServicePorts>>) {
+    /// Starts to listen for a service or node, as far as it is exported. Returns `false` if there
+    /// are too many names.
+    fn listen(self: &Arc<Self>, host: &Host, registered: Option<Vec<ServicePorts>>) -> bool {
         let mut state = self.state.lock();
-        if !state.hosts.contains_key(host) && state.hosts.len() >= MAX_HOSTS {
-            return;
+        let is_new = !state.hosts.contains_key(host);
+        if is_new && !state.make_room(host) {
+            return false;
         }
         let remote = state
             .hosts
@@ -654,16 +828,38 @@ impl Inner {
         if registered.is_some() {
             remote.registered = registered;
         }
-        let _ = self.reconcile(&mut state, host, &(self.parts.local_ports)());
-        self.publish(&state);
+        if self.reconcile(&mut state, host, &(self.parts.local_ports)()) || is_new {
+            self.publish(&state);
+        }
+        true
     }
 
-    /// The exported service that a port belongs to.
-    fn service_at_port(&self, host: &Host, port: u16, udp: bool) -> Option<Arc<str>> {
-        let state = self.state.lock();
-        let of = state.hosts.get(host)?;
-        let ports = if udp { &of.udp.ports } else { &of.ports };
-        ports.get(&port).cloned()
+    /// The exported service that a port belongs to, and the selector for its connections. `None`:
+    /// the port is not exported.
+    fn destination(
+        &self,
+        host: &Host,
+        port: u16,
+        udp: bool,
+    ) -> Option<Result<Destination, SelectionError>> {
+        let mut state = self.state.lock();
+        let grants = state.datacenters.get(&host.datacenter)?.grants.clone()?;
+        let of = state.hosts.get_mut(host)?;
+        let service = if udp { &of.udp.ports } else { &of.ports }
+            .get(&port)?
+            .clone();
+        if host.kind == Kind::Node {
+            return Some(Ok((service, None)));
+        }
+
+        let selector =
+            Selected::current(&mut of.selected, host, &self.parts.failover).selector(&grants);
+        Some(selector.map(|selector| {
+            (
+                service,
+                (*selector != Selector::default()).then(|| selector.clone()),
+            )
+        }))
     }
 
     /// The accept loop for a virtual address and port, if that accepts connections.

@@ -25,7 +25,7 @@ export function useServices(dc) {
     if (!changed) renew(`${told?.Changes.at(-1)?.Index} ${index}`);
   }, [journal?.id, answer?.id]);
   const names = [...(changed ?? [])];
-  const looks = useReads(names.map(([name, at]) => ({ path: `/v1/health/service/${encodeURIComponent(name)}?${query}`, version: String(at) })));
+  const looks = useReads(names.map(([name, at]) => ({ path: `/v1/health/service/${encodeURIComponent(name)}?subset=*&${query}`, version: String(at) })));
   const looked = names.flatMap(([name], i) => (looks[i]?.data ? [/** @type {[string, any[]]} */ ([name, looks[i].data])] : []));
   const list = useMemo(() => updated(answer?.data ?? [], new Map(looked)), [answer?.id, names.join(), looks.map((look) => look?.id).join()]);
   return { answer, list };

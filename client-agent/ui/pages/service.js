@@ -8,6 +8,7 @@ import { useGuest, useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm, Dialog, Elsewhere, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
+import { Resolution } from '../parts/resolution.js';
 import { Copy, endpoint, Link, Sign, Since, Tags, useFirst } from '../parts/words.js';
 import { count, linkLine, linkTone, list } from '../model/federation.js';
 import { byName } from '../model/filter.js';
@@ -25,11 +26,12 @@ export function Service({ dc, name }) {
   // These first: reads take turns, and there may be fifty of other datacenters.
   const now = useRead(`${path}?passing&stale`);
   const guest = useGuest();
+  const [explains, explain] = useState(false);
   const resolvers = useRead('/v1/config/service-resolver', { every: 10_000 });
   const readers = useRead(`/v1/internal/readers/${encodeURIComponent(name)}?dc=${encodeURIComponent(first)}`, { every: 5000 });
   const answers = useReads(
     places.map((one) => ({
-      path: `${path}?stale&dc=${encodeURIComponent(one.name)}`,
+      path: `${path}?stale&subset=*&dc=${encodeURIComponent(one.name)}`,
       version: one.name === first ? undefined : `${one.catalog?.version} ${one.reachable}`,
     })),
   );
@@ -54,13 +56,17 @@ export function Service({ dc, name }) {
     <dl class="pairs">
       <dt>Answered by</dt>
       <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'not shown to you' : 'nobody: no instance passes'}</dd>
-      ${resolver && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
+      ${resolver?.Failover && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
       ${readers?.data && html`<dt>Read by</dt><dd>${reading.length ? html`${reading.map(reader)} ${moreReading}` : 'no other datacenter'}</dd>`}
       <dt>Names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
       <dt>HTTP</dt>
       <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&dc=${encodeURIComponent(first)}`)}`} /></dd>
     </dl>
+    <details class="resolution" onToggle=${(/** @type {any} */ event) => explain(event.currentTarget.open)}>
+      <summary>How the name resolves</summary>
+      ${explains && html`<${Resolution} name=${name} />`}
+    </details>
     ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
     <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
     ${more}
@@ -78,10 +84,13 @@ const toneIn = (answer) => (answer?.data ? worst(answer.data.flatMap((/** @type 
 const reader = ({ Datacenter: dc, Follows: follows, AgoMs: ago }, i) =>
   html`${i > 0 && ', '}<${Link} key=${dc} to=${to.datacenter(dc)}>${dc}<//>${!follows && html` <span class="dim">${span(ago)} ago</span>`}`;
 
-/** What a `service-resolver` says of other datacenters. @param {any} resolver */
+/** The targets of a `service-resolver`'s failover. @param {any} resolver */
 function failover(resolver) {
-  const all = Object.values(resolver.Failover ?? {}).map((to) => [to.Service, to.Datacenters?.join(', then ')].filter(Boolean).join(' in '));
-  if (resolver.Redirect) return `it is ${resolver.Redirect.Service || 'the same'} in ${resolver.Redirect.Datacenter || 'this datacenter'} always`;
+  const name = (/** @type {any} */ to, /** @type {string | undefined} */ place) =>
+    [to.Service, to.ServiceSubset && `subset ${to.ServiceSubset}`, place].filter(Boolean).join(' in ');
+  const targets = (/** @type {any} */ rule) =>
+    [name(rule, rule.Datacenters?.join(', then ')), ...(rule.Targets ?? []).map((/** @type {any} */ to) => name(to, to.Datacenter ?? to.Peer))].filter(Boolean).join(', then ');
+  const all = Object.values(resolver.Failover).map(targets).filter(Boolean);
   return all.length ? `that of ${all.join('; ')}` : 'the nearest datacenter that has one';
 }
 

@@ -25,6 +25,16 @@ fn refused(error: &ConfigError) -> Status {
     Reason::Refused.status(error.to_string())
 }
 
+/// Removes the notes and the settings for proxies, which a caller without a token must not read.
+fn keep_routing_only(entry: &mut causeway_proto::config::Entry) {
+    let mut fields: serde_json::Map<_, _> = serde_json::from_str(&entry.other).unwrap_or_default();
+    fields.retain(|name, _| kinds::ROUTING_FIELDS.contains(&name.as_str()));
+    entry.other = match fields.is_empty() {
+        true => String::new(),
+        false => serde_json::Value::Object(fields).to_string(),
+    };
+}
+
 #[tonic::async_trait]
 impl<L: Log> Config for Service<L> {
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyReply>, Status> {
@@ -196,7 +206,7 @@ impl<L: Log> Service<L> {
                 .get_mut()
                 .entries
                 .iter_mut()
-                .for_each(|entry| entry.other.clear());
+                .for_each(keep_routing_only);
         }
 
         // Only the leader replicates from the primary.

@@ -348,9 +348,12 @@ impl<L: Log> Queries for Service<L> {
             node => node.to_owned(),
         };
         let mut reply = self.execute_here(&query, *limit, &near);
+        let conditions = query.service.clone();
         if reply.instances.is_empty() {
             reply = self.fail_over(&meta, left, query, *limit, reply).await;
         }
+        // The agent needs them to give the result a virtual address.
+        reply.query = conditions;
         Ok(self.answer(1).response(reply))
     }
 

@@ -32,6 +32,7 @@ mod operator;
 mod peering;
 mod reach;
 mod reference;
+mod resolve;
 mod rtt;
 mod services;
 mod snapshot;
@@ -153,6 +154,7 @@ pub static COMMANDS: &[&Command] = &[
     &reference::HTTP,
     &man::COMMAND,
     &membership::RELOAD,
+    &resolve::COMMAND,
     &rtt::COMMAND,
     &unsupported::RESOURCE,
     &services::DEREGISTER,

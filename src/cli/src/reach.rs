@@ -2,14 +2,18 @@
 //! reachable from this machine, and manages the firewall rule that redirects connections to the
 //! agent.
 
+mod listening;
+
 use std::io::Write;
+use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
 
-use causeway_agent::tunnel::address::{REDIRECT_PORT, network};
+use causeway_agent::tunnel::address::{REDIRECT_PORT, is_virtual, network};
 use causeway_api::documents::exports::TunnelHost;
+use causeway_util::network::{self, Network};
 
 use super::args::printable::cell;
-use super::args::{Command, FORMAT, Flag, Input, Rest, columns, flag, print_out};
+use super::args::{Command, FORMAT, Flag, Input, Rest, columns, fail, flag, print_out};
 use super::client;
 use super::federation::links;
 
@@ -33,7 +37,14 @@ pub static ENABLE: Command = Command {
     rest: Rest::Flags,
     about: "Set the firewall rule that leads connections to services of other datacenters to the agent",
     more: "Run it as root after each boot; needs nft. Without it, the agent listens at an address of its own for each service. With it, ports\nbelow 1024 work, and programs may listen at the same ports of all addresses (0.0.0.0). Agents notice it within seconds.",
-    flags: &[PRINT],
+    flags: &[
+        PRINT,
+        flag(
+            "except",
+            "NETWORK",
+            "Leave this address or network in 127.64.0.0/10 to the programs of this machine. May be given several times.",
+        ),
+    ],
     http: false,
     run: enable,
 };
@@ -51,22 +62,57 @@ pub static DISABLE: Command = Command {
 
 const TABLE: &str = "causeway_reach";
 
-fn rule() -> String {
+fn rule(excepted: &[Network]) -> String {
+    let exceptions: String = excepted
+        .iter()
+        .map(|network| format!("        ip daddr {} return\n", network.trunc()))
+        .collect();
     format!(
-        "table ip {TABLE} {{\n    chain output {{\n        type nat hook output priority -100; policy accept;\n        ip daddr {} meta l4proto tcp redirect to :{REDIRECT_PORT}\n    }}\n}}\n",
+        "table ip {TABLE} {{\n    chain output {{\n        type nat hook output priority -100; policy accept;\n{exceptions}        ip daddr {} meta l4proto tcp redirect to :{REDIRECT_PORT}\n    }}\n}}\n",
         network()
     )
 }
 
 fn enable(input: &Input) -> ExitCode {
+    let mut excepted = Vec::new();
+    for text in input.values("except") {
+        let parsed =
+            network::parse(text).or_else(|| text.parse::<IpAddr>().ok().map(Network::from));
+        match parsed.filter(|parsed| {
+            matches!(parsed.network(), IpAddr::V4(ip) if is_virtual(ip)) && parsed.prefix_len() > 10
+        }) {
+            Some(parsed) => excepted.push(parsed),
+            None => {
+                return fail(&format!(
+                    "-except {text:?} is not an address or a network within {}",
+                    network()
+                ));
+            }
+        }
+    }
     if input.bool("print") {
-        print_out(&rule());
+        print_out(&rule(&excepted));
         return ExitCode::SUCCESS;
+    }
+
+    let mut others = listening::of_other_programs();
+    others.retain(|address| {
+        !excepted
+            .iter()
+            .any(|network| network.contains(&IpAddr::V4(*address.ip())))
+    });
+    if let Some(first) = others.first() {
+        let addresses: Vec<String> = others.iter().map(ToString::to_string).collect();
+        return fail(&format!(
+            "The rule is not set, because it would cut off the programs that listen at {}. Leave their addresses out, as with -except {}",
+            addresses.join(", "),
+            first.ip()
+        ));
     }
     // Declared first, since deleting a missing table fails.
     apply(&format!(
         "table ip {TABLE}\ndelete table ip {TABLE}\n{}",
-        rule()
+        rule(&excepted)
     ))
 }
 
@@ -133,6 +179,10 @@ fn table(hosts: &[TunnelHost]) -> String {
     let mut reasons = String::new();
     for host in hosts {
         let name = match host.node.as_str() {
+            "" if !host.selection.is_empty() => format!(
+                "{}.service.{} ({})",
+                host.service, host.datacenter, host.selection
+            ),
             "" => format!("{}.service.{}", host.service, host.datacenter),
             node => format!("{node}.node.{}", host.datacenter),
         };

@@ -354,6 +354,7 @@ impl Queries for Service {
         };
         let answer = answer.decode(|body| self.0.parse::<QueryResult>(&body))?;
         Ok(answer.response(|found| query::ExecuteReply {
+            query: None,
             service: found.service,
             instances: all(found.nodes),
             dns_ttl: found.dns.ttl,

@@ -13,7 +13,7 @@ use causeway_agent::servers::Servers;
 use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META};
 use causeway_agent::tunnel::callers::CallerRules;
 use causeway_agent::tunnel::{
-    AdmissionParts, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
+    AdmissionParts, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
 };
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
@@ -187,7 +187,9 @@ pub(super) async fn start(
         stop.clone(),
     );
 
+    let files = FileBudget::new(super::process_limits::tunnel_files());
     let parts = TunnelServerParts {
+        files: files.clone(),
         node: plan.node_name.clone(),
         views: views.clone(),
         servers: local_channel.clone(),
@@ -229,6 +231,8 @@ pub(super) async fn start(
         &plan.datacenter,
     );
     let parts = TunnelParts {
+        failover: failover.clone(),
+        files,
         views: views.clone(),
         channel: channel.clone(),
         gateways: tunnel::with_token(gateways, acl.clone()),

@@ -4,10 +4,20 @@
 /// close every number up to it.
 const MAX_OPEN_FILES: u64 = 65_536;
 
-/// Maximum connections for a listener of HTTP or RPC: a quarter of the allowed open files, to leave
-/// some for the other listener, DNS, gossip and the disk. First raises the soft limit as far as
-/// permitted (systemd starts services with 1024 and permits more). `max`: upper bound.
+/// Maximum connections for a listener of HTTP or RPC: a quarter of the allowed open files. With the
+/// tunnel's share, that leaves an eighth for DNS, gossip and the disk. `max`: upper bound.
 pub fn max_connections(max: usize) -> usize {
+    (open_files() / 4).clamp(64, max)
+}
+
+/// The open files that connections to and from other datacenters may use.
+pub(crate) fn tunnel_files() -> usize {
+    open_files() / 8 * 3
+}
+
+/// The allowed number of open files. First raises the soft limit as far as permitted (systemd
+/// starts services with 1024 and permits more).
+fn open_files() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let found = getrlimit(Resource::Nofile);
     let desired = found
@@ -26,7 +36,7 @@ pub fn max_connections(max: usize) -> usize {
     {
         files = desired;
     }
-    usize::try_from(files / 4).unwrap_or(max).clamp(64, max)
+    usize::try_from(files).unwrap_or(usize::MAX)
 }
 
 /// Disables core dumps, which would expose tokens and keys. To get one, raise the limit:

@@ -95,6 +95,9 @@ pub struct TunnelHost {
     pub service: String,
     /// The name of the node; empty for a service.
     pub node: String,
+    /// The tags, filters and subset that select among the instances; empty for a plain name.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub selection: String,
     /// Its virtual address.
     pub address: String,
     /// TCP ports with a listener.

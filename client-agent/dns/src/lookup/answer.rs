@@ -1,18 +1,18 @@
 //! Builds the records of a response from views. Randomness and time are arguments.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use causeway_agent::resolver::Matcher;
 use causeway_agent::sync::VERSION_META;
-use causeway_agent::tunnel::host::Kind;
-use causeway_agent::tunnel::{Addressing, Tunnel, UnknownTarget};
+use causeway_agent::tunnel::{Addressing, Tunnel};
 use causeway_agent::views::{NodeView, ServiceView, ViewError};
-use causeway_api::service_ports;
 use causeway_api::wan_address::{node_address, service_address};
 use causeway_proto::catalog::{Node, Service, ServiceHealth};
 use causeway_proto::name::is_dns;
 use causeway_proto::query::ExecuteReply;
+use causeway_proto::selector::{Selector, named_port};
 use causeway_util::duration;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
@@ -29,6 +29,9 @@ use crate::message::reply::{Reply, Style, ede};
 const MAX_ADDRESSES: usize = 4096;
 /// Maximum number of SRV records in a response, before it is truncated to the message size.
 const MAX_SRV_RECORDS: usize = 1024;
+
+/// Maximum length of the reason in a response, which must fit into 512 bytes with the question.
+const MAX_REASON_BYTES: usize = 200;
 
 /// Configuration and values derived from it.
 #[derive(Debug, Clone)]
@@ -106,25 +109,6 @@ impl Setup {
             soa.min_ttl,
         );
         Record::from_rdata(self.apex(&context.owner), soa.min_ttl, RData::SOA(data))
-    }
-
-    /// Virtual address of a service or node of another datacenter, if there is one. Only for
-    /// clients on this machine.
-    fn virtual_address(
-        &self,
-        context: &QueryContext,
-        dc: &str,
-        kind: Kind,
-        name: &str,
-    ) -> Option<Ipv4Addr> {
-        let tunnel = self
-            .tunnel
-            .as_ref()
-            .filter(|_| context.local && dc != self.config.datacenter)?;
-        match tunnel.cached_addressing(dc, kind, name)? {
-            Addressing::Virtual(address) => Some(address),
-            Addressing::Direct => None,
-        }
     }
 
     /// Whether addresses of this datacenter are replaced by their `wan` ones.
@@ -222,6 +206,20 @@ pub fn failed(setup: &Setup, context: &QueryContext, error: &ViewError) -> Reply
     }
 }
 
+/// The name cannot be answered, for a reason that an operator has to remove. Clients would cache
+/// NXDOMAIN.
+pub fn unavailable(reason: &impl ToString) -> Reply {
+    let mut ede_text = reason.to_string();
+    while ede_text.len() > MAX_REASON_BYTES {
+        ede_text.pop();
+    }
+    Reply {
+        ede: Some(ede::OTHER),
+        ede_text,
+        ..Reply::empty(ResponseCode::ServFail)
+    }
+}
+
 /// The name belongs to another zone, and there are no upstream resolvers.
 pub fn refused() -> Reply {
     Reply {
@@ -298,10 +296,10 @@ pub fn ns(
         .domains
         .domain(&context.owner)
         .unwrap_or_else(|| setup.domain.clone());
-    let mut up: Vec<_> = servers
-        .instances
-        .iter()
-        .filter(|i| status(i) != Status::Critical)
+    let healthy = Matcher::default();
+    let mut up: Vec<_> = healthy
+        .select(dc, servers)
+        .map(|server| server.instance)
         .collect();
     up.shuffle(rng);
     let mut reply = Reply::empty(ResponseCode::NoError);
@@ -328,7 +326,13 @@ pub fn ns(
 }
 
 /// Records of a node.
-pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) -> Reply {
+pub fn node(
+    setup: &Setup,
+    context: &QueryContext,
+    dc: &str,
+    view: &NodeView,
+    addressing: &Addressing,
+) -> Reply {
     let Some(node) = &view.node else {
         return missing(setup, context);
     };
@@ -339,9 +343,11 @@ pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) ->
     }
 
     let is_requested = |t: RecordType| context.qtype == t || context.qtype == RecordType::ANY;
-    let found = match setup.virtual_address(context, dc, Kind::Node, &node.name.to_lowercase()) {
-        Some(address) => Addr::Ip(address.into()),
-        None => parse_address(node_address(node, setup.translates(dc))),
+    let found = match addressing {
+        Addressing::Virtual(address) => Addr::Ip((*address).into()),
+        Addressing::Direct => parse_address(node_address(node, setup.translates(dc))),
+        Addressing::Unavailable(_) if context.qtype == RecordType::TXT => Addr::Nowhere,
+        Addressing::Unavailable(reason) => return unavailable(reason),
     };
     match found {
         Addr::Ip(ip) if is_requested(kind(ip)) => {
@@ -380,8 +386,10 @@ pub fn node(setup: &Setup, context: &QueryContext, dc: &str, view: &NodeView) ->
 pub struct ServiceLookup<'a> {
     /// Name, in lower case.
     pub name: &'a str,
-    /// Required tag, in lower case.
-    pub tag: Option<&'a str>,
+    /// The conditions on its instances.
+    pub matcher: &'a Matcher,
+    /// The addresses to give.
+    pub addressing: &'a Addressing,
     /// Datacenter.
     pub dc: &'a str,
     /// Whether TXT queries return the datacenter, because failover chose it.
@@ -391,13 +399,16 @@ pub struct ServiceLookup<'a> {
 impl ServiceLookup<'_> {
     /// The port that the tag names, if any.
     fn named_port(&self, service: &Service) -> Option<i32> {
-        service_ports::port_for_tag(service, self.tag?)
+        named_port(service, &self.matcher.selector().port_name)
     }
 
     fn port(&self, service: &Service) -> i32 {
         self.named_port(service).unwrap_or(service.port)
     }
 }
+
+/// A selected instance with its place in the view and its weight.
+type Numbered<'a> = (usize, &'a ServiceHealth, u16);
 
 /// Records of a service. `first`: index of the instance that comes first; `None`: random.
 pub fn service(
@@ -409,14 +420,9 @@ pub fn service(
     rng: &mut impl RngExt,
 ) -> Reply {
     let config = &setup.config;
-    let mut instances: Vec<(usize, &ServiceHealth, Status)> = view
-        .instances
-        .iter()
-        .filter(|i| of.tag.is_none_or(|tag| has_tag(i, tag)))
-        .map(|i| (&**i, status(i)))
-        .filter(|(_, s)| *s == Status::Passing || (*s == Status::Warning && !config.only_passing))
-        .enumerate()
-        .map(|(n, (i, s))| (n, i, s))
+    let selected = of.matcher.select(of.dc, view).enumerate();
+    let mut instances: Vec<Numbered<'_>> = selected
+        .map(|(n, one)| (n, &**one.instance, one.weight))
         .collect();
     if instances.is_empty() {
         return if is_above_others(of, view) {
@@ -440,8 +446,9 @@ pub fn service(
         reply.answers.extend(text.map(record));
         return reply;
     }
-    if let Some(address) = setup.virtual_address(context, of.dc, Kind::Service, of.name) {
-        return at_address(setup, context, of, address, &instances);
+    let ttl = config.ttl_of(of.name);
+    if let Some(reply) = through_tunnel(setup, context, of, &instances, ttl) {
+        return reply;
     }
 
     instances.shuffle(rng);
@@ -457,15 +464,32 @@ pub fn service(
     }
 }
 
-/// Records of a service with a virtual address, which serves all instances.
+/// Records of a selection with a virtual address, which serves all its instances. `None`: it keeps
+/// the addresses of the catalog.
+fn through_tunnel(
+    setup: &Setup,
+    context: &QueryContext,
+    of: ServiceLookup<'_>,
+    instances: &[Numbered<'_>],
+    ttl: u32,
+) -> Option<Reply> {
+    match of.addressing {
+        Addressing::Direct => None,
+        Addressing::Virtual(address) => {
+            Some(at_address(setup, context, of, *address, instances, ttl))
+        }
+        Addressing::Unavailable(reason) => Some(unavailable(reason)),
+    }
+}
+
 fn at_address(
     setup: &Setup,
     context: &QueryContext,
     of: ServiceLookup<'_>,
     address: Ipv4Addr,
-    instances: &[(usize, &ServiceHealth, Status)],
+    instances: &[Numbered<'_>],
+    ttl: u32,
 ) -> Reply {
-    let ttl = setup.config.ttl_of(of.name);
     let mut reply = Reply::empty(ResponseCode::NoError);
     let record = RData::A(A(address));
     match context.qtype {
@@ -478,11 +502,24 @@ fn at_address(
             let Some(target) = setup.addr_name(address.into(), of.dc) else {
                 return no_data(setup, context);
             };
-            let ports = instances
-                .iter()
-                .filter_map(|(_, i, _)| u16::try_from(of.port(i.service.as_ref()?)).ok());
-            for port in ports.filter(|port| *port > 0).collect::<BTreeSet<u16>>() {
-                let data = RData::SRV(SRV::new(1, 1, port, target.clone()));
+            // A port has the weight of all instances behind it.
+            let mut weights = BTreeMap::<u16, u32>::new();
+            for (_, instance, weight) in instances {
+                let port = instance
+                    .service
+                    .as_ref()
+                    .and_then(|service| u16::try_from(of.port(service)).ok());
+                if let Some(port) = port.filter(|port| *port > 0) {
+                    *weights.entry(port).or_default() += u32::from(*weight);
+                }
+            }
+            let divisor = weights
+                .values()
+                .max()
+                .map_or(1, |max| max.div_ceil(u16::MAX.into()).max(1));
+            for (port, weight) in weights {
+                let weight = u16::try_from(weight.div_ceil(divisor)).unwrap_or(u16::MAX);
+                let data = RData::SRV(SRV::new(1, weight, port, target.clone()));
                 reply
                     .answers
                     .push(Record::from_rdata(context.owner.clone(), ttl, data));
@@ -496,23 +533,17 @@ fn at_address(
     reply
 }
 
-/// Records of a `.virtual.` name. `None`: the service cannot be connected to. If the datacenter
-/// does not tell, the response is SERVFAIL, since clients would cache NXDOMAIN.
+/// Records of a `.virtual.` name, which exists only if the service can be connected to.
 pub fn at_virtual_name(
     setup: &Setup,
     context: &QueryContext,
     service: &str,
-    address: Result<Option<Ipv4Addr>, UnknownTarget>,
+    addressing: &Addressing,
 ) -> Reply {
-    let address = match address {
-        Ok(Some(address)) => address,
-        Ok(None) => return missing(setup, context),
-        Err(UnknownTarget) => {
-            return Reply {
-                ede: Some(ede::NO_REACHABLE_AUTHORITY),
-                ..Reply::empty(ResponseCode::ServFail)
-            };
-        }
+    let address = match addressing {
+        Addressing::Virtual(address) => *address,
+        Addressing::Direct => return missing(setup, context),
+        Addressing::Unavailable(reason) => return unavailable(reason),
     };
     if !matches!(context.qtype, RecordType::A | RecordType::ANY) {
         return no_data(setup, context);
@@ -531,8 +562,9 @@ pub fn at_virtual_name(
 /// Whether other names exist below this one although the service or tag does not: `_tcp.service` is
 /// above the names of RFC 2782, and `ary.web.service` above those of the tag `prim.ary`.
 fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
-    let Some(tag) = of.tag else {
-        return of.name.starts_with('_');
+    let selector = of.matcher.selector();
+    let Some(tag) = selector.tags.first().map(String::as_str) else {
+        return selector.port_name.is_empty() && of.name.starts_with('_');
     };
     let has_suffix = |full: &String| {
         full.to_lowercase()
@@ -547,7 +579,12 @@ fn is_above_others(of: ServiceLookup<'_>, view: &ServiceView) -> bool {
 
 /// Result of a prepared query: all instances in its order, with its TTL. If it is empty because a
 /// datacenter was unreachable, that does not prove that the name does not exist.
-pub fn prepared(setup: &Setup, context: &QueryContext, found: &ExecuteReply) -> Reply {
+pub fn prepared(
+    setup: &Setup,
+    context: &QueryContext,
+    found: &ExecuteReply,
+    addressing: &Addressing,
+) -> Reply {
     if found.instances.is_empty() {
         if found.unreachable {
             return Reply {
@@ -557,16 +594,24 @@ pub fn prepared(setup: &Setup, context: &QueryContext, found: &ExecuteReply) -> 
         }
         return missing(setup, context);
     }
-    let instances: Vec<_> = found
-        .instances
-        .iter()
-        .enumerate()
-        .map(|(n, i)| (n, i, status(i)))
+    let selector = found.query.as_ref().map(Selector::from).unwrap_or_default();
+    let weight = |instance: &ServiceHealth| {
+        let service = instance.service.as_ref()?;
+        // A server of an earlier release does not say which checks its query ignores.
+        let by_health = selector.check_health(service, &instance.checks);
+        by_health
+            .or_else(|_| selector.check_health(service, []))
+            .ok()
+    };
+    let instances = found.instances.iter().enumerate();
+    let instances: Vec<_> = instances
+        .map(|(n, instance)| (n, instance, weight(instance).unwrap_or(1)))
         .collect();
     let name = found.service.to_lowercase();
     let of = ServiceLookup {
         name: &name,
-        tag: None,
+        matcher: &Matcher::default(),
+        addressing,
         dc: &found.datacenter,
         reports_datacenter: false,
     };
@@ -574,6 +619,10 @@ pub fn prepared(setup: &Setup, context: &QueryContext, found: &ExecuteReply) -> 
         .ok()
         .map(|ttl| u32::try_from(ttl.as_secs()).unwrap_or(u32::MAX));
     let ttl = ttl.filter(|_| !found.dns_ttl.is_empty());
+    let virtual_ttl = ttl.unwrap_or_else(|| setup.config.ttl_of(&name));
+    if let Some(reply) = through_tunnel(setup, context, of, &instances, virtual_ttl) {
+        return reply;
+    }
     if context.qtype == RecordType::SRV {
         srv(setup, context, of, &instances, ttl)
     } else {
@@ -586,7 +635,7 @@ fn addresses(
     setup: &Setup,
     context: &QueryContext,
     of: ServiceLookup<'_>,
-    instances: &[(usize, &ServiceHealth, Status)],
+    instances: &[Numbered<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
@@ -656,7 +705,7 @@ fn srv(
     setup: &Setup,
     context: &QueryContext,
     of: ServiceLookup<'_>,
-    instances: &[(usize, &ServiceHealth, Status)],
+    instances: &[Numbered<'_>],
     ttl: Option<u32>,
 ) -> Reply {
     let config = &setup.config;
@@ -670,7 +719,7 @@ fn srv(
     let mut seen = HashSet::new();
     let mut glued = HashSet::new();
 
-    for (_, instance, status) in instances {
+    for (_, instance, weight) in instances {
         let (Some(service), Some(node)) = (&instance.service, &instance.node) else {
             continue;
         };
@@ -707,12 +756,7 @@ fn srv(
 
         let at = reply.answers.len();
         let port = u16::try_from(port).unwrap_or(0);
-        let data = SRV::new(
-            1,
-            weight(service.weights.as_ref(), *status),
-            port,
-            target.clone(),
-        );
+        let data = SRV::new(1, *weight, port, target.clone());
         reply.answers.push(Record::from_rdata(
             context.owner.clone(),
             ttl,
@@ -747,38 +791,6 @@ fn srv(
     } else {
         reply
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Status {
-    Passing,
-    Warning,
-    Critical,
-}
-
-fn status(instance: &ServiceHealth) -> Status {
-    let worst = instance.checks.iter().map(|c| match c.status.as_str() {
-        "passing" => Status::Passing,
-        "warning" => Status::Warning,
-        _ => Status::Critical,
-    });
-    worst.max().unwrap_or(Status::Passing)
-}
-
-fn has_tag(instance: &ServiceHealth, tag: &str) -> bool {
-    instance
-        .service
-        .as_ref()
-        .is_some_and(|service| service_ports::matches_tag(service, tag))
-}
-
-fn weight(weights: Option<&causeway_proto::catalog::Weights>, status: Status) -> u16 {
-    let weight = match (weights, status) {
-        (None, _) => 1,
-        (Some(w), Status::Warning) => w.warning,
-        (Some(w), _) => w.passing,
-    };
-    u16::try_from(weight.clamp(0, i32::from(u16::MAX))).unwrap_or(1)
 }
 
 enum Addr {

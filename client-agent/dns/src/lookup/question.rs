@@ -108,6 +108,12 @@ pub const FORMS: &[Form] = &[
         "The port of that name, of a service that has several.",
     ),
     form(
+        "<subset>.subset.<service>.service[.<datacenter>[.dc]].<domain>",
+        "v1.subset.web.service.consul.",
+        ADDRESSES,
+        "The instances in a subset of the service's `service-resolver`. Without a subset of that name, the labels are a tag.",
+    ),
+    form(
         "_<service>._<tag>[.service][.<datacenter>[.dc]].<domain>",
         "_web._tcp.service.consul.",
         ADDRESSES,

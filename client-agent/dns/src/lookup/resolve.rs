@@ -3,17 +3,15 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use causeway_agent::failover::{Failover, FailoverQuery, Guard, Selection};
-use causeway_agent::tunnel::Tunnel;
-use causeway_agent::tunnel::host::{Host, Kind};
-use causeway_agent::views::{
-    LiveValue, Lookup, NodeView, ServiceView, ViewError, ViewVersion, Views,
-};
+use causeway_agent::failover::{Failover, Guard, Selection};
+use causeway_agent::tunnel::Addressing;
+use causeway_agent::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
 use rand::RngExt;
 
+use super::addressing::{self, Remote, ServiceName};
 use super::answer::{self, QueryContext, ServiceLookup, Setup};
 use super::chain::Chain;
 use super::question::{Question, parse};
@@ -170,115 +168,109 @@ fn from_live<T>(
     ImmediateReply { reply, source }
 }
 
-/// Input for failover; `None`: the question names a datacenter.
-fn failover_query<'a>(
-    setup: &Setup,
-    name: &'a str,
-    tags: &'a [String],
-    dc: Option<&str>,
-) -> Option<FailoverQuery<'a>> {
-    let any = dc == Some(ANY);
-    (any || dc.is_none()).then_some(FailoverQuery {
-        name,
-        tags,
-        strict: setup.config.only_passing,
-        any,
-    })
-}
-
-/// The service, with the datacenter to ask.
-fn lookup<'a>(
-    setup: &'a Setup,
-    question: &'a Question,
-    selection: Option<&'a Selection>,
-) -> Option<ServiceLookup<'a>> {
-    let Question::Service {
-        name,
-        tag,
-        dc: named,
-    } = question
-    else {
-        return None;
-    };
-    let selected = selection.and_then(|selection| selection.datacenter.as_deref());
-    let named = named.as_deref().filter(|_| selection.is_none());
-    let reports_datacenter = selection.is_some_and(|selection| selection.change_count.is_some());
-    Some(ServiceLookup {
-        name,
-        tag: tag.as_deref(),
-        dc: dc(setup, selected.or(named)),
-        reports_datacenter,
-    })
-}
-
-/// The tunnel to other datacenters, if the client runs on this machine and the name exists there.
-fn tunnel_to<'a, T>(
-    setup: &'a Setup,
-    context: &QueryContext,
-    dc: &str,
-    found: &LookupResult<T>,
-    exists: impl Fn(&T) -> bool,
-) -> Option<&'a Tunnel> {
-    let any = found.as_ref().is_ok_and(|live| exists(&live.value));
-    setup
-        .tunnel
-        .as_ref()
-        .filter(|_| context.local && any && dc != setup.config.datacenter)
-}
-
-fn has_instances(view: &ServiceView) -> bool {
-    !view.instances.is_empty()
-}
-
-fn node_exists(view: &NodeView) -> bool {
-    view.node.is_some()
-}
-
-/// Version of the addressing that a reply depends on.
-fn addressing_version(tunnel: Option<&Tunnel>) -> Option<(std::sync::Arc<ViewVersion>, u64)> {
-    tunnel.map(|tunnel| {
-        (
-            tunnel.view_version().clone(),
-            tunnel.view_version().version(),
-        )
-    })
-}
-
 /// Makes the reply for a service. `first`: see [`answer::service`].
 fn service(
     setup: &Setup,
     context: &QueryContext,
-    of: ServiceLookup<'_>,
-    found: LookupResult<ServiceView>,
+    (selection, addressing): (&Selection, &Addressing),
+    live: LiveValue<ServiceView>,
     now: Instant,
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> ImmediateReply {
-    match found {
-        Ok(live) => {
-            let orders = live.value.instances.len();
-            from_live(setup, live, now, orders, |view| {
-                answer::service(setup, context, of, view, first, rng)
-            })
-        }
-        Err(error) => answer::failed(setup, context, &error).into(),
-    }
+    let of = ServiceLookup {
+        name: &selection.plan.request.service,
+        matcher: &selection.target.matcher,
+        addressing,
+        dc: &selection.target.id.datacenter,
+        reports_datacenter: selection.change_count.is_some(),
+    };
+    let orders = live.value.instances.len();
+    from_live(setup, live, now, orders, |view| {
+        answer::service(setup, context, of, view, first, rng)
+    })
 }
 
-/// Makes the reply for a node.
-fn node(
+/// Makes the reply for a service from memory; `None`: the query must wait.
+fn cached_service(
     setup: &Setup,
+    views: &Views,
+    selection: Selection,
     context: &QueryContext,
-    dc: &str,
-    found: LookupResult<NodeView>,
     now: Instant,
-) -> ImmediateReply {
-    match found {
-        Ok(live) => from_live(setup, live, now, 1, |view| {
-            answer::node(setup, context, dc, view)
-        }),
-        Err(error) => answer::failed(setup, context, &error).into(),
-    }
+    first: Option<usize>,
+    rng: &mut impl RngExt,
+) -> Option<ImmediateReply> {
+    let id = &selection.target.id;
+    let live = match in_memory(views.cached_service(&id.datacenter, &id.service))? {
+        Ok(live) => live,
+        Err(error) => return Some(answer::failed(setup, context, &error).into()),
+    };
+    let remote = Remote::service(setup, context, &selection, &live, now);
+    let version = remote.as_ref().map(Remote::version);
+    let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
+
+    let mut ready = service(
+        setup,
+        context,
+        (&selection, &addressing),
+        live,
+        now,
+        first,
+        rng,
+    );
+    // Without a guard, the answer must not be cached.
+    let source = ready.source.filter(|_| selection.guard.is_some());
+    ready.source = source.map(|source| Source {
+        addressing: version,
+        guard: selection.guard,
+        ..source
+    });
+    Some(ready)
+}
+
+/// Makes the reply for a node from memory; `None`: the query must wait.
+fn cached_node(
+    setup: &Setup,
+    views: &Views,
+    context: &QueryContext,
+    (dc, name): (&str, &str),
+    now: Instant,
+) -> Option<ImmediateReply> {
+    let live = match in_memory(views.cached_node(dc, name))? {
+        Ok(live) => live,
+        Err(error) => return Some(answer::failed(setup, context, &error).into()),
+    };
+    let remote = Remote::node(setup, context, dc, &live, now);
+    let version = remote.as_ref().map(Remote::version);
+    let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
+
+    let mut ready = from_live(setup, live, now, 1, |view| {
+        answer::node(setup, context, dc, view, &addressing)
+    });
+    ready.source = ready.source.map(|source| Source {
+        addressing: version,
+        ..source
+    });
+    Some(ready)
+}
+
+/// Waits for the target of a name and for its view. The error is the reply.
+async fn live_target(
+    setup: &Setup,
+    (views, failover): (&Views, Option<&Failover>),
+    context: &QueryContext,
+    name: ServiceName<'_>,
+    deadline: Instant,
+) -> Result<(Selection, LiveValue<ServiceView>), Reply> {
+    let selection = name.select(setup, failover, deadline).await;
+    let selection = selection.map_err(|error| answer::unavailable(&error))?;
+    let id = &selection.target.id;
+    let live = views
+        .live_service(&id.datacenter, &id.service, deadline)
+        .await;
+    let live = live.map_err(|error| answer::failed(setup, context, &error))?;
+    Ok((selection, live))
 }
 
 /// Makes the reply for the zone. Without a view of the servers, only the SOA record is available.
@@ -339,61 +331,26 @@ fn cached_step(
     }
 
     let ready = match &question {
-        Question::Service {
-            name,
-            tag,
-            dc: in_dc,
-        } => {
-            let request = failover.and_then(|f| {
-                Some((
-                    f,
-                    failover_query(setup, name, tag.as_slice(), in_dc.as_deref())?,
-                ))
-            });
-            let selection = match request {
-                None => None,
-                Some((failover, request)) => Some(failover.cached_selection(request, now)?),
+        Question::Service { name, tag, dc } => {
+            let name = ServiceName {
+                service: name,
+                tag: tag.as_deref(),
+                datacenter: dc.as_deref(),
             };
-            let of = lookup(setup, &question, selection.as_ref())?;
-            let found = in_memory(views.cached_service(of.dc, name))?;
-            let tunnel = tunnel_to(setup, context, of.dc, &found, has_instances);
-            let addressing = addressing_version(tunnel);
-            if tunnel.is_some_and(|tunnel| {
-                tunnel
-                    .cached_addressing(of.dc, Kind::Service, name)
-                    .is_none()
-            }) {
-                return None;
+            match name.cached_selection(setup, failover, now) {
+                Ok(selection) => {
+                    cached_service(setup, views, selection?, context, now, first, rng)?
+                }
+                Err(error) => answer::unavailable(&error).into(),
             }
-            let mut ready = service(setup, context, of, found, now, first, rng);
-            ready.source = ready.source.map(|source| Source {
-                addressing,
-                ..source
-            });
-            match selection.map(|selection| selection.guard) {
-                // Not cacheable.
-                Some(None) => ready.source = None,
-                Some(guard) => ready.source = ready.source.map(|source| Source { guard, ..source }),
-                None => {}
-            }
-            ready
         }
-        Question::Node { name, dc: in_dc } => {
-            let dc = dc(setup, in_dc.as_deref());
-            let found = in_memory(views.cached_node(dc, name))?;
-            let tunnel = tunnel_to(setup, context, dc, &found, node_exists);
-            let addressing = addressing_version(tunnel);
-            if tunnel.is_some_and(|tunnel| tunnel.cached_addressing(dc, Kind::Node, name).is_none())
-            {
-                return None;
-            }
-            let mut ready = node(setup, context, dc, found, now);
-            ready.source = ready.source.map(|source| Source {
-                addressing,
-                ..source
-            });
-            ready
-        }
+        Question::Node { name, dc: in_dc } => cached_node(
+            setup,
+            views,
+            context,
+            (dc(setup, in_dc.as_deref()), name),
+            now,
+        )?,
         Question::Soa | Question::Ns => {
             let servers =
                 in_memory(views.cached_service(&setup.config.datacenter, SERVERS_SERVICE))?;
@@ -509,36 +466,24 @@ async fn resolve_step(
 
     let failed = |error: ViewError| answer::failed(setup, context, &error);
     match &question {
-        Question::Service {
-            name,
-            tag,
-            dc: in_dc,
-        } => {
-            let request = failover.and_then(|f| {
-                Some((
-                    f,
-                    failover_query(setup, name, tag.as_slice(), in_dc.as_deref())?,
-                ))
-            });
-            let selection = match request {
-                None => None,
-                Some((failover, request)) => Some(failover.decide(request, deadline).await),
+        Question::Service { name, tag, dc } => {
+            let name = ServiceName {
+                service: name,
+                tag: tag.as_deref(),
+                datacenter: dc.as_deref(),
             };
-            let Some(of) = lookup(setup, &question, selection.as_ref()) else {
-                return answer::missing(setup, context);
-            };
-            let found = views.live_service(of.dc, name, deadline).await;
-            if let Some(tunnel) = tunnel_to(setup, context, of.dc, &found, has_instances) {
-                // The reply looks up the result.
-                let _ = tunnel
-                    .decide(&Host::new(of.dc, Kind::Service, name), deadline)
-                    .await;
-            }
+            let (selection, live) =
+                match live_target(setup, (views, failover), context, name, deadline).await {
+                    Ok(found) => found,
+                    Err(reply) => return reply,
+                };
+            let remote = Remote::service(setup, context, &selection, &live, clock());
+            let addressing = Remote::decide(remote, deadline).await;
             service(
                 setup,
                 context,
-                of,
-                found,
+                (&selection, &addressing),
+                live,
                 clock(),
                 None,
                 &mut rng(context, clock()),
@@ -547,13 +492,16 @@ async fn resolve_step(
         }
         Question::Node { name, dc: in_dc } => {
             let dc = dc(setup, in_dc.as_deref());
-            let found = views.live_node(dc, name, deadline).await;
-            if let Some(tunnel) = tunnel_to(setup, context, dc, &found, node_exists) {
-                let _ = tunnel
-                    .decide(&Host::new(dc, Kind::Node, name), deadline)
-                    .await;
-            }
-            node(setup, context, dc, found, clock()).reply
+            let live = match views.live_node(dc, name, deadline).await {
+                Ok(live) => live,
+                Err(error) => return failed(error),
+            };
+            let addressing =
+                Remote::decide(Remote::node(setup, context, dc, &live, clock()), deadline).await;
+            from_live(setup, live, clock(), 1, |view| {
+                answer::node(setup, context, dc, view, &addressing)
+            })
+            .reply
         }
         Question::Soa | Question::Ns => {
             let servers = views
@@ -569,25 +517,23 @@ async fn resolve_step(
             )
             .reply
         }
-        Question::Virtual { name, dc } => {
-            let found = views.live_service(dc, name, deadline).await;
-            let address = match tunnel_to(setup, context, dc, &found, has_instances) {
-                Some(tunnel) => {
-                    tunnel
-                        .virtual_address(&Host::new(dc, Kind::Service, name), deadline)
-                        .await
-                }
-                None => Ok(None),
+        Question::Virtual { name: service, dc } => {
+            let name = ServiceName {
+                service,
+                tag: None,
+                datacenter: Some(dc),
             };
-            match found {
-                Ok(live) => {
-                    from_live(setup, live, clock(), 1, |_| {
-                        answer::at_virtual_name(setup, context, name, address)
-                    })
-                    .reply
-                }
-                Err(error) => failed(error),
-            }
+            let (selection, live) =
+                match live_target(setup, (views, failover), context, name, deadline).await {
+                    Ok(found) => found,
+                    Err(reply) => return reply,
+                };
+            let remote = Remote::service(setup, context, &selection, &live, clock());
+            let addressing = Remote::decide_virtual(remote, deadline).await;
+            from_live(setup, live, clock(), 1, |_| {
+                answer::at_virtual_name(setup, context, service, &addressing)
+            })
+            .reply
         }
         Question::Query { name, dc: in_dc } => {
             let in_dc = in_dc.as_deref().filter(|dc| *dc != setup.config.datacenter);
@@ -601,10 +547,13 @@ async fn resolve_step(
                 )
                 .await
             {
-                Ok(Some(reply)) => Reply {
-                    by_client: !reply.instances.is_empty(),
-                    ..answer::prepared(setup, context, &reply)
-                },
+                Ok(Some(result)) => {
+                    let addressing = addressing::of_query(setup, context, &result, deadline).await;
+                    Reply {
+                        by_client: !result.instances.is_empty(),
+                        ..answer::prepared(setup, context, &result, &addressing)
+                    }
+                }
                 Ok(None) => answer::missing(setup, context),
                 Err(error) => failed(error),
             }

@@ -11,6 +11,8 @@ use super::wire::{Section, Writer};
 
 /// Extended DNS errors (RFC 8914) in responses of this agent.
 pub mod ede {
+    /// The text has the reason.
+    pub const OTHER: u16 = 0;
     /// The data may be out of date.
     pub const STALE_ANSWER: u16 = 3;
     /// The token does not allow access.
@@ -22,6 +24,12 @@ pub mod ede {
 
     /// Each with its name in RFC 8914, its response code and its meaning, for the reference page.
     pub const ALL: &[(u16, &str, &str, &str)] = &[
+        (
+            OTHER,
+            "Other Error",
+            "SERVFAIL",
+            "The name needs a virtual address that the agent cannot give, or its `service-resolver` leads nowhere. The text says why.",
+        ),
         (
             STALE_ANSWER,
             "Stale Answer",

@@ -122,7 +122,8 @@ impl Handler<'_> {
             udp: is_udp.then(|| header.max_udp_bytes()),
             edns: header.edns.is_some(),
             unix: self.unix,
-            local: uses_virtual_addresses(self.setup, request.src()),
+            local: uses_virtual_addresses(self.setup, request.src())
+                && !is_for_another_machine(&header),
             from: Some(header.client().unwrap_or(request.src().ip()).to_canonical()),
             dnssec: Dnssec {
                 ok: header.edns.as_ref().is_some_and(|edns| edns.dnssec_ok),
@@ -155,6 +156,12 @@ pub(crate) fn parse(
 /// runs on this machine.
 pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool {
     setup.tunnel.is_some() && client.ip().to_canonical().is_loopback()
+}
+
+/// Whether a resolver forwards the query for a client elsewhere. A subnet of length 0 names nobody.
+fn is_for_another_machine(header: &RequestHeader) -> bool {
+    let client = header.client().map(|ip| ip.to_canonical());
+    client.is_some_and(|ip| !ip.is_loopback() && !ip.is_unspecified())
 }
 
 /// The error for a query that is refused before any lookup.

@@ -201,6 +201,8 @@ mod tests {
             node: "s1".into(),
             routed: Vec::new(),
             names_file: None,
+            failover: causeway_agent::failover::fake::stage().failover,
+            files: causeway_agent::tunnel::FileBudget::new(100),
             local_ports: Arc::new(LocalPorts::new),
         };
         context.tunnel = Some(Tunnel::start(parts, stop.clone()));

@@ -11,7 +11,7 @@ use crate::message::methods::{
 use crate::message::params::Params;
 use crate::message::reply::Reply;
 use crate::message::{access, params};
-use crate::v1::internal::{link_status, reach, ui};
+use crate::v1::internal::{link_status, reach, resolve, ui};
 use crate::v1::operator::{autopilot, keyring, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
@@ -391,7 +391,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/health/connect/", GET, Right::Known, later!(mesh::nothing), "Service mesh: no proxies.").params(&["dc", "filter", "near", "node-meta", "passing", "tag"]).spaced().read(),
     row("/v1/health/ingress/", GET, Right::Known, later!(mesh::nothing), "Service mesh: no gateways.").params(&["dc", "filter", "near", "node-meta", "passing", "tag"]).spaced().read(),
     row("/v1/health/node/", GET, Right::Servers, later!(health::node), "Checks of a node.").params(&["dc", "filter"]).spaced().read(),
-    row("/v1/health/service/", GET, Right::Servers, later!(health::service), "Instances of a service with their checks. Where a `service-resolver` says so and none is healthy here, those of another datacenter.").params(&["dc", "tag", "near", "node-meta", "passing", "filter"]).spaced().read(),
+    row("/v1/health/service/", GET, Right::Servers, later!(health::service), "Instances of a service with their checks. The service's `service-resolver` applies: its redirect, its default subset or the one in `subset`, and its failover. `subset=*` ignores that entry.").params(&["dc", "subset", "tag", "near", "node-meta", "passing", "filter"]).spaced().read(),
     row("/v1/health/services", GET, Right::Servers, later!(ui::services), "Services with their tags and nodes, and counts of instances, and of checks by status. `ModifyTime`: when the registration of an instance changed last.").params(&["dc", "filter"]).spaced().read().large(),
     row("/v1/health/state/", GET, Right::Servers, later!(health::state), "Checks in a state; `any` for all.").params(&["dc", "near", "node-meta", "filter"]).spaced().read().large(),
     row("/v1/imported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no imported services.").params(&["dc"]).reads(),
@@ -405,6 +405,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/internal/reach", GET, Right::Operator, Handler::Now(reach::list), "Services of other datacenters that programs of this machine connect to."),
     row("/v1/internal/readers/", GET, Right::Operator, later!(internal::readers), "Other datacenters that read a service, now or in the last 10 minutes.").params(&["dc"]),
     row("/v1/internal/replication", GET, Right::Servers, later!(internal::replication), "Key prefixes replicated from other datacenters, with their lag."),
+    row("/v1/internal/resolve/", GET, Right::Operator, later!(resolve::explain), "The rules, targets and instances behind the name of a service, as `causeway resolve` prints them.").params(&["dc", "subset", "tag", "node-meta", "passing", "filter"]),
     row("/v1/internal/service-virtual-ip", PUT, Right::Known, later!(mesh::refuse), "Service mesh: refused."),
     row("/v1/internal/ui/catalog-overview", GET, Right::Servers, later!(ui::overview), "Counts of nodes, services and checks by health, for a UI.").params(&["dc"]).large(),
     row("/v1/internal/ui/gateway-intentions/", GET, Right::Known, later!(mesh::nothing), "Service mesh: no intentions.").params(&["dc"]).spaced().read(),

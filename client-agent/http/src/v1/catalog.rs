@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use causeway_agent::resolver::Matcher;
+use causeway_agent::tunnel::host::Host;
 use causeway_api::decode::{DecodeError, Fields};
-use causeway_api::render::{NodeJson, Object, Seq, ServiceJson, ServiceNodeJson};
+use causeway_api::render::{NodeJson, Object, Rendering, Seq, ServiceJson, ServiceNodeJson};
 use causeway_api::{decode, filter_fields};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::catalog::{
@@ -13,6 +15,7 @@ use causeway_proto::catalog::{
     Node, NodeServicesRequest, RegisterRequest, ServiceNodesRequest, ServicesReply,
 };
 use causeway_proto::registration;
+use causeway_proto::selector::{Selector, normalized};
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde_json::json;
@@ -313,15 +316,48 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
     Ok(headed(show(&reply)?, &answer, &options))
 }
 
+/// How to show the instances of a service, with the virtual address of the listed ones. The catalog
+/// ignores `service-resolver` entries, and its responses have no health, so the agent's view decides.
+async fn rendering_of_service<'a>(
+    call: &'a Call<'_>,
+    options: &'a Options,
+    service: &str,
+    has_instances: bool,
+) -> Rendering<'a> {
+    let rendering = call.rendering(&options.meta);
+    let datacenter = rendering.datacenter.to_lowercase();
+    let address = async {
+        let tunnel = call.tunnel_to(&datacenter).filter(|_| has_instances)?;
+        let failover = call.ctx.failover.as_ref()?;
+        let matcher = Matcher::new(Selector {
+            tags: normalized(call.params.all("tag")),
+            node_meta: call.params.node_meta(),
+            catalog_filter: call.params.get("filter").to_owned(),
+            ..Selector::default()
+        })
+        .ok()?;
+        let subset = failover.rules().whole_subset(&service.to_lowercase());
+        let host = Host::selection(&datacenter, service, subset, matcher.selector().clone());
+        tunnel
+            .decide_by_view(&host, &matcher, call.tunnel_deadline())
+            .await
+            .virtual_address()
+    };
+    // Boxed to keep the future of local requests small.
+    Rendering {
+        virtual_address: Box::pin(address).await,
+        ..rendering
+    }
+}
+
 pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let service = call.named("Missing service name")?.to_owned();
     let tags: Vec<String> = call.params.all("tag").map(str::to_owned).collect();
     let node_meta = call.params.node_meta();
     if let Some(found) = view::service(call, &service, &tags, &node_meta, &options).await? {
-        let rendering = call
-            .rendering_of_service(&options.meta, &service, !found.instances.is_empty())
-            .await;
+        let rendering =
+            rendering_of_service(call, &options, &service, !found.instances.is_empty()).await;
         let parts = found
             .instances
             .iter()
@@ -341,9 +377,8 @@ pub(crate) async fn service(call: &Call<'_>) -> Result<Reply, Failure> {
         near: call.near(),
     };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, service_nodes, request)?;
-    let rendering = call
-        .rendering_of_service(&options.meta, &service, !reply.instances.is_empty())
-        .await;
+    let rendering =
+        rendering_of_service(call, &options, &service, !reply.instances.is_empty()).await;
     let entries = reply
         .instances
         .iter()

@@ -238,7 +238,9 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
         .map(causeway_agent::tunnel::Tunnel::list)
         .unwrap_or_default();
     let own = &call.ctx.info.datacenter;
-    let connections = connections::findings(own, &listed, selected.as_deref());
+    let mut connections = connections::findings(own, &listed, selected.as_deref());
+    let captured = call.ctx.tunnel.iter().flat_map(|tunnel| tunnel.captured());
+    connections.extend(captured.map(|address| connections::captured(own, address)));
 
     let look = async {
         match &call.ctx.federation {

@@ -3,6 +3,7 @@
 
 pub(crate) mod link_status;
 pub(crate) mod reach;
+pub(crate) mod resolve;
 pub(crate) mod ui;
 
 use std::time::Duration;
@@ -16,6 +17,7 @@ use causeway_proto::status::{ExportsRequest, Reader, ReplicationRequest};
 use http::HeaderName;
 use serde::Serialize;
 
+use super::health::resolved::{Concerns, client_failover};
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
@@ -87,7 +89,7 @@ pub(crate) async fn elsewhere(call: &Call<'_>) -> Result<Reply, Failure> {
     let Some(failover) = &call.ctx.failover else {
         return call.json(&Seq(std::iter::empty::<()>()));
     };
-    let own = super::health::client_failover(call, failover, None).await;
+    let own = client_failover(call, failover, Concerns::AllServices).await;
     let failover: &Failover = own.as_deref().map_or(failover, |own| own);
     let RemoteServices {
         mut found,

@@ -3,6 +3,7 @@
 //!
 //! The notice is a header, since clients parse the body. Commands print it as a warning.
 
+use causeway_api::config_entry::routing::Routing;
 use causeway_api::decode::Fields;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds;
@@ -49,7 +50,8 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
 
     // `other` has the fields of a resolver that are only stored.
     let stored: Map<String, Value> = serde_json::from_str(&entry.other).unwrap_or_default();
-    let is_unused = |name: &str| !["Meta", "Failover", "Hash"].contains(&name);
+    let is_unused =
+        |name: &str| !["Meta", "Hash"].contains(&name) && !kinds::ROUTING_FIELDS.contains(&name);
     let mut unused: Vec<&str> = stored
         .iter()
         .filter(|(name, value)| is_unused(name) && is_set(value))
@@ -62,11 +64,28 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
     {
         unused.push("ConnectTimeout");
     }
-    let failover = stored
-        .get("Failover")
-        .and_then(|failover| Fields::of(failover.get("*")?, true).ok());
-    if failover.is_some_and(|failover| failover.get("Policy").is_some_and(is_set)) {
+    let routing = Routing::of(entry).unwrap_or_default();
+    let mut rules = routing.failover.values();
+    if rules.any(|rule| rule.policy.as_ref().is_some_and(is_set)) {
         unused.push("Failover.Policy");
+    }
+    if routing.redirect.is_some_and(|to| to.leaves(&entry.name)) && entry.name != "*" {
+        let replaced = ["Failover", "DefaultSubset"].into_iter();
+        let is_given = [
+            !routing.failover.is_empty(),
+            !routing.default_subset.is_empty(),
+        ];
+        let replaced: Vec<&str> = replaced
+            .zip(is_given)
+            .filter(|(_, is)| *is)
+            .map(|(name, _)| name)
+            .collect();
+        let reason = "the entry of the service in Redirect applies instead";
+        let notices: Vec<String> = [listed(&replaced, reason), listed(&unused, NO_MESH)]
+            .into_iter()
+            .flatten()
+            .collect();
+        return (!notices.is_empty()).then(|| notices.join("; "));
     }
     listed(&unused, NO_MESH)
 }

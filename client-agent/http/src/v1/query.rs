@@ -450,10 +450,17 @@ async fn execute(call: &Call<'_>, name: &str) -> Result<Reply, Failure> {
 
     let own = &call.ctx.info.datacenter;
     let translate = reply.datacenter != *own && call.ctx.translate_wan_addrs;
+    let virtual_address = match call.tunnel_to(&reply.datacenter) {
+        Some(tunnel) => tunnel
+            .decide_for_query(&reply, call.tunnel_deadline())
+            .await
+            .virtual_address(),
+        None => None,
+    };
     let rendering = Rendering {
         datacenter: &reply.datacenter,
         translate,
-        virtual_address: None,
+        virtual_address,
     };
 
     let shown = call.json(&ExecuteJson {

@@ -52,6 +52,7 @@ pub(super) const FILES: &[(&str, &[u8])] = files![
     "parts/frame.js",
     "parts/map.js",
     "parts/matrix.js",
+    "parts/resolution.js",
     "parts/settings.js",
     "parts/table.js",
     "parts/words.js",

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::DropGuard;
 
-use super::{Failover, FailoverQuery, Inner};
+use super::{Failover, Inner};
 
 /// Maximum number of tokens whose decisions are kept between requests. The least recently used one
 /// is evicted.
@@ -49,11 +49,6 @@ struct Client {
 pub(super) struct Clients(Mutex<HashMap<Option<String>, Client>>);
 
 impl Failover {
-    /// Whether a rule, or `any`, applies to a lookup.
-    pub fn applies_to(&self, query: FailoverQuery<'_>) -> bool {
-        self.0.definition(query).is_some()
-    }
-
     /// Whether these decisions are known to rest on every instance of a service, or with `None` of
     /// all services.
     pub fn sees_all_of(&self, service: Option<&str>) -> bool {
@@ -92,17 +87,17 @@ impl Inner {
             views: self.views.for_token(token, stop.clone()),
             channel: self.channel.clone(),
             own: Arc::clone(&self.own),
-            definitions: Arc::clone(&self.definitions),
-            has_definitions: self.has_definitions.clone(),
+            rules: Arc::clone(&self.rules),
+            rules_state: self.rules_state.clone(),
             datacenters: Arc::clone(&self.datacenters),
             choices: RwLock::default(),
             chosen: Notify::new(),
             opened: Mutex::default(),
-            definitions_version: Arc::clone(&self.definitions_version),
+            rules_version: Arc::clone(&self.rules_version),
             inputs_version: Arc::clone(&self.inputs_version),
             needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),
-            any: Arc::clone(&self.any),
+            dns_only_passing: Arc::clone(&self.dns_only_passing),
             clients: Clients::default(),
             started: self.started,
             tasks: Tasks::new(),

@@ -11,7 +11,7 @@ use causeway_proto::meta::{Meta, ResponseMeta};
 use tokio::time::{sleep, timeout};
 
 use super::{Datacenters, FIRST_LOOKUP_TIMEOUT, Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
-use crate::failover::KnownDatacenter;
+use crate::resolver::KnownDatacenter;
 
 /// How long a gateway blocks a request for datacenters, and so roughly the maximum age of round
 /// trip times. Changes of reachability are reported at once.

@@ -11,7 +11,7 @@ use causeway_util::backoff;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT};
+use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, RulesState};
 
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
@@ -23,11 +23,18 @@ const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
 
 impl Inner {
-    pub(super) async fn follow_definitions(self: Arc<Self>) {
-        self.stop.run_until_cancelled(self.read_definitions()).await;
+    pub(super) async fn follow_rules(self: Arc<Self>) {
+        // A request to a silent server fails only after its whole timeout.
+        let give_up = async {
+            sleep(FAILURE_LOG_DELAY).await;
+            self.stop_awaiting_rules();
+        };
+        self.stop
+            .run_until_cancelled(async { tokio::join!(self.read_rules(), give_up) })
+            .await;
     }
 
-    async fn read_definitions(&self) {
+    async fn read_rules(&self) {
         let mut last = ResponseMeta::default();
         let mut known = KnownImports::default();
         let mut failures = 0_u32;
@@ -60,7 +67,8 @@ impl Inner {
                 }
                 // A datacenter that runs Consul has no rules for its gateway.
                 Err(status) if Reason::from_status(&status) == Reason::Refused => {
-                    failures = failures.saturating_add(1)
+                    failures = failures.saturating_add(1);
+                    self.stop_awaiting_rules();
                 }
                 Err(status) => {
                     failures = failures.saturating_add(1);
@@ -70,6 +78,7 @@ impl Inner {
                             || Reason::from_status(&status) == Reason::Denied)
                     {
                         is_logged = true;
+                        self.stop_awaiting_rules();
                         tracing::warn!(
                             error = status.message(),
                             "cannot read the failover rules from the servers; only those that were read before apply; retrying"
@@ -80,7 +89,11 @@ impl Inner {
 
             // Limits the request rate to a server that answers at once.
             let first = Duration::from_millis(50);
-            let longest = Duration::from_secs(5);
+            let longest = match *self.rules_state.borrow() {
+                RulesState::Awaited => Duration::from_millis(200),
+                RulesState::Unavailable => Duration::from_secs(1),
+                RulesState::Loaded => Duration::from_secs(5),
+            };
             sleep(backoff::delay(
                 first,
                 longest,
@@ -89,6 +102,17 @@ impl Inner {
             ))
             .await;
         }
+    }
+
+    /// Lets lookups go on without the rules, if there never were any.
+    fn stop_awaiting_rules(&self) {
+        self.rules_state.send_if_modified(|state| {
+            let is_awaited = *state == RulesState::Awaited;
+            if is_awaited {
+                *state = RulesState::Unavailable;
+            }
+            is_awaited
+        });
     }
 
     async fn list(

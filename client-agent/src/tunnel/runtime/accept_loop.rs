@@ -13,7 +13,7 @@ use super::metrics::Metrics;
 use super::tunnel_stream::TunnelStream;
 use super::{ACCEPT_RETRY_DELAY, INITIAL_RECEIVE_WINDOW, Inner, MAX_FLOWS, MAX_FLOWS_PER_HOST};
 use crate::tunnel::flow::Flow;
-use crate::tunnel::frame::{FlowId, Frame, Target};
+use crate::tunnel::frame::{FlowId, Frame, Refusal, Target};
 use crate::tunnel::host::{Host, Kind};
 
 /// Accepts the connections of one listener.
@@ -52,27 +52,43 @@ impl AcceptLoop {
             self.metrics.refuse("limit", text);
             return reset(socket);
         };
+        let file = match self.inner.parts.files.reserve(false) {
+            Ok(file) => file,
+            Err(error) => {
+                self.metrics.refuse("limit", error.to_string());
+                return reset(socket);
+            }
+        };
         let tasks = self.inner.tasks.clone();
         tasks.spawn(async move {
             self.run_flow(socket).await;
-            drop(place);
+            drop((place, file));
         });
     }
 
     /// The target of a new flow, and the gateway for it. `None`: refused and counted.
-    pub(super) fn target(
+    pub(super) async fn target(
         &self,
         program: Option<SocketAddr>,
         udp: bool,
     ) -> Option<(Channel, Target)> {
         let parts = &self.inner.parts;
         let host = &self.host;
-        let Some(service) = self.inner.service_at_port(host, self.port, udp) else {
-            self.metrics.refuse(
-                "not-exported",
-                format!("port {} is not exported any more", self.port),
-            );
-            return None;
+        parts.failover.wait_for_rules().await;
+        let (service, selector) = match self.inner.destination(host, self.port, udp) {
+            Some(Ok(destination)) => destination,
+            Some(Err(error)) => {
+                self.metrics
+                    .refuse(Refusal::NoInstance.as_str(), error.to_string());
+                return None;
+            }
+            None => {
+                self.metrics.refuse(
+                    "not-exported",
+                    format!("port {} is not exported any more", self.port),
+                );
+                return None;
+            }
         };
         let Some(channel) = (parts.gateways)().into_iter().next() else {
             self.metrics.refuse(
@@ -92,6 +108,8 @@ impl AcceptLoop {
             },
             from_port: program.map_or(0, |addr| u32::from(addr.port())),
             udp,
+            selector: selector.map(Box::new),
+            avoided_nodes: Vec::new(),
         };
         Some((channel, target))
     }
@@ -100,7 +118,7 @@ impl AcceptLoop {
         let parts = &self.inner.parts;
         let host = &self.host;
         let program = socket.peer_addr().ok();
-        let Some((channel, target)) = self.target(program, false) else {
+        let Some((channel, target)) = self.target(program, false).await else {
             return reset(socket);
         };
         set_socket_options(&socket);

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,20 +14,24 @@ use causeway_util::network::Network;
 use causeway_util::quota::{QuotaGuard, Quotas};
 use causeway_util::rate::{Bucket, Rate};
 use parking_lot::Mutex;
-use rand::seq::SliceRandom;
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream, UdpSocket, lookup_host};
+use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::exports::{EXPORTS_MAX_AGE, Exports};
+use super::limits::{FileBudget, SessionGuard, Sessions};
+use super::picker::{Picker, node_of};
+use super::sockets::{Sockets, is_local};
+use crate::resolver::order_by_weight;
 use crate::tunnel::destination::{Basis, DestinationError, Surroundings};
 use crate::tunnel::frame::{Refusal, Target};
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::{Host, Kind};
-use crate::tunnel::instances::{Endpoint, endpoint, is_healthy, listens_at};
+use crate::tunnel::instances::{Endpoint, endpoint, listens_at};
 use crate::tunnel::{address, proxy_header};
-use crate::views::Views;
+use crate::views::{Lookup, ViewError, Views};
 
 /// Timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,9 +42,8 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Timeout for the first view of a service.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Addresses for documentation, which no machine has.
-const UNASSIGNED_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
-const UNASSIGNED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
+/// The check that the leader keeps for each member.
+const MEMBER_CHECK: &str = "serfHealth";
 /// Rate of warnings about refused addresses. Callers decide how often there is a reason for one.
 const WARNING_RATE: Rate = Rate {
     per_second: 0.1,
@@ -52,8 +55,68 @@ pub type RegisteredService = Arc<dyn Fn(&str) -> Option<Service> + Send + Sync>;
 
 /// Key of a flow quota: datacenter, service, and the caller's node (empty: all nodes together).
 type Client = (String, String, String);
-/// Reason of a failed connection, with a text for the caller's operator.
-type ConnectError = (Refusal, String);
+
+/// Why a flow gets no connection.
+#[derive(Debug)]
+pub(super) struct ConnectError {
+    pub(super) refusal: Refusal,
+    /// The reason, for the caller's operator.
+    pub(super) text: String,
+    /// Whether this node only lacks an answer from its servers.
+    pub(super) is_transient: bool,
+}
+
+impl ConnectError {
+    pub(super) fn new(refusal: Refusal, text: String) -> Self {
+        Self {
+            refusal,
+            text,
+            is_transient: false,
+        }
+    }
+
+    fn unanswered(error: &impl ToString, is_transient: bool) -> Self {
+        Self {
+            refusal: Refusal::Other,
+            text: error.to_string(),
+            is_transient,
+        }
+    }
+}
+
+/// An instance where a flow may end.
+pub(super) struct Candidate {
+    pub(super) instance: Arc<ServiceHealth>,
+    endpoint: Endpoint,
+}
+
+impl Candidate {
+    pub(super) fn node(&self) -> &str {
+        node_of(&self.instance)
+    }
+
+    /// Whether its node is a member, and not only an entry of the catalog.
+    pub(super) fn has_agent(&self) -> bool {
+        self.instance
+            .checks
+            .iter()
+            .any(|check| check.id == MEMBER_CHECK)
+    }
+}
+
+/// An allowed flow, with the instances to try in their order.
+pub(super) struct Attempts {
+    grants: Arc<Grants>,
+    port: PortRule,
+    pub(super) candidates: Vec<Candidate>,
+}
+
+/// Counts a flow against the limits until it is dropped.
+#[allow(dead_code, reason = "the guards are only dropped")]
+pub(super) enum Reservation {
+    Tcp([QuotaGuard<Client>; 2], QuotaGuard<bool>),
+    Udp([SessionGuard<Client>; 2]),
+}
 
 /// The rule that allows connections to a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +188,8 @@ pub(super) struct InstanceConnection {
     pub(super) port: PortRule,
     /// Why its address is allowed.
     pub(super) basis: Basis,
-    pub(super) _quotas: [QuotaGuard<Client>; 2],
+    pub(super) instance: Arc<ServiceHealth>,
+    pub(super) _reservation: Reservation,
 }
 
 /// Why an attempt to connect to an instance failed.
@@ -147,7 +211,12 @@ pub(super) struct Connector {
     registered: RegisteredService,
     warnings: Mutex<Bucket>,
     quotas: Arc<Quotas<Client>>,
+    /// UDP sessions by datacenter and service, and by the caller's node.
+    sessions: [Sessions<Client>; 2],
+    files: FileBudget,
     rates: Mutex<Rates>,
+    picker: Picker,
+    sockets: Sockets,
     lookups: Semaphore,
 }
 
@@ -159,12 +228,17 @@ impl Connector {
         exports: Arc<Exports>,
         members: watch::Receiver<Members>,
         registered: RegisteredService,
+        files: FileBudget,
     ) -> Self {
         let quotas = Arc::default();
         let rates = Mutex::default();
         let warnings = Mutex::new(Bucket::new(WARNING_RATE));
         Self {
             node,
+            picker: Picker::new(views.datacenter()),
+            sockets: Sockets::default(),
+            sessions: Default::default(),
+            files,
             views,
             exports,
             members,
@@ -176,18 +250,15 @@ impl Connector {
         }
     }
 
-    /// Connects to an instance of the service if that is allowed.
-    pub(super) async fn connect(
+    /// Checks a flow against the exports, and orders the instances that it selects by their weights.
+    pub(super) async fn prepare(
         &self,
         from: &str,
         target: &Target,
-    ) -> Result<InstanceConnection, ConnectError> {
+    ) -> Result<Attempts, ConnectError> {
         let name = target.service.to_lowercase();
-        let grants = self
-            .exports
-            .grants(from, EXPORTS_MAX_AGE)
-            .await
-            .map_err(|error| (Refusal::Other, error.to_string()))?;
+        let grants = self.exports.grants(from, EXPORTS_MAX_AGE).await;
+        let grants = grants.map_err(|error| ConnectError::unanswered(&error, true))?;
         let port = PortRule::of(&grants, &name, target)
             .filter(|_| grants.allow(&name))
             .ok_or_else(|| {
@@ -197,13 +268,95 @@ impl Connector {
                     target.port,
                     tunnel::CONNECT
                 );
-                (Refusal::NotExported, text)
+                ConnectError::new(Refusal::NotExported, text)
             })?;
 
-        let quotas = self.reserve_quotas(from, &name, target, &grants)?;
-        let found = self.instances(&name, target, port).await?;
+        let deadline = (Instant::now() + VIEW_TIMEOUT).into_std();
+        let live = self
+            .views
+            .live_service(self.views.datacenter(), &name, deadline)
+            .await;
+        let view = live
+            .map_err(|error| ConnectError::unanswered(&error, error != ViewError::Denied))?
+            .value;
+        let picked = self.picker.pick(target, &view);
+        let picked = picked.map_err(|error| {
+            ConnectError::new(
+                Refusal::NoInstance,
+                format!("the filter is invalid: {error}"),
+            )
+        })?;
+
+        let candidate = |(instance, weight): &(Arc<ServiceHealth>, u16)| {
+            let port = match port {
+                PortRule::Registered => listens_at(instance, target.port)?,
+                PortRule::Further(port) | PortRule::Udp(port) => port,
+            };
+            let endpoint = Endpoint {
+                port,
+                ..endpoint(instance)?
+            };
+            Some((
+                Candidate {
+                    instance: instance.clone(),
+                    endpoint,
+                },
+                *weight,
+            ))
+        };
+        let mut candidates = order_by_weight(picked.iter().filter_map(candidate), &mut rand::rng());
+        candidates.retain(|one| {
+            !target
+                .avoided_nodes
+                .iter()
+                .any(|node| node.eq_ignore_ascii_case(one.node()))
+        });
+        Ok(Attempts {
+            grants,
+            port,
+            candidates,
+        })
+    }
+
+    /// Whether the view shows that the instance of a flow is no longer selected.
+    pub(super) fn is_gone(&self, target: &Target, instance: &ServiceHealth) -> bool {
+        let name = target.service.to_lowercase();
+        let Lookup::Warm(live) = self.views.cached_service(self.views.datacenter(), &name) else {
+            return false;
+        };
+        let is_same = |other: &ServiceHealth| {
+            node_of(other) == node_of(instance) && endpoint(other) == endpoint(instance)
+        };
+        let picked = self.picker.pick(target, &live.value);
+        picked.is_ok_and(|picked| !picked.iter().any(|(other, _)| is_same(other)))
+    }
+
+    /// Connects to the first instance that accepts. `end` is cancelled when a UDP session has to
+    /// make room for another.
+    pub(super) async fn connect(
+        &self,
+        from: &str,
+        target: &Target,
+        attempts: Attempts,
+        end: &CancellationToken,
+    ) -> Result<InstanceConnection, ConnectError> {
+        let Attempts {
+            grants,
+            port,
+            candidates,
+        } = attempts;
+        let name = target.service.to_lowercase();
+        let _reservation = self.reserve(from, &name, target, &grants, end)?;
+        let conditions = target
+            .selector
+            .as_ref()
+            .map(|selector| format!(" ({selector})"))
+            .unwrap_or_default();
         let mut last = match target.node.as_str() {
-            "" => format!("no healthy instance of {name} at port {}", target.port),
+            "" => format!(
+                "no healthy instance of {name}{conditions} at port {}",
+                target.port
+            ),
             node => format!(
                 "{name} is not registered on {node} with port {}",
                 target.port
@@ -213,19 +366,16 @@ impl Connector {
         let networks = grants.networks(&name);
         let mut tries = 0;
 
-        for (instance, endpoint) in found {
+        for Candidate { instance, endpoint } in candidates {
             let tried = async {
-                let (at, basis) = self.resolve(&instance, &endpoint, &networks).await?;
-                if target.udp {
-                    return Ok((Instance::Udp(connect_udp(at, from, target).await?), basis));
+                let mut error = AttemptError::Refused(DestinationError::Unconfirmed);
+                for (at, basis) in self.resolve(&instance, &endpoint, &networks).await? {
+                    match self.open(at, from, target, wants_header).await {
+                        Ok(socket) => return Ok((socket, basis)),
+                        Err(failure) => error = failure.into(),
+                    }
                 }
-                let mut socket = connect_tcp(at, from, target).await?;
-                if wants_header {
-                    let port = u16::try_from(target.from_port).unwrap_or(0);
-                    let caller = SocketAddrV4::new(address_of(from, target), port);
-                    socket.write_all(&proxy_header::encode(caller, at)).await?;
-                }
-                Ok::<_, AttemptError>((Instance::Tcp(socket), basis))
+                Err(error)
             };
             let tried = timeout(CONNECT_TIMEOUT, tried).await;
 
@@ -240,7 +390,8 @@ impl Connector {
                         socket,
                         port,
                         basis,
-                        _quotas: quotas,
+                        instance,
+                        _reservation,
                     });
                 }
                 Ok(Err(error)) => format!("{name} at {}:{}: {error}", endpoint.host, endpoint.port),
@@ -250,73 +401,36 @@ impl Connector {
                 break;
             }
         }
-        Err((Refusal::NoInstance, last))
+        Err(ConnectError::new(Refusal::NoInstance, last))
     }
 
-    /// The instances where the flow may end, in the order to try them.
-    async fn instances(
+    async fn open(
         &self,
-        name: &str,
+        at: SocketAddr,
+        from: &str,
         target: &Target,
-        port: PortRule,
-    ) -> Result<Vec<(Arc<ServiceHealth>, Endpoint)>, ConnectError> {
-        let deadline = (Instant::now() + VIEW_TIMEOUT).into_std();
-        let live = self
-            .views
-            .live_service(self.views.datacenter(), name, deadline)
-            .await;
-        let view = live
-            .map_err(|error| (Refusal::Other, error.to_string()))?
-            .value;
-        let is_on = |i: &ServiceHealth, node: &str| {
-            i.node
-                .as_ref()
-                .is_some_and(|on| on.name.eq_ignore_ascii_case(node))
-        };
-        // A node requested by name may be unhealthy: its cluster may still be starting it.
-        let is_eligible = |instance: &&Arc<ServiceHealth>| match target.node.as_str() {
-            "" => is_healthy(instance),
-            node => is_on(instance, node),
-        };
-        let at_port = |instance: &Arc<ServiceHealth>| {
-            let port = match port {
-                PortRule::Registered => listens_at(instance, target.port)?,
-                PortRule::Further(port) | PortRule::Udp(port) => port,
-            };
-            Some((
-                instance.clone(),
-                Endpoint {
-                    port,
-                    ..endpoint(instance)?
-                },
-            ))
-        };
-
-        let mut found: Vec<_> = view
-            .instances
-            .iter()
-            .filter(is_eligible)
-            .filter_map(at_port)
-            .collect();
-        // If this agent was chosen for an instance on its node, it connects to that one.
-        if found
-            .iter()
-            .any(|(instance, _)| is_on(instance, &self.node))
-        {
-            found.retain(|(instance, _)| is_on(instance, &self.node));
+        wants_header: bool,
+    ) -> io::Result<Instance> {
+        let caller = address::of(&Host::new(from, Kind::Node, &target.from_node));
+        if target.udp {
+            return Ok(Instance::Udp(self.sockets.connect_udp(at, caller).await?));
         }
-        found.shuffle(&mut rand::rng());
-        Ok(found)
+        let mut socket = self.sockets.connect_tcp(at, caller).await?;
+        if wants_header {
+            let caller = SocketAddrV4::new(caller, u16::try_from(target.from_port).unwrap_or(0));
+            socket.write_all(&proxy_header::encode(caller, at)).await?;
+        }
+        Ok(Instance::Tcp(socket))
     }
 
-    /// The first address of an instance to which connections may lead. The caller connects to this
-    /// very address, so that a second lookup of a host name cannot change it.
+    /// The addresses of an instance to which connections may lead, IPv4 first. The caller connects
+    /// to these very addresses, so that a second lookup of a host name cannot change them.
     async fn resolve(
         &self,
         instance: &ServiceHealth,
         endpoint: &Endpoint,
         networks: &[Network],
-    ) -> Result<(SocketAddr, Basis), AttemptError> {
+    ) -> Result<Vec<(SocketAddr, Basis)>, AttemptError> {
         let _place = self.lookups.acquire().await.map_err(io::Error::other)?;
         let addresses = lookup_host((endpoint.host.as_str(), endpoint.port)).await?;
 
@@ -332,11 +446,16 @@ impl Connector {
             networks,
         };
         let mut refusal = DestinationError::Unconfirmed;
+        let mut allowed = Vec::new();
         for to in addresses.map(|to| SocketAddr::new(to.ip().to_canonical(), to.port())) {
             match around.check(instance, to, is_local(to)) {
-                Ok(basis) => return Ok((to, basis)),
+                Ok(basis) => allowed.push((to, basis)),
                 Err(error) => refusal = error,
             }
+        }
+        if !allowed.is_empty() {
+            allowed.sort_by_key(|(to, _)| to.is_ipv6());
+            return Ok(allowed);
         }
 
         if self.warnings.lock().try_acquire(Instant::now().into_std()) {
@@ -351,100 +470,65 @@ impl Connector {
         Err(refusal.into())
     }
 
-    /// Reserves a flow in the caller's quotas.
-    fn reserve_quotas(
+    /// Counts a flow against the caller's limits.
+    fn reserve(
         &self,
         from: &str,
         service: &str,
         target: &Target,
         grants: &Grants,
-    ) -> Result<[QuotaGuard<Client>; 2], ConnectError> {
+        end: &CancellationToken,
+    ) -> Result<Reservation, ConnectError> {
         let limits = grants.limits(service);
+        let over_limit = |text| ConnectError::new(Refusal::Limit, text);
         if !self.rates.lock().take(from, service, limits.rate) {
-            let text = format!(
+            return Err(over_limit(format!(
                 "{from} has reached its limit of {} new connections a second to {service}",
                 limits.rate
-            );
-            return Err((Refusal::Limit, text));
+            )));
         }
+
+        let client = |node: &str| (from.to_owned(), service.to_owned(), node.to_lowercase());
+        if target.udp {
+            let [by_service, by_node] = &self.sessions;
+            let of_node = by_node.admit(
+                client(&target.from_node),
+                limits.flows_per_client,
+                usize::MAX,
+                end.clone(),
+            );
+            let of_service = by_service.admit(
+                client(""),
+                limits.flows,
+                self.files.max_served_sessions(),
+                end.clone(),
+            );
+            return Ok(Reservation::Udp([of_node, of_service]));
+        }
+
         let take = |node: &str, max_flows: usize| {
-            let client = (from.to_owned(), service.to_owned(), node.to_lowercase());
             let caller = if node.is_empty() {
                 from.to_owned()
             } else {
                 format!("{node} of {from}")
             };
             let full = || {
-                (
-                    Refusal::Limit,
-                    format!(
-                        "{caller} has reached its limit of {max_flows} connections to {service}"
-                    ),
-                )
+                over_limit(format!(
+                    "{caller} has reached its limit of {max_flows} connections to {service}"
+                ))
             };
             self.quotas
-                .try_reserve(client, 1, max_flows, usize::MAX)
+                .try_reserve(client(node), 1, max_flows, usize::MAX)
                 .ok_or_else(full)
         };
-        Ok([
+        let quotas = [
             take("", limits.flows)?,
             take(&target.from_node, limits.flows_per_client)?,
-        ])
+        ];
+        let file = self
+            .files
+            .reserve(true)
+            .map_err(|error| over_limit(error.to_string()))?;
+        Ok(Reservation::Tcp(quotas, file))
     }
-}
-
-/// The virtual address of the caller's node.
-fn address_of(from: &str, target: &Target) -> Ipv4Addr {
-    address::of(&Host::new(from, Kind::Node, &target.from_node))
-}
-
-/// The unspecified address of the same family, with any port.
-fn any_address(to: SocketAddr) -> SocketAddr {
-    match to {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    }
-}
-
-/// Whether an address belongs to this machine. Nothing is sent to it.
-fn is_local(to: SocketAddr) -> bool {
-    let can_bind = |ip: IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok();
-    let is_own_source = || {
-        let socket = std::net::UdpSocket::bind(any_address(to))?;
-        socket.connect(to)?;
-        socket.local_addr().map(|source| source.ip() == to.ip())
-    };
-    // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`).
-    // Then the kernel's choice of a source address tells, which misses only the secondary addresses
-    // of an interface.
-    let unassigned = if to.is_ipv4() {
-        IpAddr::from(UNASSIGNED_V4)
-    } else {
-        IpAddr::from(UNASSIGNED_V6)
-    };
-    to.ip().is_loopback()
-        || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
-}
-
-/// Source address for a connection. A service on this machine sees the virtual address of the
-/// caller's node, where it can connect back, and does not mistake a remote caller for a local one.
-fn source_address(to: SocketAddr, from: &str, target: &Target) -> Option<SocketAddr> {
-    (cfg!(target_os = "linux") && to.is_ipv4() && is_local(to))
-        .then(|| (address_of(from, target), 0).into())
-}
-
-async fn connect_tcp(to: SocketAddr, from: &str, target: &Target) -> io::Result<TcpStream> {
-    let Some(source) = source_address(to, from, target) else {
-        return TcpStream::connect(to).await;
-    };
-    let socket = TcpSocket::new_v4()?;
-    socket.bind(source)?;
-    socket.connect(to).await
-}
-
-async fn connect_udp(to: SocketAddr, from: &str, target: &Target) -> io::Result<UdpSocket> {
-    let socket =
-        UdpSocket::bind(source_address(to, from, target).unwrap_or(any_address(to))).await?;
-    socket.connect(to).await?;
-    Ok(socket)
 }

@@ -9,20 +9,27 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use super::accept_loop::AcceptLoop;
 use super::metrics::Metrics;
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
 use super::{ACCEPT_RETRY_DELAY, MAX_FLOWS, MAX_FLOWS_PER_HOST};
-use crate::tunnel::frame::{FlowId, Frame, Position};
+use crate::tunnel::frame::{FlowId, Frame, HEADER_BYTES, Position};
 
 /// Idle timeout of a session, as in a NAT (RFC 4787, section 4.3).
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Capacity of a program's send queue, in datagrams.
-const SEND_QUEUE_CAPACITY: usize = 64;
+/// Capacity of a program's send queue, in bytes. It stands in for the receive buffer of a socket.
+const SEND_QUEUE_BYTES: usize = 1 << 20;
+/// The bytes that a queued datagram counts for besides its content.
+const DATAGRAM_OVERHEAD_BYTES: usize = 256;
+/// Minimum time between two checks whether a session's instance is still selected.
+const INSTANCE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for the other side to explain why it stopped reading.
+const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 /// Largest datagram over IPv4.
 const MAX_DATAGRAM_BYTES: usize = 65_507;
 /// Number of sessions at which ended ones are removed. Afterwards it is twice the number of those
@@ -76,33 +83,49 @@ impl Local {
     }
 }
 
-/// Forwards datagrams in both directions until the session is idle for [`SESSION_IDLE_TIMEOUT`] or
-/// its channel is lost.
+/// Forwards datagrams in both directions until the session is idle for [`SESSION_IDLE_TIMEOUT`],
+/// its channel is lost, or `is_gone` says that its instance is no longer selected. The program's
+/// next datagram then starts another session.
 pub(super) async fn exchange(
-    mut tunnel_stream: TunnelStream,
+    tunnel_stream: TunnelStream,
     mut local: Local,
     metrics: &Metrics,
+    is_gone: impl Fn() -> bool,
 ) -> Outcome {
+    let TunnelStream { out, mut incoming } = tunnel_stream;
     let mut idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
+    let mut check_at = Instant::now() + INSTANCE_CHECK_INTERVAL;
     // Once the other end has answered, its end of the session is regular, whichever side times out
     // first.
     let mut answered = matches!(local, Local::Service(_));
+    let mut can_send = true;
     loop {
+        // A datagram is read only when there is room for it, so that a burst waits in the socket.
+        let outgoing = async { Some((out.reserve().await.ok()?, local.next().await)) };
         tokio::select! {
-            datagram = local.next() => {
-                let Some(datagram) = datagram else { return Outcome::Regular };
-                let mut bytes = BytesMut::with_capacity(datagram.len() + super::super::frame::HEADER_BYTES);
-                metrics.sent(datagram.len());
-                Frame::Datagram(datagram).encode(&mut bytes);
-                // A full queue drops the datagram.
-                if let Err(mpsc::error::TrySendError::Closed(_)) = tunnel_stream.out.try_send(bytes.freeze()) {
-                    return Outcome::Lost("the gateway stopped reading".to_owned());
+            outgoing = outgoing, if can_send => match outgoing {
+                Some((permit, Some(datagram))) => {
+                    let mut bytes = BytesMut::with_capacity(datagram.len() + HEADER_BYTES);
+                    metrics.sent(datagram.len());
+                    Frame::Datagram(datagram).encode(&mut bytes);
+                    permit.send(bytes.freeze());
                 }
-            }
-            frame = tunnel_stream.incoming.next() => match frame {
+                Some((_, None)) => return Outcome::Regular,
+                None => {
+                    can_send = false;
+                    idle_at = Instant::now() + CLOSE_REASON_TIMEOUT;
+                }
+            },
+            frame = incoming.next() => match frame {
                 Ok(Frame::Datagram(datagram)) => {
                     answered = true;
                     metrics.received(datagram.len());
+                    if Instant::now() >= check_at {
+                        if is_gone() {
+                            return Outcome::Regular;
+                        }
+                        check_at = Instant::now() + INSTANCE_CHECK_INTERVAL;
+                    }
                     local.deliver(&datagram).await;
                 }
                 Ok(Frame::Refuse(refusal, text)) => return Outcome::Refused(refusal, text),
@@ -113,9 +136,57 @@ pub(super) async fn exchange(
                 Err(ChannelError::Broken(_)) if answered => return Outcome::Regular,
                 Err(error) => return Outcome::unconnected(Some(error)),
             },
-            () = sleep_until(idle_at) => return Outcome::Regular,
+            () = sleep_until(idle_at) => return match can_send {
+                true => Outcome::Regular,
+                false => Outcome::Lost("the gateway stopped reading".to_owned()),
+            },
         }
-        idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
+        if can_send {
+            idle_at = Instant::now() + SESSION_IDLE_TIMEOUT;
+        }
+    }
+}
+
+/// A datagram that holds its room in a queue until it is dropped.
+struct Queued {
+    content: Box<[u8]>,
+    _room: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Queued {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
+}
+
+/// The queue from the shared socket to the session of one program.
+struct SendQueue {
+    sender: mpsc::Sender<Bytes>,
+    room: Arc<Semaphore>,
+}
+
+impl SendQueue {
+    fn new() -> (Self, mpsc::Receiver<Bytes>) {
+        let (sender, receiver) = mpsc::channel(SEND_QUEUE_BYTES / DATAGRAM_OVERHEAD_BYTES);
+        (
+            Self {
+                sender,
+                room: Arc::new(Semaphore::new(SEND_QUEUE_BYTES)),
+            },
+            receiver,
+        )
+    }
+
+    /// Queues a datagram, or drops it if the queue is full.
+    fn push(&self, datagram: &[u8]) {
+        let size = u32::try_from(datagram.len() + DATAGRAM_OVERHEAD_BYTES).unwrap_or(u32::MAX);
+        if let Ok(_room) = self.room.clone().try_acquire_many_owned(size) {
+            // Fails only if the session has just ended.
+            let _ = self.sender.try_send(Bytes::from_owner(Queued {
+                content: datagram.into(),
+                _room,
+            }));
+        }
     }
 }
 
@@ -124,7 +195,7 @@ impl AcceptLoop {
     pub(super) async fn run_udp(self, socket: UdpSocket) {
         let this = Arc::new(self);
         let socket = Arc::new(socket);
-        let mut sessions: HashMap<SocketAddr, mpsc::Sender<Bytes>> = HashMap::new();
+        let mut sessions: HashMap<SocketAddr, SendQueue> = HashMap::new();
         let (mut buffer, mut sweep_at) = (vec![0; MAX_DATAGRAM_BYTES], MIN_SWEEP_SESSIONS);
         loop {
             let (len, program) = match socket.recv_from(&mut buffer).await {
@@ -136,71 +207,62 @@ impl AcceptLoop {
                 }
             };
 
-            let mut datagram = Bytes::copy_from_slice(buffer.get(..len).unwrap_or_default());
-            if let Some(session) = sessions.get(&program) {
-                match session.try_send(datagram) {
-                    Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => continue,
-                    Err(mpsc::error::TrySendError::Closed(back)) => datagram = back,
-                }
+            let datagram = buffer.get(..len).unwrap_or_default();
+            if let Some(session) = sessions
+                .get(&program)
+                .filter(|session| !session.sender.is_closed())
+            {
+                session.push(datagram);
+                continue;
             }
 
             if sessions.len() >= sweep_at {
-                sessions.retain(|_, session| !session.is_closed());
+                sessions.retain(|_, session| !session.sender.is_closed());
                 sweep_at = (2 * sessions.len()).max(MIN_SWEEP_SESSIONS);
             }
 
-            let (session, queue) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            // The queue is empty, so this succeeds.
-            let _ = session.try_send(datagram);
-            if this.clone().spawn_session(Local::Program {
+            let (session, queue) = SendQueue::new();
+            session.push(datagram);
+            sessions.insert(program, session);
+            this.clone().spawn_session(Local::Program {
                 socket: socket.clone(),
                 at: program,
                 queue,
-            }) {
-                sessions.insert(program, session);
-            }
+            });
         }
     }
 
-    /// Starts a session unless the limits are reached.
-    fn spawn_session(self: Arc<Self>, local: Local) -> bool {
-        let Some(place) =
-            self.inner
-                .flows
-                .try_reserve(self.host.clone(), 1, MAX_FLOWS_PER_HOST, MAX_FLOWS)
-        else {
-            self.metrics.refuse(
-                "limit",
-                "too many connections are carried already".to_owned(),
-            );
-            return false;
-        };
+    fn spawn_session(self: Arc<Self>, local: Local) {
+        let end = self.inner.stop.child_token();
+        let place = self.inner.sessions.admit(
+            self.host.clone(),
+            MAX_FLOWS_PER_HOST,
+            MAX_FLOWS,
+            end.clone(),
+        );
         let tasks = self.inner.tasks.clone();
         tasks.spawn(async move {
-            let stop = self.inner.stop.clone();
-            let _ = stop.run_until_cancelled(self.session(local)).await;
+            self.session(local, &end).await;
             drop(place);
         });
-        true
     }
 
-    async fn session(&self, local: Local) {
+    async fn session(&self, local: Local, end: &CancellationToken) {
         let Local::Program { at, .. } = &local else {
             return;
         };
-        let Some((channel, target)) = self.target(Some(*at), true) else {
+        let Some((channel, target)) = self.target(Some(*at), true).await else {
             return;
         };
         let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
-        let tunnel_stream = TunnelStream::open_with(
-            &channel,
-            &self.host.datacenter,
-            &target.service,
-            &first,
-            SEND_QUEUE_CAPACITY,
-        );
+        let tunnel_stream =
+            TunnelStream::open(&channel, &self.host.datacenter, &target.service, &first);
         self.metrics.begin();
-        let ended = exchange(tunnel_stream, local, &self.metrics).await;
+        let exchange = exchange(tunnel_stream, local, &self.metrics, || false);
+        let ended = end
+            .run_until_cancelled(exchange)
+            .await
+            .unwrap_or(Outcome::Regular);
         tracing::debug!(host = %self.host, port = self.port, ?ended, "UDP session ended");
         self.metrics.end(&ended);
     }
@@ -229,6 +291,7 @@ mod tests {
                 tunnel_stream,
                 Local::Program { socket, at, queue },
                 &metrics,
+                || false,
             )
             .await
         });

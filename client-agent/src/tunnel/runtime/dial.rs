@@ -25,6 +25,9 @@ const MAX_CONCURRENT_DIALS: usize = 256;
 /// After every gateway has refused a datacenter for this long, its flows end.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum number of nodes that may refuse a flow before it fails.
+const MAX_AVOIDED_NODES: usize = 3;
+
 /// Channels to the gateways of this datacenter, in the order to try them.
 pub type Gateways = Arc<dyn Fn() -> Vec<Channel> + Send + Sync>;
 
@@ -201,6 +204,18 @@ impl Channels for Dial {
 
     fn set_remote_node(&mut self, node: String) {
         self.set_holder(node);
+    }
+
+    fn try_another(&mut self, refusal: Refusal) -> bool {
+        let failed = std::mem::take(&mut *self.holder.lock());
+        let avoided = &mut self.target.avoided_nodes;
+        let may_retry = refusal == Refusal::NoInstance
+            && !failed.is_empty()
+            && avoided.len() < MAX_AVOIDED_NODES;
+        if may_retry {
+            avoided.push(failed);
+        }
+        may_retry
     }
 
     fn last_error(&self) -> Option<ChannelError> {

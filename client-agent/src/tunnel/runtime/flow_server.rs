@@ -23,13 +23,15 @@ use super::super::destination::{Basis, in_networks};
 use super::super::flow::Flow;
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::super::host::{Host, Kind};
-use super::super::instances::healthy;
 use super::INITIAL_RECEIVE_WINDOW;
-use super::connector::{Connector, Instance, InstanceConnection, PortRule, RegisteredService};
+use super::connector::{
+    Attempts, ConnectError, Connector, Instance, InstanceConnection, PortRule, RegisteredService,
+};
 use super::datagrams::{self, Local};
 use super::dial_queue::LastUse;
 use super::exports::{EXPORTS_MAX_AGE, Exports};
 use super::flow_task::{Channels, FlowTask, NextChannel, ReplacementChannel, set_socket_options};
+use super::limits::FileBudget;
 use super::memory_budget::Budgets;
 use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
@@ -39,14 +41,21 @@ use crate::views::Views;
 
 /// Timeout for the first frame of a channel.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the view from which the agent for a flow is chosen.
-const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for flows to find another channel after their gateway's certificate was revoked.
 const REVOCATION_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Time after a start in which agents may register.
+/// Time after a start in which agents may still register, and the servers may still be found.
 const REGISTRATION_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent flows from one datacenter, to all services together.
 const MAX_FLOWS_PER_DATACENTER: usize = 20_000;
+
+/// The sender of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Another datacenter, so this gateway chooses the node.
+    Link,
+    /// A gateway of this datacenter, which has chosen this node.
+    Gateway,
+}
 
 /// A flow from another datacenter that ends here.
 struct ServedFlow {
@@ -74,6 +83,8 @@ pub struct TunnelServerParts {
     pub members: watch::Receiver<Members>,
     /// Services in this agent's registry.
     pub registered: RegisteredService,
+    /// The open files that connections may use.
+    pub files: FileBudget,
 }
 
 /// Accepts flows from other datacenters for services of this one.
@@ -113,6 +124,7 @@ impl TunnelServer {
             servers,
             members,
             registered,
+            files,
         } = parts;
         let exports = Arc::new(Exports::new(servers));
         let services = Self(Arc::new(FlowServer {
@@ -122,6 +134,7 @@ impl TunnelServer {
                 exports.clone(),
                 members.clone(),
                 registered,
+                files,
             ),
             node,
             views,
@@ -198,7 +211,7 @@ impl FlowServer {
         let inner = self.clone();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream)))
+            stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream, Origin::Link)))
                 .await
         });
         Response::new(body)
@@ -222,7 +235,12 @@ impl FlowServer {
     }
 
     /// Serves a stream that another datacenter opened.
-    pub(super) async fn serve(self: Arc<Self>, from: String, mut tunnel_stream: TunnelStream) {
+    pub(super) async fn serve(
+        self: Arc<Self>,
+        from: String,
+        mut tunnel_stream: TunnelStream,
+        origin: Origin,
+    ) {
         let Ok(Ok(first)) = timeout(FIRST_FRAME_TIMEOUT, tunnel_stream.incoming.next()).await
         else {
             return tracing::debug!(from, "closed a stream that carries no flow");
@@ -260,43 +278,58 @@ impl FlowServer {
             return refuse(tunnel_stream, Refusal::NotExported, text).await;
         }
 
+        let mut attempts = None;
         let node = match &first {
-            Frame::Open(_, target, _) => self
-                .agents
-                .choose_agent(Box::pin(self.nodes_of(&from, target)).await),
+            Frame::Open(_, target, _) => {
+                let prepared =
+                    attempts.insert(Box::pin(self.connector.prepare(&from, target)).await);
+                match prepared
+                    .as_ref()
+                    .map(|attempts| attempts.candidates.first())
+                {
+                    // The caller retries when the stream ends without an answer.
+                    Err(error) if error.is_transient && self.is_starting() => return,
+                    Ok(Some(chosen)) if origin == Origin::Link => {
+                        if chosen.has_agent() && !self.is_own(chosen.node()) {
+                            self.agents.wait_for(chosen.node()).await;
+                        }
+                        Some(chosen.node().to_owned())
+                    }
+                    _ => None,
+                }
+            }
             Frame::Resume(_, _, holder) => Some(holder.clone()),
             _ => None,
         };
-        let (tunnel_stream, first) =
-            match node.filter(|node| !node.eq_ignore_ascii_case(&self.node)) {
-                None => (tunnel_stream, first),
-                Some(node) => match self
-                    .agents
-                    .pass_on(&node, &from, tunnel_stream, first)
-                    .await
-                {
-                    Ok(()) => return,
-                    Err(back) => back,
-                },
-            };
-
-        match first {
-            Frame::Open(id, target, _) => {
-                self.start_flow(
-                    from,
-                    id,
-                    target,
-                    ReplacementChannel {
-                        tunnel_stream,
-                        at,
-                        announce_as,
-                    },
-                )
+        let (tunnel_stream, first) = match node.filter(|node| !self.is_own(node)) {
+            None => (tunnel_stream, first),
+            Some(node) => match self
+                .agents
+                .pass_on(&node, &from, tunnel_stream, first)
                 .await
+            {
+                Ok(()) => return,
+                Err(back) => back,
+            },
+        };
+
+        match (first, attempts) {
+            (Frame::Open(id, target, _), Some(mut attempts)) => {
+                let instead_of = attempts
+                    .as_mut()
+                    .ok()
+                    .and_then(|attempts| self.keep_own_part(attempts, origin));
+                let joined = ReplacementChannel {
+                    tunnel_stream,
+                    at,
+                    announce_as,
+                };
+                self.start_flow(from, id, target, (attempts, instead_of), joined)
+                    .await;
             }
             // The agent has not registered with this gateway yet. The caller retries.
-            Frame::Resume(_, _, holder)
-                if !holder.eq_ignore_ascii_case(&self.node) && self.is_expected(&holder) => {}
+            (Frame::Resume(_, _, holder), _)
+                if !self.is_own(&holder) && self.is_expected(&holder) => {}
             _ => {
                 let text = "the flow has ended, or its process was restarted";
                 refuse(tunnel_stream, Refusal::Unknown, text.to_owned()).await;
@@ -304,12 +337,42 @@ impl FlowServer {
         }
     }
 
+    /// Leaves the instances that other agents should connect to out of the attempts of this node.
+    /// If there are any, returns the node that the caller has to avoid in order to get to them.
+    fn keep_own_part(&self, attempts: &mut Attempts, origin: Origin) -> Option<String> {
+        let candidates = &mut attempts.candidates;
+        let all = candidates.len();
+        let node = match origin {
+            Origin::Link => candidates.first()?.node().to_owned(),
+            // If the gateway's view differs from this one, this agent connects to another node.
+            Origin::Gateway => candidates
+                .iter()
+                .map(|one| one.node())
+                .find(|node| self.is_own(node))?
+                .to_owned(),
+        };
+        candidates.retain(|one| {
+            one.node() == node || origin == Origin::Link && !self.agents.is_registered(one.node())
+        });
+        (candidates.len() < all).then_some(node)
+    }
+
+    fn is_own(&self, node: &str) -> bool {
+        node.eq_ignore_ascii_case(&self.node)
+    }
+
+    /// Whether this process may not have met the other nodes of its datacenter yet.
+    fn is_starting(&self) -> bool {
+        self.started.elapsed() < REGISTRATION_GRACE_PERIOD
+    }
+
     /// Whether the agent of this node may register soon. For a node that never did, the answer must
     /// not reveal whether it exists.
     fn is_expected(&self, node: &str) -> bool {
-        self.is_alive(node)
-            && (self.agents.was_registered(node)
-                || self.started.elapsed() < REGISTRATION_GRACE_PERIOD)
+        match self.agents.was_registered(node) {
+            true => self.is_alive(node),
+            false => self.is_starting(),
+        }
     }
 
     /// Whether gossip lists a live node of this name.
@@ -318,37 +381,6 @@ impl FlowServer {
             .borrow()
             .iter()
             .any(|m| m.is_alive() && m.name.eq_ignore_ascii_case(node))
-    }
-
-    /// Nodes where the flow may end. The first flow to a service waits for its view, since some
-    /// addresses are only allowed for the agent beside the instance.
-    async fn nodes_of(&self, from: &str, target: &Target) -> Vec<String> {
-        if !target.node.is_empty() {
-            return vec![target.node.clone()];
-        }
-        let here = self.views.datacenter();
-        let name = target.service.to_lowercase();
-        let is_cold = self.views.peek_service(here, &name).is_none();
-        if is_cold
-            && self
-                .exports
-                .grants(from, EXPORTS_MAX_AGE)
-                .await
-                .is_ok_and(|grants| grants.allow(&name))
-        {
-            // If this fails, the attempt to connect reports why.
-            let _ = self
-                .views
-                .live_service(here, &name, (Instant::now() + VIEW_TIMEOUT).into_std())
-                .await;
-        }
-
-        let view = self.views.peek_service(here, &name);
-        let view = view.as_deref().into_iter();
-        view.flat_map(healthy)
-            .filter_map(|i| i.node.as_ref())
-            .map(|node| node.name.clone())
-            .collect()
     }
 
     /// Passes a channel to its flow. Returns the channel if there is no such flow.
@@ -367,11 +399,13 @@ impl FlowServer {
         None
     }
 
+    /// `instead_of`: the node that the caller has to avoid if these attempts fail.
     async fn start_flow(
         self: Arc<Self>,
         from: String,
         id: FlowId,
         target: Target,
+        (attempts, instead_of): (Result<Attempts, ConnectError>, Option<String>),
         joined: ReplacementChannel,
     ) {
         let (arrivals, arriving) = mpsc::channel(2);
@@ -405,19 +439,26 @@ impl FlowServer {
             is_at_limit
         };
 
-        let opened = match is_at_limit {
-            true => Err((
-                Refusal::Limit,
-                format!("{from} has reached its limit of {MAX_FLOWS_PER_DATACENTER} connections"),
-            )),
-            false => Box::pin(self.connector.connect(&from, &target)).await,
+        let displaced = CancellationToken::new();
+        let opened = match attempts {
+            _ if is_at_limit => {
+                let text = format!(
+                    "{from} has reached its limit of {MAX_FLOWS_PER_DATACENTER} connections"
+                );
+                Err(ConnectError::new(Refusal::Limit, text))
+            }
+            Ok(attempts) => {
+                Box::pin(self.connector.connect(&from, &target, attempts, &displaced)).await
+            }
+            Err(error) => Err(error),
         };
         match opened {
             Ok(InstanceConnection {
                 socket,
                 port,
                 basis,
-                _quotas,
+                instance: chosen,
+                _reservation,
             }) => {
                 let address = |found: std::io::Result<SocketAddr>| {
                     found.map(|a| a.to_string()).unwrap_or_default()
@@ -461,22 +502,25 @@ impl FlowServer {
                         joined
                             .tunnel_stream
                             .accept(self.node.clone(), Position::default());
+                        let is_gone = || self.connector.is_gone(&target, &chosen);
                         let exchange = datagrams::exchange(
                             joined.tunnel_stream,
                             Local::Service(socket),
                             &metrics,
+                            is_gone,
                         );
-                        withdrawn
-                            .run_until_cancelled(exchange)
-                            .await
-                            .unwrap_or(Outcome::Withdrawn)
+                        tokio::select! {
+                            ended = exchange => ended,
+                            () = withdrawn.cancelled() => Outcome::Withdrawn,
+                            () = displaced.cancelled() => Outcome::Regular,
+                        }
                     }
                 };
                 tracing::debug!(from, node, service, instance, seen_as, ?ended, "flow ended");
                 metrics.end(&ended);
                 self.remove_flow(&from, id);
             }
-            Err((refusal, text)) => {
+            Err(ConnectError { refusal, text, .. }) => {
                 tracing::debug!(
                     from,
                     node = target.from_node,
@@ -489,6 +533,9 @@ impl FlowServer {
                 }
                 self.metrics_of_refused(&from, &target.service)
                     .refuse(refusal.as_str(), text.clone());
+                if let Some(node) = instead_of.filter(|_| refusal == Refusal::NoInstance) {
+                    joined.tunnel_stream.send_now(&Frame::Holder(node));
+                }
                 refuse(joined.tunnel_stream, refusal, text).await;
             }
         }

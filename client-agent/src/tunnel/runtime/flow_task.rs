@@ -5,16 +5,13 @@
 //! and differ in their [`Channels`]: the caller's end dials them, and the service's end waits for
 //! them.
 
-use std::io::{self, ErrorKind, IoSlice};
-use std::net::Shutdown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,14 +22,13 @@ use super::dial_queue::LastUse;
 use super::memory_budget::{Budget, BudgetShare};
 use super::metrics::Metrics;
 use super::outcome::Outcome;
+use super::program::{Health, Program, program_ready};
 use super::tunnel_stream::{ChannelError, TunnelStream};
 
 /// Maximum number of bytes moved at once.
 pub(super) const MAX_BATCH_BYTES: usize = 64 << 10;
 /// Room for frames without data, in bytes.
 const CONTROL_FRAME_RESERVE_BYTES: usize = 64;
-/// Maximum number of buffers per write to the program.
-const MAX_WRITE_SLICES: usize = 16;
 /// Delay of an acknowledgement, so that it can travel with data.
 const ACK_DELAY: Duration = Duration::from_millis(40);
 /// How long a flow survives without a channel; about as long as TCP retransmits by default.
@@ -66,6 +62,11 @@ pub(super) trait Channels: Send {
     fn is_passive(&self) -> bool;
     /// Reports the node where the flow ends.
     fn set_remote_node(&mut self, _node: String) {}
+    /// Reports that the other end has refused the flow. Returns whether another instance may accept
+    /// it on the next channel.
+    fn try_another(&mut self, _refusal: Refusal) -> bool {
+        false
+    }
     /// Why the last attempt to open a channel failed, if that is known.
     fn last_error(&self) -> Option<ChannelError> {
         None
@@ -85,99 +86,6 @@ pub(super) fn reset(socket: TcpStream) {
     // If this fails, the program sees a regular end instead.
     let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
     drop(socket);
-}
-
-/// A program's connection.
-struct Program {
-    socket: TcpStream,
-    /// Whether it closed its sending half.
-    finished: bool,
-    /// Whether its receiving half was closed.
-    write_shut_down: bool,
-}
-
-impl Program {
-    /// Events to wait for; always includes errors.
-    fn interest(&self, flow: &Flow) -> Interest {
-        let mut interest = Interest::ERROR;
-        if !self.finished && flow.send_capacity() > 0 {
-            interest |= Interest::READABLE;
-        }
-        if flow.has_inbox() {
-            interest |= Interest::WRITABLE;
-        }
-        interest
-    }
-
-    /// Moves as much as possible without waiting.
-    fn transfer(&mut self, ready: Ready, flow: &mut Flow, metrics: &Metrics) -> io::Result<()> {
-        if ready.is_error()
-            && let Some(error) = self.socket.take_error()?
-        {
-            return Err(error);
-        }
-        if flow.has_inbox() && (ready.is_writable() || ready.is_write_closed()) {
-            let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
-            let mut filled = 0;
-            for (slice, bytes) in slices.iter_mut().zip(flow.inbox()) {
-                *slice = IoSlice::new(bytes);
-                filled += 1;
-            }
-            match self
-                .socket
-                .try_write_vectored(slices.get(..filled).unwrap_or_default())
-            {
-                Ok(taken) => {
-                    flow.consume(taken);
-                    metrics.received(taken);
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
-            }
-        }
-
-        let room = flow.send_capacity().min(MAX_BATCH_BYTES);
-        if !self.finished && room > 0 && (ready.is_readable() || ready.is_read_closed()) {
-            let mut buffer = BytesMut::with_capacity(room);
-            match self.socket.try_read_buf(&mut (&mut buffer).limit(room)) {
-                Ok(0) => {
-                    self.finished = true;
-                    flow.finish();
-                }
-                Ok(taken) => {
-                    metrics.sent(taken);
-                    // Copies small reads, so that they do not hold a large buffer until they are
-                    // acknowledged.
-                    let small = taken < buffer.capacity() / 2;
-                    flow.push(if small {
-                        Bytes::copy_from_slice(&buffer)
-                    } else {
-                        buffer.freeze()
-                    });
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    /// Closes the receiving half once the other program has finished.
-    fn close_half(&mut self, flow: &Flow) {
-        if !self.write_shut_down && flow.is_received() {
-            self.write_shut_down = true;
-            // Fails if the program has gone. Its socket error then ends the flow.
-            let _ = SockRef::from(&self.socket).shutdown(Shutdown::Write);
-        }
-    }
-}
-
-/// Waits for the program's socket; forever if there is none.
-async fn program_ready(program: Option<&Program>, flow: &Flow) -> io::Result<Ready> {
-    match program {
-        Some(program) => program.socket.ready(program.interest(flow)).await,
-        None => std::future::pending().await,
-    }
 }
 
 /// The last error from a channel whose other side stopped reading.
@@ -231,11 +139,7 @@ impl<C: Channels> FlowTask<C> {
         tunnel_stream: TunnelStream,
         metrics: &Metrics,
     ) -> Outcome {
-        let mut program = Some(Program {
-            socket,
-            finished: false,
-            write_shut_down: false,
-        });
+        let mut program = Some(Program::new(socket));
         let mut tunnel_stream = Some(tunnel_stream);
         let ended = self.relay(&mut program, &mut tunnel_stream, metrics).await;
 
@@ -270,10 +174,18 @@ impl<C: Channels> FlowTask<C> {
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
         let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN_TIMEOUT);
+        // The time at which the program's reset is passed on, even if its last bytes were not.
+        let mut reset_at: Option<Instant> = None;
 
         loop {
-            if let Some(program) = program {
-                program.close_half(&self.flow);
+            match program {
+                None => reset_at = None,
+                Some(open) if open.health == Health::Open => open.close_half(&self.flow),
+                Some(failed) if failed.health == Health::Drained && !self.flow.has_unsent() => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                    reset_at = None;
+                }
+                Some(_) => reset_at = reset_at.or_else(|| Some(Instant::now() + LINGER_TIMEOUT)),
             }
             if self.flow.is_aborted_by_peer()
                 && let Some(Program { socket, .. }) = program.take()
@@ -322,6 +234,9 @@ impl<C: Channels> FlowTask<C> {
                 () = self.withdrawn.cancelled(), if aborted.is_none() => {
                     self.abort(program, &mut aborted, &mut give_up_at, Outcome::Withdrawn);
                 }
+                () = sleep_until_some(reset_at) => {
+                    self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
+                }
                 () = sleep_until_some(give_up_at) => {
                     let last = match tunnel_stream {
                         None => self.channels.last_error(),
@@ -348,6 +263,7 @@ impl<C: Channels> FlowTask<C> {
                             }
                             return self.drain_to_program(program, metrics).await;
                         }
+                        Err(Outcome::Refused(refusal, _)) if !self.accepted && self.channels.try_another(refusal) => {}
                         Err(ended) => return aborted.unwrap_or(ended),
                     }
                 }
@@ -361,12 +277,14 @@ impl<C: Channels> FlowTask<C> {
                     }
                     Ok(Frame::Holder(node)) => self.channels.set_remote_node(node),
                     Ok(Frame::Reset) => {
-                        // What preceded the reset may say why. An error changes nothing: the
-                        // connection is reset next.
-                        let _ = program.as_mut().map(|program| program.transfer(Ready::WRITABLE, &mut self.flow, metrics));
+                        // The bytes before the reset may say why.
+                        while program.as_mut().is_some_and(|program| program.write(&mut self.flow, metrics)) {}
                         if let Err(error) = self.flow.receive(Frame::Reset) {
                             return Outcome::Lost(error.to_string());
                         }
+                    }
+                    Ok(Frame::Refuse(refusal, text)) if !self.accepted && self.channels.try_another(refusal) => {
+                        lost = Some(ChannelError::Broken(text));
                     }
                     Ok(Frame::Refuse(refusal, text)) => return aborted.unwrap_or(Outcome::Refused(refusal, text)),
                     Ok(frame) => if let Err(error) = self.flow.receive(frame) {
@@ -374,14 +292,10 @@ impl<C: Channels> FlowTask<C> {
                     },
                     Err(reason) => lost = Some(reason),
                 },
-                ready = program_ready(program.as_ref(), &self.flow) => {
-                    let transfer = |program: &mut Program| program.transfer(ready?, &mut self.flow, metrics);
-                    let moved = program.as_mut().map_or(Ok(()), transfer);
-                    if let Err(error) = moved {
-                        tracing::trace!(%error, "a local program reset its connection");
-                        self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset);
-                    }
-                }
+                ready = program_ready(program.as_ref(), &self.flow) => match (ready, program.as_mut()) {
+                    (Ok(ready), Some(program)) => program.transfer(ready, &mut self.flow, metrics),
+                    _ => self.abort(program, &mut aborted, &mut give_up_at, Outcome::Reset),
+                },
                 permit = async { match &out { Some(out) => out.reserve().await, None => std::future::pending().await } } => {
                     match permit {
                         Ok(permit) => permit.send(self.encode_frames(false)),
@@ -404,7 +318,10 @@ impl<C: Channels> FlowTask<C> {
                     return aborted.unwrap_or(Outcome::Refused(Refusal::Other, text));
                 }
                 Some(ChannelError::NoGateway(reason) | ChannelError::Broken(reason)) => {
-                    tracing::debug!(why = reason, "flow resumed on another connection");
+                    tracing::debug!(
+                        why = reason,
+                        "a flow lost its connection and waits for another"
+                    );
                     *tunnel_stream = None;
                     self.is_connected.store(false, Ordering::Relaxed);
                     self.flow.disconnected();
@@ -462,11 +379,11 @@ impl<C: Channels> FlowTask<C> {
         metrics: &Metrics,
     ) -> Outcome {
         while let Some(open) = program.as_mut().filter(|_| !self.flow.is_over()) {
-            let ready = open.socket.ready(open.interest(&self.flow)).await;
-            if ready
-                .and_then(|ready| open.transfer(ready, &mut self.flow, metrics))
-                .is_err()
-            {
+            let Ok(ready) = program_ready(Some(open), &self.flow).await else {
+                return Outcome::Reset;
+            };
+            open.transfer(ready, &mut self.flow, metrics);
+            if open.health != Health::Open {
                 return Outcome::Reset;
             }
             open.close_half(&self.flow);

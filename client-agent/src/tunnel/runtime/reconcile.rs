@@ -11,12 +11,14 @@ use tokio::time::Instant;
 
 use super::accept_loop::AcceptLoop;
 use super::dial::Path;
-use super::{Addressing, Inner, Listener, LocalPorts, Ports, RemoteHost, State, UdpListeners};
+use super::names::{Addressing, Decided};
+use super::selected::Selected;
+use super::{Inner, Listener, LocalPorts, Ports, RemoteHost, State, UdpListeners};
 use crate::tunnel::claims::Claims;
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::{Host, Kind};
 use crate::tunnel::listeners::UsedBy;
-use crate::tunnel::{address, instances, listeners};
+use crate::tunnel::{address, listeners};
 use crate::views::Lookup;
 
 /// How long to avoid a port that a local program used on all addresses, since the program may be
@@ -32,9 +34,19 @@ struct ConnectablePorts {
     /// Ports exported in addition to the service's own.
     further: BTreeSet<u16>,
     udp: Ports,
+    /// The ports of the selected instances, even if none of them can be used.
+    registered: BTreeSet<u16>,
+    /// Why none can be used.
+    obstacle: Option<String>,
 }
 
 impl ConnectablePorts {
+    fn clear(&mut self) {
+        self.ports.clear();
+        self.further.clear();
+        self.udp.clear();
+    }
+
     /// Removes the ports that another name with the same address has, and returns them. A service
     /// needs all its own ports.
     fn claim(
@@ -50,7 +62,7 @@ impl ConnectablePorts {
         );
         let is_own = |port| self.ports.contains_key(port) && !self.further.contains(port);
         if host.kind == Kind::Service && taken.keys().any(is_own) {
-            *self = Self::default();
+            self.clear();
         }
         self.ports.retain(|port, _| !taken.contains_key(port));
         self.udp.retain(|port, _| !taken.contains_key(port));
@@ -63,21 +75,32 @@ impl Inner {
     fn connectable_ports(
         &self,
         host: &Host,
-        remote: &RemoteHost,
+        remote: &mut RemoteHost,
         grants: &Grants,
     ) -> Option<ConnectablePorts> {
         match host.kind {
             Kind::Service => {
-                let own = match self
+                // Old content counts as well, since the path may soon be restored.
+                let Lookup::Warm(live) = self
                     .parts
                     .views
                     .cached_service(&host.datacenter, &host.name)
-                {
-                    Lookup::Warm(live) if live.up => instances::ports(&live.value),
-                    Lookup::Warm(_) | Lookup::Failed(_) | Lookup::Cold => return None,
+                else {
+                    return None;
                 };
-                if own.is_empty() || !grants.allow(&host.name) {
-                    return Some(ConnectablePorts::default());
+                let selected = Selected::current(&mut remote.selected, host, &self.parts.failover);
+                let own = selected.ports(&live.value).clone();
+                let obstacle = selected
+                    .selector(grants)
+                    .err()
+                    .filter(|_| grants.allow(&host.name));
+                if own.is_empty() || !grants.allow(&host.name) || obstacle.is_some() {
+                    let obstacle = obstacle.map(|error| error.to_string());
+                    return Some(ConnectablePorts {
+                        registered: own,
+                        obstacle,
+                        ..ConnectablePorts::default()
+                    });
                 }
                 let further: BTreeSet<u16> =
                     grants.ports(&host.name).difference(&own).copied().collect();
@@ -93,6 +116,8 @@ impl Inner {
                     ports,
                     further,
                     udp: with_service(grants.udp_ports(&host.name)),
+                    registered: own,
+                    obstacle: None,
                 })
             }
             Kind::Node => {
@@ -135,8 +160,8 @@ impl Inner {
         let Some(remote) = state.hosts.get_mut(host) else {
             return false;
         };
-        let found = self.connectable_ports(host, remote, &grants);
-        if found.is_none() && remote.addressing.is_none() {
+        let mut found = self.connectable_ports(host, remote, &grants);
+        if found.is_none() && remote.decided.is_none() {
             return false;
         }
 
@@ -147,20 +172,27 @@ impl Inner {
         let redirected = *self.redirected.borrow();
         // With a firewall rule, a single listener serves all TCP ports.
         let tcp = |found: &ConnectablePorts| if redirected { 0 } else { found.ports.len() };
-        let has_many_ports = found
-            .as_ref()
-            .is_some_and(|found| listeners::are_too_many(tcp(found), found.udp.len()));
-        if has_many_ports && !remote.has_many_ports {
-            tracing::warn!(%host, limit = listeners::MAX_PORTS, "not listening for a name with too many ports: it keeps its real address");
-        }
-
-        remote.has_many_ports = has_many_ports;
-        let mut found = if has_many_ports {
-            Some(ConnectablePorts::default())
-        } else {
-            found
-        };
         if let Some(found) = &mut found {
+            let is_local = local.values().flatten().any(|ip| *ip == remote.address);
+            if listeners::are_too_many(tcp(found), found.udp.len()) {
+                found.obstacle = Some(format!(
+                    "it has more than {} ports; run `causeway reach enable`",
+                    listeners::MAX_PORTS
+                ));
+            } else if redirected && is_local && !found.ports.is_empty() {
+                found.obstacle = Some(format!(
+                    "a service of this machine is registered at its address, {}; move that service",
+                    remote.address
+                ));
+            }
+            if let Some(reason) = &found.obstacle {
+                if remote.obstacle.is_none() {
+                    tracing::warn!(%host, reason, "not listening for a name of another datacenter");
+                }
+                found.clear();
+            }
+            remote.obstacle = found.obstacle.take();
+
             let taken = found.claim(&mut state.claims, host, remote.address);
             if let Some((port, other)) = taken.first_key_value().filter(|_| remote.taken.is_empty())
             {
@@ -186,10 +218,12 @@ impl Inner {
             exported && !redirected,
             found.is_some().then_some(&free),
         );
-        let mut further = BTreeSet::new();
+        let known = remote.decided.as_ref().map(|decided| decided.ports.clone());
+        let mut registered = known.unwrap_or_default();
         if let Some(found) = found {
+            registered = found.registered;
             remote.ports = found.ports;
-            further = found.further;
+            remote.further = found.further;
             remote.udp.ports = found.udp;
         }
 
@@ -276,20 +310,32 @@ impl Inner {
         }
 
         // A service needs all its own ports. A node is useful with any.
-        let lacks =
-            host.kind == Kind::Service && remote.failed.keys().any(|port| !further.contains(port));
+        let lacks = host.kind == Kind::Service
+            && remote
+                .failed
+                .keys()
+                .any(|port| !remote.further.contains(port));
         let works = if redirected {
             !remote.ports.is_empty()
         } else {
             !lacks && !remote.listeners.is_empty()
         };
         remote.is_advertised |= works;
-        let addressing = Some(if works {
-            Addressing::Virtual(remote.address)
-        } else {
-            Addressing::Direct
+        let addressing = match works {
+            true => Addressing::Virtual(remote.address),
+            false => match remote.failures(host).into_iter().next() {
+                Some((_, reason)) => Addressing::Unavailable(reason.into()),
+                // Nothing is exported, or no instance is selected.
+                None => Addressing::Direct,
+            },
+        };
+        let decided = Some(Decided {
+            addressing,
+            ports: registered,
         });
-        std::mem::replace(&mut remote.addressing, addressing) != addressing
+        let has_changed = remote.decided != decided;
+        remote.decided = decided;
+        has_changed
     }
 
     /// As [`Inner::reconcile`], for UDP. A firewall rule cannot help there, since it would hide the

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{interval, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::super::address::{PROBE_ADDRESS, REDIRECT_PORT};
 use super::reconcile::bind;
@@ -123,7 +123,29 @@ impl Inner {
         }
         match self.accepting_at(destination) {
             Some(accepting) => accepting.spawn_flow(socket),
-            None => flow_task::reset(socket),
+            None => {
+                self.record_if_captured(destination);
+                flow_task::reset(socket);
+            }
+        }
+    }
+
+    /// Records that the rule takes the connections of a service of this machine.
+    fn record_if_captured(&self, destination: SocketAddrV4) {
+        let local = (self.parts.local_ports)();
+        let addresses = local.get(&destination.port());
+        if addresses.is_some_and(|addresses| addresses.contains(&(*destination.ip()).into()))
+            && self
+                .state
+                .lock()
+                .captured
+                .insert(destination, Instant::now())
+                .is_none()
+        {
+            tracing::warn!(
+                address = %destination,
+                "the firewall rule for virtual addresses takes the connections of a service of this machine; run `causeway reach enable -except` with its address"
+            );
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tonic::body::Body;
 
-use super::flow_server::{FlowServer, TunnelServer};
+use super::flow_server::{FlowServer, Origin, TunnelServer};
 use super::tickets::{self, Ticket, hex};
 use super::tunnel_stream::{Incoming, TunnelStream, outgoing, refusal};
 use super::{GatewaysByName, LocalServices};
@@ -152,6 +152,7 @@ impl FlowServer {
                     out,
                     incoming: Incoming::from_body(response.into_body()),
                 },
+                Origin::Gateway,
             )
             .await;
         }

@@ -20,7 +20,7 @@ use http::HeaderMap;
 use http_body_util::BodyExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::future::FutureExt;
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +32,13 @@ use crate::tunnel::frame::Frame;
 const MAX_UNREAD_TICKETS: usize = 64;
 /// Timeout for an agent to fetch a stream.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the first flows to a node wait for its agent. Agents look for gateways every second.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which such flows look for the agent.
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of nodes for which the end of that wait is remembered.
+const MAX_AWAITED_AGENTS: usize = 65_536;
 
 /// A stream that an agent has to fetch.
 struct PendingStream {
@@ -46,6 +53,8 @@ struct PendingStream {
 pub(super) struct FlowAgents {
     agents: Mutex<HashMap<String, mpsc::Sender<Bytes>>>,
     waiting: Mutex<HashMap<Ticket, PendingStream>>,
+    /// Nodes whose agents were missed, with the time until which flows wait for them.
+    awaited: Mutex<HashMap<String, Instant>>,
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -75,7 +84,7 @@ impl FlowAgents {
     }
 
     /// Whether an agent of this node is registered.
-    fn is_registered(&self, node: &str) -> bool {
+    pub(super) fn is_registered(&self, node: &str) -> bool {
         self.agents()
             .get(&node.to_lowercase())
             .is_some_and(|agent| !agent.is_closed())
@@ -107,6 +116,7 @@ impl FlowAgents {
         }
         let (tickets, body) = outgoing_with_capacity(MAX_UNREAD_TICKETS);
         tracing::debug!(node, "an agent registered to accept flows");
+        self.awaited.lock().remove(&node);
         self.agents().insert(node, tickets);
         Response::new(body)
     }
@@ -183,14 +193,24 @@ impl FlowAgents {
         Response::new(incoming.into_body(&first))
     }
 
-    /// A random registered agent among the nodes of healthy instances.
-    pub(super) fn choose_agent(&self, nodes: Vec<String>) -> Option<String> {
-        use rand::seq::IndexedRandom;
-        let attached: Vec<String> = nodes
-            .into_iter()
-            .filter(|node| self.is_registered(node))
-            .collect();
-        attached.choose(&mut rand::rng()).cloned()
+    /// Waits for the agent of a node to register, as it does soon after this gateway or its own
+    /// service has started. An agent that does not come delays only the first flows.
+    pub(super) async fn wait_for(&self, node: &str) {
+        if self.is_registered(node) {
+            return;
+        }
+        let until = {
+            let mut awaited = self.awaited.lock();
+            if awaited.len() >= MAX_AWAITED_AGENTS {
+                awaited.clear();
+            }
+            *awaited
+                .entry(node.to_lowercase())
+                .or_insert_with(|| Instant::now() + REGISTRATION_TIMEOUT)
+        };
+        while Instant::now() < until && !self.is_registered(node) {
+            sleep(REGISTRATION_POLL_INTERVAL).await;
+        }
     }
 }
 

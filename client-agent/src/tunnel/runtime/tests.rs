@@ -64,6 +64,7 @@ impl StatusService for Servers {
         };
         Ok(Response::new(ExportsReply {
             rules: vec![rule, mail],
+            honours_selectors: true,
             ..ExportsReply::default()
         }))
     }
@@ -131,6 +132,26 @@ fn members() -> watch::Receiver<Members> {
         status: MemberStatus::Alive,
     };
     watch::channel(Arc::new(vec![member("db-1"), member("gw-2")])).1
+}
+
+fn no_rules() -> Failover {
+    let stop = CancellationToken::new();
+    let channel = Fake::new().channel();
+    let views = Views::start(
+        channel.clone(),
+        "dc1".to_owned(),
+        views::Limits::default(),
+        stop.clone(),
+    );
+    Failover::idle(channel, views, stop)
+}
+
+/// The demand of a current answer with this port.
+fn demand(port: u16) -> Demand {
+    Demand {
+        ports: [port].into(),
+        is_current: true,
+    }
 }
 
 /// Echo server.
@@ -207,6 +228,7 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         servers: status.clone(),
         members: members(),
         registered: Arc::new(|_| None),
+        files: FileBudget::new(1000),
     };
 
     let services = TunnelServer::start(there, stop.clone());
@@ -224,6 +246,8 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         node: "app-1".to_owned(),
         routed: vec!["dc9".to_owned()],
         names_file: None,
+        failover: no_rules(),
+        files: FileBudget::new(1000),
         local_ports: Arc::new(move || local_ports.lock().clone()),
     };
     let tunnel = Tunnel::start(parts, stop.clone());
@@ -231,16 +255,16 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     views.live_service("dc2", "db", deadline).await.unwrap();
 
-    let Addressing::Virtual(at) = tunnel.decide(&host("db"), deadline).await else {
+    let Addressing::Virtual(at) = tunnel.decide(&host("db"), &demand(port), deadline).await else {
         panic!("{:?}", tunnel.list())
     };
     assert_eq!(
-        tunnel.decide(&host("web"), deadline).await,
+        tunnel.decide(&host("web"), &demand(port), deadline).await,
         Addressing::Direct,
         "not exported"
     );
     assert_eq!(
-        tunnel.cached_addressing("dc9", Kind::Service, "db"),
+        tunnel.cached_addressing(&Host::new("dc9", Kind::Service, "db"), &demand(port)),
         Some(Addressing::Direct),
         "by a route"
     );
@@ -281,7 +305,8 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     // Members of a cluster are reached by name, on further ports, and can connect back to the
     // caller's address.
     let node = Host::new("dc2", Kind::Node, "db-1");
-    let Addressing::Virtual(node_at) = tunnel.decide(&node, deadline).await else {
+    let Addressing::Virtual(node_at) = tunnel.decide(&node, &Demand::default(), deadline).await
+    else {
         panic!("{:?}", tunnel.list())
     };
     assert_ne!(node_at, at);
@@ -312,7 +337,10 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
     );
 
     // With the PROXY protocol, the service learns the caller before the program's first byte.
-    let Addressing::Virtual(mail_at) = tunnel.decide(&host("mail"), deadline).await else {
+    let Addressing::Virtual(mail_at) = tunnel
+        .decide(&host("mail"), &demand(mail_port), deadline)
+        .await
+    else {
         panic!("{:?}", tunnel.list())
     };
     let mut letter = TcpStream::connect((mail_at, mail_port)).await.unwrap();
@@ -391,7 +419,8 @@ async fn a_connection_outlives_its_channel_and_ends_with_its_export() {
         .unwrap_err();
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     until(&tunnel, async || {
-        tunnel.cached_addressing("dc2", Kind::Service, "db") == Some(Addressing::Direct)
+        tunnel.cached_addressing(&Host::new("dc2", Kind::Service, "db"), &demand(port))
+            == Some(Addressing::Direct)
     })
     .await;
     // The listener's own task closes it, which may be after the name has its real address again.
@@ -421,6 +450,8 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
         node: "app-1".to_owned(),
         routed: Vec::new(),
         names_file: None,
+        failover: no_rules(),
+        files: FileBudget::new(1000),
         local_ports: Arc::new(LocalPorts::new),
     };
 
@@ -428,30 +459,38 @@ async fn nothing_is_known_of_a_datacenter_that_never_said_what_it_exports() {
     let host = Host::new("dc2", Kind::Service, "db");
     let address = async || {
         tunnel
-            .virtual_address(&host, std::time::Instant::now() + TEST_TIMEOUT)
+            .decide(
+                &host,
+                &demand(5432),
+                std::time::Instant::now() + TEST_TIMEOUT,
+            )
             .await
     };
-    assert_eq!(address().await, Err(UnknownTarget));
+    assert_eq!(address().await, exports_unknown("dc2"));
     assert_eq!(
         address().await,
-        Err(UnknownTarget),
-        "the failure is remembered, as one"
+        exports_unknown("dc2"),
+        "a second lookup does not take the failure for an answer"
     );
     servers.silent.store(false, Ordering::SeqCst);
 
     let deadline = Instant::now() + TEST_TIMEOUT;
-    while address().await != Ok(None) {
+    while address().await != Addressing::Direct {
         assert!(Instant::now() < deadline, "not exported");
         sleep(ACCEPT_RETRY_DELAY).await;
     }
     servers.silent.store(true, Ordering::SeqCst);
     sleep(REFRESH_INTERVAL * 3).await;
-    assert_eq!(address().await, Ok(None), "what it said last holds");
+    assert_eq!(
+        address().await,
+        Addressing::Direct,
+        "what it said last holds"
+    );
     stop.cancel();
 }
 
 #[tokio::test]
-async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
+async fn of_two_names_with_one_address_the_second_gets_none() {
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = free.local_addr().unwrap().port();
     let stop = CancellationToken::new();
@@ -482,6 +521,8 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
         node: "app-1".to_owned(),
         routed: Vec::new(),
         names_file: None,
+        failover: no_rules(),
+        files: FileBudget::new(1000),
         local_ports: Arc::new(LocalPorts::new),
     };
     let tunnel = Tunnel::start(parts, stop.clone());
@@ -492,10 +533,11 @@ async fn of_two_names_with_one_address_the_second_keeps_its_real_one() {
 
     let address = address::of(&second);
     assert_eq!(
-        tunnel.decide(&first, deadline).await,
+        tunnel.decide(&first, &demand(port), deadline).await,
         Addressing::Virtual(address)
     );
-    assert_eq!(tunnel.decide(&second, deadline).await, Addressing::Direct);
+    let refused = tunnel.decide(&second, &demand(port), deadline).await;
+    assert!(matches!(refused, Addressing::Unavailable(_)), "{refused:?}");
     assert_eq!(
         *tunnel
             .0
@@ -545,6 +587,7 @@ async fn a_flow_that_is_opened_twice_connects_once() {
         servers: Channel::new(StatusServer::new(servers)),
         members: members(),
         registered: Arc::new(|_| None),
+        files: FileBudget::new(1000),
     };
     let services = TunnelServer::start(parts, stop.clone());
     let channel = gateways(services.channel(), Arc::new(watch::Sender::new(0)))().remove(0);
@@ -599,6 +642,7 @@ async fn whoever_may_not_connect_learns_nothing_and_makes_no_metrics() {
         servers: Channel::new(StatusServer::new(servers.clone())),
         members: watch::channel(Arc::new(vec![there])).1,
         registered: Arc::new(|_| None),
+        files: FileBudget::new(1000),
     };
 
     let services = TunnelServer::start(parts, stop.clone());

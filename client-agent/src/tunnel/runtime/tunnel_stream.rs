@@ -152,18 +152,7 @@ impl TunnelStream {
     /// Opens a channel through the gateway behind `channel`. Sending need not wait for the
     /// response.
     pub(super) fn open(channel: &Channel, datacenter: &str, service: &str, first: &Frame) -> Self {
-        Self::open_with(channel, datacenter, service, first, SEND_QUEUE_CAPACITY)
-    }
-
-    /// As [`TunnelStream::open`], with the given capacity.
-    pub(super) fn open_with(
-        channel: &Channel,
-        datacenter: &str,
-        service: &str,
-        first: &Frame,
-        capacity: usize,
-    ) -> Self {
-        let (out, body) = outgoing_with_capacity(capacity);
+        let (out, body) = outgoing();
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = http::Uri::from_static(tunnel::OPEN);

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use causeway_proto::catalog::{
-    Check, InventoryReply, InventoryRequest, NodeServicesReply, NodesReply, ServiceNodesRequest,
+    InventoryReply, InventoryRequest, NodeServicesReply, NodesReply, ServiceNodesRequest,
     ServicesReply,
 };
 use causeway_proto::config::EntriesReply;
@@ -24,6 +24,7 @@ use causeway_proto::query::{
     ExecuteRemoteRequest, ExecuteReply, ExplainReply, PreparedQuery, QueriesReply,
 };
 use causeway_proto::rejection::{Reason, not_exported as denied};
+use causeway_proto::selector::hide_details;
 use causeway_proto::status::ReplicationReply;
 use causeway_proto::txn::{TxnRequest, op};
 use causeway_proto::view::view_event::Change;
@@ -504,17 +505,6 @@ fn may_op(rights: &Rights, family: Family, op: &causeway_proto::txn::Op) -> Resu
         Some(op::Op::Session(op)) if rights.sessions(family, of(&op.verb)) => Ok(()),
         Some(op::Op::Session(_)) => Err(denied("sessions in transactions")),
         None => Ok(()),
-    }
-}
-
-/// Removes details of checks that health does not depend on: their definitions, which may contain
-/// credentials, and the output of node checks, which may reveal anything that runs there.
-fn hide_details<'a>(checks: impl IntoIterator<Item = &'a mut Check>) {
-    for check in checks {
-        check.definition = None;
-        if check.service_name.is_empty() {
-            check.output.clear();
-        }
     }
 }
 

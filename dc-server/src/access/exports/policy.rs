@@ -322,6 +322,7 @@ impl Policy {
             readers: Vec::new(),
             datacenter: datacenter.to_owned(),
             open: rules.is_none(),
+            honours_selectors: true,
             rules: rules
                 .into_iter()
                 .flatten()

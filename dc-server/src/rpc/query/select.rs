@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use causeway_proto::query::ServiceQuery;
+use causeway_proto::selector::Selector;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
@@ -14,7 +15,14 @@ pub(crate) fn select(
     mut instances: Vec<Arc<Instance>>,
     rng: &mut impl RngExt,
 ) -> Vec<Arc<Instance>> {
-    instances.retain(|instance| matches_query(query, instance));
+    let selector = Selector::from(query);
+    instances.retain(|instance| {
+        let checks = instance.checks.iter().map(|check| &**check);
+        selector
+            .check_labels(&instance.node, &instance.service)
+            .is_ok()
+            && selector.check_health(&instance.service, checks).is_ok()
+    });
     instances.shuffle(rng);
     instances
 }
@@ -40,36 +48,4 @@ pub(crate) fn limit(instances: &mut Vec<Arc<Instance>>, max: i64) {
     if let Ok(max @ 1..) = usize::try_from(max) {
         instances.truncate(max);
     }
-}
-
-fn matches_query(query: &ServiceQuery, instance: &Instance) -> bool {
-    let Instance { node, service, .. } = instance;
-    let ignored = |id: &str| {
-        query
-            .ignore_check_ids
-            .as_ref()
-            .is_some_and(|list| list.values.iter().any(|i| i == id))
-    };
-    let healthy =
-        |status: &str| status == "passing" || (!query.only_passing && status != "critical");
-    let has_tag = |tag: &str| service.tags.iter().any(|t| t.eq_ignore_ascii_case(tag));
-    let fits = |tag: &String| match tag.strip_prefix('!') {
-        Some(tag) => !has_tag(tag),
-        None => has_tag(tag),
-    };
-    instance
-        .checks
-        .iter()
-        .all(|check| ignored(&check.id) || healthy(&check.status))
-        && query
-            .node_meta
-            .iter()
-            .flat_map(|map| &map.values)
-            .all(|(k, v)| node.meta.get(k) == Some(v))
-        && query
-            .service_meta
-            .iter()
-            .flat_map(|map| &map.values)
-            .all(|(k, v)| service.meta.get(k) == Some(v))
-        && query.tags.iter().flat_map(|list| &list.values).all(fits)
 }

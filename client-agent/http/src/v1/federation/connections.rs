@@ -44,12 +44,27 @@ pub(super) fn findings(
             );
             finding("PASS", datacenter, found, "")
         } else {
-            let advice =
-                "run `causeway reach enable` as root, which needs no listener for each address";
+            let has_failed_port = of.iter().flat_map(|of| &of.failed).any(|(port, _)| *port > 0);
+            let advice = match has_failed_port {
+                true => "run `causeway reach enable` as root, which needs no listener for each address",
+                false => "DNS answers SERVFAIL for these names; `causeway resolve NAME` shows the details",
+            };
             finding("FAIL", datacenter, failed.join("; "), advice)
         });
     }
     findings
+}
+
+/// The finding for a service of this machine whose connections the firewall rule takes.
+pub(super) fn captured(own: &str, address: std::net::SocketAddrV4) -> Finding {
+    Finding {
+        at: own.to_owned(),
+        verdict: "FAIL",
+        check: "connections".to_owned(),
+        subject: address.to_string(),
+        found: "the firewall rule for virtual addresses takes the connections of the service that is registered there".to_owned(),
+        advice: format!("run `causeway reach enable -except {}` as root", address.ip()),
+    }
 }
 
 #[cfg(test)]

@@ -10,14 +10,14 @@ use crate::message::failure::Failure;
 use crate::message::reply::Reply;
 
 fn document(listed: ListenerStatus) -> TunnelHost {
-    let (
-        counts,
-        Host {
-            datacenter,
-            kind,
-            name,
-        },
-    ) = (listed.counts, listed.host);
+    let counts = listed.counts;
+    let selection = listed.host.describe_scope();
+    let Host {
+        datacenter,
+        kind,
+        name,
+        ..
+    } = listed.host;
     let (service, node) = match kind {
         Kind::Service => (name, String::new()),
         Kind::Node => (String::new(), name),
@@ -26,6 +26,7 @@ fn document(listed: ListenerStatus) -> TunnelHost {
         datacenter,
         service,
         node,
+        selection,
         address: listed.address.to_string(),
         ports: listed.ports,
         udp_ports: listed.udp_ports,

@@ -1,21 +1,21 @@
-//! State machine that decides which datacenter serves a service: it leaves a failed datacenter at
+//! State machine that decides which target serves a service: it leaves a failed target at
 //! once, and returns to a preferred one only when that has been stable for a while.
 //!
-//! [`Machine`] is sans-I/O. [`super::tracker`] has one for each kind of lookup of a service. It
+//! [`Machine`] is sans-I/O. The agent has one for each kind of lookup of a service. It
 //! calls [`Machine::step`] with the time and all [`Candidate`]s whenever one of them may have
 //! changed, and again at the time that `step` returned.
 //!
 //! # The order of candidates
 //!
-//! [`Availability`] counts first: a datacenter that has a suitable instance now goes before one
-//! that had one when it was last reachable. Then comes the agent's own datacenter, and then the
+//! [`Availability`] counts first: a target that has a suitable instance now goes before one
+//! that had one when it was last reachable. Then comes the first target, and then the
 //! lowest cost, which is the place in a configured list or the round-trip time. Round-trip times
 //! fluctuate, so one counts as better only if it wins by a tenth and a millisecond. Within that
-//! margin, the datacenter that serves the other lookups of the service wins ([`Machine::share`]).
+//! margin, the target that serves the other lookups of the service wins ([`Machine::share`]).
 //!
 //! # States and transitions
 //!
-//! The state is the current datacenter, and a timer for each available datacenter that is preferred
+//! The state is the current target, and a timer for each available target that is preferred
 //! to it.
 //!
 //! | event | result |
@@ -23,39 +23,39 @@
 //! | the first step | the best candidate serves |
 //! | the current one has no instance, or is no longer a candidate | the best one takes over at once |
 //! | the current one is `Old`, and another is `Yes` | the best one takes over at once |
-//! | no candidate has an instance | the own datacenter serves, and reports that |
+//! | no candidate has an instance | the first target serves, and reports that |
 //! | a preferred one is `Yes` | its timer starts |
 //! | it is no longer `Yes`, or no longer preferred | its timer is discarded |
 //! | a timer reaches the hysteresis | the best of those that are due takes over |
 //!
-//! The last transition keeps the timers of datacenters that are better still, so that a move
-//! between two other datacenters does not delay the return to the own one.
+//! The last transition keeps the timers of targets that are better still, so that a move
+//! between two other targets does not delay the return to the first one.
 //!
 //! # Invariants
 //!
 //! [`Machine::check_invariants`] asserts them after a step.
 //!
-//! - The current datacenter is a candidate, and none is more available. If none has an instance,
-//!   the own one serves.
+//! - The current target is a candidate, and none is more available. If none has an instance,
+//!   the first one serves.
 //! - Only candidates that are `Yes` have a timer, and no timer starts in the future.
-//! - The current datacenter has no timer, and nobody has one while the own datacenter serves.
+//! - The current target has no timer, and nobody has one while the first target serves.
 //!
 //! # Timeouts and failures
 //!
 //! The only timeout is the hysteresis of the service's rule, 10 s by default. It keeps a flapping
 //! service from moving its clients back and forth, and never delays the move away from a failure.
-//! The machine itself cannot fail: a datacenter of which nothing is known counts as `No`.
+//! The machine itself cannot fail: a target of which nothing is known counts as `No`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// Availability of a service in a datacenter.
+/// Availability of a service in a target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
     /// Nothing is known yet, or no instance qualifies.
     No,
-    /// An instance qualified when the datacenter was last reachable.
+    /// An instance qualified when the target was last reachable.
     Old,
     /// An instance qualifies.
     Yes,
@@ -63,8 +63,8 @@ pub enum Availability {
 
 impl Availability {
     /// By a view: whether an instance in it qualifies, and whether it is current. The last known
-    /// state of the own datacenter stays valid, since its servers may be down while the services
-    /// are healthy.
+    /// state of the agent's own datacenter stays valid, since its servers may be down while the
+    /// services are healthy.
     pub fn of(qualifies: bool, is_current: bool, is_own: bool) -> Self {
         match qualifies {
             true if is_current || is_own => Self::Yes,
@@ -74,33 +74,33 @@ impl Availability {
     }
 }
 
-/// A datacenter that may serve the service.
+/// A target that may serve the service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
-    /// The datacenter; `None`: the own.
-    pub datacenter: Option<Arc<str>>,
+pub struct Candidate<T> {
+    /// The target; `None`: the first.
+    pub target: Option<T>,
     /// Whether it has a suitable instance.
     pub availability: Availability,
-    /// Lower is preferred. The own datacenter precedes all others.
+    /// Lower is preferred. The first target precedes all others.
     pub cost: u64,
 }
 
 /// The choice for a service, or for one kind of lookup of it.
-#[derive(Debug, Default)]
-pub struct Machine {
-    /// The datacenter that serves; `None`: the own.
-    current: Option<Arc<str>>,
+#[derive(Debug)]
+pub struct Machine<T> {
+    /// The target that serves; `None`: the first.
+    current: Option<T>,
     has_decided: bool,
-    /// The datacenter that serves other lookups of the same service.
-    shared: Option<Arc<str>>,
-    /// Since when preferred datacenters have been available.
-    better_since: BTreeMap<Option<Arc<str>>, Instant>,
+    /// The target that serves other lookups of the same service.
+    shared: Option<T>,
+    /// Since when preferred targets have been available.
+    better_since: BTreeMap<Option<T>, Instant>,
 }
 
 /// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so
-/// that datacenters at similar distances do not alternate.
-fn is_better(a: &Candidate, b: &Candidate, measured: bool) -> bool {
-    match (&a.datacenter, &b.datacenter) {
+/// that targets at similar distances do not alternate.
+fn is_better<T>(a: &Candidate<T>, b: &Candidate<T>, measured: bool) -> bool {
+    match (&a.target, &b.target) {
         (_, None) => false,
         (None, Some(_)) => true,
         (Some(_), Some(_)) if measured => {
@@ -110,19 +110,30 @@ fn is_better(a: &Candidate, b: &Candidate, measured: bool) -> bool {
     }
 }
 
-impl Machine {
-    /// The datacenter that serves; `None`: the own.
-    pub fn current(&self) -> Option<&Arc<str>> {
+impl<T> Default for Machine<T> {
+    fn default() -> Self {
+        Self {
+            current: None,
+            has_decided: false,
+            shared: None,
+            better_since: BTreeMap::new(),
+        }
+    }
+}
+
+impl<T: Clone + Ord + Debug> Machine<T> {
+    /// The target that serves; `None`: the first.
+    pub fn current(&self) -> Option<&T> {
         self.current.as_ref()
     }
 
-    /// Sets the datacenter that serves other lookups of the service. It wins over one at a similar
+    /// Sets the target that serves other lookups of the service. It wins over one at a similar
     /// distance, so that DNS and HTTP agree.
-    pub fn share(&mut self, datacenter: Option<Arc<str>>) {
-        self.shared = datacenter;
+    pub fn share(&mut self, target: Option<T>) {
+        self.shared = target;
     }
 
-    /// Updates the choice. If the current datacenter becomes unavailable, another one takes over at
+    /// Updates the choice. If the current target becomes unavailable, another one takes over at
     /// once. A preferred one takes over only after it has been available for `hysteresis`. Returns
     /// when to call this again without a change.
     pub fn step(
@@ -130,12 +141,12 @@ impl Machine {
         now: Instant,
         hysteresis: Duration,
         measured: bool,
-        candidates: &[Candidate],
+        candidates: &[Candidate<T>],
     ) -> Option<Instant> {
-        let order = |c: &&Candidate| {
+        let order = |c: &&Candidate<T>| {
             (
                 c.availability != Availability::Yes,
-                c.datacenter.is_some(),
+                c.target.is_some(),
                 c.cost,
             )
         };
@@ -145,21 +156,19 @@ impl Machine {
             .min_by_key(order)
             .map(|best| {
                 let shared = candidates.iter().find(|c| {
-                    c.datacenter.is_some()
-                        && c.datacenter == self.shared
+                    c.target.is_some()
+                        && c.target == self.shared
                         && c.availability == best.availability
                 });
                 shared
-                    .filter(|shared| {
-                        best.datacenter.is_some() && !is_better(best, shared, measured)
-                    })
+                    .filter(|shared| best.target.is_some() && !is_better(best, shared, measured))
                     .unwrap_or(best)
             });
 
-        let current = candidates.iter().find(|c| c.datacenter == self.current);
+        let current = candidates.iter().find(|c| c.target == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
-            // Current data wins over old data. Old data of the current datacenter is used only if
+            // Current data wins over old data. Old data of the current target is used only if
             // there is nothing better.
             Some(c)
                 if c.availability == Availability::Yes
@@ -174,44 +183,44 @@ impl Machine {
         self.has_decided = true;
         let Some(current) = stays else {
             self.better_since.clear();
-            self.current = best.and_then(|c| c.datacenter.clone());
-            // Starts the hysteresis of preferred datacenters.
-            let current = candidates.iter().find(|c| c.datacenter == self.current)?;
+            self.current = best.and_then(|c| c.target.clone());
+            // Starts the hysteresis of preferred targets.
+            let current = candidates.iter().find(|c| c.target == self.current)?;
             return self.track_preferred(now, hysteresis, measured, candidates, current);
         };
 
         let wakeup = self.track_preferred(now, hysteresis, measured, candidates, current);
-        let due = |c: &&Candidate| {
-            let since = self.better_since.get(&c.datacenter);
+        let due = |c: &&Candidate<T>| {
+            let since = self.better_since.get(&c.target);
             since.is_some_and(|since| now.saturating_duration_since(*since) >= hysteresis)
         };
         if let Some(next) = candidates.iter().filter(due).min_by_key(order) {
-            self.current = next.datacenter.clone();
+            self.current = next.target.clone();
             return self.track_preferred(now, hysteresis, measured, candidates, next);
         }
 
         wakeup
     }
 
-    /// Records since when preferred datacenters have been available. Returns when the first one may
+    /// Records since when preferred targets have been available. Returns when the first one may
     /// take over.
     fn track_preferred(
         &mut self,
         now: Instant,
         hysteresis: Duration,
         measured: bool,
-        candidates: &[Candidate],
-        current: &Candidate,
+        candidates: &[Candidate<T>],
+        current: &Candidate<T>,
     ) -> Option<Instant> {
         let better: Vec<_> = candidates
             .iter()
             .filter(|c| c.availability == Availability::Yes && is_better(c, current, measured))
-            .map(|c| &c.datacenter)
+            .map(|c| &c.target)
             .collect();
         self.better_since
-            .retain(|datacenter, _| better.contains(&datacenter));
-        for datacenter in better {
-            self.better_since.entry(datacenter.clone()).or_insert(now);
+            .retain(|target, _| better.contains(&target));
+        for target in better {
+            self.better_since.entry(target.clone()).or_insert(now);
         }
         self.better_since
             .values()
@@ -221,11 +230,11 @@ impl Machine {
 
     /// Panics if an invariant of this module does not hold after a step with these arguments. For
     /// simulations and tests; the product never calls it.
-    pub fn check_invariants(&self, now: Instant, candidates: &[Candidate]) {
-        let availability_of = |datacenter: &Option<Arc<str>>| {
+    pub fn check_invariants(&self, now: Instant, candidates: &[Candidate<T>]) {
+        let availability_of = |target: &Option<T>| {
             candidates
                 .iter()
-                .find(|candidate| candidate.datacenter == *datacenter)
+                .find(|candidate| candidate.target == *target)
                 .map(|candidate| candidate.availability)
         };
 
@@ -237,7 +246,7 @@ impl Machine {
             None | Some(Availability::No) => {
                 assert_eq!(
                     self.current, None,
-                    "another datacenter serves, though none has an instance"
+                    "another target serves, though none has an instance"
                 );
             }
             best => assert_eq!(
@@ -248,23 +257,23 @@ impl Machine {
             ),
         }
 
-        for (datacenter, since) in &self.better_since {
+        for (target, since) in &self.better_since {
             assert!(
                 self.current.is_some(),
-                "{datacenter:?} is preferred to the own datacenter"
+                "{target:?} is preferred to the first target"
             );
             assert_ne!(
-                *datacenter, self.current,
-                "the current datacenter waits to take over"
+                *target, self.current,
+                "the current target waits to take over"
             );
             assert_eq!(
-                availability_of(datacenter),
+                availability_of(target),
                 Some(Availability::Yes),
-                "{datacenter:?} has a timer"
+                "{target:?} has a timer"
             );
             assert!(
                 *since <= now,
-                "the timer of {datacenter:?} starts in the future"
+                "the timer of {target:?} starts in the future"
             );
         }
     }
@@ -273,10 +282,15 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::disallowed_methods, reason = "a test's clock")]
+    use std::sync::Arc;
+
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+
+    type Candidate = super::Candidate<Arc<str>>;
+    type Machine = super::Machine<Arc<str>>;
 
     const HYSTERESIS: Duration = Duration::from_secs(10);
 
@@ -286,12 +300,12 @@ mod tests {
 
     fn candidates(own: Availability, others: &[(&str, Availability, u64)]) -> Vec<Candidate> {
         let others = others.iter().map(|(dc, fit, cost)| Candidate {
-            datacenter: Some(Arc::from(*dc)),
+            target: Some(Arc::from(*dc)),
             availability: *fit,
             cost: *cost,
         });
         std::iter::once(Candidate {
-            datacenter: None,
+            target: None,
             availability: own,
             cost: 0,
         })
@@ -568,7 +582,7 @@ mod tests {
 
                 let chosen = view
                     .iter()
-                    .find(|s| s.datacenter.as_ref() == m.current())
+                    .find(|s| s.target.as_ref() == m.current())
                     .unwrap();
                 let best = view.iter().map(|s| s.availability).max().unwrap();
                 assert!(
@@ -578,7 +592,7 @@ mod tests {
 
                 let before_fit = view
                     .iter()
-                    .find(|s| s.datacenter == before)
+                    .find(|s| s.target == before)
                     .unwrap()
                     .availability;
                 let came_home = step > 0

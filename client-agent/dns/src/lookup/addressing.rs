@@ -1,0 +1,206 @@
+//! Turns the name of a service into a request for the resolver, and finds the virtual address that
+//! an answer needs.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use causeway_agent::failover::{Failover, Selection};
+use causeway_agent::resolver::{Matcher, Place, Request, RuleError};
+use causeway_agent::tunnel::host::{Host, Kind};
+use causeway_agent::tunnel::{Addressing, Demand, Tunnel};
+use causeway_agent::views::{LiveValue, NodeView, ServiceView, ViewVersion};
+use causeway_proto::name::ANY;
+use causeway_proto::query::ExecuteReply;
+use causeway_proto::selector::has_tag;
+
+use super::answer::{QueryContext, Setup};
+
+/// The parts of a name such as `primary.db.service.dc2`, in lower case.
+#[derive(Debug, Clone, Copy)]
+pub struct ServiceName<'a> {
+    /// The service.
+    pub service: &'a str,
+    /// The labels before it.
+    pub tag: Option<&'a str>,
+    /// The datacenter.
+    pub datacenter: Option<&'a str>,
+}
+
+impl ServiceName<'_> {
+    /// `NAME.subset` names a subset if the service has one of that name, and otherwise a tag.
+    fn request(&self, setup: &Setup, failover: Option<&Failover>) -> Request {
+        let exists = |subset: &&str| {
+            failover.is_some_and(|failover| failover.rules().has_subset(self.service, subset))
+        };
+        let subset = self
+            .tag
+            .and_then(|tag| tag.strip_suffix(".subset"))
+            .filter(exists);
+        Request {
+            service: self.service.into(),
+            subset: subset.map(Arc::from).unwrap_or_default(),
+            place: match self.datacenter {
+                None => Place::Default,
+                Some(ANY) if failover.is_some() => Place::Any,
+                Some(name) => Place::Datacenter(name.into()),
+            },
+            matcher: Matcher::of_dns(
+                self.tag.filter(|_| subset.is_none()),
+                setup.config.only_passing,
+            ),
+        }
+    }
+
+    /// The target, if it is known from memory.
+    pub fn cached_selection(
+        &self,
+        setup: &Setup,
+        failover: Option<&Failover>,
+        now: Instant,
+    ) -> Result<Option<Selection>, RuleError> {
+        match failover {
+            Some(failover) if failover.awaits_rules() => Ok(None),
+            Some(failover) => failover.cached_selection(&self.request(setup, Some(failover)), now),
+            None => Selection::without_rules(&setup.config.datacenter, &self.request(setup, None))
+                .map(Some),
+        }
+    }
+
+    /// The target, after waiting for the rules and the views.
+    pub async fn select(
+        &self,
+        setup: &Setup,
+        failover: Option<&Failover>,
+        deadline: Instant,
+    ) -> Result<Selection, RuleError> {
+        let Some(failover) = failover else {
+            return Selection::without_rules(&setup.config.datacenter, &self.request(setup, None));
+        };
+        if self.tag.is_some_and(|tag| tag.ends_with(".subset")) {
+            failover.wait_for_rules().await;
+        }
+        failover
+            .decide(&self.request(setup, Some(failover)), deadline)
+            .await
+    }
+}
+
+/// An answer for a client on this machine about another datacenter, which may need a virtual
+/// address.
+pub struct Remote<'a> {
+    tunnel: &'a Tunnel,
+    host: Host,
+    demand: Demand,
+}
+
+fn tunnel_to<'a>(setup: &'a Setup, context: &QueryContext, datacenter: &str) -> Option<&'a Tunnel> {
+    let is_remote = context.local && !datacenter.eq_ignore_ascii_case(&setup.config.datacenter);
+    setup.tunnel.as_ref().filter(|_| is_remote)
+}
+
+impl<'a> Remote<'a> {
+    /// `None`: the answer keeps the addresses of the catalog, or has none.
+    pub fn service(
+        setup: &'a Setup,
+        context: &QueryContext,
+        selection: &Selection,
+        live: &LiveValue<ServiceView>,
+        now: Instant,
+    ) -> Option<Self> {
+        let target = &selection.target;
+        let tunnel = tunnel_to(setup, context, &target.id.datacenter)?;
+        let selected = target.select(&live.value).map(|one| &**one.instance);
+        let demand = Demand::of(selected, live.age(now).is_none());
+        if demand.ports.is_empty() {
+            return None;
+        }
+
+        let mut selector = selection.plan.request.matcher.selector().clone();
+        // The tunnel adds this agent's health rule itself, so that all machines have one address.
+        selector.only_passing = false;
+        // The number of a named port selects its instances already.
+        let as_tag = format!("{}.port", selector.port_name);
+        let mut services = live
+            .value
+            .instances
+            .iter()
+            .filter_map(|instance| instance.service.as_ref());
+        if !selector.port_name.is_empty() && !services.any(|service| has_tag(service, &as_tag)) {
+            selector.port_name.clear();
+        }
+        Some(Self {
+            tunnel,
+            host: Host::of_target(target, selector),
+            demand,
+        })
+    }
+
+    /// As [`Remote::service`], for a node.
+    pub fn node(
+        setup: &'a Setup,
+        context: &QueryContext,
+        datacenter: &str,
+        live: &LiveValue<NodeView>,
+        now: Instant,
+    ) -> Option<Self> {
+        Some(Self {
+            tunnel: tunnel_to(setup, context, datacenter)?,
+            host: Host::new(datacenter, Kind::Node, &live.value.node.as_ref()?.name),
+            demand: Demand::of([], live.age(now).is_none()),
+        })
+    }
+
+    /// The version of the addressing, which a cached answer depends on.
+    pub fn version(&self) -> (Arc<ViewVersion>, u64) {
+        let version = self.tunnel.view_version();
+        (version.clone(), version.version())
+    }
+
+    /// The addressing, if it is known from memory.
+    pub fn cached(&self) -> Option<Addressing> {
+        self.tunnel.cached_addressing(&self.host, &self.demand)
+    }
+
+    /// The addressing, once the agent listens.
+    pub async fn decide(remote: Option<Self>, deadline: Instant) -> Addressing {
+        match remote {
+            Some(Self {
+                tunnel,
+                host,
+                demand,
+            }) => tunnel.decide(&host, &demand, deadline).await,
+            None => Addressing::Direct,
+        }
+    }
+
+    /// As [`Remote::decide`], for a `.virtual.` name. It has a virtual address even where there is a
+    /// route, and only the datacenter's exports can show that it has none.
+    pub async fn decide_virtual(remote: Option<Self>, deadline: Instant) -> Addressing {
+        let Some(Self {
+            tunnel,
+            host,
+            demand,
+        }) = remote
+        else {
+            return Addressing::Direct;
+        };
+        let demand = Demand {
+            is_current: true,
+            ..demand
+        };
+        tunnel.decide_without_route(&host, &demand, deadline).await
+    }
+}
+
+/// The addressing of a prepared query's result.
+pub async fn of_query(
+    setup: &Setup,
+    context: &QueryContext,
+    result: &ExecuteReply,
+    deadline: Instant,
+) -> Addressing {
+    match tunnel_to(setup, context, &result.datacenter) {
+        Some(tunnel) => tunnel.decide_for_query(result, deadline).await,
+        None => Addressing::Direct,
+    }
+}

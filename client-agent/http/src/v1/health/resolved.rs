@@ -1,0 +1,264 @@
+//! `/v1/health/service` with the rules of `service-resolver` entries: asks the target that answers
+//! now, and gives blocking queries an index that changes with the target.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_agent::failover::{ClientFailover, Failover, Selection};
+use causeway_agent::resolver::{Place, Request};
+use causeway_proto::access::Access;
+use causeway_proto::meta::Consistency;
+use causeway_proto::rejection::Reason;
+use http::HeaderName;
+
+use super::query_target;
+use crate::call::Call;
+use crate::message::failure::Failure;
+use crate::message::params::Options;
+use crate::message::reply::Reply;
+
+/// Timeout for choosing the datacenter that answers.
+const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for another datacenter to take over from one without a suitable instance, if the client
+/// waits for changes anyway. It would take an empty response for the end of the service.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a client that does not wait for changes, or not for longer. An unreachable
+/// datacenter must not hold it up.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of failovers during one request.
+const MAX_FAILOVERS: usize = 8;
+/// The datacenter that answered, for services that can fail over.
+const DATACENTER: HeaderName = HeaderName::from_static("x-causeway-datacenter");
+
+/// The instances that a decision may rest on.
+#[derive(Clone, Copy)]
+pub(crate) enum Concerns<'a> {
+    /// Those of one service.
+    Service(&'a str),
+    /// Those of any service. The caller removes the services that the client must not see.
+    AllServices,
+    /// Those of services that the rules name, which the client may not be allowed to see.
+    OtherServices,
+}
+
+/// Decisions with the client's own token. `None`: the agent's decisions apply. They do if they rest
+/// on every instance, and tell the client nothing about a service that is hidden from it.
+pub(crate) async fn client_failover(
+    call: &Call<'_>,
+    failover: &Failover,
+    concerns: Concerns<'_>,
+) -> Option<Arc<ClientFailover>> {
+    let acls = call.ctx.acls.as_ref()?;
+    let token = call.meta().ok()?.token;
+    if token.as_deref() == acls.tokens().dns().as_deref() {
+        return None;
+    }
+
+    // A token that does not exist gets no views: whichever datacenter is asked refuses it.
+    let identity = acls.resolve(token.as_deref()).await.ok()?;
+    let can_share = match concerns {
+        Concerns::Service(name) => {
+            identity.authorizer.service(name, Access::Read) && failover.sees_all_of(Some(name))
+        }
+        Concerns::AllServices => failover.sees_all_of(None),
+        Concerns::OtherServices => false,
+    };
+    (!can_share).then(|| failover.for_token(token))
+}
+
+/// As [`client_failover`], for a request. One that cannot fail over needs no views.
+async fn failover_for(
+    call: &Call<'_>,
+    failover: &Failover,
+    request: &Request,
+) -> Option<Arc<ClientFailover>> {
+    failover.wait_for_rules().await;
+    let plan = failover
+        .rules()
+        .plan(request)
+        .ok()
+        .filter(|plan| plan.can_fail_over())?;
+    let concerns = if plan.names_other_services() {
+        Concerns::OtherServices
+    } else {
+        Concerns::Service(&request.service)
+    };
+    // Boxed to keep the future of other requests small.
+    Box::pin(client_failover(call, failover, concerns)).await
+}
+
+/// The options for asking one target. `turn`: the change count that the client's indexes carry.
+fn options_for(
+    call: &Call<'_>,
+    options: &Options,
+    selection: &Selection,
+    turn: Option<u64>,
+) -> Options {
+    let mut there = Options {
+        meta: options.meta.clone(),
+        max_stale: options.max_stale,
+        cached: options.cached,
+        filter: options.filter.clone(),
+    };
+    if !matches!(selection.plan.request.place, Place::Datacenter(_)) {
+        let datacenter = &*selection.target.id.datacenter;
+        there.meta.datacenter = (!selection.plan.is_own(datacenter)).then(|| datacenter.to_owned());
+    }
+
+    if let Some(turn) = turn {
+        // An index is valid only for the target and the turn that it came from.
+        there.meta.min_index = inner_index(options.meta.min_index, turn).unwrap_or_default();
+        if selection.is_fallback
+            && there.meta.consistency != Consistency::Consistent
+            && there.meta.min_index == 0
+        {
+            // Failover keeps a view of it.
+            there.cached = call.ctx.views.is_some();
+        }
+    }
+    there
+}
+
+/// Asks the target that currently answers a request. A blocking query returns when that changes.
+pub(super) async fn query(
+    call: &Call<'_>,
+    failover: &Failover,
+    request: &Request,
+    mut options: Options,
+) -> Result<Reply, Failure> {
+    let own = match call.ctx.acls {
+        Some(_) => failover_for(call, failover, request).await,
+        None => None,
+    };
+    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
+    let decide = || failover.decide(request, failover.deadline(CHOICE_TIMEOUT));
+
+    let mut selection = decide().await?;
+    let min_index = options.meta.min_index;
+    // Clients choose their own timeouts by `wait`.
+    let wait = if min_index > 0 {
+        options.meta.wait_time(0.0)
+    } else {
+        Duration::ZERO
+    };
+    let end = failover.deadline(wait.min(TAKEOVER_TIMEOUT));
+    // A client that has followed a failover keeps getting indexes with a turn, so that they do not
+    // fall when the service comes back.
+    let has_turn = (1..TURN_COUNT).contains(&(min_index >> INDEX_BITS));
+
+    for _ in 0..MAX_FAILOVERS {
+        let blocking = options.meta.min_index > 0;
+        let turn = selection
+            .change_count
+            .filter(|_| selection.is_diverted() || has_turn);
+        // There is no count while no datacenter has the service.
+        let may_move =
+            selection.plan.can_fail_over() && (selection.change_count.is_some() || min_index > 0);
+        let there = options_for(call, &options, &selection, turn);
+
+        let reply = tokio::select! {
+            reply = query_target(call, &selection, there, may_move) => Some(reply),
+            () = failover.wait_for_change(&selection), if blocking => None,
+        };
+        let Some(reply) = reply else {
+            selection = decide().await?;
+            options.meta.min_index = 0;
+            continue;
+        };
+
+        let gone_at = match &reply {
+            Ok((reply, false)) => Some(reply.index().unwrap_or_default()),
+            _ => None,
+        };
+        let next = match gone_at {
+            Some(index) => {
+                let deadline = end.max(failover.deadline(SETTLE_TIMEOUT));
+                // Boxed to keep the future small: few requests wait for it.
+                Box::pin(failover.settle(&selection, index, deadline)).await?
+            }
+            None if selection.change_count.is_some() => decide().await?,
+            None => return reply.map(|(reply, _)| reply),
+        };
+
+        if next.change_count.is_some() && next.target.id != selection.target.id {
+            selection = next;
+            options.meta.min_index = 0;
+            continue;
+        }
+        if blocking && gone_at.is_some_and(|index| failover.is_back(&selection, index)) {
+            options.meta.min_index = 0;
+            continue;
+        }
+
+        let (mut reply, _) = reply?;
+        if let Some(turn) = turn {
+            if has_turn && min_index >> INDEX_BITS > turn_bits(turn) {
+                // The index is from another agent, or from before a restart. A client that keeps its
+                // highest index must not spin.
+                tokio::time::sleep(wait.min(FOREIGN_INDEX_DELAY)).await;
+            }
+            reply = outer_index(reply, turn);
+        }
+        if selection.change_count.is_some() {
+            reply = reply.header(DATACENTER, &selection.target.id.datacenter);
+        }
+        return Ok(reply);
+    }
+    Err(Failure::of(
+        Reason::Unreachable,
+        "the service fails over between datacenters too fast to answer; retry",
+    ))
+}
+
+/// Low bits of an index that hold the other datacenter's index. The bits above are the turn.
+/// Together 53 bits, which JSON clients keep exactly.
+const INDEX_BITS: u32 = 40;
+/// Delay of the response to an index of a turn that this agent has not reached.
+const FOREIGN_INDEX_DELAY: Duration = Duration::from_secs(1);
+/// Number of distinct turns.
+const TURN_COUNT: u64 = 1 << 13;
+
+/// The other datacenter's index, if the client's index is from this turn.
+fn inner_index(index: u64, turn: u64) -> Option<u64> {
+    (index >> INDEX_BITS == turn_bits(turn)).then_some(index & ((1 << INDEX_BITS) - 1))
+}
+
+/// Never 0: those bits are 0 in indexes of the local datacenter.
+fn turn_bits(turn: u64) -> u64 {
+    1 + turn % (TURN_COUNT - 1)
+}
+
+/// Makes the index valid in this turn only, so that blocking queries with an index of another turn
+/// or datacenter return at once.
+fn outer_index(reply: Reply, turn: u64) -> Reply {
+    let index =
+        turn_bits(turn) << INDEX_BITS | (reply.index().unwrap_or(1) & ((1 << INDEX_BITS) - 1));
+    reply.header(crate::message::reply::INDEX, &index.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_is_of_one_turn() {
+        for (turn, index) in [(0, 1), (1, 1), (1, 77), (8190, 5), (8191, 5)] {
+            let reply = outer_index(
+                Reply::empty().header(crate::message::reply::INDEX, &index.to_string()),
+                turn,
+            );
+            let outer: u64 = reply.headers["x-consul-index"]
+                .to_str()
+                .unwrap()
+                .parse()
+                .unwrap();
+            assert!(
+                outer >> INDEX_BITS > 0 && outer < 1 << 53,
+                "no index of our own"
+            );
+            assert_eq!(inner_index(outer, turn), Some(index));
+            assert_eq!(inner_index(outer, turn + 1), None);
+            assert_eq!(inner_index(index, turn), None);
+        }
+    }
+}

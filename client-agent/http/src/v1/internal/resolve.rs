@@ -1,0 +1,309 @@
+//! `/v1/internal/resolve/SERVICE`: explains which instances stand behind a name, as this agent's DNS
+//! decides it.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use causeway_agent::failover::{Explanation, Failover, Selection};
+use causeway_agent::resolver::{Place, Request, Target};
+use causeway_agent::tunnel::host::Host;
+use causeway_agent::tunnel::{Addressing, Demand};
+use causeway_agent::views::{LiveValue, ServiceView, ViewError};
+use causeway_api::documents::resolve::{ConsideredInstance, ConsideredTarget, Resolution};
+use causeway_api::wan_address::{node_address, service_address};
+use causeway_proto::access::Access;
+use causeway_proto::catalog::ServiceHealth;
+use causeway_proto::selector::Selector;
+
+use crate::call::Call;
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+use crate::v1::health;
+
+/// Timeout for the views and for the virtual address.
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
+    let Some(failover) = &call.ctx.failover else {
+        return Err(Failure::not_found(
+            "this node resolves no names; ask another agent",
+        ));
+    };
+    let mut request = health::request(call, &call.options()?)?;
+    let named = request.matcher.selector().clone();
+    request.matcher = request
+        .matcher
+        .with_only_passing(failover.dns_only_passing());
+
+    let deadline = failover.deadline(EXPLAIN_TIMEOUT);
+    let explanation = failover.explain(&request, deadline).await?;
+    let mut services = explanation
+        .targets
+        .iter()
+        .map(|(target, _)| &target.id.service);
+    if let Some(hidden) = services.find(|name| !call.may(|token| token.service(name, Access::Read)))
+    {
+        let text = format!("Permission denied: the token needs service:read on {hidden:?}");
+        return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
+    }
+
+    let now = failover.deadline(Duration::ZERO);
+    let mut resolution = Resolution {
+        rules: describe_rules(&explanation, &request, failover),
+        targets: describe_targets(call, &explanation, now),
+        skipped: explanation
+            .skipped
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+        ..Resolution::default()
+    };
+    let selection = &explanation.selection;
+    let chosen = explanation
+        .targets
+        .iter()
+        .find(|(target, _)| target.id == selection.target.id);
+    match chosen.map(|(_, view)| view) {
+        Some(Ok(live)) => {
+            add_addresses(
+                call,
+                &mut resolution,
+                selection,
+                named,
+                live,
+                (now, deadline),
+            )
+            .await
+        }
+        Some(Err(error)) => resolution.error = error.to_string(),
+        None => resolution.error = "the rules have just changed; ask again".to_owned(),
+    }
+
+    let is_filtered = resolution.targets.iter().any(|target| target.hidden > 0);
+    Ok(call.json(&resolution)?.filtered(is_filtered))
+}
+
+fn describe_rules(
+    explanation: &Explanation,
+    request: &Request,
+    failover: &Failover,
+) -> Vec<String> {
+    let plan = &explanation.selection.plan;
+    let first = &plan.first;
+    let mut rules: Vec<String> = plan
+        .entries
+        .iter()
+        .map(|name| format!("The service-resolver {name:?} applies."))
+        .collect();
+    if !explanation.has_rules {
+        rules.push(
+            "This agent could not read the rules from its servers yet, so none applies.".to_owned(),
+        );
+    } else if rules.is_empty() {
+        rules.push("No service-resolver applies.".to_owned());
+    }
+
+    let is_moved =
+        request.place == Place::Default && *first.id.datacenter != *failover.datacenter();
+    if is_moved || first.id.service != request.service {
+        rules.push(format!(
+            "The lookup is redirected to {} in {}.",
+            first.id.service, first.id.datacenter
+        ));
+    }
+    if first.named_subset.is_empty() && !first.id.subset.is_empty() {
+        rules.push(format!("The default subset is {}.", first.id.subset));
+    }
+    if *first.matcher.selector() != Selector::default() {
+        rules.push(format!(
+            "Instances must satisfy: {}.",
+            first.matcher.selector()
+        ));
+    }
+
+    let order = if plan.is_by_distance() {
+        "by round-trip time"
+    } else {
+        "in the listed order"
+    };
+    rules.push(match request.place {
+        Place::Datacenter(_) => {
+            "The lookup names its datacenter, so it never fails over.".to_owned()
+        }
+        Place::Any => "The nearest datacenter with a healthy instance answers.".to_owned(),
+        Place::Default if plan.can_fail_over() => {
+            format!(
+                "It fails over {order}, and returns after {:?} of health.",
+                plan.hysteresis
+            )
+        }
+        Place::Default => "It does not fail over.".to_owned(),
+    });
+    rules
+}
+
+fn describe_targets(
+    call: &Call<'_>,
+    explanation: &Explanation,
+    now: Instant,
+) -> Vec<ConsideredTarget> {
+    let chosen_id = &explanation.selection.target.id;
+    let mut is_after_chosen = false;
+    let mut described = Vec::new();
+    for (target, view) in &explanation.targets {
+        let chosen = target.id == *chosen_id;
+        let instances = view.iter().flat_map(|live| &live.value.instances);
+        let (visible, hidden): (Vec<_>, Vec<_>) =
+            instances.partition(|instance| is_visible(call, instance));
+        let age = view
+            .as_ref()
+            .ok()
+            .map(|live| live.age(now).unwrap_or_default());
+        described.push(ConsideredTarget {
+            datacenter: target.id.datacenter.to_string(),
+            service: target.id.service.to_string(),
+            subset: target.id.subset.to_string(),
+            chosen,
+            reason: reason(target, view, chosen, is_after_chosen),
+            age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            instances: visible
+                .into_iter()
+                .map(|instance| describe_instance(call, target, instance))
+                .collect(),
+            hidden: hidden.len(),
+        });
+        is_after_chosen |= chosen;
+    }
+    described
+}
+
+fn reason(
+    target: &Target,
+    view: &Result<LiveValue<ServiceView>, ViewError>,
+    chosen: bool,
+    is_after_chosen: bool,
+) -> String {
+    let live = match view {
+        Ok(live) => live,
+        Err(error) => return format!("its instances are not known: {error}"),
+    };
+    let count = target.select(&live.value).count();
+    let all = live.value.instances.len();
+    let found = format!("{count} of {all} instances qualify");
+    match count {
+        0 if all == 0 => "it has no instance that the agent's DNS token may read".to_owned(),
+        0 => found,
+        _ if chosen && live.up => found,
+        _ if chosen => {
+            format!("{found}; its servers cannot be reached, and nothing better is known")
+        }
+        _ if !live.up => format!("{found}, but its servers cannot be reached"),
+        _ if is_after_chosen => format!("{found}; it stands by"),
+        _ => format!(
+            "{found}; it takes over once it has been healthy and clearly better for the hysteresis"
+        ),
+    }
+}
+
+fn is_visible(call: &Call<'_>, instance: &ServiceHealth) -> bool {
+    let node = instance.node.as_ref().map_or("", |node| &node.name);
+    call.may(|token| token.node(node, Access::Read))
+}
+
+/// The address and port that DNS gives for an instance without the tunnel.
+fn endpoint(call: &Call<'_>, target: &Target, instance: &ServiceHealth) -> Option<String> {
+    let translate =
+        call.ctx.translate_wan_addrs && *target.id.datacenter != *call.ctx.info.datacenter;
+    let (own, port) = service_address(instance.service.as_ref()?, translate);
+    let host = if own.is_empty() {
+        node_address(instance.node.as_ref()?, translate)
+    } else {
+        own
+    };
+    Some(if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    })
+}
+
+fn describe_instance(
+    call: &Call<'_>,
+    target: &Target,
+    instance: &ServiceHealth,
+) -> ConsideredInstance {
+    let verdict = target.matcher.check(&target.id.datacenter, instance);
+    ConsideredInstance {
+        node: instance
+            .node
+            .as_ref()
+            .map(|node| node.name.clone())
+            .unwrap_or_default(),
+        id: instance
+            .service
+            .as_ref()
+            .map(|service| service.id.clone())
+            .unwrap_or_default(),
+        address: endpoint(call, target, instance).unwrap_or_default(),
+        weight: verdict.unwrap_or(0),
+        left_out: verdict
+            .err()
+            .map(|reason| reason.to_string())
+            .unwrap_or_default(),
+    }
+}
+
+/// `named`: the conditions of the request, without those of the agent's DNS.
+async fn add_addresses(
+    call: &Call<'_>,
+    resolution: &mut Resolution,
+    selection: &Selection,
+    named: Selector,
+    live: &LiveValue<ServiceView>,
+    (now, deadline): (Instant, Instant),
+) {
+    let target = &selection.target;
+    let selected: Vec<&ServiceHealth> = target
+        .select(&live.value)
+        .map(|one| &**one.instance)
+        .collect();
+    if selected.is_empty() {
+        resolution.error = "no instance qualifies".to_owned();
+        return;
+    }
+
+    let demand = Demand::of(selected.iter().copied(), live.age(now).is_none());
+    let addressing = match call
+        .ctx
+        .tunnel
+        .as_ref()
+        .filter(|_| !selection.plan.is_own(&target.id.datacenter))
+    {
+        Some(tunnel) => {
+            tunnel
+                .decide(&Host::of_target(target, named), &demand, deadline)
+                .await
+        }
+        None => Addressing::Direct,
+    };
+    match addressing {
+        Addressing::Direct => {
+            let visible = selected
+                .into_iter()
+                .filter(|instance| is_visible(call, instance));
+            let addresses: BTreeSet<String> = visible
+                .filter_map(|instance| endpoint(call, target, instance))
+                .collect();
+            resolution.addresses = addresses.into_iter().collect();
+        }
+        Addressing::Virtual(address) => {
+            resolution.is_virtual = true;
+            resolution.addresses = demand
+                .ports
+                .iter()
+                .map(|port| format!("{address}:{port}"))
+                .collect();
+        }
+        Addressing::Unavailable(reason) => resolution.error = reason.to_string(),
+    }
+}

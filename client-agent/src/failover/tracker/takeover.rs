@@ -1,0 +1,125 @@
+//! Lets blocking queries wait for a change of the decision.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout_at};
+
+use super::{FIRST_LOOKUP_TIMEOUT, Failover, Selection, has_instance};
+use crate::resolver::{Plan, RuleError};
+use crate::views::{LiveValue, ServiceView};
+
+/// Interval at which a service that exists nowhere is looked for again while a client waits.
+const MISSING_SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before a datacenter that did not answer is asked again while a client waits for failover.
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+impl Failover {
+    /// Completes when the decision changes, because another target takes over or the rules change.
+    pub async fn wait_for_change(&self, selection: &Selection) {
+        if let (Some(changes), Some(count)) = (&selection.changes, selection.change_count) {
+            // Fails if the choice was dropped; the caller then decides again.
+            let _ = changes.clone().wait_for(|now| *now != count).await;
+        } else if selection.plan.can_fail_over() {
+            self.wait_for_any_instance(selection).await;
+        } else {
+            self.wait_for_other_plan(&selection.plan).await;
+        }
+    }
+
+    /// No choice is kept for a service that exists nowhere, so this looks for it again and again.
+    async fn wait_for_any_instance(&self, selection: &Selection) {
+        loop {
+            sleep(MISSING_SERVICE_POLL_INTERVAL).await;
+            let next = self
+                .decide(
+                    &selection.plan.request,
+                    Instant::now() + FIRST_LOOKUP_TIMEOUT,
+                )
+                .await;
+            if !next.is_ok_and(|next| next.change_count.is_none()) {
+                return;
+            }
+        }
+    }
+
+    async fn wait_for_other_plan(&self, plan: &Plan) {
+        let mut rules_state = self.0.rules_state.subscribe();
+        let is_same = |now: Plan| {
+            now.first.id == plan.first.id
+                && now.routing_version == plan.routing_version
+                && !now.can_fail_over()
+        };
+        loop {
+            let rules = self.rules();
+            if !plan.is_of(&rules) && !rules.plan(&plan.request).is_ok_and(is_same) {
+                return;
+            }
+            // The sender is part of `self`, so this does not fail.
+            let _ = rules_state.changed().await;
+        }
+    }
+
+    /// Call this after the servers of the selected target returned no suitable instance, as of
+    /// `index`. Waits until another target takes over, or until it is certain that none does: the
+    /// agent's view lags behind the servers, and others may not have answered yet. After the
+    /// deadline, returns the decision so far.
+    pub async fn settle(
+        &self,
+        selection: &Selection,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<Selection, RuleError> {
+        let waits = async {
+            tokio::select! {
+                // One datacenter may take over before all have answered.
+                () = self.wait_for_change(selection) => {}
+                () = self.follow_up(selection, index, deadline) => {}
+            }
+        };
+        let _ = timeout_at(deadline.into(), waits).await;
+        self.decide(&selection.plan.request, deadline).await
+    }
+
+    /// Whether the selected target has a suitable instance again, in a view that is newer than
+    /// `index`.
+    pub fn is_back(&self, selection: &Selection, index: u64) -> bool {
+        let target = &selection.target;
+        let view = self.0.cached_view(target);
+        view.is_some_and(|live| live.index > index && has_instance(target, &live))
+    }
+
+    async fn follow_up(&self, selection: &Selection, index: u64, deadline: Instant) {
+        let inner = &*self.0;
+        let Selection { target, plan, .. } = selection;
+        let is_up_to_date =
+            |live: &LiveValue<ServiceView>| live.index >= index || !has_instance(target, live);
+        while plan.can_fail_over() {
+            inner
+                .views
+                .wait_for_service(&target.id.datacenter, &target.id.service, is_up_to_date)
+                .await;
+            let may_move = match inner
+                .cached_view(target)
+                .filter(|live| has_instance(target, live))
+            {
+                // With a view as new as the response, the instance is back, or the client's token
+                // hides it.
+                Some(live) => live.index < index,
+                // The first target can take over from any other.
+                None => selection.is_fallback || inner.query_fallbacks(plan, deadline).await,
+            };
+
+            let is_unchanged =
+                |next: Selection| next.target.id == target.id && next.plan.can_fail_over();
+            if !may_move
+                || !self
+                    .decide(&plan.request, deadline)
+                    .await
+                    .is_ok_and(is_unchanged)
+            {
+                return;
+            }
+            sleep(SETTLE_RETRY_DELAY).await;
+        }
+    }
+}

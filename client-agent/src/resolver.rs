@@ -1,0 +1,213 @@
+//! The resolver: decides which instances stand behind a name. It does no I/O and has no clock.
+//!
+//! DNS, the HTTP API and connections all take the same three steps:
+//!
+//! 1. [`Rules::plan`] applies the `service-resolver` entries to a [`Request`]. It follows redirects
+//!    and chooses the subset, which gives the first [`Target`] and its failover rule.
+//! 2. [`resolve`] chooses between that target and its fallbacks, from their views and from the
+//!    earlier choices that a [`machine::Machine`] remembers.
+//! 3. [`Target::select`] returns the target's instances with their weights, and [`Matcher::check`]
+//!    says why another one is left out.
+//!
+//! A connection takes the last step in the service's datacenter, with the target's
+//! [`Selector`](causeway_proto::selector::Selector). A prepared query has its own conditions and
+//! failover in place of an entry, and its server applies them as a selector as well.
+//! [`crate::failover`] runs the second step whenever a view or a rule changes.
+
+pub mod machine;
+mod matcher;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Instant;
+
+use causeway_proto::catalog::ServiceHealth;
+
+use self::machine::{Availability, Candidate, Machine};
+pub use self::matcher::{Matcher, Weighted, order_by_weight};
+pub use self::rules::{Fallback, Plan, RuleError, Rules};
+use crate::views::ServiceView;
+
+/// The subset that stands for a service's own instances, whatever its entry says.
+pub const UNRESOLVED: &str = "*";
+/// Number of fallbacks that are followed while the first target serves, so that failing over to
+/// them costs no network.
+const STANDBY_TARGETS: usize = 3;
+
+/// A datacenter as known to the gateways.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownDatacenter {
+    /// Name.
+    pub datacenter: Arc<str>,
+    /// Round trip time in microseconds; `None`: not measured.
+    pub rtt_us: Option<u64>,
+    /// Whether it is reachable now.
+    pub linked: bool,
+}
+
+/// The datacenter that a lookup asks for.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Place {
+    /// The agent's own, unless the rules choose another.
+    Default,
+    /// The nearest one with a healthy instance.
+    Any,
+    /// This one, in lower case. Such a lookup never fails over.
+    Datacenter(Arc<str>),
+}
+
+/// A lookup of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Request {
+    /// The service, in lower case.
+    pub service: Arc<str>,
+    /// The name of a subset, [`UNRESOLVED`], or empty for the default subset.
+    pub subset: Arc<str>,
+    /// The datacenter.
+    pub place: Place,
+    /// The lookup's own conditions.
+    pub matcher: Matcher,
+}
+
+impl Request {
+    /// A lookup with nothing but a name.
+    pub fn plain(service: &str) -> Self {
+        Self {
+            service: service.to_lowercase().into(),
+            subset: Arc::default(),
+            place: Place::Default,
+            matcher: Matcher::default(),
+        }
+    }
+}
+
+/// Identifies a target among those of one request.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TargetId {
+    /// The datacenter, in lower case.
+    pub datacenter: Arc<str>,
+    /// The service, in lower case.
+    pub service: Arc<str>,
+    /// The subset in effect, or empty for all instances.
+    pub subset: Arc<str>,
+}
+
+impl fmt::Display for TargetId {
+    /// Writes its DNS name without the domain.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.subset.is_empty() {
+            write!(f, "{}.subset.", self.subset)?;
+        }
+        write!(f, "{}.service.{}", self.service, self.datacenter)
+    }
+}
+
+/// Instances of one service in one datacenter that may answer a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target {
+    /// Its datacenter, service and subset.
+    pub id: TargetId,
+    /// The subset as the request or the rule names it. It is empty for the default subset, so that
+    /// the target's virtual address follows a change of the default.
+    pub named_subset: Arc<str>,
+    /// The conditions of the request, the subset and the entry together.
+    pub matcher: Matcher,
+}
+
+impl Target {
+    /// The instances of a view that satisfy the conditions, with their weights.
+    pub fn select<'a>(&'a self, view: &'a ServiceView) -> impl Iterator<Item = Weighted<'a>> {
+        self.matcher.select(&self.id.datacenter, view)
+    }
+
+    /// Whether an instance satisfies the conditions.
+    pub fn admits(&self, instance: &ServiceHealth) -> bool {
+        self.matcher.check(&self.id.datacenter, instance).is_ok()
+    }
+}
+
+/// The content of a view.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    /// The instances.
+    pub view: Arc<ServiceView>,
+    /// Whether the stream is up.
+    pub is_current: bool,
+}
+
+/// The outcome of [`resolve`].
+#[derive(Debug, Clone)]
+pub struct Resolution {
+    /// The target that answers.
+    pub target: Arc<Target>,
+    /// Whether that is not the plan's first target.
+    pub is_fallback: bool,
+    /// The targets that were considered, the first one first. `None`: its view has no content yet.
+    pub considered: Vec<(Arc<Target>, Option<Availability>)>,
+    /// When to resolve again even without a change.
+    pub wakeup: Option<Instant>,
+}
+
+/// Chooses the target that answers a request now.
+///
+/// `machine` holds the earlier choices for the same plan. `view` returns the content of a target's
+/// view, and is called only for those that matter.
+pub fn resolve(
+    plan: &Plan,
+    datacenters: &[KnownDatacenter],
+    machine: &mut Machine<TargetId>,
+    now: Instant,
+    mut view: impl FnMut(&Target) -> Option<Snapshot>,
+) -> Resolution {
+    let mut assess = |target: &Arc<Target>| {
+        let datacenter = &target.id.datacenter;
+        let mut known = datacenters
+            .iter()
+            .filter(|known| known.datacenter == *datacenter);
+        let is_linked = known.all(|known| known.linked);
+        let availability = view(target).map(|snapshot| {
+            let has_instance = target.select(&snapshot.view).next().is_some();
+            Availability::of(
+                has_instance,
+                snapshot.is_current && is_linked,
+                plan.is_own(datacenter),
+            )
+        });
+        (target.clone(), availability)
+    };
+
+    let mut considered = vec![assess(&plan.first)];
+    let mut candidates = vec![Candidate {
+        target: None,
+        availability: considered[0].1.unwrap_or(Availability::No),
+        cost: 0,
+    }];
+    let is_served = machine.current().is_none() && candidates[0].availability == Availability::Yes;
+    let limit = if is_served {
+        STANDBY_TARGETS
+    } else {
+        usize::MAX
+    };
+    for Fallback { target, cost } in plan.fallbacks(datacenters).0.into_iter().take(limit) {
+        let (target, availability) = assess(&target);
+        candidates.push(Candidate {
+            target: Some(target.id.clone()),
+            availability: availability.unwrap_or(Availability::No),
+            cost,
+        });
+        considered.push((target, availability));
+    }
+
+    let wakeup = machine.step(now, plan.hysteresis, plan.is_by_distance(), &candidates);
+    let mut targets = considered.iter().map(|(target, _)| target);
+    let fallback = targets.find(|target| Some(&target.id) == machine.current());
+    Resolution {
+        target: fallback.unwrap_or(&plan.first).clone(),
+        is_fallback: fallback.is_some(),
+        considered,
+        wakeup,
+    }
+}

@@ -1,0 +1,516 @@
+//! The rules of `service-resolver` entries, and the plan that they give a request.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_api::config_entry::routing::{ANY_SUBSET, FailoverRule, Reference, Routing};
+use causeway_proto::config::{Entry, Imports};
+use causeway_proto::imports::is_imported;
+use causeway_proto::kinds::SERVICE_RESOLVER;
+use causeway_proto::selector::Selector;
+use causeway_util::duration;
+
+use super::{KnownDatacenter, Matcher, Place, Request, Target, TargetId, UNRESOLVED};
+
+/// Default time for which a preferred target must be healthy before it answers again.
+const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
+/// The servers' own service. The entry for all services does not apply to it.
+const SERVERS_SERVICE: &str = "consul";
+/// The name of the entry for all services that have none of their own.
+const ANY_SERVICE: &str = "*";
+/// Maximum number of fallbacks that are considered for a request.
+const MAX_FALLBACKS: usize = 8;
+/// Maximum number of redirects that are followed. A longer chain is taken for a loop.
+const MAX_REDIRECTS: usize = 8;
+
+/// Why the rules give a request no target.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    /// The subset is not defined.
+    #[error(
+        "service {service:?} has no subset {subset:?}; add it to Subsets in its service-resolver"
+    )]
+    UnknownSubset {
+        /// The service.
+        service: Arc<str>,
+        /// The subset.
+        subset: Arc<str>,
+    },
+    /// The redirects from this service do not end.
+    #[error("the redirects of service {0:?} form a loop; correct their service-resolver entries")]
+    RedirectLoop(Arc<str>),
+    /// The rules lead to a datacenter that must not answer.
+    #[error(
+        "\"imports\" does not allow {0}; add it on the servers, or change the service-resolver"
+    )]
+    NotImported(TargetId),
+    /// A later release wrote the entry.
+    #[error("this agent cannot read the service-resolver {entry:?}; upgrade the agent: {reason}")]
+    Unreadable {
+        /// The name of the entry.
+        entry: String,
+        /// The error of the parser.
+        reason: String,
+    },
+}
+
+/// One entry.
+#[derive(Debug, PartialEq)]
+struct Rule {
+    name: String,
+    routing: Routing,
+    subsets: BTreeMap<String, Matcher>,
+    hysteresis: Duration,
+    only_passing: bool,
+    /// The index of the entry's last change if it has subsets or a redirect, and otherwise 0.
+    version: u64,
+}
+
+impl Rule {
+    fn of(entry: &Entry) -> Result<Self, RuleError> {
+        let unreadable = |reason: String| RuleError::Unreadable {
+            entry: entry.name.clone(),
+            reason,
+        };
+        let routing = Routing::of(entry).map_err(|error| unreadable(error.to_string()))?;
+        let mut subsets = BTreeMap::new();
+        for (name, subset) in &routing.subsets {
+            let filters = [subset.filter.clone()]
+                .into_iter()
+                .filter(|text| !text.is_empty());
+            let selector = Selector {
+                filters: filters.collect(),
+                only_passing: subset.only_passing,
+                ..Selector::default()
+            };
+            let matcher = Matcher::new(selector).map_err(|error| unreadable(error.to_string()))?;
+            subsets.insert(name.clone(), matcher);
+        }
+
+        let resolver = entry.resolver.clone().unwrap_or_default();
+        let hysteresis = Some(&resolver.hysteresis).filter(|text| !text.is_empty());
+        let is_routed = routing.redirect.is_some() || !subsets.is_empty();
+        Ok(Self {
+            name: entry.name.clone(),
+            // An entry from a newer server may have a format that this release cannot parse.
+            hysteresis: hysteresis
+                .and_then(|text| duration::parse(text).ok())
+                .unwrap_or(DEFAULT_HYSTERESIS),
+            only_passing: resolver.only_passing,
+            version: if is_routed { entry.modify_index } else { 0 },
+            routing,
+            subsets,
+        })
+    }
+}
+
+/// The rules of all services, as one datacenter applies them.
+#[derive(Debug, PartialEq)]
+pub struct Rules {
+    own: Arc<str>,
+    /// By the name of the entry, in lower case.
+    by_name: HashMap<Box<str>, Result<Rule, RuleError>>,
+    imports: Option<Imports>,
+}
+
+/// A target that takes over from the first one.
+#[derive(Debug, Clone)]
+pub struct Fallback {
+    /// The target.
+    pub target: Arc<Target>,
+    /// Its place in the list, or the round-trip time in microseconds. Lower is preferred.
+    pub cost: u64,
+}
+
+/// The meaning that the rules give a request.
+#[derive(Debug)]
+pub struct Plan {
+    /// The request.
+    pub request: Request,
+    /// The target that answers while it has a healthy instance.
+    pub first: Arc<Target>,
+    /// The names of the entries that apply, in the order of their redirects.
+    pub entries: Vec<String>,
+    /// Time for which a preferred target must be healthy before it answers again.
+    pub hysteresis: Duration,
+    /// Set if a redirect or a subset applies. It changes whenever one of those entries does.
+    pub routing_version: Option<u64>,
+    failover: Option<FailoverRule>,
+    rules: Arc<Rules>,
+}
+
+/// A target, and the entries that led to it.
+struct Route<'a> {
+    target: Target,
+    rules: Vec<&'a Rule>,
+    is_redirected: bool,
+}
+
+/// Applies a reference to a datacenter, service and subset. A subset belongs to its service, so it
+/// is dropped when the service changes.
+fn follow(from: &TargetId, to: &Reference) -> TargetId {
+    let or = |text: &str, otherwise: &Arc<str>| match text {
+        "" => otherwise.clone(),
+        text => text.to_lowercase().into(),
+    };
+    let kept_subset = if to.leaves(&from.service) {
+        Arc::default()
+    } else {
+        from.subset.clone()
+    };
+    TargetId {
+        datacenter: or(to.place(), &from.datacenter),
+        service: or(&to.service, &from.service),
+        subset: or(&to.service_subset, &kept_subset),
+    }
+}
+
+impl Rules {
+    /// Parses the servers' entries. `own` is this datacenter, and `imports` says which others may
+    /// answer for its names.
+    pub fn new(own: &str, entries: &[Entry], imports: Option<Imports>) -> Self {
+        let resolvers = entries
+            .iter()
+            .filter(|entry| entry.kind == SERVICE_RESOLVER);
+        let by_name = resolvers.map(|entry| (entry.name.to_lowercase().into(), Rule::of(entry)));
+        Self {
+            own: own.into(),
+            by_name: by_name.collect(),
+            imports,
+        }
+    }
+
+    /// The rules of an agent that has not read any yet: no other datacenter may answer.
+    pub fn unknown(own: &str) -> Self {
+        Self::new(own, &[], Some(Imports::default()))
+    }
+
+    fn find(&self, service: &str) -> Result<Option<&Rule>, RuleError> {
+        let for_all = || {
+            self.by_name
+                .get(ANY_SERVICE)
+                .filter(|_| service != SERVERS_SERVICE)
+        };
+        let found = self.by_name.get(service).or_else(for_all);
+        found
+            .map(|rule| rule.as_ref().map_err(Clone::clone))
+            .transpose()
+    }
+
+    fn leading_elsewhere(&self) -> impl Iterator<Item = &str> {
+        let leads =
+            |rule: &Rule| rule.routing.redirect.is_some() || !rule.routing.failover.is_empty();
+        let rules = self
+            .by_name
+            .iter()
+            .filter(move |(_, rule)| rule.as_ref().is_ok_and(leads));
+        rules.map(|(name, _)| &**name)
+    }
+
+    /// The services whose own entry has a failover or a redirect.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.leading_elsewhere().filter(|name| *name != ANY_SERVICE)
+    }
+
+    /// Whether any entry has a failover or a redirect.
+    pub fn may_lead_elsewhere(&self) -> bool {
+        self.leading_elsewhere().next().is_some()
+    }
+
+    /// Whether the service, or the one that it is redirected to, has a subset of this name.
+    pub fn has_subset(&self, service: &str, subset: &str) -> bool {
+        let request = Request {
+            subset: subset.into(),
+            ..Request::plain(service)
+        };
+        subset != UNRESOLVED && !subset.is_empty() && self.route_of(&request).is_ok()
+    }
+
+    /// The subset that names all of a service's instances. It is empty where the plain name does, so
+    /// that both share a virtual address.
+    pub fn whole_subset(&self, service: &str) -> &'static str {
+        match self.find(service) {
+            Ok(rule) if rule.is_none_or(|rule| rule.routing.default_subset.is_empty()) => "",
+            _ => UNRESOLVED,
+        }
+    }
+
+    /// Applies the subset and the health rule of a service's entry, but not its redirect. The subset
+    /// of `named` is as in a [`Request`].
+    pub fn target(&self, named: TargetId, matcher: Matcher) -> Result<Target, RuleError> {
+        let named_subset = named.subset.clone();
+        if *named_subset == *UNRESOLVED {
+            let id = TargetId {
+                subset: Arc::default(),
+                ..named
+            };
+            return Ok(Target {
+                id,
+                named_subset,
+                matcher,
+            });
+        }
+
+        let rule = self.find(&named.service)?;
+        let mut matcher = matcher.with_only_passing(rule.is_some_and(|rule| rule.only_passing));
+        let mut id = named;
+        if let Some(rule) = rule.filter(|_| id.subset.is_empty()) {
+            id.subset = rule.routing.default_subset.as_str().into();
+        }
+        if !id.subset.is_empty() {
+            let Some(subset) = rule.and_then(|rule| rule.subsets.get(&*id.subset)) else {
+                return Err(RuleError::UnknownSubset {
+                    service: id.service,
+                    subset: id.subset,
+                });
+            };
+            matcher = matcher.within(subset);
+        }
+        Ok(Target {
+            id,
+            named_subset,
+            matcher,
+        })
+    }
+
+    /// Follows redirects. With `is_pinned`, they do not change the datacenter.
+    fn route(
+        &self,
+        start: TargetId,
+        is_pinned: bool,
+        matcher: &Matcher,
+    ) -> Result<Route<'_>, RuleError> {
+        let mut at = start.clone();
+        let mut rules = Vec::new();
+        while let Some(rule) = self.find(&at.service)? {
+            if rules.len() > MAX_REDIRECTS {
+                return Err(RuleError::RedirectLoop(start.service));
+            }
+            rules.push(rule);
+            let Some(redirect) = &rule.routing.redirect else {
+                break;
+            };
+
+            let mut next = follow(&at, redirect);
+            if is_pinned {
+                next.datacenter = at.datacenter.clone();
+            }
+            // A subset that was asked for is never dropped silently.
+            if !at.subset.is_empty() && (next.subset.is_empty() || next.service == at.service) {
+                next.subset = at.subset.clone();
+            }
+            let is_last = next.service == at.service;
+            at = next;
+            if is_last {
+                break;
+            }
+        }
+
+        let is_redirected = at != start;
+        Ok(Route {
+            target: self.target(at, matcher.clone())?,
+            rules,
+            is_redirected,
+        })
+    }
+
+    fn route_of(&self, request: &Request) -> Result<Route<'_>, RuleError> {
+        let datacenter = match &request.place {
+            Place::Datacenter(name) => name.clone(),
+            Place::Default | Place::Any => self.own.clone(),
+        };
+        let start = TargetId {
+            datacenter,
+            service: request.service.clone(),
+            subset: request.subset.clone(),
+        };
+        if *request.subset != *UNRESOLVED {
+            return self.route(start, request.place != Place::Default, &request.matcher);
+        }
+
+        let mut target = self.target(start, request.matcher.clone())?;
+        target.named_subset = self.whole_subset(&request.service).into();
+        Ok(Route {
+            target,
+            rules: Vec::new(),
+            is_redirected: false,
+        })
+    }
+
+    fn check_imported(&self, id: &TargetId) -> Result<(), RuleError> {
+        if id.datacenter == self.own
+            || is_imported(self.imports.as_ref(), &id.datacenter, &id.service)
+        {
+            Ok(())
+        } else {
+            Err(RuleError::NotImported(id.clone()))
+        }
+    }
+
+    /// Applies the rules to a request.
+    pub fn plan(self: &Arc<Self>, request: &Request) -> Result<Plan, RuleError> {
+        let Route {
+            target,
+            rules,
+            is_redirected,
+        } = self.route_of(request)?;
+        let last = rules.last();
+        let (failover, hysteresis) = match request.place {
+            Place::Datacenter(_) => (None, Duration::ZERO),
+            Place::Any => (
+                Some(FailoverRule {
+                    nearest: true,
+                    ..FailoverRule::default()
+                }),
+                Duration::ZERO,
+            ),
+            Place::Default => {
+                self.check_imported(&target.id)?;
+                let all = last.map(|rule| &rule.routing.failover);
+                let failover =
+                    all.and_then(|all| all.get(&*target.id.subset).or(all.get(ANY_SUBSET)));
+                (
+                    failover.cloned(),
+                    last.map_or(DEFAULT_HYSTERESIS, |rule| rule.hysteresis),
+                )
+            }
+        };
+
+        let is_routed = is_redirected || !target.id.subset.is_empty();
+        let version = || {
+            rules
+                .iter()
+                .fold(0_u64, |sum, rule| sum.wrapping_add(rule.version))
+        };
+        Ok(Plan {
+            request: request.clone(),
+            first: Arc::new(target),
+            entries: rules.iter().map(|rule| rule.name.clone()).collect(),
+            hysteresis,
+            routing_version: is_routed.then(version),
+            failover,
+            rules: self.clone(),
+        })
+    }
+}
+
+impl Plan {
+    /// Whether another target may take over from the first.
+    pub fn can_fail_over(&self) -> bool {
+        self.failover.is_some()
+    }
+
+    /// Whether the round-trip time orders the fallbacks.
+    pub fn is_by_distance(&self) -> bool {
+        self.failover.as_ref().is_some_and(|rule| rule.nearest)
+    }
+
+    /// Whether a target may be another service than the requested one.
+    pub fn names_other_services(&self) -> bool {
+        let service = &self.request.service;
+        let leaves = |rule: &FailoverRule| {
+            rule.targets
+                .iter()
+                .chain([&rule.default])
+                .any(|to| to.leaves(service))
+        };
+        self.first.id.service != *service || self.failover.as_ref().is_some_and(leaves)
+    }
+
+    /// Whether this is the datacenter that applies the rules.
+    pub fn is_own(&self, datacenter: &str) -> bool {
+        *self.rules.own == *datacenter
+    }
+
+    /// Whether it was made from these very rules.
+    pub fn is_of(&self, rules: &Arc<Rules>) -> bool {
+        Arc::ptr_eq(&self.rules, rules)
+    }
+
+    /// The fallbacks in the order of preference, and the reasons why others cannot be used.
+    pub fn fallbacks(&self, datacenters: &[KnownDatacenter]) -> (Vec<Fallback>, Vec<RuleError>) {
+        let Some(rule) = &self.failover else {
+            return Default::default();
+        };
+        let mut references = rule.listed();
+        if references.is_empty() {
+            references.push(rule.default.clone());
+            let names = datacenters
+                .iter()
+                .map(|known| &known.datacenter)
+                .chain([&self.rules.own]);
+            let everywhere = names.map(|name| Reference {
+                datacenter: name.to_string(),
+                ..rule.default.clone()
+            });
+            references.extend(everywhere.filter(|_| rule.nearest));
+        }
+
+        let from = TargetId {
+            subset: self.first.named_subset.clone(),
+            ..self.first.id.clone()
+        };
+        let named = references
+            .iter()
+            .map(|to| (follow(&from, to), !to.place().is_empty()));
+        let mut named: Vec<_> = named.zip(0_u64..).collect();
+        if rule.nearest {
+            let by_name: HashMap<&str, _> = datacenters
+                .iter()
+                .map(|known| (&*known.datacenter, known))
+                .collect();
+            let distance = |name: &str| match by_name.get(name) {
+                _ if self.is_own(name) => Some((false, 0)),
+                known => known.map(|known| (!known.linked, known.rtt_us.unwrap_or(u64::MAX))),
+            };
+            named.retain(|((id, _), _)| distance(&id.datacenter).is_some());
+            named.sort_by_cached_key(|((id, _), _)| distance(&id.datacenter));
+            for ((id, _), cost) in &mut named {
+                *cost = distance(&id.datacenter).map_or(u64::MAX, |(_, rtt_us)| rtt_us);
+            }
+        }
+
+        let mut fallbacks: Vec<Fallback> = Vec::new();
+        let mut errors = Vec::new();
+        for ((id, is_pinned), cost) in named {
+            let is_new = |target: &Target| {
+                target.id != self.first.id
+                    && fallbacks.iter().all(|other| other.target.id != target.id)
+            };
+            match self.fallback(id, is_pinned) {
+                Ok(target) if is_new(&target) => fallbacks.push(Fallback {
+                    target: Arc::new(target),
+                    cost,
+                }),
+                Ok(_) => {}
+                Err(error) => errors.push(error),
+            }
+            if fallbacks.len() == MAX_FALLBACKS {
+                break;
+            }
+        }
+        (fallbacks, errors)
+    }
+
+    /// The redirect of another service is followed. That of the first target's has been already.
+    fn fallback(&self, id: TargetId, is_pinned: bool) -> Result<Target, RuleError> {
+        let matcher = &self.request.matcher;
+        let target = if id.service != self.first.id.service {
+            self.rules.route(id, is_pinned, matcher)?.target
+        } else if id.subset == self.first.named_subset {
+            let id = TargetId {
+                datacenter: id.datacenter,
+                ..self.first.id.clone()
+            };
+            Target {
+                id,
+                ..Target::clone(&self.first)
+            }
+        } else {
+            self.rules.target(id, matcher.clone())?
+        };
+        self.rules.check_imported(&target.id)?;
+        Ok(target)
+    }
+}

@@ -1,0 +1,130 @@
+//! Connects sockets to instances, so that a service on this machine does not mistake a caller of
+//! another datacenter for a local one.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout};
+
+/// Addresses for documentation, which no machine has.
+const UNASSIGNED_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
+const UNASSIGNED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
+/// Timeout of a connection within this machine, which usually takes microseconds.
+const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time for which an address is taken to be forwarded, without another attempt.
+const FORWARDED_TTL: Duration = Duration::from_secs(60);
+
+/// The unspecified address of the same family, with any port.
+fn any_address(to: SocketAddr) -> SocketAddr {
+    match to {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
+/// Whether an address belongs to this machine. Nothing is sent to it.
+pub(super) fn is_local(to: SocketAddr) -> bool {
+    let can_bind = |ip: IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok();
+    let is_own_source = || {
+        let socket = std::net::UdpSocket::bind(any_address(to))?;
+        socket.connect(to)?;
+        socket.local_addr().map(|source| source.ip() == to.ip())
+    };
+    // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`).
+    // Then the kernel's choice of a source address tells, which misses only the secondary addresses
+    // of an interface.
+    let unassigned = if to.is_ipv4() {
+        IpAddr::from(UNASSIGNED_V4)
+    } else {
+        IpAddr::from(UNASSIGNED_V6)
+    };
+    to.ip().is_loopback()
+        || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
+}
+
+/// Whether the service can see the virtual address of the caller's node, where it can connect back.
+fn can_show_caller(to: SocketAddr) -> bool {
+    cfg!(target_os = "linux") && to.is_ipv4() && is_local(to)
+}
+
+async fn connect_from(source: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    // A port that `bind` chooses is lost to every program of the machine until its TIME_WAIT ends.
+    // With this option `connect` chooses it, and shares it between different addresses.
+    #[cfg(target_os = "linux")]
+    nix::sys::socket::setsockopt(
+        &socket,
+        nix::sys::socket::sockopt::IpBindAddressNoPort,
+        &true,
+    )?;
+    socket.bind((source, 0).into())?;
+    socket.connect(to).await
+}
+
+/// Opens connections to instances.
+#[derive(Default)]
+pub(super) struct Sockets {
+    /// Ports of this machine that a firewall rule forwards, as Docker's do, with the time until
+    /// which that is assumed. Linux sends nothing with a loopback source to another interface.
+    forwarded: Mutex<HashMap<SocketAddr, Instant>>,
+}
+
+impl Sockets {
+    fn is_forwarded(&self, to: SocketAddr) -> bool {
+        self.forwarded
+            .lock()
+            .get(&to)
+            .is_some_and(|until| Instant::now() < *until)
+    }
+
+    /// `caller`: the virtual address of the caller's node.
+    pub(super) async fn connect_tcp(
+        &self,
+        to: SocketAddr,
+        caller: Ipv4Addr,
+    ) -> io::Result<TcpStream> {
+        if !can_show_caller(to) || self.is_forwarded(to) {
+            return TcpStream::connect(to).await;
+        }
+        // Without the caller's address, a service on loopback would see a local client.
+        if to.ip().is_loopback() {
+            return connect_from(caller, to).await;
+        }
+
+        match timeout(LOCAL_CONNECT_TIMEOUT, connect_from(caller, to)).await {
+            Ok(Ok(socket)) => return Ok(socket),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                return Err(error);
+            }
+            Ok(Err(_)) | Err(_) => {}
+        }
+        // A service whose backlog is full does not answer at once either, and must not be taken for
+        // a forwarded one.
+        let socket = timeout(LOCAL_CONNECT_TIMEOUT, TcpStream::connect(to)).await??;
+        let now = Instant::now();
+        let mut forwarded = self.forwarded.lock();
+        forwarded.retain(|_, until| now < *until);
+        forwarded.insert(to, now + FORWARDED_TTL);
+        Ok(socket)
+    }
+
+    /// As [`Sockets::connect_tcp`]. Nothing shows whether a UDP port is forwarded.
+    pub(super) async fn connect_udp(
+        &self,
+        to: SocketAddr,
+        caller: Ipv4Addr,
+    ) -> io::Result<UdpSocket> {
+        let source = if can_show_caller(to) {
+            (caller, 0).into()
+        } else {
+            any_address(to)
+        };
+        let socket = UdpSocket::bind(source).await?;
+        socket.connect(to).await?;
+        Ok(socket)
+    }
+}

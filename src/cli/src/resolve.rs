@@ -1,0 +1,273 @@
+//! `resolve`: prints which instances stand behind a name, and why.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use causeway_api::documents::resolve::{ConsideredTarget, Resolution};
+use causeway_util::percent;
+
+use super::args::printable::cell;
+use super::args::{Command, FORMAT, Input, Rest, columns, fail, flag, print_out};
+use super::client;
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "resolve",
+    operands: "NAME",
+    rest: Rest::Flags,
+    about: "Explain which instances stand behind the name of a service",
+    more: "NAME is a service (web) or its DNS name (primary.db.service.dc2.consul). The command prints the rules that apply, each\n\
+           datacenter and instance with the reason why it is left out, the age of the data, and the address that a program on the\n\
+           agent's machine gets. It needs operator:read and service:read. Exit code 2 if a program gets no address.",
+    flags: &[
+        flag(
+            "tag",
+            "TAG",
+            "Require this tag. May be given several times.",
+        ),
+        flag(
+            "subset",
+            "NAME",
+            "Use this subset of the service-resolver. With *, the entry is ignored.",
+        ),
+        flag(
+            "filter",
+            "EXPRESSION",
+            "Require this expression, as in /v1/health/service.",
+        ),
+        flag("passing", "", "Leave out instances with warnings."),
+        FORMAT,
+    ],
+    http: true,
+    run,
+};
+
+/// The parts of a name.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Name {
+    service: String,
+    tag: Option<String>,
+    subset: Option<String>,
+    datacenter: Option<String>,
+}
+
+/// Parses a service's name or its DNS name, with or without the domain.
+fn parse(name: &str, domain: &str) -> Result<Name, String> {
+    let name = name.trim_end_matches('.').to_lowercase();
+    let suffix = format!(".{}", domain.trim_matches('.').to_lowercase());
+    let relative = name.strip_suffix(&suffix).unwrap_or(&name);
+    let labels: Vec<&str> = relative.split('.').collect();
+    let is_kind =
+        |label: &&str| matches!(*label, "service" | "node" | "query" | "virtual" | "addr");
+    let Some(at) = labels.iter().rposition(is_kind).filter(|at| *at > 0) else {
+        return Ok(Name {
+            service: relative.to_owned(),
+            ..Name::default()
+        });
+    };
+
+    let datacenter = match labels[at..] {
+        ["service"] => None,
+        ["service", datacenter] | ["service", datacenter, "dc" | "peer"] => {
+            Some(datacenter.to_owned())
+        }
+        ["query", ..] => {
+            return Err(format!(
+                "{name} is a prepared query; /v1/query/NAME/explain and /execute show its result"
+            ));
+        }
+        _ => {
+            return Err(format!(
+                "{name} is not the name of a service, such as [TAG.]SERVICE.service[.DATACENTER]{suffix}"
+            ));
+        }
+    };
+    let (service, tag) = match labels[..at] {
+        [service, tag] if service.starts_with('_') && tag.starts_with('_') => (
+            &service[1..],
+            Some(tag[1..].to_owned()).filter(|tag| tag != "tcp"),
+        ),
+        _ => (labels[at - 1], (at > 1).then(|| labels[..at - 1].join("."))),
+    };
+    if tag.as_ref().is_some_and(|tag| tag.ends_with(".port")) {
+        return Err(format!("{name} names a port; resolve the name without it"));
+    }
+
+    let subset = tag
+        .as_ref()
+        .and_then(|tag| tag.strip_suffix(".subset"))
+        .map(str::to_owned);
+    Ok(Name {
+        service: service.to_owned(),
+        tag: tag.filter(|_| subset.is_none()),
+        subset,
+        datacenter,
+    })
+}
+
+fn path(name: &Name, input: &Input) -> String {
+    let tags = name.tag.iter().chain(input.values("tag"));
+    let mut params: Vec<(&str, &str)> = tags.map(|tag| ("tag", tag.as_str())).collect();
+    params.extend(
+        name.datacenter
+            .as_deref()
+            .map(|datacenter| ("dc", datacenter)),
+    );
+    params.extend(
+        input
+            .value("subset")
+            .or(name.subset.as_deref())
+            .map(|subset| ("subset", subset)),
+    );
+    params.extend(input.value("filter").map(|filter| ("filter", filter)));
+    params.extend(input.bool("passing").then_some(("passing", "true")));
+
+    let params: Vec<String> = params
+        .iter()
+        .map(|(key, value)| format!("{key}={}", percent::encode(value, false)))
+        .collect();
+    let separator = if params.is_empty() { "" } else { "?" };
+    format!(
+        "/v1/internal/resolve/{}{separator}{}",
+        percent::encode(&name.service, true),
+        params.join("&")
+    )
+}
+
+fn run(input: &Input) -> ExitCode {
+    let [name] = input.operands.as_slice() else {
+        return fail("Give one name, such as web or primary.db.service.dc2.consul");
+    };
+    client::run(input, "Error resolving the name", |api| {
+        // A token that may not read the agent still works with the usual domain.
+        let config = api.get("/v1/agent/self").unwrap_or_default();
+        let domain = config["DebugConfig"]["DNSDomain"]
+            .as_str()
+            .unwrap_or("consul");
+        let name = match parse(name, domain) {
+            Ok(name) => name,
+            Err(reason) => return Ok(fail(&reason)),
+        };
+        if name.datacenter.is_some() && input.value("datacenter").is_some() {
+            return Ok(fail(
+                "The name has a datacenter already; leave -datacenter out",
+            ));
+        }
+
+        let response = api.get(&path(&name, input))?;
+        let resolution: Resolution = client::document(&response)?;
+        match input.value("format") {
+            Some("json") => print_out(&format!("{response:#}\n")),
+            _ => print_out(&describe(&resolution)),
+        }
+        Ok(ExitCode::from(if resolution.error.is_empty() {
+            0
+        } else {
+            2
+        }))
+    })
+}
+
+fn describe(resolution: &Resolution) -> String {
+    let mut text = String::new();
+    for rule in &resolution.rules {
+        text += &format!("{}\n", cell(rule));
+    }
+    for target in &resolution.targets {
+        text += &format!("\n{}", describe_target(target));
+    }
+    for reason in &resolution.skipped {
+        text += &format!("\nSkipped: {}\n", cell(reason));
+    }
+
+    let outcome = match resolution.addresses.join(", ") {
+        _ if !resolution.error.is_empty() => format!("no address: {}", resolution.error),
+        addresses if addresses.is_empty() => {
+            "the addresses of instances that the token may not read".to_owned()
+        }
+        addresses if resolution.is_virtual => {
+            format!("{addresses}, which leads through the gateways")
+        }
+        addresses => addresses,
+    };
+    text + &format!(
+        "\nA program on the agent's machine gets {}\n",
+        cell(&outcome)
+    )
+}
+
+fn describe_target(target: &ConsideredTarget) -> String {
+    let mark = if target.chosen { "=>" } else { "  " };
+    let subset = if target.subset.is_empty() {
+        String::new()
+    } else {
+        format!(" (subset {})", target.subset)
+    };
+    let age = match target.age_ms {
+        None => String::new(),
+        Some(0) => ", current".to_owned(),
+        Some(age) => format!(", {} s old", Duration::from_millis(age).as_secs()),
+    };
+    let head = format!(
+        "{mark} {}{subset} in {}{age}: {}",
+        target.service, target.datacenter, target.reason
+    );
+    let mut text = format!("{}\n", cell(&head));
+
+    let mut rows = vec![
+        ["Node", "ID", "Address", "Result"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    for instance in &target.instances {
+        let result = match instance.left_out.as_str() {
+            "" => format!("weight {}", instance.weight),
+            reason => format!("left out: {reason}"),
+        };
+        rows.push(vec![
+            instance.node.clone(),
+            instance.id.clone(),
+            instance.address.clone(),
+            result,
+        ]);
+    }
+    if !target.instances.is_empty() {
+        text.extend(columns(&rows).lines().map(|line| format!("     {line}\n")));
+    }
+    if target.hidden > 0 {
+        text += &format!(
+            "     The token may not read the nodes of {} more instances.\n",
+            target.hidden
+        );
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_names_become_parameters() {
+        for (name, expected) in [
+            ("Web", "web"),
+            ("web.service.consul.", "web"),
+            ("consul.service.consul", "consul"),
+            ("service", "service"),
+            ("a.b.web.service.dc2.dc.consul", "web?tag=a.b&dc=dc2"),
+            ("v1.subset.web.service.any", "web?dc=any&subset=v1"),
+            ("_web._tcp.service.consul", "web"),
+            ("_web._blue.service.dc2.consul", "web?tag=blue&dc=dc2"),
+        ] {
+            let path = path(&parse(name, "consul.").unwrap(), &Input::of(&[], &[]));
+            assert_eq!(path, format!("/v1/internal/resolve/{expected}"));
+        }
+        for name in [
+            "n1.node.consul",
+            "web.query.consul",
+            "web.service.dc2.example.org",
+        ] {
+            assert!(parse(name, "consul").is_err(), "{name}");
+        }
+    }
+}

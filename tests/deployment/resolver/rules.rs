@@ -1,0 +1,184 @@
+//! Subsets, redirects and failover to other services, and the command that explains them.
+
+use std::net::Ipv4Addr;
+
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use serde_json::json;
+
+use super::{Responder, ask_by_tcp, await_instance, register, set_status, write_resolver};
+use crate::fixture::{Deployment, code_blocks, printed};
+
+/// Starts `shop` in versions 1 and 2, and `sorry`, on the agent of dc2.
+fn populate(deployment: &Deployment) -> Vec<Responder> {
+    let machine = deployment.agent("dc2");
+    let start = |(service, id, host): (&str, &str, u8)| {
+        let address = Ipv4Addr::new(127, 0, 0, host);
+        let fields = json!({"ID": id, "Address": address, "Tags": [id], "Meta": {"version": id.trim_start_matches('v')}});
+        register(deployment, machine, service, "passing", fields);
+        Responder::start(machine, address, id)
+    };
+    [
+        ("shop", "v1", 11),
+        ("shop", "v2", 12),
+        ("sorry", "sorry", 13),
+    ]
+    .map(start)
+    .into()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn names_and_watchers_follow_subsets_redirects_and_other_services() {
+    let deployment = super::start("routing");
+    let _responders = populate(&deployment);
+    let caller = deployment.agent("dc3");
+    let operator = deployment.server("dc3");
+    let example = &code_blocks("resolving.md", "## Subsets, redirects and other services")[0];
+    std::fs::write(operator.home.join("shop.hcl"), example).unwrap();
+    let written = operator.cli_as(&deployment.token("dc1"), &["config", "write", "shop.hcl"]);
+    assert!(
+        written.status.success() && written.stderr.is_empty(),
+        "{}",
+        printed(&written)
+    );
+    write_resolver(
+        &deployment,
+        json!({"Name": "store", "Redirect": {"Service": "shop", "Datacenter": "dc2"}}),
+    );
+
+    await_instance(caller, "v2.subset.shop.service.dc2.consul", "v2");
+    let address = await_instance(caller, "store.service.consul", "v1");
+    let ids = |path: &str| {
+        let answer = caller.get(path, "");
+        let list = answer.json().unwrap();
+        let ids: Vec<&str> = list
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["Service"]["ID"].as_str().unwrap())
+            .collect();
+        (ids.join(" "), answer.index())
+    };
+    let (listed, index) = ids("/v1/health/service/store?passing");
+    assert_eq!(listed, "v1");
+    assert_eq!(ids("/v1/health/service/shop?dc=dc2&subset=*").0, "v1 v2");
+
+    // A watcher and a program that has kept the address both follow a new default.
+    std::thread::scope(|scope| {
+        let watcher = scope.spawn(|| {
+            ids(&format!(
+                "/v1/health/service/store?passing&index={index}&wait=50s"
+            ))
+        });
+        let mut entry = deployment
+            .server("dc1")
+            .get("/v1/config/service-resolver/shop", &deployment.token("dc1"))
+            .json()
+            .unwrap();
+        entry["DefaultSubset"] = "v2".into();
+        write_resolver(&deployment, entry);
+        let (listed, next_index) = watcher.join().unwrap();
+        assert_eq!(listed, "v2");
+        assert_ne!(
+            next_index, index,
+            "clients ignore a response with the same index"
+        );
+    });
+    assert_eq!(ask_by_tcp(caller, address).unwrap(), "v2");
+
+    set_status(&deployment, deployment.agent("dc2"), "v2", "fail");
+    await_instance(caller, "store.service.consul", "v1");
+    set_status(&deployment, deployment.agent("dc2"), "v1", "fail");
+    let address = await_instance(caller, "store.service.consul", "sorry");
+    assert_eq!(ids("/v1/health/service/store?passing").0, "sorry");
+
+    let explained = caller.cli_as(
+        &deployment.token("dc1"),
+        &["resolve", "store.service.consul"],
+    );
+    let text = printed(&explained);
+    assert!(explained.status.success(), "{text}");
+    for part in [
+        "redirected to shop in dc2",
+        "shop (subset v2) in dc2, current: 0 of 2",
+        "its check \"service:v2\" is critical",
+        "does not match the filter Service.Meta.version == 2",
+        "=> sorry in dc2",
+        &format!("gets {address}, which leads through the gateways"),
+    ] {
+        assert!(text.contains(part), "{part:?} is not in:\n{text}");
+    }
+    let token = deployment.create_token(r#"operator = "read" service "shop" { policy = "read" }"#);
+    let refused = printed(&caller.cli_as(&token.secret, &["resolve", "store"]));
+    assert!(refused.contains("service:read on \"sorry\""), "{refused}");
+
+    write_resolver(
+        &deployment,
+        json!({"Name": "shop", "Redirect": {"Service": "store"}}),
+    );
+    wait("the loop to be reported", TEST_TIMEOUT, || {
+        match caller.dig("store.service.consul", RecordType::A)?.code {
+            ResponseCode::ServFail => Ok(()),
+            code => Err(code.to_string()),
+        }
+    });
+    assert!(
+        caller
+            .get("/v1/health/service/store", "")
+            .text()
+            .contains("form a loop")
+    );
+}
+
+#[test]
+#[ignore = "needs release 0.2.0"]
+fn a_node_of_the_earlier_release_refuses_a_tag_and_serves_the_plain_name() {
+    let deployment = super::start("selection-upgrade");
+    let _responders = populate(&deployment);
+    let caller = deployment.agent("dc1");
+    let tagged = await_instance(caller, "v2.shop.service.dc2.consul", "v2");
+    let downgrade = |machine: &crate::fixture::Machine| {
+        machine.terminate();
+        machine.install(std::env::var("CAUSEWAY_OLD").expect("CAUSEWAY_OLD names release 0.2.0"));
+        machine.start();
+    };
+
+    // The servers promise selections, but the agent beside the service cannot keep that promise.
+    downgrade(deployment.agent("dc2"));
+    await_instance(caller, "sorry.service.dc2.consul", "sorry");
+    for _ in 0..20 {
+        assert!(ask_by_tcp(caller, tagged).is_err(), "the tag was ignored");
+    }
+
+    let server = deployment.server("dc2");
+    server.edit_config("server.json", |config| {
+        drop(
+            config["gateway"]
+                .as_object_mut()
+                .unwrap()
+                .remove("connect_without_token"),
+        )
+    });
+    downgrade(server);
+    await_instance(caller, "sorry.service.dc2.consul", "sorry");
+    wait("the reason", TEST_TIMEOUT, || {
+        let text = printed(&caller.cli_as(
+            &deployment.token("dc1"),
+            &["resolve", "v2.shop.service.dc2"],
+        ));
+        if text.contains("runs release 0.2.0") {
+            Ok(())
+        } else {
+            Err(text)
+        }
+    });
+    assert_eq!(
+        caller
+            .dig("v2.shop.service.dc2.consul", RecordType::A)
+            .unwrap()
+            .code,
+        ResponseCode::ServFail
+    );
+}
