@@ -5,13 +5,20 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use causeway_proto::channel::Channel;
+use causeway_proto::config::config_server::{Config, ConfigServer};
+use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest};
 use causeway_proto::rejection::Reason;
+use causeway_proto::services::Services;
 use futures::FutureExt as _;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
 
+use super::Failover;
 use super::fake::{at, entry, plain, site, stage};
 use crate::TEST_TIMEOUT;
-use crate::resolver::{Matcher, Place, Request};
+use crate::resolver::{Matcher, Place, Request, RuleError};
 use crate::views::Lookup;
 use crate::views::fake::instance;
 
@@ -297,4 +304,84 @@ async fn a_waiter_is_woken_by_a_change() {
     tokio::time::timeout(TEST_TIMEOUT, s.failover.wait_for_change(&selection))
         .await
         .unwrap();
+}
+
+/// Servers that list these entries, or with `None` never respond.
+fn servers(entries: Option<Vec<Entry>>) -> Channel {
+    struct Servers(Option<Vec<Entry>>);
+
+    #[tonic::async_trait]
+    impl Config for Servers {
+        async fn apply(
+            &self,
+            _: tonic::Request<ApplyRequest>,
+        ) -> Result<Response<ApplyReply>, Status> {
+            Err(Status::unimplemented("agents only read"))
+        }
+
+        async fn list(
+            &self,
+            _: tonic::Request<ListRequest>,
+        ) -> Result<Response<EntriesReply>, Status> {
+            match self.0.clone() {
+                Some(entries) => Ok(Response::new(EntriesReply {
+                    entries,
+                    ..EntriesReply::default()
+                })),
+                None => std::future::pending().await,
+            }
+        }
+    }
+    Channel::new(Services::default().with(ConfigServer::new(Servers(entries))))
+}
+
+fn redirect(name: &str, to: &str) -> Entry {
+    Entry {
+        kind: "service-resolver".into(),
+        name: name.into(),
+        other: format!(r#"{{"Redirect": {{"Service": "{to}"}}}}"#),
+        ..Entry::default()
+    }
+}
+
+#[tokio::test]
+async fn an_agent_without_servers_uses_its_saved_rules_or_does_not_answer() {
+    let s = stage();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("rules");
+    let start = |entries| {
+        let stop = CancellationToken::new();
+        let failover = Failover::start(
+            servers(entries),
+            s.views.clone(),
+            Some(file.clone()),
+            stop.clone(),
+        );
+        (failover, stop.drop_guard())
+    };
+    let service = async |failover: &Failover, within| {
+        let selection = failover
+            .decide(&plain("shop"), Instant::now() + within)
+            .await;
+        selection.map(|selection| selection.target.id.service.to_string())
+    };
+
+    let (failover, running) = start(None);
+    assert_eq!(
+        service(&failover, Duration::from_millis(1200)).await,
+        Err(RuleError::NotKnown)
+    );
+    drop(running);
+
+    let (failover, running) = start(Some(vec![redirect("shop", "web")]));
+    assert_eq!(service(&failover, TEST_TIMEOUT).await.unwrap(), "web");
+    let end = Instant::now() + TEST_TIMEOUT;
+    while !file.exists() {
+        assert!(Instant::now() < end, "the rules are not saved");
+        sleep(Duration::from_millis(5)).await;
+    }
+    drop(running);
+
+    let (failover, _running) = start(None);
+    assert_eq!(service(&failover, TEST_TIMEOUT).await.unwrap(), "web");
 }

@@ -41,9 +41,9 @@
 //!
 //! # Failures
 //!
-//! Lookups of an agent that has just started wait for the rules. Without servers the last rules
-//! stay valid, and without a gateway the last datacenters do. Until the servers have sent the
-//! imports once, no other datacenter is a fallback. A view that cannot be read counts as a target
+//! Without servers the last rules stay valid, also across a restart ([`rules_file`]), and without a
+//! gateway the last datacenters do. An agent that has never had rules lets lookups wait and then
+//! fail, since any answer could include instances that a subset excludes. A view that cannot be read counts as a target
 //! without instances, and is opened again. A view may lag behind a server's response;
 //! [`Failover::settle`] waits for it, so that a client does not get an empty answer while another
 //! target is about to take over.
@@ -56,9 +56,11 @@ mod clients;
 mod datacenters;
 mod report;
 mod rules;
+mod rules_file;
 mod takeover;
 
 use std::collections::{BTreeSet, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -247,10 +249,12 @@ struct Datacenters {
 /// How far the agent has come with reading the rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RulesState {
-    /// The agent has just started, and lookups wait.
+    /// The agent has none yet, and lookups wait.
     Awaited,
-    /// The servers refuse, or have not answered for a while. Lookups go on without rules.
-    Unavailable,
+    /// The servers refuse to send any. Lookups go on without rules.
+    Refused,
+    /// The agent uses those that it saved before its restart.
+    Saved,
     /// The servers have sent them.
     Loaded,
 }
@@ -301,13 +305,18 @@ impl std::fmt::Debug for Failover {
 }
 
 impl Failover {
-    /// Follows the rules of the servers behind `channel` until `stop`.
-    pub fn start(channel: Channel, views: Views, stop: CancellationToken) -> Self {
+    /// Follows the rules of the servers behind `channel` until `stop`, and saves them in `file`.
+    pub fn start(
+        channel: Channel,
+        views: Views,
+        file: Option<PathBuf>,
+        stop: CancellationToken,
+    ) -> Self {
         let failover = Self::idle(channel, views, stop);
         let inner = &failover.0;
         inner.rules.store(Arc::new(Rules::unknown(&inner.own)));
         inner.rules_state.send_replace(RulesState::Awaited);
-        inner.tasks.spawn(inner.clone().follow_rules());
+        inner.tasks.spawn(inner.clone().follow_rules(file));
         inner.tasks.spawn(inner.clone().follow_datacenters());
         inner.tasks.spawn(failover.clone().tick());
         inner.tasks.spawn(inner.clone().expire_clients());
@@ -362,7 +371,7 @@ impl Failover {
         self.0.rules.load_full()
     }
 
-    /// Whether the agent has just started, and still waits for its first rules.
+    /// Whether the agent still waits for its first rules.
     pub fn awaits_rules(&self) -> bool {
         *self.0.rules_state.borrow() == RulesState::Awaited
     }
@@ -370,10 +379,21 @@ impl Failover {
     /// Waits briefly while [`Failover::awaits_rules`] holds.
     pub async fn wait_for_rules(&self) {
         if self.awaits_rules() {
-            let mut state = self.0.rules_state.subscribe();
-            let read = state.wait_for(|state| *state != RulesState::Awaited);
-            let _ = tokio::time::timeout(FIRST_LOOKUP_TIMEOUT, read).await;
+            let _ = self
+                .require_rules(Instant::now() + FIRST_LOOKUP_TIMEOUT)
+                .await;
         }
+    }
+
+    /// Waits until the agent has rules, and fails at the deadline.
+    pub async fn require_rules(&self, deadline: Instant) -> Result<(), RuleError> {
+        if !self.awaits_rules() {
+            return Ok(());
+        }
+        let mut state = self.0.rules_state.subscribe();
+        let read = state.wait_for(|state| *state != RulesState::Awaited);
+        let read = timeout_at(deadline.into(), read).await;
+        read.map(drop).map_err(|_| RuleError::NotKnown)
     }
 
     /// Records `dns_config.only_passing`, which applies to connections as well.
@@ -407,7 +427,7 @@ impl Failover {
         request: &Request,
         deadline: Instant,
     ) -> Result<Selection, RuleError> {
-        self.wait_for_rules().await;
+        self.require_rules(deadline).await?;
         let plan = match self.select(request, Instant::now(), false)? {
             Ok(selection) => return Ok(selection),
             Err(plan) => plan,
@@ -564,7 +584,7 @@ impl Failover {
     /// Applies new rules.
     #[cfg(any(test, fuzzing, feature = "testing"))]
     pub fn define(&self, entries: &[Entry]) {
-        self.0.define(entries, None);
+        self.0.define(entries, None, RulesState::Loaded);
     }
 
     /// Applies the datacenters known to the gateways.
@@ -778,7 +798,7 @@ impl Inner {
         }
     }
 
-    fn define(&self, entries: &[Entry], imports: Option<Imports>) {
+    fn define(&self, entries: &[Entry], imports: Option<Imports>, state: RulesState) {
         let new = Rules::new(&self.own, entries, imports);
         let was_loaded = self.rules_state.borrow().is_loaded();
         if was_loaded && new == **self.rules.load() {
@@ -799,6 +819,6 @@ impl Inner {
             choice.changes.send_modify(|count| *count += 1);
         }
         self.rules_version.invalidate();
-        self.rules_state.send_replace(RulesState::Loaded);
+        self.rules_state.send_replace(state);
     }
 }

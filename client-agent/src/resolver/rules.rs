@@ -27,6 +27,11 @@ const MAX_REDIRECTS: usize = 8;
 /// Why the rules give a request no target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
+    /// The agent has neither read the rules from its servers nor saved any.
+    #[error(
+        "this agent has not received the service-resolver entries from its servers yet; check that it reaches them"
+    )]
+    NotKnown,
     /// The subset is not defined.
     #[error(
         "service {service:?} has no subset {subset:?}; add it to Subsets in its service-resolver"

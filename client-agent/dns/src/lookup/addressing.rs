@@ -77,7 +77,7 @@ impl ServiceName<'_> {
             return Selection::without_rules(&setup.config.datacenter, &self.request(setup, None));
         };
         if self.tag.is_some_and(|tag| tag.ends_with(".subset")) {
-            failover.wait_for_rules().await;
+            failover.require_rules(deadline).await?;
         }
         failover
             .decide(&self.request(setup, Some(failover)), deadline)

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use causeway_agent::failover::{Failover, Guard, Selection};
+use causeway_agent::resolver::RuleError;
 use causeway_agent::tunnel::Addressing;
 use causeway_agent::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 use causeway_proto::name::ANY;
@@ -264,7 +265,13 @@ async fn live_target(
     deadline: Instant,
 ) -> Result<(Selection, LiveValue<ServiceView>), Reply> {
     let selection = name.select(setup, failover, deadline).await;
-    let selection = selection.map_err(|error| answer::unavailable(&error))?;
+    let selection = selection.map_err(|error| match error {
+        RuleError::NotKnown => Reply {
+            ede: Some(ede::NO_REACHABLE_AUTHORITY),
+            ..answer::unavailable(&error)
+        },
+        error => answer::unavailable(&error),
+    })?;
     let id = &selection.target.id;
     let live = views
         .live_service(&id.datacenter, &id.service, deadline)

@@ -36,8 +36,8 @@ pub struct Explanation {
     pub targets: Vec<(Arc<Target>, TargetView)>,
     /// The reasons why further targets of the rule cannot be used.
     pub skipped: Vec<RuleError>,
-    /// Whether the servers have sent the rules. Until then none applies.
-    pub has_rules: bool,
+    /// Whether the servers have sent the rules since the agent started.
+    pub has_current_rules: bool,
 }
 
 impl Failover {
@@ -65,7 +65,7 @@ impl Failover {
             selection: self.select_known(request)?,
             targets,
             skipped,
-            has_rules: inner.rules_state.borrow().is_loaded(),
+            has_current_rules: inner.rules_state.borrow().is_loaded(),
         })
     }
 

@@ -1,5 +1,6 @@
 //! Follows the failover rules and imports at the servers, and logs when that fails.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,10 +9,11 @@ use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, RulesState};
+use super::{Inner, MAX_RESPONSE_BYTES, RPC_TIMEOUT, RulesState, rules_file};
 
 /// How long the servers hold a request for the rules.
 const RULES_QUERY_WAIT: Duration = Duration::from_secs(300);
@@ -21,20 +23,35 @@ const FILTERED_RULES_QUERY_WAIT: Duration = Duration::from_secs(10);
 /// How long requests may fail before that is logged. They do so at each start, until the agent has
 /// found its servers.
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(5);
+/// How long an agent that has just started waits for its servers before it uses the saved rules.
+const SAVED_RULES_DELAY: Duration = Duration::from_millis(500);
 
 impl Inner {
-    pub(super) async fn follow_rules(self: Arc<Self>) {
-        // A request to a silent server fails only after its whole timeout.
-        let give_up = async {
-            sleep(FAILURE_LOG_DELAY).await;
-            self.stop_awaiting_rules();
+    /// Follows the rules until the agent stops. `file` keeps them across restarts.
+    pub(super) async fn follow_rules(self: Arc<Self>, file: Option<PathBuf>) {
+        let (latest, to_save) = watch::channel(None);
+        let use_file = async {
+            let Some(file) = file else { return };
+            tokio::join!(
+                self.restore_rules(&file),
+                rules_file::keep_current(file.clone(), to_save)
+            );
         };
         self.stop
-            .run_until_cancelled(async { tokio::join!(self.read_rules(), give_up) })
+            .run_until_cancelled(async { tokio::join!(self.read_rules(&latest), use_file) })
             .await;
     }
 
-    async fn read_rules(&self) {
+    /// Applies the saved rules if the servers do not send the current ones soon.
+    async fn restore_rules(&self, file: &Path) {
+        let (saved, ()) = tokio::join!(rules_file::read(file), sleep(SAVED_RULES_DELAY));
+        let is_loaded = self.rules_state.borrow().is_loaded();
+        if let Some(saved) = saved.filter(|_| !is_loaded) {
+            self.define(&saved.entries, saved.imports, RulesState::Saved);
+        }
+    }
+
+    async fn read_rules(&self, latest: &watch::Sender<Option<EntriesReply>>) {
         let mut last = ResponseMeta::default();
         let mut known = KnownImports::default();
         let mut failures = 0_u32;
@@ -63,7 +80,15 @@ impl Inner {
                     failures = 0;
                     failing_since = None;
                     known.imports.clone_from(&reply.imports);
-                    self.define(&reply.entries, reply.imports);
+                    self.define(&reply.entries, reply.imports.clone(), RulesState::Loaded);
+                    // The source has an age, which differs in every response.
+                    let rules = Some(EntriesReply {
+                        source: None,
+                        ..reply
+                    });
+                    if *latest.borrow() != rules {
+                        latest.send_replace(rules);
+                    }
                 }
                 // A datacenter that runs Consul has no rules for its gateway.
                 Err(status) if Reason::from_status(&status) == Reason::Refused => {
@@ -73,12 +98,13 @@ impl Inner {
                 Err(status) => {
                     failures = failures.saturating_add(1);
                     let since = *failing_since.get_or_insert_with(Instant::now);
-                    if !is_logged
-                        && (since.elapsed() >= FAILURE_LOG_DELAY
-                            || Reason::from_status(&status) == Reason::Denied)
-                    {
-                        is_logged = true;
+                    // Only servers of an earlier release deny this call.
+                    let is_denied = Reason::from_status(&status) == Reason::Denied;
+                    if is_denied {
                         self.stop_awaiting_rules();
+                    }
+                    if !is_logged && (is_denied || since.elapsed() >= FAILURE_LOG_DELAY) {
+                        is_logged = true;
                         tracing::warn!(
                             error = status.message(),
                             "cannot read the failover rules from the servers; only those that were read before apply; retrying"
@@ -91,7 +117,7 @@ impl Inner {
             let first = Duration::from_millis(50);
             let longest = match *self.rules_state.borrow() {
                 RulesState::Awaited => Duration::from_millis(200),
-                RulesState::Unavailable => Duration::from_secs(1),
+                RulesState::Refused | RulesState::Saved => Duration::from_secs(1),
                 RulesState::Loaded => Duration::from_secs(5),
             };
             sleep(backoff::delay(
@@ -104,12 +130,12 @@ impl Inner {
         }
     }
 
-    /// Lets lookups go on without the rules, if there never were any.
+    /// Lets lookups go on without rules, if there are none from an earlier response or the file.
     fn stop_awaiting_rules(&self) {
         self.rules_state.send_if_modified(|state| {
             let is_awaited = *state == RulesState::Awaited;
             if is_awaited {
-                *state = RulesState::Unavailable;
+                *state = RulesState::Refused;
             }
             is_awaited
         });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use causeway_agent::failover::{ClientFailover, Failover, Selection};
 use causeway_agent::resolver::{Place, Request};
 use causeway_proto::access::Access;
-use causeway_proto::meta::Consistency;
+use causeway_proto::meta::{Consistency, MAX_WAIT};
 use causeway_proto::rejection::Reason;
 use http::HeaderName;
 
@@ -72,7 +72,6 @@ async fn failover_for(
     failover: &Failover,
     request: &Request,
 ) -> Option<Arc<ClientFailover>> {
-    failover.wait_for_rules().await;
     let plan = failover
         .rules()
         .plan(request)
@@ -119,6 +118,33 @@ fn options_for(
     there
 }
 
+/// Waits for the first rules of the agent. If its servers cannot answer at all, the client gets
+/// their own error, which programs recognise.
+async fn await_rules(
+    call: &Call<'_>,
+    failover: &Failover,
+    request: &Request,
+    options: &Options,
+) -> Result<(), Failure> {
+    let probe = async {
+        let whole = Request {
+            subset: Arc::default(),
+            ..request.clone()
+        };
+        let selection = Selection::without_rules(failover.datacenter(), &whole)?;
+        let mut there = options_for(call, options, &selection, None);
+        there.meta.min_index = 0;
+        query_target(call, &selection, there, false).await?;
+        Ok(failover
+            .require_rules(failover.deadline(CHOICE_TIMEOUT))
+            .await?)
+    };
+    tokio::select! {
+        Ok(()) = failover.require_rules(failover.deadline(MAX_WAIT)) => Ok(()),
+        result = probe => result,
+    }
+}
+
 /// Asks the target that currently answers a request. A blocking query returns when that changes.
 pub(super) async fn query(
     call: &Call<'_>,
@@ -126,6 +152,10 @@ pub(super) async fn query(
     request: &Request,
     mut options: Options,
 ) -> Result<Reply, Failure> {
+    if failover.awaits_rules() {
+        // Boxed to keep the future of other requests small.
+        Box::pin(await_rules(call, failover, request, &options)).await?;
+    }
     let own = match call.ctx.acls {
         Some(_) => failover_for(call, failover, request).await,
         None => None,

@@ -95,9 +95,9 @@ fn describe_rules(
         .iter()
         .map(|name| format!("The service-resolver {name:?} applies."))
         .collect();
-    if !explanation.has_rules {
+    if !explanation.has_current_rules {
         rules.push(
-            "This agent could not read the rules from its servers yet, so none applies.".to_owned(),
+            "This agent could not read the rules from its servers yet; only those that it saved before apply.".to_owned(),
         );
     } else if rules.is_empty() {
         rules.push("No service-resolver applies.".to_owned());
