@@ -385,3 +385,33 @@ async fn an_agent_without_servers_uses_its_saved_rules_or_does_not_answer() {
     let (failover, _running) = start(None);
     assert_eq!(service(&failover, TEST_TIMEOUT).await.unwrap(), "web");
 }
+
+#[tokio::test]
+async fn the_turn_of_a_lookup_rises_with_every_change_of_its_rules_and_its_target() {
+    let s = stage();
+    s.failover.define(&[entry("web", &["dc2"], false, "")]);
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc2").await;
+
+    let mut turn = s.decide(plain("web")).await.turn();
+    let at_index = |modify_index, to| {
+        vec![Entry {
+            modify_index,
+            ..redirect("web", to)
+        }]
+    };
+    for entries in [
+        at_index(134, "a"),
+        at_index(135, "b"),
+        at_index(8191, "c"),
+        vec![],
+    ] {
+        s.failover.define(&entries);
+        let next = s.decide(plain("web")).await.turn();
+        assert!(
+            turn < next && next < 100,
+            "{next} after {turn}: {entries:?}"
+        );
+        turn = next;
+    }
+}

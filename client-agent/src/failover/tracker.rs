@@ -98,9 +98,8 @@ const CHOICE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_CHOICES: usize = 4096;
 /// Maximum size of a response with entries or datacenters.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// The distance between the first change counts of two versions of the rules. It keeps the counts
-/// of a new plan from repeating those that the previous one had after some moves.
-const COUNTS_PER_VERSION: u64 = 61;
+/// Number of turns that an agent can start at. Indexes have room for twice as many.
+const STARTING_TURNS: u64 = 4096;
 
 /// Invalidated when the target of an answer may have changed.
 #[derive(Debug, Clone)]
@@ -151,7 +150,7 @@ impl Selection {
         Self {
             target: plan.first.clone(),
             is_fallback: false,
-            change_count: first_change_count(&plan).filter(|_| !plan.can_fail_over()),
+            change_count: (plan.is_routed && !plan.can_fail_over()).then(|| plan.first_turn()),
             plan,
             guard,
             changes: None,
@@ -167,13 +166,14 @@ impl Selection {
 
     /// Whether the target is another one than the request names by itself.
     pub fn is_diverted(&self) -> bool {
-        self.is_fallback || self.plan.routing_version.is_some()
+        self.is_fallback || self.plan.is_routed
     }
-}
 
-fn first_change_count(plan: &Plan) -> Option<u64> {
-    let version = plan.routing_version?;
-    Some((version & u64::from(u32::MAX)) * COUNTS_PER_VERSION)
+    /// The number of the period in which this target answers. It rises when the target or the rules
+    /// change.
+    pub fn turn(&self) -> u64 {
+        self.change_count.unwrap_or(self.plan.first_turn())
+    }
 }
 
 /// A decision, and the versions of its inputs.
@@ -217,7 +217,7 @@ struct Choice {
 
 impl Choice {
     fn new(plan: Arc<Plan>, shared: Arc<Mutex<Option<TargetId>>>, started: Instant) -> Self {
-        let change_count = first_change_count(&plan).unwrap_or(0);
+        let change_count = plan.first_turn();
         let undecided = Decision {
             target: plan.first.clone(),
             is_fallback: false,
@@ -283,6 +283,8 @@ struct Inner {
     rules_version: Arc<ViewVersion>,
     /// Version of the datacenters.
     inputs_version: Arc<AtomicU64>,
+    /// The highest turn that any choice has reached.
+    last_turn: Arc<AtomicU64>,
     /// Whether the datacenters are needed.
     needs_datacenters: Arc<AtomicBool>,
     wake: Arc<Notify>,
@@ -340,6 +342,7 @@ impl Failover {
             opened: Mutex::default(),
             rules_version: Arc::new(ViewVersion::new(started)),
             inputs_version: Arc::default(),
+            last_turn: Arc::default(),
             needs_datacenters: Arc::default(),
             wake: Arc::default(),
             dns_only_passing: Arc::default(),
@@ -748,6 +751,7 @@ impl Inner {
         }));
 
         if has_moved {
+            self.last_turn.fetch_max(change_count, Ordering::AcqRel);
             if resolution.is_fallback {
                 *choice.shared.lock() = Some(target.id.clone());
             }
@@ -799,11 +803,25 @@ impl Inner {
     }
 
     fn define(&self, entries: &[Entry], imports: Option<Imports>, state: RulesState) {
-        let new = Rules::new(&self.own, entries, imports);
+        let old = self.rules.load_full();
+        let mut new = Rules::new(&self.own, entries, imports);
+        new.first_turn = old.first_turn;
         let was_loaded = self.rules_state.borrow().is_loaded();
-        if was_loaded && new == **self.rules.load() {
+        if was_loaded && new == *old {
             return;
         }
+
+        let last_turn = self.last_turn.load(Ordering::Acquire).max(old.first_turn);
+        let newest = entries.iter().map(|entry| entry.modify_index).max();
+        new.first_turn = if last_turn > 0 || old.has_routing() {
+            // A choice of the old rules may move once more before it is dropped.
+            last_turn + 2
+        } else if new.has_routing() {
+            // The entries may have changed while the agent was stopped, and clients keep their turn.
+            newest.unwrap_or_default() % STARTING_TURNS
+        } else {
+            0
+        };
         if was_loaded || !entries.is_empty() {
             tracing::info!(entries = entries.len(), "failover definitions reloaded");
         }

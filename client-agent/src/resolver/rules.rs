@@ -68,8 +68,6 @@ struct Rule {
     subsets: BTreeMap<String, Matcher>,
     hysteresis: Duration,
     only_passing: bool,
-    /// The index of the entry's last change if it has subsets or a redirect, and otherwise 0.
-    version: u64,
 }
 
 impl Rule {
@@ -95,7 +93,6 @@ impl Rule {
 
         let resolver = entry.resolver.clone().unwrap_or_default();
         let hysteresis = Some(&resolver.hysteresis).filter(|text| !text.is_empty());
-        let is_routed = routing.redirect.is_some() || !subsets.is_empty();
         Ok(Self {
             name: entry.name.clone(),
             // An entry from a newer server may have a format that this release cannot parse.
@@ -103,7 +100,6 @@ impl Rule {
                 .and_then(|text| duration::parse(text).ok())
                 .unwrap_or(DEFAULT_HYSTERESIS),
             only_passing: resolver.only_passing,
-            version: if is_routed { entry.modify_index } else { 0 },
             routing,
             subsets,
         })
@@ -117,6 +113,9 @@ pub struct Rules {
     /// By the name of the entry, in lower case.
     by_name: HashMap<Box<str>, Result<Rule, RuleError>>,
     imports: Option<Imports>,
+    /// The turn at which lookups start under these rules. A turn numbers a period in which one
+    /// target answers a lookup, and later rules start at a higher one.
+    pub first_turn: u64,
 }
 
 /// A target that takes over from the first one.
@@ -139,8 +138,8 @@ pub struct Plan {
     pub entries: Vec<String>,
     /// Time for which a preferred target must be healthy before it answers again.
     pub hysteresis: Duration,
-    /// Set if a redirect or a subset applies. It changes whenever one of those entries does.
-    pub routing_version: Option<u64>,
+    /// Whether a redirect or a subset applies.
+    pub is_routed: bool,
     failover: Option<FailoverRule>,
     rules: Arc<Rules>,
 }
@@ -183,6 +182,7 @@ impl Rules {
             own: own.into(),
             by_name: by_name.collect(),
             imports,
+            first_turn: 0,
         }
     }
 
@@ -216,6 +216,12 @@ impl Rules {
     /// The services whose own entry has a failover or a redirect.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.leading_elsewhere().filter(|name| *name != ANY_SERVICE)
+    }
+
+    /// Whether any entry has subsets or a redirect.
+    pub fn has_routing(&self) -> bool {
+        let mut rules = self.by_name.values().flatten();
+        rules.any(|rule| rule.routing.redirect.is_some() || !rule.subsets.is_empty())
     }
 
     /// Whether any entry has a failover or a redirect.
@@ -383,17 +389,12 @@ impl Rules {
         };
 
         let is_routed = is_redirected || !target.id.subset.is_empty();
-        let version = || {
-            rules
-                .iter()
-                .fold(0_u64, |sum, rule| sum.wrapping_add(rule.version))
-        };
         Ok(Plan {
             request: request.clone(),
             first: Arc::new(target),
             entries: rules.iter().map(|rule| rule.name.clone()).collect(),
             hysteresis,
-            routing_version: is_routed.then(version),
+            is_routed,
             failover,
             rules: self.clone(),
         })
@@ -426,6 +427,11 @@ impl Plan {
     /// Whether this is the datacenter that applies the rules.
     pub fn is_own(&self, datacenter: &str) -> bool {
         *self.rules.own == *datacenter
+    }
+
+    /// The [`Rules::first_turn`] of its rules.
+    pub fn first_turn(&self) -> u64 {
+        self.rules.first_turn
     }
 
     /// Whether it was made from these very rules.

@@ -81,10 +81,7 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
         write_resolver(&deployment, entry);
         let (listed, next_index) = watcher.join().unwrap();
         assert_eq!(listed, "v2");
-        assert_ne!(
-            next_index, index,
-            "clients ignore a response with the same index"
-        );
+        assert!(next_index > index, "some clients wait for a higher index");
     });
     assert_eq!(ask_by_tcp(caller, address).unwrap(), "v2");
 
@@ -129,6 +126,17 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
             .get("/v1/health/service/store", "")
             .text()
             .contains("form a loop")
+    );
+
+    // An index from the time of the redirect must not make a watcher miss the redirect's end.
+    write_resolver(&deployment, json!({"Name": "store"}));
+    wait("the end of the redirect", TEST_TIMEOUT, || {
+        caller.get("/v1/health/service/store", "").ok()
+    });
+    let (listed, next_index) = ids(&format!("/v1/health/service/store?index={index}&wait=10m"));
+    assert!(
+        listed.is_empty() && next_index > index,
+        "{listed} at {next_index}"
     );
 }
 

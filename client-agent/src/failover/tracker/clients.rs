@@ -95,6 +95,7 @@ impl Inner {
             opened: Mutex::default(),
             rules_version: Arc::clone(&self.rules_version),
             inputs_version: Arc::clone(&self.inputs_version),
+            last_turn: Arc::clone(&self.last_turn),
             needs_datacenters: Arc::clone(&self.needs_datacenters),
             wake: Arc::clone(&self.wake),
             dns_only_passing: Arc::clone(&self.dns_only_passing),

@@ -45,9 +45,7 @@ impl Failover {
     async fn wait_for_other_plan(&self, plan: &Plan) {
         let mut rules_state = self.0.rules_state.subscribe();
         let is_same = |now: Plan| {
-            now.first.id == plan.first.id
-                && now.routing_version == plan.routing_version
-                && !now.can_fail_over()
+            now.first == plan.first && now.is_routed == plan.is_routed && !now.can_fail_over()
         };
         loop {
             let rules = self.rules();

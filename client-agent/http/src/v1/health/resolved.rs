@@ -178,9 +178,7 @@ pub(super) async fn query(
 
     for _ in 0..MAX_FAILOVERS {
         let blocking = options.meta.min_index > 0;
-        let turn = selection
-            .change_count
-            .filter(|_| selection.is_diverted() || has_turn);
+        let turn = (selection.is_diverted() || has_turn).then(|| selection.turn());
         // There is no count while no datacenter has the service.
         let may_move =
             selection.plan.can_fail_over() && (selection.change_count.is_some() || min_index > 0);
