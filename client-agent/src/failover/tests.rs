@@ -9,6 +9,7 @@ use causeway_proto::channel::Channel;
 use causeway_proto::config::config_server::{Config, ConfigServer};
 use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest};
 use causeway_proto::rejection::Reason;
+use causeway_proto::selector::Selector;
 use causeway_proto::services::Services;
 use futures::FutureExt as _;
 use tokio::time::sleep;
@@ -17,6 +18,7 @@ use tonic::{Response, Status};
 
 use super::Failover;
 use super::fake::{at, entry, plain, site, stage};
+use super::tracker::MAX_FILTERED_CHOICES;
 use crate::TEST_TIMEOUT;
 use crate::resolver::{Matcher, Place, Request, RuleError};
 use crate::views::Lookup;
@@ -414,4 +416,36 @@ async fn the_turn_of_a_lookup_rises_with_every_change_of_its_rules_and_its_targe
         );
         turn = next;
     }
+}
+
+#[tokio::test]
+async fn many_filters_neither_displace_other_lookups_nor_make_their_waiters_spin() {
+    let s = stage();
+    s.failover.define(&[entry("web", &["dc2"], false, "")]);
+    let filtered = |n: usize| {
+        let selector = Selector {
+            filters: vec![format!("Service.ID != x{n}")],
+            ..Selector::default()
+        };
+        Request {
+            matcher: Matcher::new(selector).unwrap(),
+            ..plain("web")
+        }
+    };
+    let plain_guard = s.decide(plain("web")).await.guard.unwrap();
+    let unused_guard = s.decide(filtered(0)).await.guard.unwrap();
+
+    let mut waiters = Vec::new();
+    for n in 1..=MAX_FILTERED_CHOICES {
+        waiters.push(s.decide(filtered(n)).await);
+    }
+    assert!(plain_guard.is_valid() && !unused_guard.is_valid());
+
+    let extra = s.decide(filtered(0)).await;
+    assert!(extra.guard.is_none(), "nothing would invalidate it");
+    let mut change = pin!(s.failover.wait_for_change(&extra));
+    assert!(change.as_mut().now_or_never().is_none());
+    s.set("dc1", 81, "critical");
+    tokio::time::timeout(TEST_TIMEOUT, change).await.unwrap();
+    assert_eq!(at(&s.decide(filtered(0)).await), "dc2");
 }

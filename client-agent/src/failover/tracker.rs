@@ -26,7 +26,8 @@
 //!
 //! - The published decision of a choice names the current target of its machine, and waiters have
 //!   been sent its number of changes. `Failover::check_invariants` asserts this in tests.
-//! - There are at most [`MAX_CHOICES`] choices. Further lookups are decided each time.
+//! - There are at most [`MAX_CHOICES`] choices. A new one displaces the least recently used one;
+//!   if all have waiters, the lookup is decided each time and is not cached.
 //! - A guard's version is read before the target, so a later move always invalidates it.
 //!
 //! # Timeouts
@@ -94,8 +95,10 @@ const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const MIN_PREFETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle time after which a choice is dropped.
 const CHOICE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Maximum number of choices. Beyond it, lookups are decided each time.
+/// Maximum number of choices.
 const MAX_CHOICES: usize = 4096;
+/// Maximum number of those that have a filter, which clients can vary without end.
+pub(super) const MAX_FILTERED_CHOICES: usize = 512;
 /// Maximum size of a response with entries or datacenters.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Number of turns that an agent can start at. Indexes have room for twice as many.
@@ -483,27 +486,12 @@ impl Failover {
             Some(true) => {}
         }
 
-        let choice = {
-            let mut choices = inner.choices.write();
-            choices
-                .get(request)
-                .filter(is_current)
-                .cloned()
-                .unwrap_or_else(|| {
-                    let same = choices
-                        .iter()
-                        .find(|(other, _)| other.service == request.service);
-                    let shared = same.map(|(_, other)| other.shared.clone());
-                    let choice =
-                        Arc::new(Choice::new(plan, shared.unwrap_or_default(), inner.started));
-                    if choices.len() < MAX_CHOICES {
-                        choices.insert(request.clone(), choice.clone());
-                        inner.chosen.notify_one();
-                    }
-                    choice
-                })
-        };
-        let selection = inner.selection_of(&choice, now);
+        let (choice, is_kept) = inner.choice_for(plan, now);
+        let mut selection = inner.selection_of(&choice, now);
+        if !is_kept {
+            // Nothing would invalidate the guard, or wake a waiter.
+            (selection.guard, selection.changes) = (None, None);
+        }
         self.0.prefetch_views(&choice, now);
         Ok(Ok(selection))
     }
@@ -597,6 +585,31 @@ impl Failover {
     }
 }
 
+/// Drops the least recently used choice that nobody waits for, if the table is full. Returns whether
+/// there is room for the request. One with a filter never displaces one without.
+fn make_room(choices: &mut HashMap<Request, Arc<Choice>>, request: &Request, now: Instant) -> bool {
+    let has_filter = |request: &Request| request.matcher.selector().has_filters();
+    let rivals = || {
+        choices
+            .iter()
+            .filter(|(other, _)| has_filter(other) || !has_filter(request))
+    };
+    let is_full = choices.len() >= MAX_CHOICES
+        || has_filter(request) && rivals().count() >= MAX_FILTERED_CHOICES;
+    if !is_full {
+        return true;
+    }
+
+    let oldest = rivals()
+        .filter(|(_, choice)| choice.changes.receiver_count() == 0)
+        .max_by_key(|(_, choice)| choice.view_version.idle_time(now))
+        .map(|(other, _)| other.clone());
+    let dropped = oldest.and_then(|other| choices.remove(&other));
+    dropped
+        .inspect(|choice| choice.view_version.invalidate())
+        .is_some()
+}
+
 fn has_instance(target: &Target, live: &LiveValue<ServiceView>) -> bool {
     target.select(&live.value).next().is_some()
 }
@@ -622,6 +635,34 @@ impl Inner {
         self.views
             .live_service(&target.id.datacenter, &target.id.service, deadline)
             .await
+    }
+
+    /// The choice of a plan, and whether the table has room for it.
+    fn choice_for(&self, plan: Arc<Plan>, now: Instant) -> (Arc<Choice>, bool) {
+        let request = plan.request.clone();
+        let mut choices = self.choices.write();
+        let rules = self.rules.load();
+        if let Some(choice) = choices
+            .get(&request)
+            .filter(|choice| choice.plan.is_of(&rules))
+        {
+            return (choice.clone(), true);
+        }
+
+        let same = choices
+            .iter()
+            .find(|(other, _)| other.service == request.service);
+        let shared = same.map(|(_, other)| other.shared.clone());
+        let choice = Arc::new(Choice::new(plan, shared.unwrap_or_default(), self.started));
+        let is_kept = make_room(&mut choices, &request, now);
+        if is_kept {
+            choice.view_version.touch(now);
+            if let Some(outdated) = choices.insert(request, choice.clone()) {
+                outdated.view_version.invalidate();
+            }
+            self.chosen.notify_one();
+        }
+        (choice, is_kept)
     }
 
     /// Whether any target of a plan has instances, healthy or not. `None`: the caller must wait for

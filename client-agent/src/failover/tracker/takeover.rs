@@ -8,8 +8,8 @@ use super::{FIRST_LOOKUP_TIMEOUT, Failover, Selection, has_instance};
 use crate::resolver::{Plan, RuleError};
 use crate::views::{LiveValue, ServiceView};
 
-/// Interval at which a service that exists nowhere is looked for again while a client waits.
-const MISSING_SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a lookup without a choice is decided again while a client waits.
+const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a datacenter that did not answer is asked again while a client waits for failover.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -20,23 +20,27 @@ impl Failover {
             // Fails if the choice was dropped; the caller then decides again.
             let _ = changes.clone().wait_for(|now| *now != count).await;
         } else if selection.plan.can_fail_over() {
-            self.wait_for_any_instance(selection).await;
+            self.poll_for_change(selection).await;
         } else {
             self.wait_for_other_plan(&selection.plan).await;
         }
     }
 
-    /// No choice is kept for a service that exists nowhere, so this looks for it again and again.
-    async fn wait_for_any_instance(&self, selection: &Selection) {
+    /// No choice is kept for a service that exists nowhere, or while the table is full, so this
+    /// decides again and again.
+    async fn poll_for_change(&self, selection: &Selection) {
         loop {
-            sleep(MISSING_SERVICE_POLL_INTERVAL).await;
+            sleep(DECISION_POLL_INTERVAL).await;
             let next = self
                 .decide(
                     &selection.plan.request,
                     Instant::now() + FIRST_LOOKUP_TIMEOUT,
                 )
                 .await;
-            if !next.is_ok_and(|next| next.change_count.is_none()) {
+            let is_same = |next: Selection| {
+                next.change_count == selection.change_count && next.target.id == selection.target.id
+            };
+            if !next.is_ok_and(is_same) {
                 return;
             }
         }
