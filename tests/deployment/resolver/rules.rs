@@ -110,6 +110,17 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
     let token = deployment.create_token(r#"operator = "read" service "shop" { policy = "read" }"#);
     let refused = printed(&caller.cli_as(&token.secret, &["resolve", "store"]));
     assert!(refused.contains("service:read on \"sorry\""), "{refused}");
+    let token =
+        deployment.create_token(r#"operator = "read" service_prefix "" { policy = "read" }"#);
+    let explain = |query: &str| {
+        caller.get(
+            &format!("/v1/internal/resolve/shop?dc=dc2{query}"),
+            &token.secret,
+        )
+    };
+    wait("the new token", TEST_TIMEOUT, || explain("").ok());
+    let refused = explain("&filter=Node.Node+matches+a").text();
+    assert!(refused.contains("node:read on all nodes"), "{refused}");
 
     write_resolver(
         &deployment,

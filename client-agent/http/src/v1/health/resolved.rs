@@ -37,8 +37,8 @@ pub(crate) enum Concerns<'a> {
     Service(&'a str),
     /// Those of any service. The caller removes the services that the client must not see.
     AllServices,
-    /// Those of services that the rules name, which the client may not be allowed to see.
-    OtherServices,
+    /// Some that the client may not be allowed to see.
+    Hidden,
 }
 
 /// Decisions with the client's own token. `None`: the agent's decisions apply. They do if they rest
@@ -61,7 +61,7 @@ pub(crate) async fn client_failover(
             identity.authorizer.service(name, Access::Read) && failover.sees_all_of(Some(name))
         }
         Concerns::AllServices => failover.sees_all_of(None),
-        Concerns::OtherServices => false,
+        Concerns::Hidden => false,
     };
     (!can_share).then(|| failover.for_token(token))
 }
@@ -77,8 +77,11 @@ async fn failover_for(
         .plan(request)
         .ok()
         .filter(|plan| plan.can_fail_over())?;
-    let concerns = if plan.names_other_services() {
-        Concerns::OtherServices
+    // The outcome of a condition on nodes would tell about those that the client may not read.
+    let selector = request.matcher.selector();
+    let tests_nodes = selector.has_filters() || !selector.node_meta.is_empty();
+    let concerns = if plan.names_other_services() || tests_nodes {
+        Concerns::Hidden
     } else {
         Concerns::Service(&request.service)
     };

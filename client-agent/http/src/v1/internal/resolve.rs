@@ -47,6 +47,14 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
         return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
     }
 
+    // Counts and the choice would show which hidden instances satisfy a condition.
+    let views = explanation.targets.iter().flat_map(|(_, view)| view);
+    let mut instances = views.flat_map(|live| &live.value.instances);
+    if named.is_narrow() && !instances.all(|instance| is_visible(call, instance)) {
+        let text = "Permission denied: to explain a lookup with a tag or a filter, the token needs node:read on all nodes of the service";
+        return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
+    }
+
     let now = failover.deadline(Duration::ZERO);
     let mut resolution = Resolution {
         rules: describe_rules(&explanation, &request, failover),
