@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_testkit::lab::{Space, cable};
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
-use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsOption};
+use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{RData, RecordType};
 use serde_json::json;
 
@@ -28,7 +28,14 @@ fn resolve_for(machine: &Machine, name: &str, client: Ipv4Addr) -> Ipv4Addr {
         .unwrap();
     let mut response = [0; 1500];
     let len = socket.recv(&mut response).unwrap();
-    match &Message::from_vec(&response[..len]).unwrap().answers[0].data {
+    let response = Message::from_vec(&response[..len]).unwrap();
+    let echo = ClientSubnet::new(client.into(), 32, 32);
+    assert_eq!(
+        response.edns.as_ref().unwrap().option(EdnsCode::Subnet),
+        Some(&EdnsOption::Subnet(echo)),
+        "the resolver would cache the answer for all its clients"
+    );
+    match &response.answers[0].data {
         RData::A(address) => address.0,
         other => panic!("{other:?}"),
     }

@@ -169,6 +169,14 @@ fn from_live<T>(
     ImmediateReply { reply, source }
 }
 
+/// Only clients on this machine get virtual addresses, so a resolver must not give them its cached
+/// reply about another datacenter, or theirs to others.
+fn by_client(setup: &Setup, datacenter: &str, mut reply: Reply) -> Reply {
+    reply.by_client |=
+        setup.tunnel.is_some() && !datacenter.eq_ignore_ascii_case(&setup.config.datacenter);
+    reply
+}
+
 /// Makes the reply for a service. `first`: see [`answer::service`].
 fn service(
     setup: &Setup,
@@ -188,7 +196,11 @@ fn service(
     };
     let orders = live.value.instances.len();
     from_live(setup, live, now, orders, |view| {
-        answer::service(setup, context, of, view, first, rng)
+        by_client(
+            setup,
+            of.dc,
+            answer::service(setup, context, of, view, first, rng),
+        )
     })
 }
 
@@ -247,7 +259,11 @@ fn cached_node(
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
 
     let mut ready = from_live(setup, live, now, 1, |view| {
-        answer::node(setup, context, dc, view, &addressing)
+        by_client(
+            setup,
+            dc,
+            answer::node(setup, context, dc, view, &addressing),
+        )
     });
     ready.source = ready.source.map(|source| Source {
         addressing: version,
@@ -506,7 +522,11 @@ async fn resolve_step(
             let addressing =
                 Remote::decide(Remote::node(setup, context, dc, &live, clock()), deadline).await;
             from_live(setup, live, clock(), 1, |view| {
-                answer::node(setup, context, dc, view, &addressing)
+                by_client(
+                    setup,
+                    dc,
+                    answer::node(setup, context, dc, view, &addressing),
+                )
             })
             .reply
         }
@@ -538,7 +558,11 @@ async fn resolve_step(
             let remote = Remote::service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide_virtual(remote, deadline).await;
             from_live(setup, live, clock(), 1, |_| {
-                answer::at_virtual_name(setup, context, service, &addressing)
+                by_client(
+                    setup,
+                    dc,
+                    answer::at_virtual_name(setup, context, service, &addressing),
+                )
             })
             .reply
         }
