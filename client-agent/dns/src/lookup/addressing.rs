@@ -1,6 +1,7 @@
 //! Turns the name of a service into a request for the resolver, and finds the virtual address that
 //! an answer needs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,7 +12,7 @@ use causeway_agent::tunnel::{Addressing, Demand, Tunnel};
 use causeway_agent::views::{LiveValue, NodeView, ServiceView, ViewVersion};
 use causeway_proto::name::ANY;
 use causeway_proto::query::ExecuteReply;
-use causeway_proto::selector::has_tag;
+use causeway_proto::selector::{has_tag, named_port};
 
 use super::answer::{QueryContext, Setup};
 
@@ -98,6 +99,33 @@ fn tunnel_to<'a>(setup: &'a Setup, context: &QueryContext, datacenter: &str) -> 
     setup.tunnel.as_ref().filter(|_| is_remote)
 }
 
+/// Whether only instances with a port of this name listen at its numbers. The service's own address
+/// then serves the name, as it does in release 0.2.0.
+fn is_selected_by_number(port_name: &str, view: &ServiceView) -> bool {
+    if port_name.is_empty() {
+        return false;
+    }
+    let services = || {
+        view.instances
+            .iter()
+            .filter_map(|instance| instance.service.as_ref())
+    };
+    let numbers: BTreeSet<i32> = services()
+        .filter_map(|service| named_port(service, port_name))
+        .collect();
+    let as_tag = format!("{port_name}.port");
+    services().all(|service| {
+        let mut own = service
+            .ports
+            .iter()
+            .map(|port| port.port)
+            .chain([service.port]);
+        let named = named_port(service, port_name);
+        !has_tag(service, &as_tag)
+            && own.all(|port| named == Some(port) || !numbers.contains(&port))
+    })
+}
+
 impl<'a> Remote<'a> {
     /// `None`: the answer keeps the addresses of the catalog, or has none.
     pub fn service(
@@ -118,14 +146,7 @@ impl<'a> Remote<'a> {
         let mut selector = selection.plan.request.matcher.selector().clone();
         // The tunnel adds this agent's health rule itself, so that all machines have one address.
         selector.only_passing = false;
-        // The number of a named port selects its instances already.
-        let as_tag = format!("{}.port", selector.port_name);
-        let mut services = live
-            .value
-            .instances
-            .iter()
-            .filter_map(|instance| instance.service.as_ref());
-        if !selector.port_name.is_empty() && !services.any(|service| has_tag(service, &as_tag)) {
+        if is_selected_by_number(&selector.port_name, &live.value) {
             selector.port_name.clear();
         }
         Some(Self {
@@ -202,5 +223,39 @@ pub async fn of_query(
     match tunnel_to(setup, context, &result.datacenter) {
         Some(tunnel) => tunnel.decide_for_query(result, deadline).await,
         None => Addressing::Direct,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_agent::views::fake::instance;
+    use causeway_proto::catalog::ServicePort;
+
+    use super::*;
+
+    #[test]
+    fn a_port_name_needs_its_own_address_if_its_number_has_another_use() {
+        let view = |ports: &[(&str, i32)]| {
+            let with_port = |&(name, port): &(&str, i32)| {
+                let mut entry = instance("n1", "10.0.0.1", name, "web", port);
+                entry.service.as_mut().unwrap().ports = vec![ServicePort {
+                    name: name.into(),
+                    port,
+                    ..ServicePort::default()
+                }];
+                Arc::new(entry)
+            };
+            ServiceView {
+                instances: ports.iter().map(with_port).collect(),
+            }
+        };
+        assert!(is_selected_by_number(
+            "http",
+            &view(&[("http", 80), ("admin", 81)])
+        ));
+        assert!(!is_selected_by_number(
+            "http",
+            &view(&[("http", 80), ("admin", 80)])
+        ));
     }
 }
