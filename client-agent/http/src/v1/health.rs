@@ -5,8 +5,8 @@ pub(super) mod resolved;
 use std::borrow::Borrow;
 use std::sync::Arc;
 
-use causeway_agent::failover::Selection;
-use causeway_agent::resolver::{Matcher, Place, Request, RuleError};
+use causeway_agent::failover::{Failover, Selection};
+use causeway_agent::resolver::{Matcher, Place, Request, RuleError, UNRESOLVED};
 use causeway_agent::tunnel::Demand;
 use causeway_agent::tunnel::host::Host;
 use causeway_api::filter_fields;
@@ -145,7 +145,18 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
 
     let mut rendering = call.rendering(&options.meta);
     if let Some(tunnel) = call.tunnel_to(datacenter) {
-        let healthy = listed.iter().copied().filter(|entry| target.admits(entry));
+        // The tunnel does not listen for instances that connections leave out.
+        let only_passing = *target.named_subset != *UNRESOLVED
+            && call
+                .ctx
+                .failover
+                .as_ref()
+                .is_some_and(Failover::dns_only_passing);
+        let matcher = target.matcher.clone().with_only_passing(only_passing);
+        let healthy = listed
+            .iter()
+            .copied()
+            .filter(|entry| matcher.check(datacenter, entry).is_ok());
         let demand = Demand::of(healthy, is_current);
         rendering.virtual_address = call
             .virtual_address(tunnel, &Host::of_target(target, named.clone()), &demand)
