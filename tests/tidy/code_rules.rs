@@ -166,7 +166,6 @@ fn formats_are_known_in_one_place_each() {
                 "src",
                 "proto/util/src/filter.rs",
                 "proto/util/src/hcl.rs",
-                "dc-server/src/rpc/config.rs",
                 "dc-server/src/access/login",
                 "dc-server/src/consensus/recovery",
             ][..],

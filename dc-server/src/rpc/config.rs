@@ -12,6 +12,7 @@ use causeway_proto::config::{
 use causeway_proto::kinds;
 use causeway_proto::meta::{FROM, INDEX, Meta};
 use causeway_proto::rejection::Reason;
+use causeway_util::hcl;
 use tonic::{Request, Response, Status};
 use validate::{ConfigError, check, check_kind};
 
@@ -27,12 +28,14 @@ fn refused(error: &ConfigError) -> Status {
 
 /// Removes the notes and the settings for proxies, which a caller without a token must not read.
 fn keep_routing_only(entry: &mut causeway_proto::config::Entry) {
-    let mut fields: serde_json::Map<_, _> = serde_json::from_str(&entry.other).unwrap_or_default();
-    fields.retain(|name, _| kinds::ROUTING_FIELDS.contains(&name.as_str()));
-    entry.other = match fields.is_empty() {
-        true => String::new(),
-        false => serde_json::Value::Object(fields).to_string(),
+    let mut document = hcl::parse(&std::mem::take(&mut entry.other)).unwrap_or_default();
+    let Some(fields) = document.as_object_mut() else {
+        return;
     };
+    fields.retain(|name, _| kinds::ROUTING_FIELDS.contains(&name.as_str()));
+    if !fields.is_empty() {
+        entry.other = document.to_string();
+    }
 }
 
 #[tonic::async_trait]

@@ -114,6 +114,8 @@ struct Lookup<'a> {
 }
 
 type Names = BTreeSet<String>;
+/// One way of asking for the instances.
+type Way<'a> = &'a dyn Fn() -> Result<Names, String>;
 
 impl Lookup<'_> {
     fn selected(&self) -> impl Iterator<Item = &'static Instance> {
@@ -246,7 +248,7 @@ impl Lookup<'_> {
         let health = |mode: &str| {
             self.by_list(&self.get("/v1/health/service/pg", &[&self.selector.http, mode])?)
         };
-        let ways: [(&str, &dyn Fn() -> Result<Names, String>); 7] = [
+        let ways: [(&str, Way<'_>); 7] = [
             ("DNS and TCP", &|| self.by_dns(&service, false)),
             ("DNS and UDP", &|| self.by_dns(&service, true)),
             ("health", &|| health("")),
