@@ -308,7 +308,9 @@ impl Rules {
                 next.datacenter = at.datacenter.clone();
             }
             // A subset that was asked for is never dropped silently.
-            if !at.subset.is_empty() && (next.subset.is_empty() || next.service == at.service) {
+            let stays =
+                !start.subset.is_empty() || next.subset.is_empty() || next.service == at.service;
+            if stays && !at.subset.is_empty() {
                 next.subset = at.subset.clone();
             }
             let is_last = next.service == at.service;

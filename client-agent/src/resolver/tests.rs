@@ -145,6 +145,23 @@ fn redirects_are_followed_but_never_move_a_named_datacenter() {
 }
 
 #[test]
+fn a_redirect_does_not_replace_the_subset_that_a_lookup_names() {
+    let rules = rules(&[
+        json!({"Name": "web", "Redirect": {"Service": "shop", "ServiceSubset": "v1"}}),
+        json!({"Name": "shop", "Subsets": {"v1": {}, "v2": {}}}),
+    ]);
+    assert_eq!(
+        targets(&rules, &subset(""), &[]),
+        ["v1.subset.shop.service.dc1"]
+    );
+    assert_eq!(
+        targets(&rules, &subset("v2"), &[]),
+        ["v2.subset.shop.service.dc1"]
+    );
+    assert!(!rules.has_subset("web", "v3"));
+}
+
+#[test]
 fn failover_leads_to_other_subsets_and_services() {
     let rules = rules(&[
         json!({"Name": "web", "DefaultSubset": "v2", "Subsets": {"v1": {}, "v2": {}}, "Failover": {
