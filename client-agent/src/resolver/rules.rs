@@ -50,6 +50,9 @@ pub enum RuleError {
         "\"imports\" does not allow {0}; add it on the servers, or change the service-resolver"
     )]
     NotImported(TargetId),
+    /// The rule has more targets than are followed.
+    #[error("only the first {MAX_FALLBACKS} failover targets are followed")]
+    TooManyTargets,
     /// A later release wrote the entry.
     #[error("this agent cannot read the service-resolver {entry:?}; upgrade the agent: {reason}")]
     Unreadable {
@@ -487,6 +490,10 @@ impl Plan {
         let mut fallbacks: Vec<Fallback> = Vec::new();
         let mut errors = Vec::new();
         for ((id, is_pinned), cost) in named {
+            if fallbacks.len() == MAX_FALLBACKS {
+                errors.push(RuleError::TooManyTargets);
+                break;
+            }
             let is_new = |target: &Target| {
                 target.id != self.first.id
                     && fallbacks.iter().all(|other| other.target.id != target.id)
@@ -498,9 +505,6 @@ impl Plan {
                 }),
                 Ok(_) => {}
                 Err(error) => errors.push(error),
-            }
-            if fallbacks.len() == MAX_FALLBACKS {
-                break;
             }
         }
         (fallbacks, errors)

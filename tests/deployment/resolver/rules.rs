@@ -107,7 +107,7 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
     ] {
         assert!(text.contains(part), "{part:?} is not in:\n{text}");
     }
-    let token = deployment.create_token(r#"operator = "read" service "shop" { policy = "read" }"#);
+    let token = deployment.create_token(r#"operator = "read" service_prefix "s" { policy = "read" } service "sorry" { policy = "deny" }"#);
     let refused = printed(&caller.cli_as(&token.secret, &["resolve", "store"]));
     assert!(refused.contains("service:read on \"sorry\""), "{refused}");
     let token =
@@ -138,6 +138,11 @@ fn names_and_watchers_follow_subsets_redirects_and_other_services() {
             .text()
             .contains("form a loop")
     );
+
+    let explained = caller.cli_as(&deployment.token("dc1"), &["resolve", "store"]);
+    assert_eq!(explained.status.code(), Some(2), "{}", printed(&explained));
+    let ignored = caller.get("/v1/catalog/service/shop?subset=v1", "").text();
+    assert!(ignored.contains("does not know it"), "{ignored}");
 
     // An index from the time of the redirect must not make a watcher miss the redirect's end.
     write_resolver(&deployment, json!({"Name": "store"}));

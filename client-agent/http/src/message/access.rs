@@ -76,15 +76,16 @@ pub(crate) fn no_namespace(params: &Params, headers: &http::HeaderMap) -> Result
     Ok(())
 }
 
-/// Parameters that select the response in Consul 1.8.7 or later. An endpoint refuses those that it
+/// Parameters that select the response, here or in Consul 1.8.7 or later. An endpoint refuses those that it
 /// does not support, since the response would answer another request. All other unknown parameters
 /// are ignored, as in Consul: clients add their own against caches.
-const SELECTORS: [&str; 5] = [
+const SELECTORS: [&str; 6] = [
     "expanded",
     "filter",
     "peer",
     "sameness-group",
     "servicename",
+    "subset",
 ];
 
 /// Refuses selecting parameters that the endpoint does not support. `own`: those that it has.

@@ -70,10 +70,21 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
         unused.push("Failover.Policy");
     }
     if routing.redirect.is_some_and(|to| to.leaves(&entry.name)) && entry.name != "*" {
-        let replaced = ["Failover", "DefaultSubset"].into_iter();
+        let resolver = entry.resolver.clone().unwrap_or_default();
+        let replaced = [
+            "Failover",
+            "DefaultSubset",
+            "Subsets",
+            "OnlyPassing",
+            "Hysteresis",
+        ]
+        .into_iter();
         let is_given = [
             !routing.failover.is_empty(),
             !routing.default_subset.is_empty(),
+            !routing.subsets.is_empty(),
+            resolver.only_passing,
+            !resolver.hysteresis.is_empty(),
         ];
         let replaced: Vec<&str> = replaced
             .zip(is_given)

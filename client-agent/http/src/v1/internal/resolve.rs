@@ -36,15 +36,18 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
         .with_only_passing(failover.dns_only_passing());
 
     let deadline = failover.deadline(EXPLAIN_TIMEOUT);
-    let explanation = failover.explain(&request, deadline).await?;
-    let mut services = explanation
-        .targets
-        .iter()
-        .map(|(target, _)| &target.id.service);
-    if let Some(hidden) = services.find(|name| !call.may(|token| token.service(name, Access::Read)))
-    {
-        let text = format!("Permission denied: the token needs service:read on {hidden:?}");
-        return Err(Failure::new(http::StatusCode::FORBIDDEN, text));
+    require_read(call, &request.service)?;
+    let explanation = match failover.explain(&request, deadline).await {
+        Ok(explanation) => explanation,
+        Err(error) => {
+            return call.json(&Resolution {
+                error: error.to_string(),
+                ..Resolution::default()
+            });
+        }
+    };
+    for (target, _) in &explanation.targets {
+        require_read(call, &target.id.service)?;
     }
 
     // Counts and the choice would show which hidden instances satisfy a condition.
@@ -89,6 +92,14 @@ pub(crate) async fn explain(call: &Call<'_>) -> Result<Reply, Failure> {
 
     let is_filtered = resolution.targets.iter().any(|target| target.hidden > 0);
     Ok(call.json(&resolution)?.filtered(is_filtered))
+}
+
+fn require_read(call: &Call<'_>, service: &str) -> Result<(), Failure> {
+    if call.may(|token| token.service(service, Access::Read)) {
+        return Ok(());
+    }
+    let text = format!("Permission denied: the token needs service:read on {service:?}");
+    Err(Failure::new(http::StatusCode::FORBIDDEN, text))
 }
 
 fn describe_rules(
