@@ -183,10 +183,14 @@ fn without_empty(value: &Value, verbatim: &[&str]) -> Value {
         Value::Object(fields) => !fields.is_empty(),
     };
     let field = |(name, value): (&String, &Value)| {
-        let value = if verbatim.contains(&name.as_str()) {
-            value.clone()
-        } else {
-            without_empty(value, verbatim)
+        let value = match value {
+            _ if verbatim.contains(&name.as_str()) => value.clone(),
+            // A subset without conditions still has a name.
+            Value::Object(subsets) if name == "Subsets" => subsets
+                .iter()
+                .map(|(name, subset)| (name.clone(), without_empty(subset, verbatim)))
+                .collect(),
+            _ => without_empty(value, verbatim),
         };
         is_set(&value).then(|| (name.clone(), value))
     };
@@ -238,6 +242,13 @@ mod tests {
             items,
             by_name(Kind::BindingRule, vec![other, one.clone(), one])
         );
+    }
+
+    #[test]
+    fn a_subset_without_a_filter_is_kept() {
+        let entry = without_unset(&json!({"Subsets": {"all": {"Filter": ""}}}));
+        assert_eq!(entry, json!({"Subsets": {"all": {}}}));
+        assert!(!item(entry).equals(&item(json!({}))));
     }
 
     #[test]
