@@ -348,7 +348,15 @@ impl<L: Log> Queries for Service<L> {
             node => node.to_owned(),
         };
         let mut reply = self.execute_here(&query, *limit, &near);
-        let conditions = query.service.clone();
+        // Reading the rest of a definition takes a permission of its own.
+        let conditions = query
+            .service
+            .clone()
+            .map(|service| causeway_proto::query::ServiceQuery {
+                failover: None,
+                near: String::new(),
+                ..service
+            });
         if reply.instances.is_empty() {
             reply = self.fail_over(&meta, left, query, *limit, reply).await;
         }
