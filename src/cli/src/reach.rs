@@ -8,7 +8,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
 
-use causeway_agent::tunnel::address::{REDIRECT_PORT, is_virtual, network};
+use causeway_agent::tunnel::address::{PROBE_ADDRESS, REDIRECT_PORT, is_virtual, network};
 use causeway_api::documents::exports::TunnelHost;
 use causeway_util::network::{self, Network};
 
@@ -43,6 +43,11 @@ pub static ENABLE: Command = Command {
             "except",
             "NETWORK",
             "Leave this address or network in 127.64.0.0/10 to the programs of this machine. May be given several times.",
+        ),
+        flag(
+            "force",
+            "",
+            "Set the rule although programs listen in that network, such as an agent in another container.",
         ),
     ],
     http: false,
@@ -81,6 +86,11 @@ fn enable(input: &Input) -> ExitCode {
         match parsed.filter(|parsed| {
             matches!(parsed.network(), IpAddr::V4(ip) if is_virtual(ip)) && parsed.prefix_len() > 10
         }) {
+            Some(parsed) if parsed.contains(&IpAddr::V4(PROBE_ADDRESS)) => {
+                return fail(&format!(
+                    "-except {text:?} contains {PROBE_ADDRESS}, at which agents look for the rule; name a smaller network"
+                ));
+            }
             Some(parsed) => excepted.push(parsed),
             None => {
                 return fail(&format!(
@@ -101,10 +111,10 @@ fn enable(input: &Input) -> ExitCode {
             .iter()
             .any(|network| network.contains(&IpAddr::V4(*address.ip())))
     });
-    if let Some(first) = others.first() {
+    if let Some(first) = others.first().filter(|_| !input.bool("force")) {
         let addresses: Vec<String> = others.iter().map(ToString::to_string).collect();
         return fail(&format!(
-            "The rule is not set, because it would cut off the programs that listen at {}. Leave their addresses out, as with -except {}",
+            "The rule is not set, because it would cut off the programs that listen at {}. Leave their addresses out, as with -except {}, or use -force if that is the agent",
             addresses.join(", "),
             first.ip()
         ));
