@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_api::documents::resolve::{ConsideredTarget, Resolution};
+use causeway_dns::lookup::question::{self, Question};
 use causeway_util::percent;
 
 use super::args::printable::cell;
@@ -51,43 +52,24 @@ struct Name {
     datacenter: Option<String>,
 }
 
-/// Parses a service's name or its DNS name, with or without the domain.
-fn parse(name: &str, domain: &str) -> Result<Name, String> {
+/// Parses a service's name, or its DNS name with or without one of the agent's domains.
+fn parse(name: &str, domains: &[&str]) -> Result<Name, String> {
     let name = name.trim_end_matches('.').to_lowercase();
-    let suffix = format!(".{}", domain.trim_matches('.').to_lowercase());
-    let relative = name.strip_suffix(&suffix).unwrap_or(&name);
-    let labels: Vec<&str> = relative.split('.').collect();
-    let is_kind =
-        |label: &&str| matches!(*label, "service" | "node" | "query" | "virtual" | "addr");
-    let Some(at) = labels.iter().rposition(is_kind).filter(|at| *at > 0) else {
-        return Ok(Name {
-            service: relative.to_owned(),
-            ..Name::default()
-        });
-    };
-
-    let datacenter = match labels[at..] {
-        ["service"] => None,
-        ["service", datacenter] | ["service", datacenter, "dc" | "peer"] => {
-            Some(datacenter.to_owned())
-        }
-        ["query", ..] => {
+    let (service, tag, datacenter) = match question::parse_typed(&name, domains) {
+        Question::Service { name, tag, dc } => (name, tag, dc),
+        Question::Query { .. } => {
             return Err(format!(
                 "{name} is a prepared query; /v1/query/NAME/explain and /execute show its result"
             ));
         }
+        Question::Missing | Question::Empty { .. } if !name.contains(".service.") => {
+            (name.clone(), None, None)
+        }
         _ => {
             return Err(format!(
-                "{name} is not the name of a service, such as [TAG.]SERVICE.service[.DATACENTER]{suffix}"
+                "{name} is not the name of a service, such as [TAG.]SERVICE.service[.DATACENTER]"
             ));
         }
-    };
-    let (service, tag) = match labels[..at] {
-        [service, tag] if service.starts_with('_') && tag.starts_with('_') => (
-            &service[1..],
-            Some(tag[1..].to_owned()).filter(|tag| tag != "tcp"),
-        ),
-        _ => (labels[at - 1], (at > 1).then(|| labels[..at - 1].join("."))),
     };
     if tag.as_ref().is_some_and(|tag| tag.ends_with(".port")) {
         return Err(format!("{name} names a port; resolve the name without it"));
@@ -98,7 +80,7 @@ fn parse(name: &str, domain: &str) -> Result<Name, String> {
         .and_then(|tag| tag.strip_suffix(".subset"))
         .map(str::to_owned);
     Ok(Name {
-        service: service.to_owned(),
+        service,
         tag: tag.filter(|_| subset.is_none()),
         subset,
         datacenter,
@@ -141,10 +123,12 @@ fn run(input: &Input) -> ExitCode {
     client::run(input, "Error resolving the name", |api| {
         // A token that may not read the agent still works with the usual domain.
         let config = api.get("/v1/agent/self").unwrap_or_default();
-        let domain = config["DebugConfig"]["DNSDomain"]
-            .as_str()
-            .unwrap_or("consul");
-        let name = match parse(name, domain) {
+        let domain = |key: &str| config["DebugConfig"][key].as_str();
+        let domains = [
+            domain("DNSDomain").unwrap_or("consul"),
+            domain("DNSAltDomain").unwrap_or(""),
+        ];
+        let name = match parse(name, &domains) {
             Ok(name) => name,
             Err(reason) => return Ok(fail(&reason)),
         };
@@ -257,9 +241,14 @@ mod tests {
             ("a.b.web.service.dc2.dc.consul", "web?tag=a.b&dc=dc2"),
             ("v1.subset.web.service.any", "web?dc=any&subset=v1"),
             ("_web._tcp.service.consul", "web"),
+            ("_web._tcp.consul", "web"),
+            ("web.service.corp", "web"),
             ("_web._blue.service.dc2.consul", "web?tag=blue&dc=dc2"),
         ] {
-            let path = path(&parse(name, "consul.").unwrap(), &Input::of(&[], &[]));
+            let path = path(
+                &parse(name, &["consul.", "corp"]).unwrap(),
+                &Input::of(&[], &[]),
+            );
             assert_eq!(path, format!("/v1/internal/resolve/{expected}"));
         }
         for name in [
@@ -267,7 +256,7 @@ mod tests {
             "web.query.consul",
             "web.service.dc2.example.org",
         ] {
-            assert!(parse(name, "consul").is_err(), "{name}");
+            assert!(parse(name, &["consul"]).is_err(), "{name}");
         }
     }
 }

@@ -256,6 +256,20 @@ fn lower(name: &Name) -> Vec<String> {
         .collect()
 }
 
+/// Parses a name that a person has typed, as for an SRV query. Its domain may be left out.
+pub fn parse_typed(name: &str, domains: &[&str]) -> Question {
+    let question = |text: &str| {
+        let name = Name::from_labels(text.trim_end_matches('.').split('.').map(str::as_bytes));
+        name.map_or(Question::Missing, |name| {
+            parse(&name, RecordType::SRV, &Domains::new(domains))
+        })
+    };
+    match (question(name), domains.first()) {
+        (Question::Outside, Some(domain)) => question(&format!("{name}.{domain}")),
+        (found, _) => found,
+    }
+}
+
 /// Parses a question.
 pub fn parse(name: &Name, qtype: RecordType, domains: &Domains) -> Question {
     let lower = lower(name);
