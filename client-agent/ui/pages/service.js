@@ -56,7 +56,8 @@ export function Service({ dc, name }) {
     <dl class="pairs">
       <dt>Answered by</dt>
       <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'not shown to you' : 'nobody: no instance passes'}</dd>
-      ${resolver?.Failover && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
+      ${resolver?.Redirect && html`<dt>Redirected to</dt><dd>${targetName(resolver.Redirect)}</dd>`}
+      ${resolver?.Failover && (resolver.Redirect?.Service ?? name) === name && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
       ${readers?.data && html`<dt>Read by</dt><dd>${reading.length ? html`${reading.map(reader)} ${moreReading}` : 'no other datacenter'}</dd>`}
       <dt>Names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
@@ -65,7 +66,7 @@ export function Service({ dc, name }) {
     </dl>
     <details class="resolution" onToggle=${(/** @type {any} */ event) => explain(event.currentTarget.open)}>
       <summary>How the name resolves</summary>
-      ${explains && html`<${Resolution} name=${name} />`}
+      ${explains && html`<${Resolution} name=${name} dc=${first === config.datacenter ? undefined : first} />`}
     </details>
     ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
     <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
@@ -84,12 +85,15 @@ const toneIn = (answer) => (answer?.data ? worst(answer.data.flatMap((/** @type 
 const reader = ({ Datacenter: dc, Follows: follows, AgoMs: ago }, i) =>
   html`${i > 0 && ', '}<${Link} key=${dc} to=${to.datacenter(dc)}>${dc}<//>${!follows && html` <span class="dim">${span(ago)} ago</span>`}`;
 
+/** A service, subset and datacenter that a `service-resolver` names. @param {any} to */
+const targetName = (to) => [to.ServiceSubset && `subset ${to.ServiceSubset}`, to.Service, to.Datacenter ?? to.Peer].filter(Boolean).join(' in ');
+
 /** The targets of a `service-resolver`'s failover. @param {any} resolver */
 function failover(resolver) {
-  const name = (/** @type {any} */ to, /** @type {string | undefined} */ place) =>
-    [to.Service, to.ServiceSubset && `subset ${to.ServiceSubset}`, place].filter(Boolean).join(' in ');
-  const targets = (/** @type {any} */ rule) =>
-    [name(rule, rule.Datacenters?.join(', then ')), ...(rule.Targets ?? []).map((/** @type {any} */ to) => name(to, to.Datacenter ?? to.Peer))].filter(Boolean).join(', then ');
+  const targets = (/** @type {any} */ rule) => {
+    const listed = [...(rule.Datacenters ?? []).map((/** @type {string} */ Datacenter) => ({ Datacenter })), ...(rule.Targets ?? [])];
+    return (listed.length ? listed : [{}]).map((to) => targetName(to.Service ? to : { ...rule, ...to })).filter(Boolean).join(', then ');
+  };
   const all = Object.values(resolver.Failover).map(targets).filter(Boolean);
   return all.length ? `that of ${all.join('; ')}` : 'the nearest datacenter that has one';
 }

@@ -11,9 +11,10 @@ import { useFirst } from './words.js';
  * @typedef {{Rules: string[], Targets: Target[], Skipped: string[], Addresses: string[], IsVirtual: boolean, Error: string}} Decision
  */
 
-/** The agent is asked only while the section is open, since it follows every target for the answer. @param {{name: string}} props */
-export function Resolution({ name }) {
-  const answer = useRead(`/v1/internal/resolve/${encodeURIComponent(name)}`, { every: 2000 });
+/** The agent is asked only while the section is open, since it follows every target for the answer. Without `dc`, the name may fail over. @param {{name: string, dc?: string}} props */
+export function Resolution({ name, dc }) {
+  const query = dc ? `?dc=${encodeURIComponent(dc)}` : '';
+  const answer = useRead(`/v1/internal/resolve/${encodeURIComponent(name)}${query}`, { every: 2000 });
   if (!answer) return html`<p class="note waiting">Resolving …</p>`;
   const decision = /** @type {Decision | undefined} */ (answer.data);
   if (!decision) return html`<p class="note warn">The agent does not explain it: ${answer.error}</p>`;
