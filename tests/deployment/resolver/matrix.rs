@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use causeway_testkit::harness::http::Answer;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use causeway_util::percent;
 use hickory_proto::rr::{RData, RecordType};
@@ -192,7 +193,7 @@ impl Lookup<'_> {
         Ok(found)
     }
 
-    fn get(&self, path: &str, params: &[&str]) -> Result<Value, String> {
+    fn get(&self, path: &str, params: &[&str]) -> Answer {
         let named = self
             .named
             .map(|named| format!("dc={named}"))
@@ -203,9 +204,7 @@ impl Lookup<'_> {
             .chain([named.as_str()])
             .filter(|param| !param.is_empty())
             .collect();
-        self.caller
-            .get(&format!("{path}?{}", params.join("&")), "")
-            .json()
+        self.caller.get(&format!("{path}?{}", params.join("&")), "")
     }
 
     /// The healthy instances in a list. Its virtual address must lead to the same ones.
@@ -246,19 +245,32 @@ impl Lookup<'_> {
         let service = format!("{}pg.service", self.selector.dns_prefix);
         let query = format!("pg-{}", self.selector.name);
         let health = |mode: &str| {
-            self.by_list(&self.get("/v1/health/service/pg", &[&self.selector.http, mode])?)
+            self.by_list(
+                &self
+                    .get("/v1/health/service/pg", &[&self.selector.http, mode])
+                    .json()?,
+            )
         };
         let ways: [(&str, Way<'_>); 7] = [
             ("DNS and TCP", &|| self.by_dns(&service, false)),
             ("DNS and UDP", &|| self.by_dns(&service, true)),
             ("health", &|| health("")),
-            ("blocking health", &|| health("index=1&wait=1s")),
+            ("blocking health", &|| {
+                let first = self
+                    .get("/v1/health/service/pg", &[&self.selector.http])
+                    .ok()?;
+                health(&format!("index={}&wait=50ms", first.index()))
+            }),
             ("cached health", &|| health("cached")),
             ("query by DNS", &|| {
                 self.by_dns(&format!("{query}.query"), false)
             }),
             ("query by HTTP", &|| {
-                self.by_list(&self.get(&format!("/v1/query/{query}/execute"), &[])?["Nodes"])
+                self.by_list(
+                    &self
+                        .get(&format!("/v1/query/{query}/execute"), &[])
+                        .json()?["Nodes"],
+                )
             }),
         ];
         for (way, ask) in ways {
