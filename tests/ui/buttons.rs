@@ -26,6 +26,7 @@ fn buttons_do_what_they_say() {
     federation.settle();
     let agent = federation.agent("dc1");
     what_is_gone_is_deregistered(&browser, agent);
+    a_name_is_explained(&browser, agent);
     checks_run_and_maintenance_begins(&browser, agent);
     the_doctor_is_asked(&browser, agent);
     keys_are_made_copied_and_deleted(&browser, agent);
@@ -69,6 +70,20 @@ fn what_is_gone_is_deregistered(browser: &Browser, agent: &Node) {
     confirm(browser);
     browser.see("location.pathname === '/ui/dc1/nodes'");
     assert_eq!(agent.get("/v1/catalog/node/gone").text(), "null");
+}
+
+fn a_name_is_explained(browser: &Browser, agent: &Node) {
+    register(agent, &json!({"ID": "shop-1", "Name": "shop", "Port": 81}));
+    let entry =
+        json!({"Kind": "service-resolver", "Name": "store", "Redirect": {"Service": "shop"}});
+    agent.put("/v1/config", &entry.to_string()).ok().unwrap();
+
+    browser.go(&address(agent, "dc1/services/store"));
+    browser.read("Redirected to");
+    browser.click("document.querySelector('.resolution summary')");
+    browser.read("The lookup is redirected to shop in dc1.");
+    browser.read("shop in dc1 answers");
+    browser.read("weight 1");
 }
 
 fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
