@@ -10,7 +10,7 @@ const EXEMPTION: &str = "allow(clippy::disallowed_methods";
 /// The state machines that simulations run in virtual time.
 const STATE_MACHINES: &[&str] = &[
     "client-agent/gossip/src/machine",
-    "client-agent/src/failover/machine",
+    "client-agent/src/resolver/machine",
     "client-agent/src/tunnel/flow",
     "client-agent/src/views/table",
     "client-agent/src/views/view",
