@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 /// Addresses for documentation, which no machine has.
 const UNASSIGNED_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
 const UNASSIGNED_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfffd);
 /// Timeout of a connection within this machine, which usually takes microseconds.
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval of attempts from the caller's address. TCP would repeat its SYN only after a second.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(30);
 /// Time for which an address is taken to be forwarded, without another attempt.
 const FORWARDED_TTL: Duration = Duration::from_secs(60);
 
@@ -65,6 +67,25 @@ async fn connect_from(source: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream>
     socket.connect(to).await
 }
 
+/// Repeats an attempt to connect until the port accepts or refuses. `None`: it did neither in time.
+async fn keep_trying<S, F>(time: Duration, connect: impl Fn() -> F) -> io::Result<Option<S>>
+where
+    F: Future<Output = io::Result<S>>,
+{
+    let end = Instant::now() + time;
+    while Instant::now() < end {
+        let next = Instant::now() + ATTEMPT_INTERVAL;
+        match timeout_at(next, connect()).await {
+            Ok(Ok(socket)) => return Ok(Some(socket)),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                return Err(error);
+            }
+            Ok(Err(_)) | Err(_) => sleep_until(next).await,
+        }
+    }
+    Ok(None)
+}
+
 /// Opens connections to instances.
 #[derive(Default)]
 pub(super) struct Sockets {
@@ -81,7 +102,8 @@ impl Sockets {
             .is_some_and(|until| Instant::now() < *until)
     }
 
-    /// `caller`: the virtual address of the caller's node.
+    /// `caller`: the virtual address of the caller's node. A silent port is tried until the
+    /// connector's timeout drops the future.
     pub(super) async fn connect_tcp(
         &self,
         to: SocketAddr,
@@ -95,16 +117,36 @@ impl Sockets {
             return connect_from(caller, to).await;
         }
 
-        match timeout(LOCAL_CONNECT_TIMEOUT, connect_from(caller, to)).await {
-            Ok(Ok(socket)) => return Ok(socket),
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                return Err(error);
+        self.connect_or_detect(to, || connect_from(caller, to), || TcpStream::connect(to))
+            .await
+    }
+
+    /// Connects from the caller's address, unless the port turns out to be forwarded.
+    ///
+    /// A service whose backlog is full does not answer either. So a port counts as forwarded only
+    /// if it ignores the caller's address both before and after it has accepted the machine's.
+    async fn connect_or_detect<S, F, G>(
+        &self,
+        to: SocketAddr,
+        as_caller: impl Fn() -> F,
+        as_machine: impl Fn() -> G,
+    ) -> io::Result<S>
+    where
+        F: Future<Output = io::Result<S>>,
+        G: Future<Output = io::Result<S>>,
+    {
+        let socket = loop {
+            if let Some(socket) = keep_trying(LOCAL_CONNECT_TIMEOUT, &as_caller).await? {
+                return Ok(socket);
             }
-            Ok(Err(_)) | Err(_) => {}
+            if let Ok(connected) = timeout(LOCAL_CONNECT_TIMEOUT, as_machine()).await {
+                break connected?;
+            }
+        };
+        if let Some(socket) = keep_trying(LOCAL_CONNECT_TIMEOUT, &as_caller).await? {
+            return Ok(socket);
         }
-        // A service whose backlog is full does not answer at once either, and must not be taken for
-        // a forwarded one.
-        let socket = timeout(LOCAL_CONNECT_TIMEOUT, TcpStream::connect(to)).await??;
+
         let now = Instant::now();
         let mut forwarded = self.forwarded.lock();
         forwarded.retain(|_, until| now < *until);
@@ -126,5 +168,49 @@ impl Sockets {
         let socket = UdpSocket::bind(source).await?;
         socket.connect(to).await?;
         Ok(socket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 5432);
+
+    /// Connects to a simulated port that drops SYNs from the caller's address and from the
+    /// machine's for these times. Returns the source that it sees, and whether it was marked.
+    async fn connect(caller_ms: u64, machine_ms: u64) -> (&'static str, bool) {
+        let start = Instant::now();
+        let attempt = |source, silent_ms| async move {
+            if start.elapsed() < Duration::from_millis(silent_ms) {
+                std::future::pending::<()>().await;
+            }
+            Ok(source)
+        };
+        let sockets = Sockets::default();
+        let connected = sockets.connect_or_detect(
+            PORT,
+            || attempt("caller", caller_ms),
+            || attempt("machine", machine_ms),
+        );
+        let source = timeout(Duration::from_secs(2), connected).await.unwrap();
+        (source.unwrap(), sockets.is_forwarded(PORT))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_port_with_a_full_backlog_is_not_taken_for_a_forwarded_one() {
+        for full_ms in (0..=1700).step_by(10) {
+            assert_eq!(
+                connect(full_ms, full_ms).await,
+                ("caller", false),
+                "full for {full_ms} ms"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_port_that_answers_only_the_machine_is_forwarded() {
+        assert_eq!(connect(u64::MAX, 0).await, ("machine", true));
+        assert_eq!(connect(u64::MAX, 700).await, ("machine", true));
     }
 }
