@@ -8,13 +8,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use causeway_util::filter::MAX_PATTERNS;
+use prost::Message;
+
 use crate::catalog::{Check, Node, Service};
 use crate::query::{ServiceQuery, StringMap};
+
+/// Maximum size of a connection's encoded selector, in bytes. It must fit into the first frame.
+const MAX_SELECTOR_BYTES: usize = 2048;
+/// Maximum number of filters in a connection's selector: that of the lookup, and that of a subset.
+const MAX_FILTERS: usize = 2;
+
+/// The limit that keeps connections from carrying a selector.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum LimitError {
+    /// Its encoding is too long.
+    #[error("its tags and filters take more than {MAX_SELECTOR_BYTES} bytes; shorten them")]
+    Bytes,
+    /// It has too many filters.
+    #[error("it has more than {MAX_FILTERS} filters; join them with \"and\"")]
+    Filters,
+    /// Its filters have too many regular expressions together.
+    #[error("its filters use \"matches\" more than {MAX_PATTERNS} times; join the patterns")]
+    Patterns,
+}
 
 /// Conditions on instances. The default selects every instance that has no critical check.
 ///
 /// Virtual addresses are derived from the encoding, so the numbers of the fields must not change.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
 pub struct Selector {
     /// Tags that an instance must have. They are in lower case and sorted ([`normalized`]).
     #[prost(string, repeated, tag = "1")]
@@ -133,6 +155,31 @@ impl Selector {
     /// Whether it has filter expressions.
     pub fn has_filters(&self) -> bool {
         !self.filters.is_empty() || !self.catalog_filter.is_empty()
+    }
+
+    fn expressions(&self) -> impl Iterator<Item = &String> {
+        let catalog_filter = Some(&self.catalog_filter).filter(|text| !text.is_empty());
+        self.filters.iter().chain(catalog_filter)
+    }
+
+    /// An upper bound of the number of its regular expressions, found without compiling any.
+    pub fn max_patterns(&self) -> usize {
+        let operators = |text: &String| text.matches("matches").count();
+        self.expressions().map(operators).sum()
+    }
+
+    /// Checks that a connection may carry it. Both ends do so, since the caller chooses how much
+    /// work it is for the service's datacenter.
+    pub fn check_limits(&self) -> Result<(), LimitError> {
+        if self.encoded_len() > MAX_SELECTOR_BYTES {
+            Err(LimitError::Bytes)
+        } else if self.expressions().count() > MAX_FILTERS {
+            Err(LimitError::Filters)
+        } else if self.max_patterns() > MAX_PATTERNS {
+            Err(LimitError::Patterns)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks the conditions on tags, metadata and ports.

@@ -74,8 +74,7 @@ use memory_budget::Budgets;
 pub use names::{Addressing, Demand};
 use names::{DatacenterNames, Decided, NameTable, exports_unknown};
 use parking_lot::Mutex;
-use prost::Message;
-use selected::{MAX_SELECTOR_BYTES, Selected, SelectionError};
+use selected::{Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -593,12 +592,10 @@ impl Inner {
         let unavailable = |reason: &str| {
             Addressing::Unavailable(format!("cannot connect to {host}: {reason}").into())
         };
-        if host
-            .scope
-            .as_ref()
-            .is_some_and(|scope| scope.encoded_len() > MAX_SELECTOR_BYTES)
+        if let Some(scope) = &host.scope
+            && let Err(error) = scope.selector.check_limits()
         {
-            return unavailable(&SelectionError::TooLong.to_string());
+            return unavailable(&error.to_string());
         }
         self.detect_redirect_rule().await;
         let registered = match host.kind {

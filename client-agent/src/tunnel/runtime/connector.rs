@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::exports::{EXPORTS_MAX_AGE, Exports};
 use super::limits::{FileBudget, SessionGuard, Sessions};
-use super::picker::{Picker, node_of};
+use super::picker::{PickError, Picker, node_of};
 use super::sockets::{Sockets, is_local};
 use crate::resolver::order_by_weight;
 use crate::tunnel::destination::{Basis, DestinationError, Surroundings};
@@ -279,12 +279,15 @@ impl Connector {
         let view = live
             .map_err(|error| ConnectError::unanswered(&error, error != ViewError::Denied))?
             .value;
-        let picked = self.picker.pick(target, &view);
+        let picked = self
+            .picker
+            .pick(from, target, &view, Instant::now().into_std());
         let picked = picked.map_err(|error| {
-            ConnectError::new(
-                Refusal::NoInstance,
-                format!("the filter is invalid: {error}"),
-            )
+            let refusal = match error {
+                PickError::Filter(_) => Refusal::NoInstance,
+                PickError::Limit(_) | PickError::Rate(_) => Refusal::Limit,
+            };
+            ConnectError::new(refusal, error.to_string())
         })?;
 
         let candidate = |(instance, weight): &(Arc<ServiceHealth>, u16)| {
@@ -319,7 +322,7 @@ impl Connector {
     }
 
     /// Whether the view shows that the instance of a flow is no longer selected.
-    pub(super) fn is_gone(&self, target: &Target, instance: &ServiceHealth) -> bool {
+    pub(super) fn is_gone(&self, from: &str, target: &Target, instance: &ServiceHealth) -> bool {
         let name = target.service.to_lowercase();
         let Lookup::Warm(live) = self.views.cached_service(self.views.datacenter(), &name) else {
             return false;
@@ -327,7 +330,9 @@ impl Connector {
         let is_same = |other: &ServiceHealth| {
             node_of(other) == node_of(instance) && endpoint(other) == endpoint(instance)
         };
-        let picked = self.picker.pick(target, &live.value);
+        let picked = self
+            .picker
+            .pick(from, target, &live.value, Instant::now().into_std());
         picked.is_ok_and(|picked| !picked.iter().any(|(other, _)| is_same(other)))
     }
 

@@ -502,7 +502,7 @@ impl FlowServer {
                         joined
                             .tunnel_stream
                             .accept(self.node.clone(), Position::default());
-                        let is_gone = || self.connector.is_gone(&target, &chosen);
+                        let is_gone = || self.connector.is_gone(&from, &target, &chosen);
                         let exchange = datagrams::exchange(
                             joined.tunnel_stream,
                             Local::Service(socket),

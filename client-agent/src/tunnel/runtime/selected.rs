@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use causeway_proto::selector::Selector;
+use causeway_proto::selector::{LimitError, Selector};
 use causeway_util::filter::FilterError;
-use prost::Message;
 
 use crate::failover::Failover;
 use crate::resolver::{Matcher, RuleError, Rules, Target, TargetId, UNRESOLVED};
@@ -14,9 +13,6 @@ use crate::tunnel::host::Host;
 use crate::tunnel::instances;
 use crate::views::ServiceView;
 
-/// Maximum size of an encoded selector, in bytes. It must fit into the first frame of a flow.
-pub(super) const MAX_SELECTOR_BYTES: usize = 2048;
-
 /// Why connections cannot follow a selection.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum SelectionError {
@@ -24,8 +20,8 @@ pub(super) enum SelectionError {
     Rule(#[from] RuleError),
     #[error("its filter is invalid: {0}")]
     Filter(Arc<FilterError>),
-    #[error("its tags and filters take more than {MAX_SELECTOR_BYTES} bytes; shorten them")]
-    TooLong,
+    #[error(transparent)]
+    Limit(#[from] LimitError),
     #[error(
         "its datacenter runs release 0.2.0, which cannot limit connections to a tag, filter or subset; upgrade that datacenter"
     )]
@@ -54,9 +50,7 @@ fn target_of(host: &Host, rules: &Rules, dns_only_passing: bool) -> Result<Targe
     };
 
     let target = rules.target(named, matcher)?;
-    if target.matcher.selector().encoded_len() > MAX_SELECTOR_BYTES {
-        return Err(SelectionError::TooLong);
-    }
+    target.matcher.selector().check_limits()?;
     Ok(target)
 }
 
