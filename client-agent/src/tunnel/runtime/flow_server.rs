@@ -280,6 +280,11 @@ impl FlowServer {
 
         let mut attempts = None;
         let node = match &first {
+            Frame::Open(_, target, _)
+                if origin == Origin::Link && Box::pin(self.names_agent(&from, target)).await =>
+            {
+                Some(target.node.clone())
+            }
             Frame::Open(_, target, _) => {
                 let prepared =
                     attempts.insert(Box::pin(self.connector.prepare(&from, target)).await);
@@ -313,8 +318,13 @@ impl FlowServer {
             },
         };
 
-        match (first, attempts) {
-            (Frame::Open(id, target, _), Some(mut attempts)) => {
+        match first {
+            Frame::Open(id, target, _) => {
+                let mut attempts = match attempts {
+                    Some(attempts) => attempts,
+                    // The agent of the named node has not fetched the stream.
+                    None => Box::pin(self.connector.prepare(&from, &target)).await,
+                };
                 let instead_of = attempts
                     .as_mut()
                     .ok()
@@ -328,13 +338,29 @@ impl FlowServer {
                     .await;
             }
             // The agent has not registered with this gateway yet. The caller retries.
-            (Frame::Resume(_, _, holder), _)
-                if !self.is_own(&holder) && self.is_expected(&holder) => {}
+            Frame::Resume(_, _, holder) if !self.is_own(&holder) && self.is_expected(&holder) => {}
             _ => {
                 let text = "the flow has ended, or its process was restarted";
                 refuse(tunnel_stream, Refusal::Unknown, text.to_owned()).await;
             }
         }
+    }
+
+    /// Whether a flow names another node whose agent is registered. That agent checks the flow with
+    /// its own view of the service, so this gateway needs none.
+    async fn names_agent(&self, from: &str, target: &Target) -> bool {
+        let node = &target.node;
+        if node.is_empty() || self.is_own(node) {
+            return false;
+        }
+        // The wait shows that the node exists, so it is only for services that are exported.
+        if !self.agents.is_registered(node) && self.is_alive(node) {
+            let grants = self.exports.grants(from, EXPORTS_MAX_AGE).await;
+            if grants.is_ok_and(|grants| grants.allow(&target.service.to_lowercase())) {
+                self.agents.wait_for(node).await;
+            }
+        }
+        self.agents.is_registered(node)
     }
 
     /// Leaves the instances that other agents should connect to out of the attempts of this node.
