@@ -3,7 +3,7 @@
 //!
 //! | role | modules |
 //! |---|---|
-//! | calling agent | [`names`], [`selected`], [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
+//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
 //! | calling gateway | [`admission`], [`permits`] |
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`picker`], [`sockets`], [`exports`] |
@@ -19,6 +19,7 @@ mod connector;
 mod datagrams;
 mod dial;
 mod dial_queue;
+mod eviction;
 mod exports;
 mod flow_server;
 mod flow_task;
@@ -66,10 +67,11 @@ use causeway_util::tasks::Tasks;
 pub use connector::RegisteredService;
 pub use dial::Gateways;
 use dial::Path;
+use eviction::Usage;
 pub use flow_server::{TunnelServer, TunnelServerParts};
 use futures::StreamExt;
 pub use limits::FileBudget;
-use limits::Sessions;
+use limits::{FileGuard, Sessions};
 use memory_budget::Budgets;
 pub use names::{Addressing, Demand};
 use names::{DatacenterNames, Decided, NameTable, exports_unknown};
@@ -234,11 +236,13 @@ struct RemoteHost {
     registered: Option<Vec<ServicePorts>>,
     /// The ports that are exported in addition to the service's own.
     further: BTreeSet<u16>,
-    /// The meaning of a service's name; `None`: it was not needed yet.
-    selected: Option<Selected>,
+    /// The instances behind a service's name; `None` for a node.
+    selected: Option<Arc<Selected>>,
+    /// The files that a selection has reserved for its listeners.
+    files: Vec<FileGuard>,
     /// `None`: undecided.
     decided: Option<Decided>,
-    added_at: Instant,
+    usage: Usage,
     /// Whether programs may have learnt the virtual address.
     is_advertised: bool,
     /// Why no port is listened on, if that is a fault.
@@ -259,9 +263,10 @@ impl RemoteHost {
             udp: UdpListeners::default(),
             registered: None,
             further: BTreeSet::new(),
-            selected: None,
+            selected: (host.kind == Kind::Service).then(|| Arc::new(Selected::new(host))),
+            files: Vec::new(),
             decided: None,
-            added_at: Instant::now(),
+            usage: Usage::new(Instant::now()),
             is_advertised: false,
             obstacle: None,
             beside: BTreeSet::new(),
@@ -306,38 +311,6 @@ struct State {
     in_use: BTreeMap<u16, Instant>,
     /// Local services whose connections the firewall rule took, with the time of the last one.
     captured: BTreeMap<SocketAddrV4, Instant>,
-}
-
-impl State {
-    /// Whether there is room for a new name. A selection that is not in use may be dropped for it.
-    fn make_room(&mut self, host: &Host) -> bool {
-        let alike = || {
-            self.hosts
-                .iter()
-                .filter(|(other, _)| other.scope.is_some() == host.scope.is_some())
-        };
-        if host.scope.is_none() {
-            return alike().count() < MAX_HOSTS;
-        }
-        if alike().count() < MAX_SELECTIONS {
-            return true;
-        }
-
-        let idle = alike()
-            .map(|(other, of)| (other, of.metrics.read(), of.added_at))
-            .filter(|(_, counts, _)| counts.open == 0);
-        let oldest = idle
-            .min_by_key(|(_, counts, added_at)| (counts.total > 0, *added_at))
-            .map(|(other, ..)| other.clone());
-        let Some((other, of)) = oldest.and_then(|other| self.hosts.remove_entry(&other)) else {
-            return false;
-        };
-        for listener in of.listeners.values().chain(of.udp.listeners.values()) {
-            listener.stop.cancel();
-        }
-        self.claims.release(of.address, &other);
-        true
-    }
 }
 
 struct Inner {
@@ -659,10 +632,23 @@ impl Inner {
 
     /// Whether the instances that a name selects from a view have all the ports of an answer.
     fn selects_ports(&self, host: &Host, view: &Arc<ServiceView>, demand: &Demand) -> bool {
-        self.state.lock().hosts.get_mut(host).is_none_or(|remote| {
-            let selected = Selected::current(&mut remote.selected, host, &self.parts.failover);
-            demand.ports.is_subset(selected.ports(view))
+        self.selected(host).is_none_or(|selected| {
+            let ports = selected.meaning(&self.parts.failover).ports(view);
+            demand.ports.is_subset(&ports)
         })
+    }
+
+    /// The instances behind the name of a service, for use without the lock.
+    fn selected(&self, host: &Host) -> Option<Arc<Selected>> {
+        self.state.lock().hosts.get(host)?.selected.clone()
+    }
+
+    /// Finds the ports of a service's name for the next reconciliation. It must be called without
+    /// the lock.
+    fn evaluate(&self, host: &Host) {
+        if let Some(selected) = self.selected(host) {
+            selected.evaluate(&self.parts.failover, &self.parts.views);
+        }
     }
 
     /// Reads a datacenter's exports; `again`: even if they are known.
@@ -793,6 +779,7 @@ impl Inner {
                 grants: of.grants.clone(),
                 was_tunnelled: hosts().any(|(_, of)| of.is_advertised),
                 hosts: hosts()
+                    .filter(|(_, of)| !of.usage.needs_renewal)
                     .filter_map(|(host, of)| Some((host.clone(), of.decided.clone()?)))
                     .collect(),
                 was_queried: AtomicBool::new(true),
@@ -813,19 +800,28 @@ impl Inner {
     /// Starts to listen for a service or node, as far as it is exported. Returns `false` if there
     /// are too many names.
     fn listen(self: &Arc<Self>, host: &Host, registered: Option<Vec<ServicePorts>>) -> bool {
+        {
+            let mut state = self.state.lock();
+            let is_new = !state.hosts.contains_key(host);
+            if is_new && !state.make_room(host) {
+                return false;
+            }
+            let remote = state
+                .hosts
+                .entry(host.clone())
+                .or_insert_with(|| RemoteHost::new(host));
+            if registered.is_some() {
+                remote.registered = registered;
+            }
+            // A selection may have been dropped for a new one, and must not be given out any more.
+            if remote.usage.renew(Instant::now()) || is_new {
+                self.publish(&state);
+            }
+        }
+
+        self.evaluate(host);
         let mut state = self.state.lock();
-        let is_new = !state.hosts.contains_key(host);
-        if is_new && !state.make_room(host) {
-            return false;
-        }
-        let remote = state
-            .hosts
-            .entry(host.clone())
-            .or_insert_with(|| RemoteHost::new(host));
-        if registered.is_some() {
-            remote.registered = registered;
-        }
-        if self.reconcile(&mut state, host, &(self.parts.local_ports)()) || is_new {
+        if self.reconcile(&mut state, host, &(self.parts.local_ports)()) {
             self.publish(&state);
         }
         true
@@ -839,18 +835,19 @@ impl Inner {
         port: u16,
         udp: bool,
     ) -> Option<Result<Destination, SelectionError>> {
-        let mut state = self.state.lock();
-        let grants = state.datacenters.get(&host.datacenter)?.grants.clone()?;
-        let of = state.hosts.get_mut(host)?;
-        let service = if udp { &of.udp.ports } else { &of.ports }
-            .get(&port)?
-            .clone();
-        if host.kind == Kind::Node {
+        let (grants, service, selected) = {
+            let state = self.state.lock();
+            let grants = state.datacenters.get(&host.datacenter)?.grants.clone()?;
+            let of = state.hosts.get(host)?;
+            let ports = if udp { &of.udp.ports } else { &of.ports };
+            (grants, ports.get(&port)?.clone(), of.selected.clone())
+        };
+        let Some(selected) = selected else {
             return Some(Ok((service, None)));
-        }
+        };
 
-        let selector =
-            Selected::current(&mut of.selected, host, &self.parts.failover).selector(&grants);
+        let meaning = selected.meaning(&self.parts.failover);
+        let selector = meaning.selector(&grants);
         Some(selector.map(|selector| {
             (
                 service,
@@ -892,11 +889,12 @@ impl Inner {
                 .datacenters
                 .entry(host.datacenter.clone())
                 .or_insert_with(new);
-            state
+            let remote = state
                 .hosts
                 .entry(host.clone())
-                .or_insert_with(|| RemoteHost::new(host))
-                .is_advertised = true;
+                .or_insert_with(|| RemoteHost::new(host));
+            remote.is_advertised = true;
+            remote.usage.is_restored = true;
             state.claims.restore(address::of(host), host);
         }
         hosts
@@ -908,22 +906,25 @@ impl Inner {
         *self.saved.lock().await = Some(SavedContent::new(saved));
         let mut tick = interval(RECONCILE_INTERVAL);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
+            let hosts: Vec<_> = self.state.lock().hosts.keys().cloned().collect();
+            for host in &hosts {
+                self.evaluate(host);
+                tokio::task::coop::consume_budget().await;
+            }
+
             let now = Instant::now();
             let due: Vec<String> = {
                 let mut state = self.state.lock();
-                let hosts: Vec<_> = state.hosts.keys().cloned().collect();
-                // Counts instead of stopping at the first change, since all have to be reconciled.
                 let local = if hosts.is_empty() {
                     LocalPorts::new()
                 } else {
                     (self.parts.local_ports)()
                 };
-                if hosts
-                    .iter()
-                    .filter(|host| self.reconcile(&mut state, host, &local))
-                    .count()
-                    > 0
-                {
+                let mut has_changed = state.expire_selections(now);
+                for host in &hosts {
+                    has_changed |= self.reconcile(&mut state, host, &local);
+                }
+                if has_changed {
                     self.publish(&state);
                 }
                 let published = self.published.load();

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::dial::{Dial, Path};
 use super::flow_task::{FlowTask, reset, set_socket_options};
+use super::limits::FileUse;
 use super::metrics::Metrics;
 use super::tunnel_stream::TunnelStream;
 use super::{ACCEPT_RETRY_DELAY, INITIAL_RECEIVE_WINDOW, Inner, MAX_FLOWS, MAX_FLOWS_PER_HOST};
@@ -52,7 +53,7 @@ impl AcceptLoop {
             self.metrics.refuse("limit", text);
             return reset(socket);
         };
-        let file = match self.inner.parts.files.reserve(false) {
+        let file = match self.inner.parts.files.reserve(FileUse::Outgoing) {
             Ok(file) => file,
             Err(error) => {
                 self.metrics.refuse("limit", error.to_string());

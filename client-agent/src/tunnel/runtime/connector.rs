@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::exports::{EXPORTS_MAX_AGE, Exports};
-use super::limits::{FileBudget, SessionGuard, Sessions};
+use super::limits::{FileBudget, FileGuard, FileUse, SessionGuard, Sessions};
 use super::picker::{PickError, Picker, node_of};
 use super::sockets::{Sockets, is_local};
 use crate::resolver::order_by_weight;
@@ -114,7 +114,7 @@ pub(super) struct Attempts {
 /// Counts a flow against the limits until it is dropped.
 #[allow(dead_code, reason = "the guards are only dropped")]
 pub(super) enum Reservation {
-    Tcp([QuotaGuard<Client>; 2], QuotaGuard<bool>),
+    Tcp([QuotaGuard<Client>; 2], FileGuard),
     Udp([SessionGuard<Client>; 2]),
 }
 
@@ -532,7 +532,7 @@ impl Connector {
         ];
         let file = self
             .files
-            .reserve(true)
+            .reserve(FileUse::Incoming)
             .map_err(|error| over_limit(error.to_string()))?;
         Ok(Reservation::Tcp(quotas, file))
     }

@@ -11,11 +11,24 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of UDP sessions that end at one node.
 const MAX_SERVED_SESSIONS: usize = 5000;
 
+/// The purpose of an open file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum FileUse {
+    /// A TCP connection that another datacenter made.
+    Incoming,
+    /// A TCP connection that a program of this machine made.
+    Outgoing,
+    /// A listener of a selection.
+    Listener,
+}
+
+/// Counts an open file until it is dropped.
+pub(super) type FileGuard = QuotaGuard<FileUse>;
+
 /// The open files that both ends of the tunnel may use together. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct FileBudget {
-    /// TCP connections, by whether another datacenter made them.
-    connections: Arc<Quotas<bool>>,
+    used: Arc<Quotas<FileUse>>,
     files: usize,
 }
 
@@ -23,7 +36,7 @@ impl FileBudget {
     /// A budget of this number of files.
     pub fn new(files: usize) -> Self {
         Self {
-            connections: Arc::default(),
+            used: Arc::default(),
             files,
         }
     }
@@ -33,22 +46,33 @@ impl FileBudget {
         (self.files / 8).clamp(1, MAX_SERVED_SESSIONS)
     }
 
-    /// Reserves the file of a TCP connection. Neither direction can take all of them.
-    pub(super) fn reserve(&self, is_incoming: bool) -> Result<QuotaGuard<bool>, OutOfFiles> {
+    /// Reserves a file. No purpose can take all of them.
+    pub(super) fn reserve(&self, purpose: FileUse) -> Result<FileGuard, OutOfFiles> {
         let total = self.files.saturating_sub(self.max_served_sessions());
-        let reserved = self
-            .connections
-            .try_reserve(is_incoming, 1, total - total / 16, total);
-        reserved.ok_or(OutOfFiles(total))
+        let share = match purpose {
+            FileUse::Incoming | FileUse::Outgoing => total - total / 16,
+            FileUse::Listener => total / 4,
+        };
+        let reserved = self.used.try_reserve(purpose, 1, share, total);
+        reserved.ok_or(match purpose {
+            FileUse::Incoming | FileUse::Outgoing => OutOfFiles::Connections(total),
+            FileUse::Listener => OutOfFiles::Listeners,
+        })
     }
 }
 
 /// The tunnel has used its share of the open files.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error(
-    "the agent has reached its limit of {0} connections; raise its limit of open files (LimitNOFILE)"
-)]
-pub(super) struct OutOfFiles(usize);
+pub(super) enum OutOfFiles {
+    #[error(
+        "the agent has reached its limit of {0} connections; raise its limit of open files (LimitNOFILE)"
+    )]
+    Connections(usize),
+    #[error(
+        "the agent has no open files left to listen for selections; raise its limit of open files (LimitNOFILE), or run `causeway reach enable`"
+    )]
+    Listeners,
+}
 
 struct Table<K> {
     next_number: u64,
@@ -134,11 +158,11 @@ mod tests {
     #[test]
     fn other_datacenters_leave_files_to_local_programs_and_to_the_process() {
         let budget = FileBudget::new(384);
-        let take_all = |is_incoming| {
-            std::iter::from_fn(|| budget.reserve(is_incoming).ok()).collect::<Vec<_>>()
-        };
-        let incoming = take_all(true);
-        let outgoing = take_all(false);
+        let take_all =
+            |purpose| std::iter::from_fn(|| budget.reserve(purpose).ok()).collect::<Vec<_>>();
+        let incoming = take_all(FileUse::Incoming);
+        let outgoing = take_all(FileUse::Outgoing);
+        assert!(take_all(FileUse::Listener).is_empty());
         assert!(!outgoing.is_empty());
         assert_eq!(
             incoming.len() + outgoing.len() + budget.max_served_sessions(),

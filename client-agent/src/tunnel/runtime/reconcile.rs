@@ -12,14 +12,12 @@ use tokio::time::Instant;
 use super::accept_loop::AcceptLoop;
 use super::dial::Path;
 use super::names::{Addressing, Decided};
-use super::selected::Selected;
 use super::{Inner, Listener, LocalPorts, Ports, RemoteHost, State, UdpListeners};
 use crate::tunnel::claims::Claims;
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::{Host, Kind};
 use crate::tunnel::listeners::UsedBy;
 use crate::tunnel::{address, listeners};
-use crate::views::Lookup;
 
 /// How long to avoid a port that a local program used on all addresses, since the program may be
 /// restarting.
@@ -73,24 +71,16 @@ impl ConnectablePorts {
 impl Inner {
     /// The ports that accept connections; `None`: the datacenter cannot be asked.
     fn connectable_ports(
-        &self,
         host: &Host,
-        remote: &mut RemoteHost,
+        remote: &RemoteHost,
         grants: &Grants,
     ) -> Option<ConnectablePorts> {
         match host.kind {
             Kind::Service => {
-                // Old content counts as well, since the path may soon be restored.
-                let Lookup::Warm(live) = self
-                    .parts
-                    .views
-                    .cached_service(&host.datacenter, &host.name)
-                else {
-                    return None;
-                };
-                let selected = Selected::current(&mut remote.selected, host, &self.parts.failover);
-                let own = selected.ports(&live.value).clone();
-                let obstacle = selected
+                let evaluated = remote.selected.as_ref()?.evaluated()?;
+                let own = evaluated.ports.clone();
+                let obstacle = evaluated
+                    .meaning
                     .selector(grants)
                     .err()
                     .filter(|_| grants.allow(&host.name));
@@ -143,7 +133,7 @@ impl Inner {
     }
 
     /// Opens and closes the listeners of a service or node according to its health and the exports.
-    /// Returns whether its address changed.
+    /// Returns whether the published names have changed.
     pub(super) fn reconcile(
         self: &Arc<Self>,
         state: &mut State,
@@ -157,10 +147,10 @@ impl Inner {
         else {
             return false;
         };
-        let Some(remote) = state.hosts.get_mut(host) else {
+        let Some(remote) = state.hosts.get(host) else {
             return false;
         };
-        let mut found = self.connectable_ports(host, remote, &grants);
+        let mut found = Self::connectable_ports(host, remote, &grants);
         if found.is_none() && remote.decided.is_none() {
             return false;
         }
@@ -172,6 +162,7 @@ impl Inner {
         let redirected = *self.redirected.borrow();
         // With a firewall rule, a single listener serves all TCP ports.
         let tcp = |found: &ConnectablePorts| if redirected { 0 } else { found.ports.len() };
+        let names = state.hosts.len();
         if let Some(found) = &mut found {
             let is_local = local.values().flatten().any(|ip| *ip == remote.address);
             if listeners::are_too_many(tcp(found), found.udp.len()) {
@@ -185,6 +176,22 @@ impl Inner {
                     remote.address
                 ));
             }
+            if host.scope.is_some() {
+                let count = match found.obstacle {
+                    None => tcp(found) + found.udp.len(),
+                    Some(_) => 0,
+                };
+                if let Err(error) = state.reserve_listeners(host, count, &self.parts.files) {
+                    found.obstacle = Some(error.to_string());
+                }
+            }
+        }
+        let has_evicted = state.hosts.len() < names;
+        let Some(remote) = state.hosts.get_mut(host) else {
+            return has_evicted;
+        };
+
+        if let Some(found) = &mut found {
             if let Some(reason) = &found.obstacle {
                 if remote.obstacle.is_none() {
                     tracing::warn!(%host, reason, "not listening for a name of another datacenter");
@@ -335,7 +342,7 @@ impl Inner {
         });
         let has_changed = remote.decided != decided;
         remote.decided = decided;
-        has_changed
+        has_changed || has_evicted
     }
 
     /// As [`Inner::reconcile`], for UDP. A firewall rule cannot help there, since it would hide the

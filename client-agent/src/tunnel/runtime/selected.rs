@@ -1,17 +1,22 @@
 //! Applies the rules to the names that the calling agent listens for.
+//!
+//! Filters are slow to compile and to evaluate, so that happens here, without the lock on the
+//! tunnel's state. Under that lock, only [`Selected::evaluated`] may be called.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwapOption;
 use causeway_proto::selector::{LimitError, Selector};
 use causeway_util::filter::FilterError;
+use parking_lot::Mutex;
 
 use crate::failover::Failover;
 use crate::resolver::{Matcher, RuleError, Rules, Target, TargetId, UNRESOLVED};
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::Host;
 use crate::tunnel::instances;
-use crate::views::ServiceView;
+use crate::views::{Lookup, ServiceView, Views};
 
 /// Why connections cannot follow a selection.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -28,76 +33,130 @@ pub(super) enum SelectionError {
     EarlierRelease,
 }
 
-/// The meaning of a name under the current rules.
-pub(super) struct Selected {
+/// The meaning of a name under one version of the rules.
+pub(super) struct Meaning {
     rules: Arc<Rules>,
     dns_only_passing: bool,
     target: Result<Target, SelectionError>,
-    /// The last view with the ports of its selected instances, since filters are slow.
-    ports: Option<(Arc<ServiceView>, BTreeSet<u16>)>,
 }
 
-fn target_of(host: &Host, rules: &Rules, dns_only_passing: bool) -> Result<Target, SelectionError> {
-    let scope = host.scope.as_deref().cloned().unwrap_or_default();
-    let matcher =
-        Matcher::new(scope.selector).map_err(|error| SelectionError::Filter(Arc::new(error)))?;
-    // A prepared query has a health rule of its own.
-    let matcher = matcher.with_only_passing(dns_only_passing && scope.subset != UNRESOLVED);
-    let named = TargetId {
-        datacenter: host.datacenter.as_str().into(),
-        service: host.name.as_str().into(),
-        subset: scope.subset.into(),
-    };
-
-    let target = rules.target(named, matcher)?;
-    target.matcher.selector().check_limits()?;
-    Ok(target)
-}
-
-impl Selected {
-    /// The content of `slot`, which is made again if the rules have changed.
-    pub(super) fn current<'a>(
-        slot: &'a mut Option<Self>,
-        host: &Host,
-        failover: &Failover,
-    ) -> &'a mut Self {
-        let rules = failover.rules();
-        let dns_only_passing = failover.dns_only_passing();
-        slot.take_if(|old| {
-            !Arc::ptr_eq(&old.rules, &rules) || old.dns_only_passing != dns_only_passing
-        });
-        slot.get_or_insert_with(|| Self {
-            target: target_of(host, &rules, dns_only_passing),
-            rules,
-            dns_only_passing,
-            ports: None,
-        })
-    }
-
+impl Meaning {
     /// The selector that connections carry to a datacenter with these exports.
     pub(super) fn selector(&self, grants: &Grants) -> Result<&Selector, SelectionError> {
-        let selector = self
-            .target
-            .as_ref()
-            .map_err(Clone::clone)?
-            .matcher
-            .selector();
+        let target = self.target.as_ref().map_err(Clone::clone)?;
+        let selector = target.matcher.selector();
         if selector.is_narrow() && !grants.honours_selectors() {
             return Err(SelectionError::EarlierRelease);
         }
         Ok(selector)
     }
 
+    /// The ports of the instances that it selects from a view.
+    pub(super) fn ports(&self, view: &ServiceView) -> BTreeSet<u16> {
+        let selected = self.target.iter().flat_map(|target| target.select(view));
+        instances::ports(selected.map(|one| &**one.instance))
+    }
+}
+
+/// A meaning, applied to a view.
+pub(super) struct Evaluated {
+    pub(super) meaning: Arc<Meaning>,
+    view: Arc<ServiceView>,
     /// The ports of the selected instances.
-    pub(super) fn ports(&mut self, view: &Arc<ServiceView>) -> &BTreeSet<u16> {
-        self.ports.take_if(|(old, _)| !Arc::ptr_eq(old, view));
-        let (_, ports) = self.ports.get_or_insert_with(|| {
-            let selected = self.target.iter().flat_map(|target| target.select(view));
-            (
-                view.clone(),
-                instances::ports(selected.map(|one| &**one.instance)),
-            )
+    pub(super) ports: BTreeSet<u16>,
+}
+
+/// The instances that the name of a service stands for.
+pub(super) struct Selected {
+    host: Host,
+    /// The lookup's own conditions.
+    matcher: OnceLock<Result<Matcher, SelectionError>>,
+    meaning: ArcSwapOption<Meaning>,
+    /// Held during an evaluation, so that an older result never replaces a newer one.
+    evaluating: Mutex<()>,
+    evaluated: ArcSwapOption<Evaluated>,
+}
+
+impl Selected {
+    pub(super) fn new(host: &Host) -> Self {
+        Self {
+            host: host.clone(),
+            matcher: OnceLock::new(),
+            meaning: ArcSwapOption::empty(),
+            evaluating: Mutex::new(()),
+            evaluated: ArcSwapOption::empty(),
+        }
+    }
+
+    fn target(&self, rules: &Rules, dns_only_passing: bool) -> Result<Target, SelectionError> {
+        let host = &self.host;
+        let scope = host.scope.as_deref().cloned().unwrap_or_default();
+        let compile = || {
+            Matcher::new(scope.selector).map_err(|error| SelectionError::Filter(Arc::new(error)))
+        };
+        let matcher = self.matcher.get_or_init(compile).clone()?;
+        // A prepared query has a health rule of its own.
+        let matcher = matcher.with_only_passing(dns_only_passing && scope.subset != UNRESOLVED);
+        let named = TargetId {
+            datacenter: host.datacenter.as_str().into(),
+            service: host.name.as_str().into(),
+            subset: scope.subset.into(),
+        };
+
+        let target = rules.target(named, matcher)?;
+        target.matcher.selector().check_limits()?;
+        Ok(target)
+    }
+
+    /// The meaning under the current rules.
+    pub(super) fn meaning(&self, failover: &Failover) -> Arc<Meaning> {
+        let rules = failover.rules();
+        let dns_only_passing = failover.dns_only_passing();
+        let is_current = |old: &Arc<Meaning>| {
+            Arc::ptr_eq(&old.rules, &rules) && old.dns_only_passing == dns_only_passing
+        };
+        if let Some(meaning) = self.meaning.load_full().filter(is_current) {
+            return meaning;
+        }
+
+        let meaning = Arc::new(Meaning {
+            target: self.target(&rules, dns_only_passing),
+            rules,
+            dns_only_passing,
         });
-        ports
+        self.meaning.store(Some(meaning.clone()));
+        meaning
+    }
+
+    /// Applies the current rules to the current view, if either has changed.
+    pub(super) fn evaluate(&self, failover: &Failover, views: &Views) {
+        let _one = self.evaluating.lock();
+        let meaning = self.meaning(failover);
+        // Old content counts as well, since the path may soon be restored.
+        let Lookup::Warm(live) = views.cached_service(&self.host.datacenter, &self.host.name)
+        else {
+            return self.evaluated.store(None);
+        };
+        let is_current = |old: Arc<Evaluated>| {
+            Arc::ptr_eq(&old.meaning, &meaning) && Arc::ptr_eq(&old.view, &live.value)
+        };
+        if !self.evaluated().is_some_and(is_current) {
+            self.evaluated.store(Some(Arc::new(Evaluated {
+                ports: meaning.ports(&live.value),
+                meaning,
+                view: live.value,
+            })));
+        }
+    }
+
+    /// The result of the last evaluation; `None`: the datacenter cannot be asked.
+    pub(super) fn evaluated(&self) -> Option<Arc<Evaluated>> {
+        self.evaluated.load_full()
+    }
+
+    /// Holds up evaluations, as a slow filter does.
+    #[cfg(test)]
+    pub(super) fn stall(&self) -> parking_lot::MutexGuard<'_, ()> {
+        self.evaluating.lock()
     }
 }

@@ -1,6 +1,7 @@
 //! Both ends of flows in one process, connected by a path that the test can break.
 
 mod named_nodes;
+mod selections;
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -1,0 +1,176 @@
+//! Selections at the calling agent: their rules, their files and their lifetime.
+
+use tokio_util::sync::DropGuard;
+
+use super::super::eviction::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
+use super::super::outcome::Outcome;
+use super::*;
+
+/// An agent of dc1 that listens for the services of dc2.
+struct Caller {
+    tunnel: Tunnel,
+    /// The TCP port of all instances, which is also the UDP port of `mail`.
+    port: u16,
+    /// Keeps other tests from being given that port.
+    _reserved: TcpListener,
+    _stop: DropGuard,
+}
+
+impl Caller {
+    /// `db` and `mail` have one instance each, with the tags `a` to `d`.
+    async fn start(failover: Failover, files: usize, gateways: Gateways) -> Self {
+        let reserved = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        let (stop, servers, fake) = (CancellationToken::new(), Servers::default(), Fake::new());
+        servers.exported.store(true, Ordering::SeqCst);
+        servers
+            .further_port
+            .store(u32::from(port), Ordering::SeqCst);
+        servers.udp_port.store(u32::from(port), Ordering::SeqCst);
+        for name in ["db", "mail"] {
+            let mut one = instance("db-1", "127.0.0.1", name, name, i32::from(port));
+            one.service.as_mut().unwrap().tags = ["a", "b", "c", "d"].map(str::to_owned).into();
+            fake.put("dc2", one);
+        }
+
+        let parts = TunnelParts {
+            views: Views::start(
+                fake.channel(),
+                "dc1".to_owned(),
+                views::Limits::default(),
+                stop.clone(),
+            ),
+            channel: Channel::new(StatusServer::new(servers)),
+            gateways,
+            node: "app-1".to_owned(),
+            routed: Vec::new(),
+            names_file: None,
+            failover,
+            files: FileBudget::new(files),
+            local_ports: Arc::new(LocalPorts::new),
+        };
+        let tunnel = Tunnel::start(parts, stop.clone());
+        // As without the firewall rule, where each name has listeners of its own.
+        tunnel.0.redirect_rule_detected.set(()).unwrap();
+        Self {
+            tunnel,
+            port,
+            _reserved: reserved,
+            _stop: stop.drop_guard(),
+        }
+    }
+
+    async fn look_up(&self, host: &Host) -> Addressing {
+        let deadline = std::time::Instant::now() + TEST_TIMEOUT;
+        self.tunnel.decide(host, &demand(self.port), deadline).await
+    }
+
+    /// Looks a name up, and returns the accept loop at its address.
+    async fn listen(&self, host: &Host) -> Arc<AcceptLoop> {
+        let address = address::of(host);
+        assert_eq!(self.look_up(host).await, Addressing::Virtual(address));
+        let at = SocketAddrV4::new(address, self.port);
+        self.tunnel.0.accepting_at(at).unwrap()
+    }
+
+    fn names(&self) -> Vec<Host> {
+        self.tunnel.list().into_iter().map(|of| of.host).collect()
+    }
+
+    async fn until_closed(&self, host: &Host) {
+        let at = (address::of(host), self.port);
+        until(&self.tunnel, async || TcpListener::bind(at).await.is_ok()).await;
+    }
+}
+
+fn tagged(tag: &str) -> Host {
+    let selector = Selector {
+        tags: vec![tag.to_owned()],
+        ..Selector::default()
+    };
+    Host::selection("dc2", "db", "", selector)
+}
+
+#[tokio::test]
+async fn listeners_of_selections_stay_within_their_share_of_the_files() {
+    // The share is two files.
+    let caller = Caller::start(no_rules(), 10, Arc::new(Vec::new)).await;
+    let [a, b, c, d] = ["a", "b", "c", "d"].map(tagged);
+    caller.listen(&a).await.metrics.begin();
+    caller.listen(&b).await;
+    let of_c = caller.listen(&c).await;
+    assert_eq!(caller.names(), [a, c], "the idle one makes room");
+    assert_eq!(
+        caller.tunnel.cached_addressing(&b, &demand(caller.port)),
+        None
+    );
+    caller.until_closed(&b).await;
+
+    of_c.metrics.begin();
+    let refused = caller.look_up(&d).await;
+    assert!(
+        matches!(&refused, Addressing::Unavailable(reason) if reason.contains("LimitNOFILE")),
+        "{refused:?}"
+    );
+    of_c.metrics.end(&Outcome::Regular);
+    until(&caller.tunnel, async || {
+        caller.look_up(&d).await.virtual_address().is_some()
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_selection_expires_unless_it_is_looked_up_or_connected_to() {
+    let caller = Caller::start(no_rules(), 1000, Arc::new(Vec::new)).await;
+    let plain = Host::new("dc2", Kind::Service, "db");
+    let [unused, asked, idle, busy] = ["a", "b", "c", "d"].map(tagged);
+    for host in [&plain, &unused, &asked] {
+        caller.listen(host).await;
+    }
+    let once = caller.listen(&idle).await;
+    once.metrics.begin();
+    once.metrics.end(&Outcome::Regular);
+    caller.listen(&busy).await.metrics.begin();
+    sleep(2 * RECONCILE_INTERVAL).await;
+
+    // Cached DNS answers are dropped, so that the next lookup gets here.
+    let version = caller.tunnel.view_version().version();
+    sleep(RENEWAL_INTERVAL).await;
+    assert_ne!(caller.tunnel.view_version().version(), version);
+    assert_eq!(caller.names().len(), 5);
+    caller.listen(&asked).await;
+
+    sleep(UNUSED_TIMEOUT).await;
+    assert_eq!(caller.names(), [plain.clone(), asked, idle, busy.clone()]);
+    caller.until_closed(&unused).await;
+
+    let next_week = Instant::now() + IDLE_TIMEOUT;
+    caller.tunnel.0.state.lock().expire_selections(next_week);
+    assert_eq!(caller.names(), [plain, busy]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_filter_does_not_hold_up_other_names() {
+    let caller = Caller::start(no_rules(), 1000, Arc::new(Vec::new)).await;
+    let slow = tagged("a");
+    caller.listen(&slow).await;
+    let inner = &caller.tunnel.0;
+    let selected = inner.selected(&slow).unwrap();
+
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    std::thread::scope(|scope| {
+        let _stalled = selected.stall();
+        let runtime = tokio::runtime::Handle::current();
+        let slow = &slow;
+        scope.spawn(move || {
+            let _entered = runtime.enter();
+            inner.listen(slow, None)
+        });
+        // The lookup and the periodic reconciliation each hold a reference while they evaluate.
+        while Arc::strong_count(&selected) < 4 {
+            assert!(Instant::now() < deadline, "they do not both evaluate");
+            std::thread::yield_now();
+        }
+        assert!(inner.state.try_lock_for(TEST_TIMEOUT).is_some());
+    });
+}
