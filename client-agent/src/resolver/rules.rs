@@ -244,8 +244,10 @@ impl Rules {
     /// The subset that names all of a service's instances. It is empty where the plain name does, so
     /// that both share a virtual address.
     pub fn whole_subset(&self, service: &str) -> &'static str {
+        let is_whole =
+            |rule: &Rule| rule.routing.default_subset.is_empty() && rule.routing.redirect.is_none();
         match self.find(service) {
-            Ok(rule) if rule.is_none_or(|rule| rule.routing.default_subset.is_empty()) => "",
+            Ok(rule) if rule.is_none_or(is_whole) => "",
             _ => UNRESOLVED,
         }
     }

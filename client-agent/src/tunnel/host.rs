@@ -29,8 +29,8 @@ impl Kind {
 
 /// The part of a lookup that selects among a service's instances.
 ///
-/// It has only what the lookup names. The default subset and the health rules are added for each
-/// connection, so an address stays the same when they change.
+/// It has only what the lookup names. Redirects, the default subset and the health rules are
+/// applied for each connection, so an address stays the same when they change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
 pub struct Scope {
     /// The subset, as in a [`Request`](crate::resolver::Request).

@@ -847,12 +847,9 @@ impl Inner {
         };
 
         let meaning = selected.meaning(&self.parts.failover);
-        let selector = meaning.selector(&grants);
-        Some(selector.map(|selector| {
-            (
-                service,
-                (*selector != Selector::default()).then(|| selector.clone()),
-            )
+        Some(meaning.selector(&grants).map(|selector| {
+            let selector = (*selector != Selector::default()).then(|| selector.clone());
+            (meaning.service.clone(), selector)
         }))
     }
 
@@ -1017,20 +1014,23 @@ impl Inner {
         let refreshes = futures::stream::iter(hosts).for_each_concurrent(
             MAX_CONCURRENT_REFRESHES,
             |host| async move {
-                match host.kind {
-                    Kind::Service => {
+                match self.selected(&host) {
+                    Some(selected) => {
                         // Reopens a lost view. The next reconciliation uses its content.
+                        let service = selected.meaning(&self.parts.failover).service.clone();
                         let _ = self
                             .parts
                             .views
-                            .live_service(&host.datacenter, &host.name, deadline)
+                            .live_service(&host.datacenter, &service, deadline)
                             .await;
                     }
-                    Kind::Node => {
+                    None if host.kind == Kind::Node => {
                         if let Some(registered) = self.registered_services(&host, deadline).await {
                             self.listen(&host, Some(registered));
                         }
                     }
+                    // The selection has expired.
+                    None => {}
                 }
             },
         );

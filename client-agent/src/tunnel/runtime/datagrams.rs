@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,7 @@ use super::metrics::Metrics;
 use super::outcome::Outcome;
 use super::tunnel_stream::{ChannelError, TunnelStream};
 use super::{ACCEPT_RETRY_DELAY, MAX_FLOWS, MAX_FLOWS_PER_HOST};
-use crate::tunnel::frame::{FlowId, Frame, HEADER_BYTES, Position};
+use crate::tunnel::frame::{FlowId, Frame, HEADER_BYTES, Position, Target};
 
 /// Idle timeout of a session, as in a NAT (RFC 4787, section 4.3).
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -163,6 +163,10 @@ impl AsRef<[u8]> for Queued {
 struct SendQueue {
     sender: mpsc::Sender<Bytes>,
     room: Arc<Semaphore>,
+    /// The target of the session, once it has one.
+    target: Arc<OnceLock<Target>>,
+    /// The time from which a datagram has that target checked again.
+    check_at: Instant,
 }
 
 impl SendQueue {
@@ -172,9 +176,23 @@ impl SendQueue {
             Self {
                 sender,
                 room: Arc::new(Semaphore::new(SEND_QUEUE_BYTES)),
+                target: Arc::default(),
+                check_at: Instant::now() + INSTANCE_CHECK_INTERVAL,
             },
             receiver,
         )
+    }
+
+    /// Whether the session may take another datagram. Dropping the queue ends it.
+    fn is_usable(&mut self, is_outdated: impl Fn(&Target) -> bool) -> bool {
+        let now = Instant::now();
+        if now >= self.check_at {
+            if self.target.get().is_some_and(is_outdated) {
+                return false;
+            }
+            self.check_at = now + INSTANCE_CHECK_INTERVAL;
+        }
+        !self.sender.is_closed()
     }
 
     /// Queues a datagram, or drops it if the queue is full.
@@ -208,9 +226,8 @@ impl AcceptLoop {
             };
 
             let datagram = buffer.get(..len).unwrap_or_default();
-            if let Some(session) = sessions
-                .get(&program)
-                .filter(|session| !session.sender.is_closed())
+            if let Some(session) = sessions.get_mut(&program)
+                && session.is_usable(|target| this.is_outdated(target))
             {
                 session.push(datagram);
                 continue;
@@ -223,16 +240,26 @@ impl AcceptLoop {
 
             let (session, queue) = SendQueue::new();
             session.push(datagram);
-            sessions.insert(program, session);
-            this.clone().spawn_session(Local::Program {
+            let local = Local::Program {
                 socket: socket.clone(),
                 at: program,
                 queue,
-            });
+            };
+            this.clone().spawn_session(local, session.target.clone());
+            sessions.insert(program, session);
         }
     }
 
-    fn spawn_session(self: Arc<Self>, local: Local) {
+    /// Whether a new session would get another service or selector, since the rules have changed.
+    fn is_outdated(&self, target: &Target) -> bool {
+        let Some(Ok((service, selector))) = self.inner.destination(&self.host, self.port, true)
+        else {
+            return true;
+        };
+        *service != *target.service || selector.as_ref() != target.selector.as_deref()
+    }
+
+    fn spawn_session(self: Arc<Self>, local: Local, chosen: Arc<OnceLock<Target>>) {
         let end = self.inner.stop.child_token();
         let place = self.inner.sessions.admit(
             self.host.clone(),
@@ -242,23 +269,26 @@ impl AcceptLoop {
         );
         let tasks = self.inner.tasks.clone();
         tasks.spawn(async move {
-            self.session(local, &end).await;
+            self.session(local, &chosen, &end).await;
             drop(place);
         });
     }
 
-    async fn session(&self, local: Local, end: &CancellationToken) {
+    async fn session(&self, local: Local, chosen: &OnceLock<Target>, end: &CancellationToken) {
         let Local::Program { at, .. } = &local else {
             return;
         };
         let Some((channel, target)) = self.target(Some(*at), true).await else {
             return;
         };
+        let target = chosen.get_or_init(|| target);
         let first = Frame::Open(FlowId(rand::random()), target.clone(), Position::default());
         let tunnel_stream =
             TunnelStream::open(&channel, &self.host.datacenter, &target.service, &first);
         self.metrics.begin();
-        let exchange = exchange(tunnel_stream, local, &self.metrics, || false);
+        let exchange = exchange(tunnel_stream, local, &self.metrics, || {
+            self.is_outdated(target)
+        });
         let ended = end
             .run_until_cancelled(exchange)
             .await

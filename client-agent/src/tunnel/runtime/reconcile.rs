@@ -78,23 +78,21 @@ impl Inner {
         match host.kind {
             Kind::Service => {
                 let evaluated = remote.selected.as_ref()?.evaluated()?;
+                let service = &evaluated.meaning.service;
+                if !grants.allow(service) {
+                    return Some(ConnectablePorts::default());
+                }
                 let own = evaluated.ports.clone();
-                let obstacle = evaluated
-                    .meaning
-                    .selector(grants)
-                    .err()
-                    .filter(|_| grants.allow(&host.name));
-                if own.is_empty() || !grants.allow(&host.name) || obstacle.is_some() {
-                    let obstacle = obstacle.map(|error| error.to_string());
+                let obstacle = evaluated.meaning.selector(grants).err();
+                if own.is_empty() || obstacle.is_some() {
                     return Some(ConnectablePorts {
                         registered: own,
-                        obstacle,
+                        obstacle: obstacle.map(|error| error.to_string()),
                         ..ConnectablePorts::default()
                     });
                 }
                 let further: BTreeSet<u16> =
-                    grants.ports(&host.name).difference(&own).copied().collect();
-                let service: Arc<str> = host.name.as_str().into();
+                    grants.ports(service).difference(&own).copied().collect();
                 let with_service = |ports: BTreeSet<u16>| {
                     ports
                         .into_iter()
@@ -105,7 +103,7 @@ impl Inner {
                 Some(ConnectablePorts {
                     ports,
                     further,
-                    udp: with_service(grants.udp_ports(&host.name)),
+                    udp: with_service(grants.udp_ports(service)),
                     registered: own,
                     obstacle: None,
                 })
@@ -156,7 +154,10 @@ impl Inner {
         }
 
         let exported = match host.kind {
-            Kind::Service => grants.allow(&host.name),
+            // A redirect may lead to another service than the name says.
+            Kind::Service => {
+                found.is_some() || remote.ports.values().all(|service| grants.allow(service))
+            }
             Kind::Node => !grants.is_empty(),
         };
         let redirected = *self.redirected.borrow();

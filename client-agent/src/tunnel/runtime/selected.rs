@@ -12,7 +12,7 @@ use causeway_util::filter::FilterError;
 use parking_lot::Mutex;
 
 use crate::failover::Failover;
-use crate::resolver::{Matcher, RuleError, Rules, Target, TargetId, UNRESOLVED};
+use crate::resolver::{Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED};
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::Host;
 use crate::tunnel::instances;
@@ -37,7 +37,9 @@ pub(super) enum SelectionError {
 pub(super) struct Meaning {
     rules: Arc<Rules>,
     dns_only_passing: bool,
-    target: Result<Target, SelectionError>,
+    /// The service that connections go to. A redirect makes it another one than the name says.
+    pub(super) service: Arc<str>,
+    target: Result<Arc<Target>, SelectionError>,
 }
 
 impl Meaning {
@@ -88,7 +90,11 @@ impl Selected {
         }
     }
 
-    fn target(&self, rules: &Rules, dns_only_passing: bool) -> Result<Target, SelectionError> {
+    fn target(
+        &self,
+        rules: &Arc<Rules>,
+        dns_only_passing: bool,
+    ) -> Result<Arc<Target>, SelectionError> {
         let host = &self.host;
         let scope = host.scope.as_deref().cloned().unwrap_or_default();
         let compile = || {
@@ -97,13 +103,14 @@ impl Selected {
         let matcher = self.matcher.get_or_init(compile).clone()?;
         // A prepared query has a health rule of its own.
         let matcher = matcher.with_only_passing(dns_only_passing && scope.subset != UNRESOLVED);
-        let named = TargetId {
-            datacenter: host.datacenter.as_str().into(),
+        let request = Request {
             service: host.name.as_str().into(),
             subset: scope.subset.into(),
+            place: Place::Datacenter(host.datacenter.as_str().into()),
+            matcher,
         };
 
-        let target = rules.target(named, matcher)?;
+        let target = rules.plan(&request)?.first;
         target.matcher.selector().check_limits()?;
         Ok(target)
     }
@@ -119,8 +126,13 @@ impl Selected {
             return meaning;
         }
 
+        let target = self.target(&rules, dns_only_passing);
         let meaning = Arc::new(Meaning {
-            target: self.target(&rules, dns_only_passing),
+            service: match &target {
+                Ok(target) => target.id.service.clone(),
+                Err(_) => self.host.name.as_str().into(),
+            },
+            target,
             rules,
             dns_only_passing,
         });
@@ -133,7 +145,7 @@ impl Selected {
         let _one = self.evaluating.lock();
         let meaning = self.meaning(failover);
         // Old content counts as well, since the path may soon be restored.
-        let Lookup::Warm(live) = views.cached_service(&self.host.datacenter, &self.host.name)
+        let Lookup::Warm(live) = views.cached_service(&self.host.datacenter, &meaning.service)
         else {
             return self.evaluated.store(None);
         };

@@ -1,9 +1,14 @@
 //! Selections at the calling agent: their rules, their files and their lifetime.
 
+use bytes::Bytes;
+use causeway_api::config_entry::config_entry;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
 use super::super::eviction::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
 use super::super::outcome::Outcome;
+use super::super::tunnel_stream::{Incoming, outgoing};
 use super::*;
 
 /// An agent of dc1 that listens for the services of dc2.
@@ -173,4 +178,120 @@ async fn a_slow_filter_does_not_hold_up_other_names() {
         }
         assert!(inner.state.try_lock_for(TEST_TIMEOUT).is_some());
     });
+}
+
+/// Replaces the rules with one `service-resolver` entry.
+fn define(failover: &Failover, mut entry: Value) {
+    entry["Kind"] = "service-resolver".into();
+    failover.define(&[config_entry(&entry).unwrap()]);
+}
+
+/// An entry whose subsets `a` and `b` select by those tags.
+fn with_default_subset(service: &str, default: &str) -> Value {
+    let subset = |tag| json!({"Filter": format!("{tag} in Service.Tags")});
+    json!({"Name": service, "DefaultSubset": default, "Subsets": {"a": subset("a"), "b": subset("b")}})
+}
+
+/// The service and the conditions of a flow.
+fn describe(target: &Target) -> String {
+    let selector = target.selector.as_deref().cloned().unwrap_or_default();
+    format!("{} ({selector})", target.service)
+}
+
+/// A gateway that hands its streams to the test.
+fn recording_gateway() -> (Gateways, mpsc::Receiver<TunnelStream>) {
+    let (streams, opened) = mpsc::channel(16);
+    let channel = Channel::from_fn(move |request: Request| {
+        let (out, body) = outgoing();
+        let incoming = Incoming::from_body(request.into_body());
+        assert!(streams.try_send(TunnelStream { out, incoming }).is_ok());
+        async move { Ok(http::Response::new(body)) }
+    });
+    (Arc::new(move || vec![channel.clone()]), opened)
+}
+
+/// The next flow that arrives at the gateway, with the description of its target.
+async fn next_flow(opened: &mut mpsc::Receiver<TunnelStream>) -> (TunnelStream, String) {
+    let mut tunnel_stream = timeout(TEST_TIMEOUT, opened.recv()).await.unwrap().unwrap();
+    match tunnel_stream.incoming.next().await {
+        Ok(Frame::Open(_, target, _)) => (tunnel_stream, describe(&target)),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_udp_session_follows_a_new_default_subset_and_a_redirect() {
+    let (failover, (gateways, mut opened)) = (no_rules(), recording_gateway());
+    define(&failover, with_default_subset("mail", "a"));
+    let caller = Caller::start(failover.clone(), 1000, gateways).await;
+    let host = Host::new("dc2", Kind::Service, "mail");
+    caller.listen(&host).await;
+    let program = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let to = (address::of(&host), caller.port);
+    program.send_to(b"line", to).await.unwrap();
+    let (mut old, target) = next_flow(&mut opened).await;
+    assert_eq!(target, "mail (filter a in Service.Tags)");
+
+    let mut redirect = with_default_subset("mail", "");
+    redirect["Redirect"] = json!({"ServiceSubset": "a"});
+    for (entry, expected) in [
+        (
+            with_default_subset("mail", "b"),
+            "mail (filter b in Service.Tags)",
+        ),
+        (redirect, "mail (filter a in Service.Tags)"),
+    ] {
+        define(&failover, entry);
+        until(&caller.tunnel, async || {
+            let has_moved = !opened.is_empty();
+            if !has_moved {
+                program.send_to(b"line", to).await.unwrap();
+            }
+            has_moved
+        })
+        .await;
+        let (new, target) = next_flow(&mut opened).await;
+        assert_eq!(target, expected);
+        let ended = async { while old.incoming.next().await.is_ok() {} };
+        timeout(TEST_TIMEOUT, ended).await.unwrap();
+        old = new;
+    }
+
+    // A program that only receives gets nothing more from an instance that is left out.
+    define(&failover, with_default_subset("mail", "b"));
+    until(&caller.tunnel, async || {
+        old.send_now(&Frame::Datagram(Bytes::from_static(b"news")));
+        old.out.is_closed()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stored_address_follows_a_redirect_to_another_service() {
+    let (failover, (gateways, mut opened)) = (no_rules(), recording_gateway());
+    let caller = Caller::start(failover.clone(), 1000, gateways).await;
+    let host = Host::new("dc2", Kind::Service, "db");
+    caller.listen(&host).await;
+    define(
+        &failover,
+        json!({"Name": "db", "Redirect": {"Service": "mail"}}),
+    );
+    // The catalog lists the service's own instances, and gives them another address now.
+    let whole = failover.rules().whole_subset("db");
+    let own = Host::selection("dc2", "db", whole, Selector::default());
+    caller.listen(&own).await;
+
+    for (host, expected) in [(&host, "mail ()"), (&own, "db ()")] {
+        let _program = TcpStream::connect((address::of(host), caller.port))
+            .await
+            .unwrap();
+        let (tunnel_stream, target) = next_flow(&mut opened).await;
+        assert_eq!(target, expected);
+        tunnel_stream.send_now(&Frame::Refuse(Refusal::Other, "test".to_owned()));
+    }
+    // Only `mail` has a UDP port.
+    until(&caller.tunnel, async || {
+        caller.tunnel.list()[0].udp_ports == [caller.port]
+    })
+    .await;
 }
