@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use causeway_proto::channel::Channel;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::dial::{Dial, Path};
-use super::flow_task::{FlowTask, reset, set_socket_options};
+use super::flow_task::{FlowTask, OPEN_TIMEOUT, reset, set_socket_options};
 use super::limits::FileUse;
 use super::metrics::Metrics;
 use super::tunnel_stream::TunnelStream;
@@ -16,6 +17,9 @@ use super::{ACCEPT_RETRY_DELAY, INITIAL_RECEIVE_WINDOW, Inner, MAX_FLOWS, MAX_FL
 use crate::tunnel::flow::Flow;
 use crate::tunnel::frame::{FlowId, Frame, Refusal, Target};
 use crate::tunnel::host::{Host, Kind};
+
+/// Minimum time between two waits for the rules.
+const MIN_RULES_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Accepts the connections of one listener.
 pub(super) struct AcceptLoop {
@@ -67,15 +71,30 @@ impl AcceptLoop {
         });
     }
 
-    /// The target of a new flow, and the gateway for it. `None`: refused and counted.
+    /// Waits until the agent knows its rules. Nodes have none.
+    async fn wait_for_rules(&self) {
+        let failover = &self.inner.parts.failover;
+        let mut next = Instant::now();
+        while self.host.kind == Kind::Service && failover.awaits_rules() {
+            sleep_until(next).await;
+            next = Instant::now() + MIN_RULES_INTERVAL;
+            failover.wait_for_rules().await;
+        }
+    }
+
+    /// The target of a new flow, and the gateway for it. `None`: refused and counted. The wait for
+    /// the rules is part of the time that the flow has from `started` on.
     pub(super) async fn target(
         &self,
         program: Option<SocketAddr>,
         udp: bool,
+        started: Instant,
     ) -> Option<(Channel, Target)> {
         let parts = &self.inner.parts;
         let host = &self.host;
-        parts.failover.wait_for_rules().await;
+        // Without the rules there is no destination, and its error says so.
+        let known = timeout_at(started + OPEN_TIMEOUT, self.wait_for_rules());
+        self.inner.stop.run_until_cancelled(known).await;
         let (service, selector) = match self.inner.destination(host, self.port, udp) {
             Some(Ok(destination)) => destination,
             Some(Err(error)) => {
@@ -119,7 +138,8 @@ impl AcceptLoop {
         let parts = &self.inner.parts;
         let host = &self.host;
         let program = socket.peer_addr().ok();
-        let Some((channel, target)) = self.target(program, false).await else {
+        let started = Instant::now();
+        let Some((channel, target)) = self.target(program, false, started).await else {
             return reset(socket);
         };
         set_socket_options(&socket);
@@ -147,6 +167,7 @@ impl AcceptLoop {
             flow,
             channels,
             accepted: false,
+            started,
             withdrawn,
             is_connected: Arc::default(),
             budget: self.inner.budgets.for_datacenter(&host.datacenter),

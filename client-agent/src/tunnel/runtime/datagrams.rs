@@ -278,7 +278,8 @@ impl AcceptLoop {
         let Local::Program { at, .. } = &local else {
             return;
         };
-        let Some((channel, target)) = self.target(Some(*at), true).await else {
+        let target = self.target(Some(*at), true, Instant::now());
+        let Some(Some((channel, target))) = end.run_until_cancelled(target).await else {
             return;
         };
         let target = chosen.get_or_init(|| target);

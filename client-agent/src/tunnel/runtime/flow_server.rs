@@ -589,6 +589,7 @@ impl FlowServer {
             flow,
             channels,
             accepted: true,
+            started: Instant::now(),
             withdrawn,
             is_connected,
             budget,

@@ -34,7 +34,7 @@ const ACK_DELAY: Duration = Duration::from_millis(40);
 /// How long a flow survives without a channel; about as long as TCP retransmits by default.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for a new flow to be accepted or refused.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a gateway to explain why it stopped reading.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the last frames, and for reporting an abort to the other end.
@@ -124,6 +124,8 @@ pub(super) struct FlowTask<C> {
     pub(super) channels: C,
     /// Whether the other end has answered.
     pub(super) accepted: bool,
+    /// The time from which [`OPEN_TIMEOUT`] counts.
+    pub(super) started: Instant,
     /// Cancelled when the flow is no longer allowed.
     pub(super) withdrawn: CancellationToken,
     /// Whether the flow has a channel.
@@ -173,7 +175,7 @@ impl<C: Channels> FlowTask<C> {
         let mut share = BudgetShare::new(self.budget.clone());
         let mut last_use = LastUse::new(began);
         let mut acknowledge_at: Option<Instant> = None;
-        let mut give_up_at = (!self.accepted).then(|| Instant::now() + OPEN_TIMEOUT);
+        let mut give_up_at = (!self.accepted).then(|| self.started + OPEN_TIMEOUT);
         // The time at which the program's reset is passed on, even if its last bytes were not.
         let mut reset_at: Option<Instant> = None;
 
@@ -434,6 +436,7 @@ mod tests {
             flow,
             channels: SingleChannel,
             accepted: true,
+            started: Instant::now(),
             withdrawn: CancellationToken::new(),
             is_connected: Arc::default(),
             budget: Budgets::default().for_datacenter("dc2"),
@@ -531,6 +534,7 @@ mod tests {
             flow,
             channels,
             accepted: false,
+            started: Instant::now(),
             withdrawn,
             is_connected,
             budget,

@@ -83,7 +83,11 @@ impl Inner {
                     return Some(ConnectablePorts::default());
                 }
                 let own = evaluated.ports.clone();
-                let obstacle = evaluated.meaning.selector(grants).err();
+                let obstacle = evaluated
+                    .meaning
+                    .selector(grants)
+                    .err()
+                    .filter(|_| !evaluated.meaning.is_provisional);
                 if own.is_empty() || obstacle.is_some() {
                     return Some(ConnectablePorts {
                         registered: own,

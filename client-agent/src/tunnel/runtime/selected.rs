@@ -23,6 +23,10 @@ use crate::views::{Lookup, ServiceView, Views};
 pub(super) enum SelectionError {
     #[error(transparent)]
     Rule(#[from] RuleError),
+    #[error(
+        "this agent has not read the service-resolver entries yet; check its connection to its servers"
+    )]
+    RulesUnknown,
     #[error("its filter is invalid: {0}")]
     Filter(Arc<FilterError>),
     #[error(transparent)]
@@ -36,6 +40,9 @@ pub(super) enum SelectionError {
 /// The meaning of a name under one version of the rules.
 pub(super) struct Meaning {
     rules: Arc<Rules>,
+    /// Whether the rules are not known yet. The target then has every instance that they might
+    /// select, so that there are listeners at which connections can wait.
+    pub(super) is_provisional: bool,
     dns_only_passing: bool,
     /// The service that connections go to. A redirect makes it another one than the name says.
     pub(super) service: Arc<str>,
@@ -45,6 +52,9 @@ pub(super) struct Meaning {
 impl Meaning {
     /// The selector that connections carry to a datacenter with these exports.
     pub(super) fn selector(&self, grants: &Grants) -> Result<&Selector, SelectionError> {
+        if self.is_provisional {
+            return Err(SelectionError::RulesUnknown);
+        }
         let target = self.target.as_ref().map_err(Clone::clone)?;
         let selector = target.matcher.selector();
         if selector.is_narrow() && !grants.honours_selectors() {
@@ -93,6 +103,7 @@ impl Selected {
     fn target(
         &self,
         rules: &Arc<Rules>,
+        is_provisional: bool,
         dns_only_passing: bool,
     ) -> Result<Arc<Target>, SelectionError> {
         let host = &self.host;
@@ -105,7 +116,12 @@ impl Selected {
         let matcher = matcher.with_only_passing(dns_only_passing && scope.subset != UNRESOLVED);
         let request = Request {
             service: host.name.as_str().into(),
-            subset: scope.subset.into(),
+            subset: if is_provisional {
+                UNRESOLVED
+            } else {
+                &scope.subset
+            }
+            .into(),
             place: Place::Datacenter(host.datacenter.as_str().into()),
             matcher,
         };
@@ -117,16 +133,20 @@ impl Selected {
 
     /// The meaning under the current rules.
     pub(super) fn meaning(&self, failover: &Failover) -> Arc<Meaning> {
+        // Read before the rules, which are stored before the wait for them ends.
+        let is_provisional = failover.awaits_rules();
         let rules = failover.rules();
         let dns_only_passing = failover.dns_only_passing();
         let is_current = |old: &Arc<Meaning>| {
-            Arc::ptr_eq(&old.rules, &rules) && old.dns_only_passing == dns_only_passing
+            Arc::ptr_eq(&old.rules, &rules)
+                && old.is_provisional == is_provisional
+                && old.dns_only_passing == dns_only_passing
         };
         if let Some(meaning) = self.meaning.load_full().filter(is_current) {
             return meaning;
         }
 
-        let target = self.target(&rules, dns_only_passing);
+        let target = self.target(&rules, is_provisional, dns_only_passing);
         let meaning = Arc::new(Meaning {
             service: match &target {
                 Ok(target) => target.id.service.clone(),
@@ -134,6 +154,7 @@ impl Selected {
             },
             target,
             rules,
+            is_provisional,
             dns_only_passing,
         });
         self.meaning.store(Some(meaning.clone()));

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::DropGuard;
 
 use super::super::eviction::{IDLE_TIMEOUT, RENEWAL_INTERVAL, UNUSED_TIMEOUT};
+use super::super::flow_task::OPEN_TIMEOUT;
 use super::super::outcome::Outcome;
 use super::super::tunnel_stream::{Incoming, outgoing};
 use super::*;
@@ -294,4 +295,60 @@ async fn a_stored_address_follows_a_redirect_to_another_service() {
         caller.tunnel.list()[0].udp_ports == [caller.port]
     })
     .await;
+}
+
+/// An agent that has no rules until the test defines some.
+fn unknown_rules() -> Failover {
+    let stop = CancellationToken::new();
+    stop.cancel();
+    let channel = Fake::new().channel();
+    let views = Views::start(
+        channel.clone(),
+        "dc1".to_owned(),
+        views::Limits::default(),
+        stop.clone(),
+    );
+    Failover::start(channel, views, None, stop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flow_waits_for_the_rules_and_never_goes_without_them() {
+    let (failover, (gateways, _opened)) = (unknown_rules(), recording_gateway());
+    let caller = Caller::start(failover.clone(), 1000, gateways).await;
+    let plain = caller
+        .listen(&Host::new("dc2", Kind::Service, "mail"))
+        .await;
+    let subset = caller
+        .listen(&Host::selection("dc2", "mail", "b", Selector::default()))
+        .await;
+    let target = async |accepting: &AcceptLoop, udp| {
+        let found = accepting.target(None, udp, Instant::now()).await;
+        let reason = || accepting.metrics.read().error.unwrap();
+        found
+            .map(|(_, target)| describe(&target))
+            .ok_or_else(reason)
+    };
+
+    for udp in [false, true] {
+        let started = Instant::now();
+        let reason = target(&plain, udp).await.unwrap_err();
+        assert!(
+            reason.contains("has not read the service-resolver"),
+            "{reason}"
+        );
+        assert_eq!(started.elapsed().as_secs(), OPEN_TIMEOUT.as_secs());
+    }
+
+    let arrive = async {
+        sleep(OPEN_TIMEOUT / 2).await;
+        define(&failover, with_default_subset("mail", "a"));
+    };
+    let (default, named, ()) = tokio::join!(target(&plain, false), target(&subset, true), arrive);
+    assert_eq!(default.unwrap(), "mail (filter a in Service.Tags)");
+    assert_eq!(named.unwrap(), "mail (filter b in Service.Tags)");
+
+    // An error of the rules is not taken for their absence.
+    define(&failover, json!({"Name": "mail"}));
+    let reason = target(&subset, false).await.unwrap_err();
+    assert!(reason.contains("has no subset"), "{reason}");
 }
