@@ -41,6 +41,15 @@ impl Grants {
         }
     }
 
+    /// A response that gives these grants.
+    pub fn to_reply(&self) -> ExportsReply {
+        ExportsReply {
+            rules: self.rules.clone(),
+            honours_selectors: self.honours_selectors,
+            ..ExportsReply::default()
+        }
+    }
+
     fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
         self.rules
             .iter()

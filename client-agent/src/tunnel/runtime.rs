@@ -21,6 +21,7 @@ mod dial;
 mod dial_queue;
 mod eviction;
 mod exports;
+mod exports_file;
 mod flow_server;
 mod flow_task;
 mod limits;
@@ -81,6 +82,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::exports_file::{Exports, ExportsFile};
 pub use self::metrics::Counts;
 use self::metrics::{Metrics, Side};
 use super::claims::Claims;
@@ -901,6 +903,7 @@ impl Inner {
     async fn run(self: Arc<Self>) {
         let saved = self.restore().await;
         *self.saved.lock().await = Some(SavedContent::new(saved));
+        let mut exports_file = self.restore_exports().await;
         let mut tick = interval(RECONCILE_INTERVAL);
         while self.stop.run_until_cancelled(tick.tick()).await.is_some() {
             let hosts: Vec<_> = self.state.lock().hosts.keys().cloned().collect();
@@ -952,7 +955,39 @@ impl Inner {
                 });
             }
             self.save().await;
+            if let Some(file) = &mut exports_file {
+                file.save(self.exports_in_use()).await;
+            }
         }
+    }
+
+    /// Applies the saved exports of the restored names, until their datacenters answer.
+    async fn restore_exports(&self) -> Option<ExportsFile> {
+        let path = self
+            .parts
+            .names_file
+            .as_ref()?
+            .with_file_name("remote-exports");
+        let (file, exports) = ExportsFile::open(path).await;
+        let mut state = self.state.lock();
+        for (name, grants) in exports {
+            if let Some(of) = state.datacenters.get_mut(&name) {
+                of.grants.get_or_insert(grants);
+                of.was_asked = true;
+            }
+        }
+        self.publish(&state);
+        Some(file)
+    }
+
+    /// The exports of the datacenters for which programs may have virtual addresses.
+    fn exports_in_use(&self) -> Exports {
+        let state = self.state.lock();
+        let advertised = state.hosts.iter().filter(|(_, of)| of.is_advertised);
+        let names: BTreeSet<&String> = advertised.map(|(host, _)| &host.datacenter).collect();
+        let with_grants =
+            |name: &String| Some((name.clone(), state.datacenters.get(name)?.grants.clone()?));
+        names.into_iter().filter_map(with_grants).collect()
     }
 
     /// Writes the file of names if they changed, and again after a failure.

@@ -94,10 +94,7 @@ fn a_name_never_leads_to_the_wrong_machine() {
         host.address
     );
 
-    // After a restart during an outage, the exports are not known.
-    deployment.cut("dc2");
-    caller.terminate();
-    caller.start();
+    // After a restart during an outage, the agent has its saved exports, or does not answer.
     let never_real = || {
         let answers = caller.dig(name, RecordType::A)?.answers;
         assert!(
@@ -110,8 +107,19 @@ fn a_name_never_leads_to_the_wrong_machine() {
             Ok(())
         }
     };
+    wait("the saved exports", TEST_TIMEOUT, || {
+        caller.shell("find . -name remote-exports | grep .")
+    });
+    deployment.cut("dc2");
+    caller.terminate();
+    caller.start();
+    wait("the saved address", TEST_TIMEOUT, never_real);
+
+    caller.terminate();
+    caller.shell("find . -name remote-exports -delete").unwrap();
+    caller.start();
     for _ in 0..3 {
-        let _ = never_real();
+        assert!(never_real().is_err());
     }
     deployment.heal("dc2");
     wait("the virtual address", TEST_TIMEOUT, never_real);
