@@ -220,6 +220,14 @@ pub fn unavailable(reason: &impl ToString) -> Reply {
     }
 }
 
+/// The name cannot be answered until the agent reaches somebody.
+pub fn unreachable(reason: &impl ToString) -> Reply {
+    Reply {
+        ede: Some(ede::NO_REACHABLE_AUTHORITY),
+        ..unavailable(reason)
+    }
+}
+
 /// The name belongs to another zone, and there are no upstream resolvers.
 pub fn refused() -> Reply {
     Reply {
@@ -346,8 +354,11 @@ pub fn node(
     let found = match addressing {
         Addressing::Virtual(address) => Addr::Ip((*address).into()),
         Addressing::Direct => parse_address(node_address(node, setup.translates(dc))),
-        Addressing::Unavailable(_) if context.qtype == RecordType::TXT => Addr::Nowhere,
+        Addressing::Unavailable(_) | Addressing::Unknown(_) if context.qtype == RecordType::TXT => {
+            Addr::Nowhere
+        }
         Addressing::Unavailable(reason) => return unavailable(reason),
+        Addressing::Unknown(reason) => return unreachable(reason),
     };
     match found {
         Addr::Ip(ip) if is_requested(kind(ip)) => {
@@ -479,6 +490,7 @@ fn through_tunnel(
             Some(at_address(setup, context, of, *address, instances, ttl))
         }
         Addressing::Unavailable(reason) => Some(unavailable(reason)),
+        Addressing::Unknown(reason) => Some(unreachable(reason)),
     }
 }
 
@@ -544,6 +556,7 @@ pub fn at_virtual_name(
         Addressing::Virtual(address) => *address,
         Addressing::Direct => return missing(setup, context),
         Addressing::Unavailable(reason) => return unavailable(reason),
+        Addressing::Unknown(reason) => return unreachable(reason),
     };
     if !matches!(context.qtype, RecordType::A | RecordType::ANY) {
         return no_data(setup, context);

@@ -282,10 +282,7 @@ async fn live_target(
 ) -> Result<(Selection, LiveValue<ServiceView>), Reply> {
     let selection = name.select(setup, failover, deadline).await;
     let selection = selection.map_err(|error| match error {
-        RuleError::NotKnown => Reply {
-            ede: Some(ede::NO_REACHABLE_AUTHORITY),
-            ..answer::unavailable(&error)
-        },
+        RuleError::NotKnown => answer::unreachable(&error),
         error => answer::unavailable(&error),
     })?;
     let id = &selection.target.id;

@@ -20,6 +20,8 @@ pub enum Addressing {
     Virtual(Ipv4Addr),
     /// At no address, for this reason. The one in the catalog may be another machine's here.
     Unavailable(Arc<str>),
+    /// At no address, until the datacenter reports its exports. The text says so.
+    Unknown(Arc<str>),
 }
 
 impl Addressing {
@@ -27,7 +29,7 @@ impl Addressing {
     pub fn virtual_address(&self) -> Option<Ipv4Addr> {
         match self {
             Self::Virtual(address) => Some(*address),
-            Self::Direct | Self::Unavailable(_) => None,
+            Self::Direct | Self::Unavailable(_) | Self::Unknown(_) => None,
         }
     }
 }
@@ -79,7 +81,7 @@ pub(super) struct DatacenterNames {
 /// The result for a datacenter whose exports are not known.
 pub(super) fn exports_unknown(datacenter: &str) -> Addressing {
     let reason = format!("{datacenter} has not reported its exports to this agent yet");
-    Addressing::Unavailable(reason.into())
+    Addressing::Unknown(reason.into())
 }
 
 impl DatacenterNames {

@@ -323,6 +323,8 @@ async fn add_addresses(
                 .map(|port| format!("{address}:{port}"))
                 .collect();
         }
-        Addressing::Unavailable(reason) => resolution.error = reason.to_string(),
+        Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
+            resolution.error = reason.to_string()
+        }
     }
 }
