@@ -247,6 +247,8 @@ struct RemoteHost {
     usage: Usage,
     /// Whether programs may have learnt the virtual address.
     is_advertised: bool,
+    /// Whether the firewall rule leaves its address out, and when that was found.
+    exception: Option<(bool, Instant)>,
     /// Why no port is listened on, if that is a fault.
     obstacle: Option<String>,
     /// Ports on which local services run beside its listeners.
@@ -270,6 +272,7 @@ impl RemoteHost {
             decided: None,
             usage: Usage::new(Instant::now()),
             is_advertised: false,
+            exception: None,
             obstacle: None,
             beside: BTreeSet::new(),
             metrics: Arc::new(Metrics::new(Side::Caller, host)),

@@ -87,6 +87,31 @@ fn a_name_never_leads_to_the_wrong_machine() {
         "a stopped service looks alive"
     );
 
+    // A name within an exception needs its own listener, which the local program is in the way of.
+    caller.run(&[
+        "reach",
+        "enable",
+        "-except",
+        "127.78.0.0/24",
+        "-except",
+        &address.ip().to_string(),
+    ]);
+    caller.terminate();
+    caller.start();
+    wait("the reason", TEST_TIMEOUT, || {
+        let text = printed(&caller.cli_as(&token, &["resolve", name]));
+        assert!(!text.contains("leads through the gateways"), "{text}");
+        if text.contains("cannot listen") {
+            Ok(())
+        } else {
+            Err(text)
+        }
+    });
+    caller.run(&["reach", "enable", "-except", "127.78.0.0/24"]);
+    caller.terminate();
+    caller.start();
+    await_instance(caller, name, "dc2");
+
     // A resolver on this machine names the client that it asks for.
     assert_eq!(resolve_for(caller, name, Ipv4Addr::LOCALHOST), address.ip());
     assert_eq!(

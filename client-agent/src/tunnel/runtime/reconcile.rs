@@ -149,9 +149,11 @@ impl Inner {
         else {
             return false;
         };
-        let Some(remote) = state.hosts.get(host) else {
+        let Some(remote) = state.hosts.get_mut(host) else {
             return false;
         };
+        let redirected = self.is_redirected(remote);
+        let remote = &state.hosts[host];
         let mut found = Self::connectable_ports(host, remote, &grants);
         if found.is_none() && remote.decided.is_none() {
             return false;
@@ -164,7 +166,6 @@ impl Inner {
             }
             Kind::Node => !grants.is_empty(),
         };
-        let redirected = *self.redirected.borrow();
         // With a firewall rule, a single listener serves all TCP ports.
         let tcp = |found: &ConnectablePorts| if redirected { 0 } else { found.ports.len() };
         let names = state.hosts.len();

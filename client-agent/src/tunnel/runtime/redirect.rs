@@ -13,12 +13,22 @@ use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::super::address::{PROBE_ADDRESS, REDIRECT_PORT};
 use super::reconcile::bind;
-use super::{ACCEPT_RETRY_DELAY, Inner, flow_task};
+use super::{ACCEPT_RETRY_DELAY, Inner, RemoteHost, flow_task};
 
 /// Interval of checks for the rule.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of a local connection.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval of checks whether the rule leaves the address of a name out.
+const EXCEPTION_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// Timeout of such a check, which blocks. The kernel refuses a local connection at once.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(10);
+
+fn is_refused(address: Ipv4Addr) -> bool {
+    let connected =
+        std::net::TcpStream::connect_timeout(&(address, REDIRECT_PORT).into(), REFUSAL_TIMEOUT);
+    connected.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+}
 
 /// The original destination of a redirected connection.
 #[cfg(target_os = "linux")]
@@ -59,6 +69,23 @@ impl Inner {
             }
         };
         self.redirect_rule_detected.get_or_init(detect).await;
+    }
+
+    /// Whether the rule leads the connections of a name to this agent. One in a network of
+    /// `reach enable -except` needs listeners of its own.
+    pub(super) fn is_redirected(&self, remote: &mut RemoteHost) -> bool {
+        if !*self.redirected.borrow() {
+            remote.exception = None;
+            return false;
+        }
+        remote
+            .exception
+            .take_if(|(_, at)| at.elapsed() > EXCEPTION_PROBE_INTERVAL);
+        let probe = || is_refused(remote.address) && !is_refused(PROBE_ADDRESS);
+        let (is_excepted, _) = *remote
+            .exception
+            .get_or_insert_with(|| (probe(), Instant::now()));
+        !is_excepted
     }
 
     async fn probe(&self) {
