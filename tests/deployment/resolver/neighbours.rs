@@ -191,6 +191,42 @@ fn the_tunnel_works_beside_containers_and_leaves_ports_to_other_programs() {
     let _connection = caller.within(|| TcpStream::connect(address)).unwrap();
     published.accept().unwrap();
 
+    // That setting must neither make another machine's address local, nor hide a secondary one.
+    space.ip("addr add 172.17.0.9/24 dev docker0");
+    deployment
+        .server("dc2")
+        .edit_config("exports.json", |config| {
+            config["exports"]["networks"] = json!(["172.17.0.0/24", "127.0.0.0/8"])
+        });
+    deployment.server("dc2").run(&["reload"]);
+    let far = container.within(|| TcpListener::bind(("172.17.0.2", PORT)));
+    let floating = host.within(|| TcpListener::bind(("172.17.0.9", PORT)));
+    for (name, listener, sees_caller) in [
+        ("far", far.unwrap(), false),
+        ("floating", floating.unwrap(), true),
+    ] {
+        let at = listener.local_addr().unwrap().ip();
+        socket2::SockRef::from(&listener)
+            .set_read_timeout(Some(super::ATTEMPT_TIMEOUT))
+            .unwrap();
+        register(
+            &deployment,
+            host,
+            name,
+            "passing",
+            json!({"ID": name, "Address": at}),
+        );
+        let from = wait(name, TEST_TIMEOUT, || {
+            let address = caller.resolve(&format!("{name}.service.dc2.consul"))?;
+            let connect = || TcpStream::connect(address).and_then(|_open| listener.accept());
+            caller
+                .within(connect)
+                .map(|(_, from)| from)
+                .map_err(|error| error.to_string())
+        });
+        assert_eq!(from.ip().is_loopback(), sees_caller, "{name} saw {from}");
+    }
+
     // Callers that close first leave the agent's sockets in TIME_WAIT.
     let listener = host
         .within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)))

@@ -31,21 +31,23 @@ fn any_address(to: SocketAddr) -> SocketAddr {
 /// Whether an address belongs to this machine. Nothing is sent to it.
 pub(super) fn is_local(to: SocketAddr) -> bool {
     let can_bind = |ip: IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok();
-    let is_own_source = || {
-        let socket = std::net::UdpSocket::bind(any_address(to))?;
-        socket.connect(to)?;
-        socket.local_addr().map(|source| source.ip() == to.ip())
+    let is_of_interface = || {
+        let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+        interfaces
+            .filter_map(|interface| interface.address)
+            .any(|address| match to.ip() {
+                IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|own| own.ip() == ip),
+                IpAddr::V6(ip) => address.as_sockaddr_in6().is_some_and(|own| own.ip() == ip),
+            })
     };
     // Only local addresses can be bound, unless the machine allows it for all (`ip_nonlocal_bind`).
-    // Then the kernel's choice of a source address tells, which misses only the secondary addresses
-    // of an interface.
+    // Then the list of interfaces tells, which is slower.
     let unassigned = if to.is_ipv4() {
         IpAddr::from(UNASSIGNED_V4)
     } else {
         IpAddr::from(UNASSIGNED_V6)
     };
-    to.ip().is_loopback()
-        || (can_bind(to.ip()) && (!can_bind(unassigned) || is_own_source().unwrap_or(false)))
+    to.ip().is_loopback() || (can_bind(to.ip()) && (!can_bind(unassigned) || is_of_interface()))
 }
 
 /// Whether the service can see the virtual address of the caller's node, where it can connect back.
