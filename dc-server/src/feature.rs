@@ -31,6 +31,8 @@ pub const KNOWN: u32 = 4;
 /// The level from which the federation's state has a table of its own. No write needs it: the state
 /// moves when an operator raises the level, and until then servers can go back to release 0.2.0.
 pub const FEDERATION_TABLE: u32 = 4;
+/// The level that drains need.
+pub const DRAINS: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
 pub use causeway_proto::member::TEMPLATED_POLICIES_LEVEL;
@@ -48,6 +50,7 @@ pub fn of_tag(tag: &str) -> u32 {
 pub fn needed(command: &Command) -> u32 {
     match &command.command {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
+        Some(Kind::Drain(_)) => DRAINS,
         // The restored state may have a higher level than this datacenter.
         Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
         Some(Kind::Register(request)) if registration::needs_feature_level_3(request) => {

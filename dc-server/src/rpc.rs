@@ -7,6 +7,7 @@ mod catalog;
 mod catch_up;
 pub(crate) mod config;
 mod coordinate;
+mod drain;
 pub(crate) mod events;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]

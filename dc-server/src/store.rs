@@ -12,6 +12,7 @@ mod config;
 mod coordinate;
 mod counts;
 mod dedup;
+mod drain;
 mod federation;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
@@ -364,6 +365,7 @@ fn apply(
         Some(C::Autopilot(request)) => writer
             .autopilot_set(request)
             .map(|done| outcome.done = done),
+        Some(C::Drain(request)) => writer.drain_set(request).map(|done| outcome.done = done),
         Some(C::Authority(request)) => writer
             .authority_set(request)
             .map(|done| outcome.done = done),

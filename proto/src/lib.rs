@@ -14,13 +14,15 @@
 //!   with which the tunnel carries connections between datacenters.
 //! * **Shared rules.** [`access`] has the ACL rules and tokens, [`name`] the valid names,
 //!   [`selector`] the conditions on the instances of a service,
-//!   [`imports`] the datacenters that may answer for a service, [`member`] the gossip tags,
+//!   [`imports`] the datacenters that may answer for a service, [`drain`] those to avoid,
+//!   [`member`] the gossip tags,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
 //!   and [`vivaldi`] the network coordinates.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 
 pub mod access;
 mod call;
+pub mod drain;
 pub mod imports;
 pub mod jobs;
 pub mod kinds;

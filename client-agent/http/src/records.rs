@@ -56,6 +56,7 @@ pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Val
         | Record::Call(_)
         | Record::CallTime(_)
         | Record::Autopilot(_)
+        | Record::Drain(_)
         | Record::Authority(_)
         | Record::AclSeat(_)
         | Record::Staged(_) => return Ok(None),

@@ -190,9 +190,13 @@ impl<L: Log> Service<L> {
         let mut response = self
             .read(request, &[Topic::Configs], |state| {
                 let (entries, index) = state.configs(kind, name);
+                let mut drains = super::drain::active(state);
+                drains.retain(|_| request.get_ref().known.is_some());
+                drains.iter_mut().for_each(|drain| drain.reason.clear());
                 (
                     EntriesReply {
                         entries: entries.iter().map(|e| Entry::clone(e)).collect(),
+                        drains,
                         ..EntriesReply::default()
                     },
                     index,

@@ -3,14 +3,15 @@
 use causeway_proto::command::command::Command;
 use causeway_proto::operator::operator_server::Operator;
 use causeway_proto::operator::{
-    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, RaiseFeatureLevelReply,
-    RaiseFeatureLevelRequest, RemovePeerReply, RemovePeerRequest, SetAutopilotReply,
-    SetAutopilotRequest, TransferLeaderReply, TransferLeaderRequest, UsageReply, UsageRequest,
+    Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, ListDrainsReply, ListDrainsRequest,
+    RaiseFeatureLevelReply, RaiseFeatureLevelRequest, RemovePeerReply, RemovePeerRequest,
+    SetAutopilotReply, SetAutopilotRequest, SetDrainReply, SetDrainRequest, TransferLeaderReply,
+    TransferLeaderRequest, UsageReply, UsageRequest,
 };
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
-use super::{Log, Service, call_id};
+use super::{Log, Service, call_id, drain};
 use crate::feature;
 
 /// The service under which servers are registered.
@@ -38,6 +39,37 @@ impl<L: Log> Operator for Service<L> {
         }
         let outcome = self.write(call, Command::Autopilot(request)).await?;
         Ok(Response::new(SetAutopilotReply { done: outcome.done }))
+    }
+
+    async fn list_drains(
+        &self,
+        _: Request<ListDrainsRequest>,
+    ) -> Result<Response<ListDrainsReply>, Status> {
+        let drains = drain::active(&self.store.state());
+        Ok(self.answer(1).response(ListDrainsReply { drains }))
+    }
+
+    async fn set_drain(
+        &self,
+        request: Request<SetDrainRequest>,
+    ) -> Result<Response<SetDrainReply>, Status> {
+        let call = call_id(&request);
+        let command = drain::command(request.into_inner())?;
+        let drain = command.drain.clone().unwrap_or_default();
+        // Ending a drain that cannot exist must not raise the feature level.
+        if drain.remaining_ms == 0 && self.store.state().feature_level() < feature::DRAINS {
+            return Ok(Response::new(SetDrainReply { existed: false }));
+        }
+
+        let existed = self.write(call, Command::Drain(command)).await?.done;
+        tracing::info!(
+            datacenter = drain.datacenter,
+            service = drain.service,
+            reason = drain.reason,
+            seconds = drain.remaining_ms / 1000,
+            "an operator has started, changed or ended a drain"
+        );
+        Ok(Response::new(SetDrainReply { existed }))
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthReply>, Status> {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use causeway_proto::access::DerivedToken;
 use causeway_proto::command::command::Command;
+use causeway_proto::drain::kept_percent;
 use causeway_proto::imports::is_imported;
 use causeway_proto::meta::Meta;
 use causeway_proto::query::queries_server::Queries;
@@ -34,6 +35,8 @@ use crate::store::query::is_template;
 
 /// Timeout for an execution, including failover.
 const EXECUTION_TIMEOUT: Duration = Duration::from_secs(9);
+/// Timeout for the failover of a drained datacenter, which has an answer of its own.
+const DRAINED_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Consul's text for an invalid ID.
 const BAD_ID: &str = "failed prepared query lookup: index error: UUID must be 36 characters";
 const NOT_FOUND: &str = "Query not found";
@@ -98,7 +101,8 @@ impl<L: Log> Service<L> {
         left: Duration,
         query: PreparedQuery,
         limit: i64,
-        empty: ExecuteReply,
+        here: ExecuteReply,
+        avoided: &[String],
     ) -> ExecuteReply {
         let failover = query
             .service
@@ -106,17 +110,30 @@ impl<L: Log> Service<L> {
             .and_then(|s| s.failover.clone())
             .unwrap_or_default();
         if failover == Default::default() {
-            return empty;
+            return here;
         }
 
+        let left = if here.instances.is_empty() {
+            left
+        } else {
+            left.min(DRAINED_FAILOVER_TIMEOUT)
+        };
         let clock = publishers::deadline(left);
         // Unresponsive gateways must not use up the datacenters' time.
         let response = tokio::time::timeout(time_for(left, false), self.log.others());
-        let known = response.await.ok().flatten();
+        let mut known = response.await.ok().flatten();
+        let is_avoided = |dc: &String| avoided.iter().any(|name| name.eq_ignore_ascii_case(dc));
+        if let Some(known) = &mut known {
+            // Drained datacenters must not use up `NearestN`.
+            known.sort_by_key(is_avoided);
+        }
         let mut order = candidates(&failover, known.as_deref(), &self.datacenter);
         let service = query.service.as_ref().map_or("", |of| of.service.as_str());
         let imports = self.exports.imports().borrow().clone();
         order.retain(|dc| is_imported(imports.as_ref(), dc, service));
+        // A drained datacenter is used only if no other has an instance, and this one goes first.
+        order.sort_by_key(is_avoided);
+        order.retain(|dc| here.instances.is_empty() || !is_avoided(dc));
 
         // Without the gateways' list the nearest datacenters are unknown.
         let mut failed = known.is_none();
@@ -195,9 +212,26 @@ impl<L: Log> Service<L> {
         }
         ExecuteReply {
             failovers,
-            unreachable: failed,
-            ..empty
+            unreachable: failed && here.instances.is_empty(),
+            ..here
         }
+    }
+
+    /// The drained datacenters that one execution of a query for this service avoids.
+    fn avoided_for(&self, service: &str) -> Vec<String> {
+        let drains = super::drain::active(&self.store.state());
+        if drains.is_empty() {
+            return Vec::new();
+        }
+        let percentile = (self.random)() % 100;
+        let is_avoided = |name: &String| {
+            kept_percent(&drains, name, service).is_some_and(|kept| percentile >= kept.into())
+        };
+        drains
+            .iter()
+            .map(|drain| drain.datacenter.clone())
+            .filter(is_avoided)
+            .collect()
     }
 }
 
@@ -348,6 +382,7 @@ impl<L: Log> Queries for Service<L> {
             node => node.to_owned(),
         };
         let mut reply = self.execute_here(&query, *limit, &near);
+        let avoided = self.avoided_for(&reply.service);
         // Reading the rest of a definition takes a permission of its own.
         let conditions = query
             .service
@@ -357,8 +392,12 @@ impl<L: Log> Queries for Service<L> {
                 near: String::new(),
                 ..service
             });
-        if reply.instances.is_empty() {
-            reply = self.fail_over(&meta, left, query, *limit, reply).await;
+        // A caller in another datacenter has named this one.
+        let is_drained = meta.from.is_none() && avoided.contains(&self.datacenter);
+        if reply.instances.is_empty() || is_drained {
+            reply = self
+                .fail_over(&meta, left, query, *limit, reply, &avoided)
+                .await;
         }
         // The agent needs them to give the result a virtual address.
         reply.query = conditions;

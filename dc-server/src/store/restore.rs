@@ -139,6 +139,8 @@ pub(super) fn add_chunk(
     new.journal = std::mem::take(&mut state.journal);
     // Keep the record of the primary: a datacenter that handed this role over must not get it back.
     new.acls.primary = state.acls.primary.take().or(new.acls.primary);
+    // Keep the drains: a restore is often part of the maintenance that one is for.
+    new.drains = std::mem::take(&mut state.drains);
     // Keep the authority: running agents have its certificates.
     new.authority = state.authority.take().or(new.authority);
 

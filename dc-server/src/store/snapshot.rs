@@ -182,6 +182,9 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     if let Some(autopilot) = &state.autopilot {
         out.put(Record::Autopilot(Autopilot::clone(autopilot)))?;
     }
+    for drain in &*state.drains {
+        out.put(Record::Drain(drain.clone()))?;
+    }
     if let Some(authority) = &state.authority {
         out.put(Record::Authority(Authority::clone(authority)))?;
     }
@@ -402,6 +405,14 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
             Record::Acl(item) => state.link_acl(item),
             Record::AclSeat(primary_record) => state.acls.primary = Some(Arc::new(primary_record)),
             Record::Autopilot(config) => state.autopilot = Some(Arc::new(config)),
+            Record::Drain(drain) => {
+                let earlier = state
+                    .drains
+                    .iter()
+                    .take(causeway_proto::drain::MAX_DRAINS)
+                    .cloned();
+                state.drains = earlier.chain([drain]).collect();
+            }
             Record::Authority(authority) => state.authority = Some(Arc::new(authority)),
             Record::Session(session) => {
                 let id = Name::from(session.id.as_str());

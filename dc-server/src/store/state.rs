@@ -123,6 +123,12 @@ pub enum Refusal {
     /// The request has no configuration.
     #[error("an autopilot configuration is missing")]
     NoAutopilot,
+    /// The datacenter follows as many drains as it can.
+    #[error(
+        "there are {} drains already; end one, or drain the whole datacenter",
+        causeway_proto::drain::MAX_DRAINS
+    )]
+    TooManyDrains,
     /// The request has no authority.
     #[error("an authority is missing")]
     NoAuthority,
@@ -416,6 +422,8 @@ pub struct State {
     pub(super) acls: Acls,
     /// Configuration of autopilot; `None`: no leader has written it yet.
     pub(super) autopilot: Option<Arc<Autopilot>>,
+    /// The drains, including those that have ended since the last one was written.
+    pub(super) drains: Arc<[causeway_proto::config::Drain]>,
     /// The authority that signs the agents' certificates; `None`: no leader has created it yet.
     pub(super) authority: Option<Arc<Authority>>,
     /// State of the gateways, from [`feature::FEDERATION_TABLE`] on.

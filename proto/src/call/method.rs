@@ -132,6 +132,11 @@ pub const TABLE: &[Method] = &[
     ),
     row("/causeway.operator.v1.Operator/Health", Kind::Read, true),
     row(
+        "/causeway.operator.v1.Operator/ListDrains",
+        Kind::Read,
+        true,
+    ),
+    row(
         "/causeway.operator.v1.Operator/RaiseFeatureLevel",
         Kind::Write,
         true,
@@ -146,6 +151,7 @@ pub const TABLE: &[Method] = &[
         Kind::Write,
         true,
     ),
+    row("/causeway.operator.v1.Operator/SetDrain", Kind::Write, true),
     row(
         "/causeway.operator.v1.Operator/TransferLeader",
         Kind::Write,

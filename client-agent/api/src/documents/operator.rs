@@ -261,3 +261,19 @@ pub struct Rotation {
 fn is_zero(index: &u64) -> bool {
     *index == 0
 }
+
+/// An order to avoid a datacenter: an entry of `/v1/operator/drain`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Drain {
+    /// The datacenter that is avoided.
+    pub datacenter: String,
+    /// The service that it is avoided for; empty: all.
+    pub service: String,
+    /// The operator's reason.
+    pub reason: String,
+    /// The percentage of the lookups that still go there.
+    pub keep_percent: u32,
+    /// Milliseconds until the drain ends.
+    pub remaining_ms: u64,
+}

@@ -12,7 +12,7 @@ use crate::message::params::Params;
 use crate::message::reply::Reply;
 use crate::message::{access, params};
 use crate::v1::internal::{link_status, reach, resolve, ui};
-use crate::v1::operator::{autopilot, keyring, rotate};
+use crate::v1::operator::{autopilot, drain, keyring, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
     mesh, operator, query, session, snapshot, status, txn,
@@ -418,6 +418,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/operator/autopilot/configuration", GET_PUT, Right::Servers, later!(autopilot::configuration), "Configuration of autopilot; PUT changes it.").params(&["dc", "cas"]).reads(),
     row("/v1/operator/autopilot/health", GET, Right::Servers, later!(autopilot::health), "Health of each server; 429 where one is unhealthy.").params(&["dc"]).codes(&[429]),
     row("/v1/operator/autopilot/state", GET, Right::Servers, later!(autopilot::state), "Health of each server, with roles and times.").params(&["dc"]),
+    row("/v1/operator/drain", GET_PUT_DELETE, Right::Servers, later!(drain::drain), "The drains that one datacenter follows. PUT starts or replaces one (`Datacenter`, `Duration`, `Service`, `Reason`, `KeepPercent`). DELETE ends that of `drained` and `service`, and answers `false` if there was none.").params(&["dc", "drained", "service"]),
     row("/v1/operator/feature-level", GET_PUT, Right::Servers, later!(autopilot::feature_level), "Feature level of the datacenter and of each server; PUT raises it, to `level` or to the highest that all know.").params(&["dc", "level"]),
     row("/v1/operator/feature/", GET_PUT, Right::Operator, Handler::Now(operator::feature), "A feature gate of Consul 2: there is none.").params(&["dc"]).codes(&[404]),
     row("/v1/operator/features", GET, Right::Operator, Handler::Now(operator::features), "Feature gates of Consul 2: none.").params(&["dc"]),

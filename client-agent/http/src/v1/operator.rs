@@ -1,6 +1,7 @@
 //! `/v1/operator/*`: Raft, usage, background jobs.
 
 pub(crate) mod autopilot;
+pub(crate) mod drain;
 pub(crate) mod keyring;
 pub(crate) mod rotate;
 

@@ -240,6 +240,10 @@ pub const TABLE: &[(&str, Need)] = &[
         Need::Operator(Access::Read),
     ),
     (
+        "/causeway.operator.v1.Operator/ListDrains",
+        Need::Operator(Access::Read),
+    ),
+    (
         "/causeway.operator.v1.Operator/RaiseFeatureLevel",
         Need::Operator(Access::Write),
     ),
@@ -249,6 +253,10 @@ pub const TABLE: &[(&str, Need)] = &[
     ),
     (
         "/causeway.operator.v1.Operator/SetAutopilot",
+        Need::Operator(Access::Write),
+    ),
+    (
+        "/causeway.operator.v1.Operator/SetDrain",
         Need::Operator(Access::Write),
     ),
     (

@@ -43,6 +43,7 @@ const EXEC: &str = "_rexec";
 /// Subject of the refusals for [`Rule::Status`].
 const SERVERS: &str = "what servers say of themselves";
 const CONFIGS: &str = "config entries";
+const DRAINS: &str = "drains (methods = [\"operator\"])";
 /// How a method is authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
@@ -73,6 +74,9 @@ enum Rule {
     Keyring,
     /// Replacement of secrets by new ones. Reveals none, and needs a token with the permission.
     Rotation,
+    /// Drains, which one operator orders in every datacenter. They need a token with the permission,
+    /// or without tokens the method family.
+    Drain(Op),
     /// Tokens and policies: protected by tokens if no exports are configured, else granted by
     /// method family.
     Acl(Op),
@@ -176,6 +180,8 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
             | "Operator/SetAutopilot"
             | "Operator/TransferLeader",
         ) => Rule::Ruling(Op::Write),
+        (Family::Operator, "Operator/ListDrains") => Rule::Drain(Op::Read),
+        (Family::Operator, "Operator/SetDrain") => Rule::Drain(Op::Write),
         (Family::Query, "Queries/Apply") => Rule::Catalog(Op::Write),
         (Family::Query, "Queries/Execute") => Rule::Filtered(Filter::Execute),
         (Family::Query, "Queries/ExecuteRemote") => Rule::ExecuteRemote,
@@ -256,7 +262,7 @@ pub fn authorize(
     if !rights.is_open() {
         match rule {
             // Checked by `may_rule` above.
-            Rule::Open | Rule::Ruling(_) | Rule::Keyring | Rule::Rotation => {}
+            Rule::Open | Rule::Ruling(_) | Rule::Keyring | Rule::Rotation | Rule::Drain(_) => {}
             Rule::Acl(op) if rights.named(family, op) => {}
             Rule::Acl(_) => return Err(denied("the access control")),
             Rule::Status if rights.named(family, Op::Read) => {}
@@ -401,6 +407,10 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
             let named = rights.named(family, Op::Read) || rights.named(family, Op::Write);
             (rights.are_behind_tokens() || named, "the keyring of gossip")
         }
+        Rule::Drain(op) => (
+            rights.are_behind_tokens() || rights.named(family, op),
+            DRAINS,
+        ),
         _ if rights.is_open() => return Ok(()),
         Rule::Acl(op) => (rights.named(family, op), "the access control"),
         Rule::Status => (rights.named(family, Op::Read), SERVERS),
@@ -448,6 +458,8 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
             Verb::List => (Op::Read, "the keyring of gossip"),
             _ => (Op::Write, "the keyring of gossip"),
         },
+        Rule::Drain(_) if rights.are_behind_tokens() => return Ok(()),
+        Rule::Drain(op) => (op, DRAINS),
         // Nodes that allow `exec` run the command in such an event.
         Rule::Event if is_exec(&message::<FireRequest>(request)?) => (Op::Write, "exec"),
         _ => return Ok(()),

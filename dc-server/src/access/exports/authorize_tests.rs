@@ -413,6 +413,16 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
             "ddddddddd",
         ),
         (
+            "operator.v1.Operator/ListDrains",
+            body(&operator::ListDrainsRequest {}),
+            "ddddddddd",
+        ),
+        (
+            "operator.v1.Operator/SetDrain",
+            body(&operator::SetDrainRequest::default()),
+            "ddddddddd",
+        ),
+        (
             "operator.v1.Operator/TransferLeader",
             body(&operator::TransferLeaderRequest::default()),
             "ddddddddd",

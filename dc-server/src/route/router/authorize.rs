@@ -119,8 +119,18 @@ impl Router {
     /// for no body at all.
     pub(super) fn precheck_exports(&self, method: &Method, from: &str) -> Result<(), Status> {
         let rights = self.exports.watch().borrow().rights(from, &self.datacenter);
-        let rights = rights.behind_tokens(self.acls.is_some());
+        let rights = rights.behind_tokens(self.needs_token(method));
         authorize::precheck(method.path, &rights).inspect_err(|status| not_exported(from, status))
+    }
+
+    /// Whether access control keeps callers without a token from a method. A default policy of
+    /// `allow` grants them the permissions of an operator, though never those on tokens.
+    fn needs_token(&self, method: &Method) -> bool {
+        let is_for_operators = method.path.starts_with("/causeway.operator.");
+        self.acls.as_ref().is_some_and(|acls| {
+            !is_for_operators
+                || acls.settings().default == causeway_proto::access::DefaultPolicy::Deny
+        })
     }
 
     /// Answers a call as far as `exports` and the token allow.
@@ -142,7 +152,7 @@ impl Router {
         loop {
             let mut changes = self.exports.watch();
             let rights = changes.borrow_and_update().rights(from, &self.datacenter);
-            let rights = rights.behind_tokens(self.acls.is_some());
+            let rights = rights.behind_tokens(self.needs_token(call.method));
             let admitted =
                 authorize::authorize(call.method.path, &rights, &call.body, &self.store.state())
                     .inspect_err(|status| not_exported(from, status))?;
