@@ -5,7 +5,8 @@
 //! 1. [`Rules::plan`] applies the `service-resolver` entries to a [`Request`]. It follows redirects
 //!    and chooses the subset, which gives the first [`Target`] and its failover rule.
 //! 2. [`resolve`] chooses between that target and its fallbacks, from their views and from the
-//!    earlier choices that a [`machine::Machine`] remembers.
+//!    earlier choices that a [`machine::Machine`] remembers. Drains, `MinHealthy` and `Shares` can
+//!    divide the lookups between several of them ([`Split`]).
 //! 3. [`Target::select`] returns the target's instances with their weights, and [`Matcher::check`]
 //!    says why another one is left out.
 //!
@@ -17,6 +18,9 @@
 pub mod machine;
 mod matcher;
 mod rules;
+mod split;
+#[cfg(test)]
+mod split_tests;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +33,7 @@ use causeway_proto::catalog::ServiceHealth;
 use self::machine::{Availability, Candidate, Machine};
 pub use self::matcher::{Matcher, Weighted, order_by_weight};
 pub use self::rules::{Fallback, Plan, RuleError, Rules};
+pub use self::split::Split;
 use crate::views::ServiceView;
 
 /// The subset that stands for a service's own instances, whatever its entry says.
@@ -138,6 +143,17 @@ pub struct Snapshot {
     pub is_current: bool,
 }
 
+/// The state of one target.
+#[derive(Debug, Clone)]
+pub struct Assessment {
+    /// The target.
+    pub target: Arc<Target>,
+    /// `None`: its view has no content yet.
+    pub availability: Option<Availability>,
+    /// See [`Plan::strength`].
+    strength: f64,
+}
+
 /// The outcome of [`resolve`].
 #[derive(Debug, Clone)]
 pub struct Resolution {
@@ -145,8 +161,10 @@ pub struct Resolution {
     pub target: Arc<Target>,
     /// Whether that is not the plan's first target.
     pub is_fallback: bool,
-    /// The targets that were considered, the first one first. `None`: its view has no content yet.
-    pub considered: Vec<(Arc<Target>, Option<Availability>)>,
+    /// The division of the lookups. Unless it is empty, it applies in place of `target`.
+    pub split: Split,
+    /// The targets that were considered, the first one first.
+    pub considered: Vec<Assessment>,
     /// When to resolve again even without a change.
     pub wakeup: Option<Instant>,
 }
@@ -162,51 +180,76 @@ pub fn resolve(
     now: Instant,
     mut view: impl FnMut(&Target) -> Option<Snapshot>,
 ) -> Resolution {
-    let mut assess = |target: &Arc<Target>| {
+    let mut assess = |target: Arc<Target>| {
         let datacenter = &target.id.datacenter;
         let mut known = datacenters
             .iter()
             .filter(|known| known.datacenter == *datacenter);
         let is_linked = known.all(|known| known.linked);
-        let availability = view(target).map(|snapshot| {
-            let has_instance = target.select(&snapshot.view).next().is_some();
-            Availability::of(
-                has_instance,
+        let snapshot = view(&target);
+        let strength = snapshot
+            .as_ref()
+            .map_or(0.0, |snapshot| plan.strength(&target, &snapshot.view));
+        let availability = snapshot.map(|snapshot| {
+            match Availability::of(
+                strength > 0.0,
                 snapshot.is_current && is_linked,
                 plan.is_own(datacenter),
-            )
+            ) {
+                Availability::Yes if plan.kept_percent(&target).is_some() => Availability::Drained,
+                availability => availability,
+            }
         });
-        (target.clone(), availability)
+        Assessment {
+            target,
+            availability,
+            strength,
+        }
     };
 
-    let mut considered = vec![assess(&plan.first)];
+    let first = assess(plan.first.clone());
     let mut candidates = vec![Candidate {
         target: None,
-        availability: considered[0].1.unwrap_or(Availability::No),
+        availability: first.availability.unwrap_or(Availability::No),
         cost: 0,
     }];
-    let is_served = machine.current().is_none() && candidates[0].availability == Availability::Yes;
+    let is_served = machine.current().is_none()
+        && first.availability == Some(Availability::Yes)
+        && first.strength >= 1.0
+        && plan.total_shares() == 0.0;
     let limit = if is_served {
         STANDBY_TARGETS
     } else {
         usize::MAX
     };
+    let mut considered = vec![first];
     for Fallback { target, cost } in plan.fallbacks(datacenters).0.into_iter().take(limit) {
-        let (target, availability) = assess(&target);
+        let one = assess(target);
         candidates.push(Candidate {
-            target: Some(target.id.clone()),
-            availability: availability.unwrap_or(Availability::No),
+            target: Some(one.target.id.clone()),
+            availability: one.availability.unwrap_or(Availability::No),
             cost,
         });
-        considered.push((target, availability));
+        considered.push(one);
     }
 
     let wakeup = machine.step(now, plan.hysteresis, plan.is_by_distance(), &candidates);
-    let mut targets = considered.iter().map(|(target, _)| target);
-    let fallback = targets.find(|target| Some(&target.id) == machine.current());
+    let is_current = |one: &Assessment| Some(&one.target.id) == machine.current();
+    let serving = considered.iter().position(is_current).unwrap_or(0);
+    let is_strong = |(_, one): &(_, &Assessment)| {
+        one.availability == Some(Availability::Yes) && one.strength >= 1.0
+    };
+    let strong = candidates
+        .iter()
+        .zip(&considered)
+        .filter(is_strong)
+        .map(|(candidate, _)| candidate);
+    let spill = machine.spill_over(plan.is_by_distance(), strong);
+    let spill = spill.and_then(|spill| candidates.iter().position(|one| one == spill));
     Resolution {
-        target: fallback.unwrap_or(&plan.first).clone(),
-        is_fallback: fallback.is_some(),
+        target: considered[serving].target.clone(),
+        is_fallback: serving > 0,
+        split: Split::of(plan, &considered, serving, spill),
         considered,
         wakeup,
     }

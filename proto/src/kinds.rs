@@ -2,7 +2,14 @@
 
 /// The fields of a `service-resolver` that choose instances. Every agent reads them, whatever its
 /// tokens.
-pub const ROUTING_FIELDS: [&str; 4] = ["DefaultSubset", "Subsets", "Redirect", "Failover"];
+pub const ROUTING_FIELDS: [&str; 6] = [
+    "DefaultSubset",
+    "Subsets",
+    "Redirect",
+    "Failover",
+    "Shares",
+    "LastResort",
+];
 
 /// Configures the failover of a service.
 pub const SERVICE_RESOLVER: &str = "service-resolver";

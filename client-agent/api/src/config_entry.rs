@@ -2,6 +2,7 @@
 //! service mesh are stored unchanged.
 
 pub mod routing;
+pub mod steering;
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,8 @@ fn resolver(f: &Fields<'_>) -> Result<Entry, DecodeError> {
     )?;
 
     let name = f.text("Name")?;
-    let routing = Routing::parse(f)?;
+    let mut routing = Routing::parse(f)?;
+    routing.apply_meta(f)?;
     routing.validate(&name)?;
     let resolver = ServiceResolver {
         connect_timeout: f.text("ConnectTimeout")?,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use causeway_proto::channel::Channel;
 use causeway_proto::config::config_server::{Config, ConfigServer};
-use causeway_proto::config::{ApplyReply, ApplyRequest, EntriesReply, Entry, ListRequest};
+use causeway_proto::config::{ApplyReply, ApplyRequest, Drain, EntriesReply, Entry, ListRequest};
 use causeway_proto::rejection::Reason;
 use causeway_proto::selector::Selector;
 use causeway_proto::services::Services;
@@ -21,8 +21,8 @@ use super::fake::{at, entry, plain, site, stage};
 use super::tracker::MAX_FILTERED_CHOICES;
 use crate::TEST_TIMEOUT;
 use crate::resolver::{Matcher, Place, Request, RuleError};
-use crate::views::Lookup;
 use crate::views::fake::instance;
+use crate::views::{LiveValue, Lookup, ServiceView};
 
 #[tokio::test]
 async fn nothing_defined_stays_here() {
@@ -356,6 +356,7 @@ async fn an_agent_without_servers_uses_its_saved_rules_or_does_not_answer() {
         let failover = Failover::start(
             servers(entries),
             s.views.clone(),
+            "n1",
             Some(file.clone()),
             stop.clone(),
         );
@@ -448,4 +449,36 @@ async fn many_filters_neither_displace_other_lookups_nor_make_their_waiters_spin
     s.set("dc1", 81, "critical");
     tokio::time::timeout(TEST_TIMEOUT, change).await.unwrap();
     assert_eq!(at(&s.decide(filtered(0)).await), "dc2");
+}
+
+#[tokio::test]
+async fn a_drain_moves_a_service_at_once_and_leaves_the_hysteresis_of_others_alone() {
+    let s = stage();
+    let entries = [entry("web", &["dc2", "dc3"], false, "1h")];
+    s.failover.define(&entries);
+    s.set("dc1", 81, "critical");
+    s.until(plain("web"), "dc2").await;
+    s.set("dc1", 81, "passing");
+    let is_healthy = |live: &LiveValue<ServiceView>| {
+        Matcher::default()
+            .select("dc1", &live.value)
+            .next()
+            .is_some()
+    };
+    s.views.wait_for_service("dc1", "web", is_healthy).await;
+
+    let drain = async |datacenter: &str| {
+        let drain = Drain {
+            datacenter: datacenter.into(),
+            ..Drain::default()
+        };
+        s.failover.define_with(&entries, vec![drain]);
+        let selection = s.decide(plain("web")).await;
+        s.failover.check_invariants();
+        at(&selection).to_owned()
+    };
+    assert_eq!(drain("dc3").await, "dc2");
+    assert_eq!(drain("dc2").await, "own");
+    assert_eq!(drain("dc1").await, "dc2");
+    assert_eq!(drain("dc3").await, "own");
 }

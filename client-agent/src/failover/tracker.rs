@@ -24,8 +24,8 @@
 //!
 //! # Invariants
 //!
-//! - The published decision of a choice names the current target of its machine, and waiters have
-//!   been sent its number of changes. `Failover::check_invariants` asserts this in tests.
+//! - The published decision of a choice names the current target of its machine, unless the
+//!   lookups are divided, and waiters have been sent its number of changes. `Failover::check_invariants` asserts this in tests.
 //! - There are at most [`MAX_CHOICES`] choices. A new one displaces the least recently used one;
 //!   if all have waiters, the lookup is decided each time and is not cached.
 //! - A guard's version is read before the target, so a later move always invalidates it.
@@ -61,6 +61,7 @@ mod rules_file;
 mod takeover;
 
 use std::collections::{BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -68,7 +69,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use causeway_proto::channel::Channel;
-use causeway_proto::config::{Entry, Imports};
+use causeway_proto::config::EntriesReply;
 use causeway_util::tasks::Tasks;
 use futures::future::join_all;
 use parking_lot::{Mutex, RwLock};
@@ -81,7 +82,8 @@ use self::clients::Clients;
 pub use self::report::{Explanation, RemoteServices};
 use crate::resolver::machine::Machine;
 use crate::resolver::{
-    self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Target, TargetId,
+    self, KnownDatacenter, Place, Plan, Request, RuleError, Rules, Snapshot, Split, Target,
+    TargetId,
 };
 use crate::views::{LiveValue, Lookup, ServiceView, ViewError, ViewVersion, Views};
 
@@ -144,6 +146,8 @@ pub struct Selection {
     /// A number that changes with the target. It is set if a failover, a redirect or a subset
     /// applies.
     pub change_count: Option<u64>,
+    /// Set if the lookups are divided. `target` is then the one at this agent's point.
+    pub split: Option<Arc<Split>>,
     changes: Option<watch::Receiver<u64>>,
 }
 
@@ -156,6 +160,7 @@ impl Selection {
             change_count: (plan.is_routed && !plan.can_fail_over()).then(|| plan.first_turn()),
             plan,
             guard,
+            split: None,
             changes: None,
         }
     }
@@ -165,6 +170,32 @@ impl Selection {
         let plan = Arc::new(Rules::unknown(own)).plan(request)?;
         let guard = Guard::of(&Arc::new(ViewVersion::new(Instant::now())));
         Ok(Self::first(Arc::new(plan), Some(guard)))
+    }
+
+    /// The first target in place of this one, for a single answer.
+    #[must_use]
+    pub fn back_to_first(&self) -> Self {
+        Self {
+            target: self.plan.first.clone(),
+            is_fallback: false,
+            guard: None,
+            ..self.clone()
+        }
+    }
+
+    /// Draws the target of one DNS answer, if the lookups are divided. Such an answer is not cached.
+    #[must_use]
+    pub fn drawn(mut self) -> Self {
+        if let Some(target) = self
+            .split
+            .as_ref()
+            .and_then(|split| split.at(rand::random()))
+        {
+            self.is_fallback = target.id != self.plan.first.id;
+            self.target = target.clone();
+            self.guard = None;
+        }
+        self
     }
 
     /// Whether the target is another one than the request names by itself.
@@ -184,6 +215,7 @@ impl Selection {
 struct Decision {
     target: Arc<Target>,
     is_fallback: bool,
+    split: Option<Arc<Split>>,
     change_count: u64,
     /// The views and their versions.
     from: Vec<(Arc<ViewVersion>, u64)>,
@@ -224,6 +256,7 @@ impl Choice {
         let undecided = Decision {
             target: plan.first.clone(),
             is_fallback: false,
+            split: None,
             change_count,
             from: Vec::new(),
             inputs_version: None,
@@ -239,6 +272,34 @@ impl Choice {
             changes: watch::Sender::new(change_count),
             prefetched_at: Mutex::new(None),
         }
+    }
+
+    /// The same choice under new rules, if they only change drains that do not concern it. A drain
+    /// elsewhere must not cut its hysteresis short.
+    fn successor(&self, rules: &Arc<Rules>, started: Instant) -> Option<Self> {
+        let is_same = self.plan.has_entries_of(rules);
+        let plan = Arc::new(is_same.then(|| rules.plan(&self.plan.request).ok())??);
+        let machine = self.machine.lock();
+        let decided = self.decided.load();
+        let is_affected =
+            |target: &Arc<Target>| plan.kept_percent(target) != self.plan.kept_percent(target);
+        if is_affected(&plan.first) || is_affected(&decided.target) {
+            return None;
+        }
+
+        let next = Self::new(plan, self.shared.clone(), started);
+        *next.machine.lock() = machine.clone();
+        next.decided.store(Arc::new(Decision {
+            target: decided.target.clone(),
+            is_fallback: decided.is_fallback,
+            split: decided.split.clone(),
+            change_count: next.plan.first_turn(),
+            from: Vec::new(),
+            inputs_version: None,
+            unknown: Vec::new(),
+            wakeup: None,
+        }));
+        Some(next)
     }
 }
 
@@ -274,6 +335,8 @@ struct Inner {
     views: Views,
     channel: Channel,
     own: Arc<str>,
+    /// The agent's node, which decides its point in a [`Split`].
+    node: Arc<str>,
     rules: Arc<ArcSwap<Rules>>,
     /// Sent again whenever the rules change.
     rules_state: watch::Sender<RulesState>,
@@ -314,10 +377,11 @@ impl Failover {
     pub fn start(
         channel: Channel,
         views: Views,
+        node: &str,
         file: Option<PathBuf>,
         stop: CancellationToken,
     ) -> Self {
-        let failover = Self::idle(channel, views, stop);
+        let failover = Self::new(channel, views, node, stop);
         let inner = &failover.0;
         inner.rules.store(Arc::new(Rules::unknown(&inner.own)));
         inner.rules_state.send_replace(RulesState::Awaited);
@@ -331,6 +395,10 @@ impl Failover {
 
     /// Without rules or tasks.
     pub fn idle(channel: Channel, views: Views, stop: CancellationToken) -> Self {
+        Self::new(channel, views, "", stop)
+    }
+
+    fn new(channel: Channel, views: Views, node: &str, stop: CancellationToken) -> Self {
         let started = Instant::now();
         let own: Arc<str> = views.datacenter().into();
         Self(Arc::new(Inner {
@@ -338,6 +406,7 @@ impl Failover {
             channel,
             rules: Arc::new(ArcSwap::from_pointee(Rules::new(&own, &[], None))),
             own,
+            node: node.into(),
             rules_state: watch::Sender::new(RulesState::Loaded),
             datacenters: Arc::default(),
             choices: RwLock::default(),
@@ -518,11 +587,11 @@ impl Failover {
 
     pub(super) fn reevaluate(&self, now: Instant) {
         let inner = &*self.0;
+        // New rules replace only the choices for the agent's own token at once.
+        inner.replace_outdated(&mut inner.choices.write(), now);
         let all: Vec<_> = inner.choices.read().values().cloned().collect();
         for choice in all {
-            // New rules drop only the choices for the agent's own token at once.
-            let is_outdated = !choice.plan.is_of(&inner.rules.load());
-            if is_outdated || choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
+            if choice.view_version.idle_time(now) > CHOICE_IDLE_TIMEOUT {
                 let request = &choice.plan.request;
                 let mut choices = inner.choices.write();
                 if choices
@@ -559,9 +628,8 @@ impl Failover {
             let decision = choice.decided.load();
             let name = &request.service;
             let fallback = decision.is_fallback.then_some(&decision.target.id);
-            assert_eq!(
-                fallback,
-                machine.current(),
+            assert!(
+                decision.split.is_some() || fallback == machine.current(),
                 "the decision for {name} is not its machine's"
             );
             assert_eq!(
@@ -574,8 +642,23 @@ impl Failover {
 
     /// Applies new rules.
     #[cfg(any(test, fuzzing, feature = "testing"))]
-    pub fn define(&self, entries: &[Entry]) {
-        self.0.define(entries, None, RulesState::Loaded);
+    pub fn define(&self, entries: &[causeway_proto::config::Entry]) {
+        self.define_with(entries, Vec::new());
+    }
+
+    /// Applies new rules and drains.
+    #[cfg(any(test, fuzzing, feature = "testing"))]
+    pub fn define_with(
+        &self,
+        entries: &[causeway_proto::config::Entry],
+        drains: Vec<causeway_proto::config::Drain>,
+    ) {
+        let reply = EntriesReply {
+            entries: entries.to_vec(),
+            drains,
+            ..EntriesReply::default()
+        };
+        self.0.define(reply, RulesState::Loaded);
     }
 
     /// Applies the datacenters known to the gateways.
@@ -637,15 +720,30 @@ impl Inner {
             .await
     }
 
+    /// Drops or replaces the choices that hold earlier rules, and invalidates their answers.
+    fn replace_outdated(&self, choices: &mut HashMap<Request, Arc<Choice>>, now: Instant) {
+        let rules = self.rules.load_full();
+        choices.retain(|_, choice| {
+            if choice.plan.is_of(&rules) {
+                return true;
+            }
+            choice.view_version.invalidate();
+            choice.changes.send_modify(|count| *count += 1);
+            let Some(next) = choice.successor(&rules, self.started) else {
+                return false;
+            };
+            next.view_version.touch(now);
+            *choice = Arc::new(next);
+            true
+        });
+    }
+
     /// The choice of a plan, and whether the table has room for it.
     fn choice_for(&self, plan: Arc<Plan>, now: Instant) -> (Arc<Choice>, bool) {
         let request = plan.request.clone();
         let mut choices = self.choices.write();
-        let rules = self.rules.load();
-        if let Some(choice) = choices
-            .get(&request)
-            .filter(|choice| choice.plan.is_of(&rules))
-        {
+        self.replace_outdated(&mut choices, now);
+        if let Some(choice) = choices.get(&request) {
             return (choice.clone(), true);
         }
 
@@ -657,9 +755,7 @@ impl Inner {
         let is_kept = make_room(&mut choices, &request, now);
         if is_kept {
             choice.view_version.touch(now);
-            if let Some(outdated) = choices.insert(request, choice.clone()) {
-                outdated.view_version.invalidate();
-            }
+            choices.insert(request, choice.clone());
             self.chosen.notify_one();
         }
         (choice, is_kept)
@@ -676,7 +772,7 @@ impl Inner {
         let first = content(&plan.first)?;
         if first
             .as_ref()
-            .is_some_and(|live| has_instance(&plan.first, live))
+            .is_some_and(|live| plan.is_served_by_first(&live.value))
         {
             return Some(true);
         }
@@ -702,7 +798,7 @@ impl Inner {
         let first = self
             .live_view(&plan.first, if is_here { deadline } else { soon() })
             .await;
-        if !first.is_ok_and(|live| has_instance(&plan.first, &live)) {
+        if !first.is_ok_and(|live| plan.is_served_by_first(&live.value)) {
             self.query_fallbacks(plan, soon()).await;
         }
     }
@@ -743,6 +839,7 @@ impl Inner {
             plan: choice.plan.clone(),
             guard: Some(guard),
             change_count: Some(decided.change_count),
+            split: decided.split.clone(),
             changes: Some(choice.changes.subscribe()),
         }
     }
@@ -774,26 +871,37 @@ impl Inner {
         );
 
         let last = choice.decided.load_full();
-        let target = resolution.target;
+        let at_point = resolution
+            .split
+            .at(self.point_for(&choice.plan.request.service))
+            .cloned();
+        let split = at_point.is_some().then(|| Arc::new(resolution.split));
+        let target = at_point.unwrap_or(resolution.target);
+        let is_fallback = target.id != choice.plan.first.id;
+        let begins_split = split.is_some() && last.split.is_none();
         let has_moved = last.target.id != target.id;
         let change_count = last.change_count + u64::from(has_moved);
         let unknown = resolution
             .considered
             .into_iter()
-            .filter(|(_, availability)| availability.is_none());
+            .filter(|one| one.availability.is_none());
         choice.decided.store(Arc::new(Decision {
             target: target.clone(),
-            is_fallback: resolution.is_fallback,
+            is_fallback,
+            split,
             change_count,
             from,
             inputs_version: Some(inputs_version),
-            unknown: unknown.map(|(target, _)| target).collect(),
+            unknown: unknown.map(|one| one.target).collect(),
             wakeup: resolution.wakeup,
         }));
 
+        if begins_split {
+            choice.view_version.invalidate();
+        }
         if has_moved {
             self.last_turn.fetch_max(change_count, Ordering::AcqRel);
-            if resolution.is_fallback {
+            if is_fallback {
                 *choice.shared.lock() = Some(target.id.clone());
             }
             choice.view_version.invalidate();
@@ -808,6 +916,13 @@ impl Inner {
             }
             metrics::counter!("causeway_failover_changes").increment(1);
         }
+    }
+
+    /// This agent's point in the split of a service, between 0 and 1.
+    fn point_for(&self, service: &str) -> f64 {
+        let mut hasher = DefaultHasher::new();
+        (&*self.node, service).hash(&mut hasher);
+        f64::from(hasher.finish() as u32) / (f64::from(u32::MAX) + 1.0)
     }
 
     /// Opens the views that the last decision lacked.
@@ -843,10 +958,14 @@ impl Inner {
         }
     }
 
-    fn define(&self, entries: &[Entry], imports: Option<Imports>, state: RulesState) {
+    fn define(&self, reply: EntriesReply, state: RulesState) {
+        let entries = &reply.entries;
         let old = self.rules.load_full();
-        let mut new = Rules::new(&self.own, entries, imports);
-        new.first_turn = old.first_turn;
+        let mut new = Rules::new(&self.own, entries, reply.imports);
+        new.drains = reply.drains;
+        new.drains
+            .sort_by(|a, b| (&a.datacenter, &a.service).cmp(&(&b.datacenter, &b.service)));
+        new.succeed(&old);
         let was_loaded = self.rules_state.borrow().is_loaded();
         if was_loaded && new == *old {
             return;
@@ -871,12 +990,7 @@ impl Inner {
         }
         self.rules.store(Arc::new(new));
 
-        // Choices hold their rules, so all are dropped, and cached answers are invalidated.
-        let old = std::mem::take(&mut *self.choices.write());
-        for choice in old.values() {
-            choice.view_version.invalidate();
-            choice.changes.send_modify(|count| *count += 1);
-        }
+        self.replace_outdated(&mut self.choices.write(), Instant::now());
         self.rules_version.invalidate();
         self.rules_state.send_replace(state);
     }

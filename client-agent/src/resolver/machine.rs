@@ -8,7 +8,7 @@
 //! # The order of candidates
 //!
 //! [`Availability`] counts first: a target that has a suitable instance now goes before one
-//! that had one when it was last reachable. Then comes the first target, and then the
+//! that is drained, and that before one that had an instance when it was last reachable. Then comes the first target, and then the
 //! lowest cost, which is the place in a configured list or the round-trip time. Round-trip times
 //! fluctuate, so one counts as better only if it wins by a tenth and a millisecond. Within that
 //! margin, the target that serves the other lookups of the service wins ([`Machine::share`]).
@@ -22,7 +22,7 @@
 //! |---|---|
 //! | the first step | the best candidate serves |
 //! | the current one has no instance, or is no longer a candidate | the best one takes over at once |
-//! | the current one is `Old`, and another is `Yes` | the best one takes over at once |
+//! | the current one is `Old` or `Drained`, and another is more available | the best one takes over at once |
 //! | no candidate has an instance | the first target serves, and reports that |
 //! | a preferred one is `Yes` | its timer starts |
 //! | it is no longer `Yes`, or no longer preferred | its timer is discarded |
@@ -46,6 +46,7 @@
 //! service from moving its clients back and forth, and never delays the move away from a failure.
 //! The machine itself cannot fail: a target of which nothing is known counts as `No`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -57,6 +58,8 @@ pub enum Availability {
     No,
     /// An instance qualified when the target was last reachable.
     Old,
+    /// An instance qualifies, but an operator has drained the target.
+    Drained,
     /// An instance qualifies.
     Yes,
 }
@@ -86,7 +89,7 @@ pub struct Candidate<T> {
 }
 
 /// The choice for a service, or for one kind of lookup of it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Machine<T> {
     /// The target that serves; `None`: the first.
     current: Option<T>,
@@ -95,6 +98,8 @@ pub struct Machine<T> {
     shared: Option<T>,
     /// Since when preferred targets have been available.
     better_since: BTreeMap<Option<T>, Instant>,
+    /// The last result of [`Machine::spill_over`].
+    spill: Option<Option<T>>,
 }
 
 /// Whether `a` is preferred to `b`. Round trip times must differ by a tenth and a millisecond, so
@@ -117,6 +122,7 @@ impl<T> Default for Machine<T> {
             has_decided: false,
             shared: None,
             better_since: BTreeMap::new(),
+            spill: None,
         }
     }
 }
@@ -143,13 +149,7 @@ impl<T: Clone + Ord + Debug> Machine<T> {
         measured: bool,
         candidates: &[Candidate<T>],
     ) -> Option<Instant> {
-        let order = |c: &&Candidate<T>| {
-            (
-                c.availability != Availability::Yes,
-                c.target.is_some(),
-                c.cost,
-            )
-        };
+        let order = |c: &&Candidate<T>| (Reverse(c.availability), c.target.is_some(), c.cost);
         let best = candidates
             .iter()
             .filter(|c| c.availability != Availability::No)
@@ -168,15 +168,8 @@ impl<T: Clone + Ord + Debug> Machine<T> {
         let current = candidates.iter().find(|c| c.target == self.current);
         let stays = match current {
             _ if !self.has_decided => None,
-            // Current data wins over old data. Old data of the current target is used only if
-            // there is nothing better.
-            Some(c)
-                if c.availability == Availability::Yes
-                    || (c.availability == Availability::Old
-                        && best.is_none_or(|b| b.availability == Availability::Old)) =>
-            {
-                Some(c)
-            }
+            // A drained target, or old data, is used only if there is nothing better.
+            Some(c) if best.is_some_and(|best| best.availability == c.availability) => Some(c),
             _ => None,
         };
 
@@ -200,6 +193,29 @@ impl<T: Clone + Ord + Debug> Machine<T> {
         }
 
         wakeup
+    }
+
+    /// Chooses the candidate that takes the lookups which a weak target passes on. The last one stays
+    /// until another is clearly better.
+    pub fn spill_over<'a>(
+        &mut self,
+        measured: bool,
+        strong: impl Iterator<Item = &'a Candidate<T>> + Clone,
+    ) -> Option<&'a Candidate<T>>
+    where
+        T: 'a,
+    {
+        let best = strong
+            .clone()
+            .min_by_key(|c| (c.target.is_some(), c.cost))?;
+        let last = strong
+            .into_iter()
+            .find(|c| Some(&c.target) == self.spill.as_ref());
+        let chosen = last
+            .filter(|last| !is_better(best, last, measured))
+            .unwrap_or(best);
+        self.spill = Some(chosen.target.clone());
+        Some(chosen)
     }
 
     /// Records since when preferred targets have been available. Returns when the first one may

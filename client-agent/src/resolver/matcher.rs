@@ -28,11 +28,12 @@ pub struct Matcher {
     /// One for each of the selector's filters.
     filters: Vec<Arc<Filter>>,
     catalog_filter: Option<Arc<Filter>>,
+    is_last_resort: bool,
 }
 
 impl PartialEq for Matcher {
     fn eq(&self, other: &Self) -> bool {
-        self.selector == other.selector
+        self.selector == other.selector && self.is_last_resort == other.is_last_resort
     }
 }
 
@@ -66,6 +67,7 @@ impl Matcher {
             catalog_filter: catalog_filter
                 .map(|text| compile(text, &SERVICE_NODE))
                 .transpose()?,
+            is_last_resort: false,
             selector,
         })
     }
@@ -97,6 +99,15 @@ impl Matcher {
     pub fn with_only_passing(mut self, only_passing: bool) -> Self {
         self.selector.only_passing |= only_passing;
         self
+    }
+
+    /// Accepts failing instances as well, except for those in maintenance.
+    #[must_use]
+    pub fn as_last_resort(&self) -> Self {
+        Self {
+            is_last_resort: true,
+            ..self.clone()
+        }
     }
 
     /// Adds the filters and the health rule of a subset.
@@ -147,7 +158,13 @@ impl Matcher {
     ) -> Result<u16, Exclusion<'a>> {
         self.check_scope(datacenter, instance)?;
         let service = instance.service.as_ref().ok_or(Exclusion::Incomplete)?;
-        self.selector.check_health(service, &instance.checks)
+        let is_maintenance =
+            |id: &str| id == "_node_maintenance" || id.starts_with("_service_maintenance:");
+        let checks = instance
+            .checks
+            .iter()
+            .filter(|check| !self.is_last_resort || is_maintenance(&check.id));
+        self.selector.check_health(service, checks)
     }
 
     /// The instances of a view that satisfy every condition, in the order of the view.

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_api::config_entry::routing::{ANY_SUBSET, FailoverRule, Reference, Routing};
-use causeway_proto::config::{Entry, Imports};
+use causeway_proto::config::{Drain, Entry, Imports};
+use causeway_proto::drain::kept_percent;
 use causeway_proto::imports::is_imported;
 use causeway_proto::kinds::SERVICE_RESOLVER;
 use causeway_proto::selector::Selector;
 use causeway_util::duration;
 
 use super::{KnownDatacenter, Matcher, Place, Request, Target, TargetId, UNRESOLVED};
+use crate::views::ServiceView;
 
 /// Default time for which a preferred target must be healthy before it answers again.
 const DEFAULT_HYSTERESIS: Duration = Duration::from_secs(10);
@@ -116,6 +118,10 @@ pub struct Rules {
     /// By the name of the entry, in lower case.
     by_name: HashMap<Box<str>, Result<Rule, RuleError>>,
     imports: Option<Imports>,
+    /// The drains that are in effect. Their times do not count.
+    pub drains: Vec<Drain>,
+    /// Rises when the entries or the imports change.
+    entries_version: u64,
     /// The turn at which lookups start under these rules. A turn numbers a period in which one
     /// target answers a lookup, and later rules start at a higher one.
     pub first_turn: u64,
@@ -143,7 +149,10 @@ pub struct Plan {
     pub hysteresis: Duration,
     /// Whether a redirect or a subset applies.
     pub is_routed: bool,
+    has_last_resort: bool,
     failover: Option<FailoverRule>,
+    /// The parts of the lookups that datacenters get; empty: the first target gets all.
+    shares: BTreeMap<String, u32>,
     rules: Arc<Rules>,
 }
 
@@ -185,6 +194,8 @@ impl Rules {
             own: own.into(),
             by_name: by_name.collect(),
             imports,
+            drains: Vec::new(),
+            entries_version: 0,
             first_turn: 0,
         }
     }
@@ -192,6 +203,14 @@ impl Rules {
     /// The rules of an agent that has not read any yet: no other datacenter may answer.
     pub fn unknown(own: &str) -> Self {
         Self::new(own, &[], Some(Imports::default()))
+    }
+
+    /// Makes these rules the successors of `old`, after which they are equal unless they differ in
+    /// content.
+    pub fn succeed(&mut self, old: &Self) {
+        let has_changed = self.by_name != old.by_name || self.imports != old.imports;
+        self.entries_version = old.entries_version + u64::from(has_changed);
+        self.first_turn = old.first_turn;
     }
 
     fn find(&self, service: &str) -> Result<Option<&Rule>, RuleError> {
@@ -207,8 +226,11 @@ impl Rules {
     }
 
     fn leading_elsewhere(&self) -> impl Iterator<Item = &str> {
-        let leads =
-            |rule: &Rule| rule.routing.redirect.is_some() || !rule.routing.failover.is_empty();
+        let leads = |rule: &Rule| {
+            rule.routing.redirect.is_some()
+                || !rule.routing.failover.is_empty()
+                || !rule.routing.shares.is_empty()
+        };
         let rules = self
             .by_name
             .iter()
@@ -395,6 +417,15 @@ impl Rules {
             }
         };
 
+        let routing = last.map(|rule| &rule.routing);
+        let mut shares = routing
+            .filter(|_| request.place == Place::Default)
+            .map(|routing| routing.shares.clone())
+            .unwrap_or_default();
+        shares.retain(|_, share| *share > 0);
+        // A failed instance may still have the tag of a role that it has lost.
+        let has_last_resort = routing.is_some_and(|routing| routing.last_resort)
+            && !target.matcher.selector().is_narrow();
         let is_routed = is_redirected || !target.id.subset.is_empty();
         Ok(Plan {
             request: request.clone(),
@@ -402,7 +433,9 @@ impl Rules {
             entries: rules.iter().map(|rule| rule.name.clone()).collect(),
             hysteresis,
             is_routed,
-            failover,
+            has_last_resort,
+            failover: failover.or_else(|| (!shares.is_empty()).then(FailoverRule::default)),
+            shares,
             rules: self.clone(),
         })
     }
@@ -412,6 +445,63 @@ impl Plan {
     /// Whether another target may take over from the first.
     pub fn can_fail_over(&self) -> bool {
         self.failover.is_some()
+    }
+
+    /// The percentage of the lookups that a drain leaves to a target; `None`: it is not drained.
+    pub fn kept_percent(&self, target: &Target) -> Option<u32> {
+        let TargetId {
+            datacenter,
+            service,
+            ..
+        } = &target.id;
+        kept_percent(&self.rules.drains, datacenter, service).filter(|_| self.can_fail_over())
+    }
+
+    /// The number that `Shares` gives a target. Other services and subsets have none.
+    pub(super) fn share_of(&self, target: &Target) -> u32 {
+        let (id, first) = (&target.id, &self.first.id);
+        let is_same = id.service == first.service && id.subset == first.subset;
+        self.shares
+            .get(&*id.datacenter)
+            .filter(|_| is_same)
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// The sum of `Shares`.
+    pub(super) fn total_shares(&self) -> f64 {
+        self.shares.values().copied().map(f64::from).sum()
+    }
+
+    /// The part of its lookups that a target takes with the instances of a view, from 0 to 1.
+    pub fn strength(&self, target: &Target, view: &ServiceView) -> f64 {
+        let mut healthy = target.select(view);
+        let Some(min_healthy) = self.failover.as_ref().and_then(|rule| rule.min_healthy) else {
+            return if healthy.next().is_some() { 1.0 } else { 0.0 };
+        };
+        let registered = view.instances.iter().filter(|instance| {
+            target
+                .matcher
+                .check_scope(&target.id.datacenter, instance)
+                .is_ok()
+        });
+        min_healthy.strength(healthy.count(), registered.count())
+    }
+
+    /// The conditions for a DNS answer in place of the target's, if `LastResort` applies. It does not
+    /// for other datacenters, whose gateways connect to healthy instances only.
+    pub fn last_resort(&self, target: &Target, view: &ServiceView) -> Option<Matcher> {
+        let applies = self.has_last_resort
+            && self.is_own(&target.id.datacenter)
+            && target.select(view).next().is_none();
+        applies.then(|| target.matcher.as_last_resort())
+    }
+
+    /// Whether the first target takes all lookups with this view, so that no other view matters.
+    pub fn is_served_by_first(&self, view: &ServiceView) -> bool {
+        self.shares.is_empty()
+            && self.kept_percent(&self.first).is_none()
+            && self.strength(&self.first, view) >= 1.0
     }
 
     /// Whether the round-trip time orders the fallbacks.
@@ -441,6 +531,11 @@ impl Plan {
         self.rules.first_turn
     }
 
+    /// Whether it was made from rules that differ from these in their drains at most.
+    pub fn has_entries_of(&self, rules: &Rules) -> bool {
+        self.rules.entries_version == rules.entries_version
+    }
+
     /// Whether it was made from these very rules.
     pub fn is_of(&self, rules: &Arc<Rules>) -> bool {
         Arc::ptr_eq(&self.rules, rules)
@@ -464,6 +559,12 @@ impl Plan {
             });
             references.extend(everywhere.filter(|_| rule.nearest));
         }
+
+        let with_share = self.shares.keys().map(|name| Reference {
+            datacenter: name.clone(),
+            ..Reference::default()
+        });
+        references.extend(with_share);
 
         let from = TargetId {
             subset: self.first.named_subset.clone(),
@@ -492,9 +593,12 @@ impl Plan {
         let mut fallbacks: Vec<Fallback> = Vec::new();
         let mut errors = Vec::new();
         for ((id, is_pinned), cost) in named {
-            if fallbacks.len() == MAX_FALLBACKS {
-                errors.push(RuleError::TooManyTargets);
-                break;
+            // Datacenters with a share are always followed.
+            if fallbacks.len() >= MAX_FALLBACKS && !self.shares.contains_key(&*id.datacenter) {
+                if !errors.contains(&RuleError::TooManyTargets) {
+                    errors.push(RuleError::TooManyTargets);
+                }
+                continue;
             }
             let is_new = |target: &Target| {
                 target.id != self.first.id

@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::known;
+use super::steering::{FromMeta, MinHealthy, parse_shares};
 use crate::decode::{DecodeError, Fields};
 use crate::filter_fields::SERVICE_HEALTH;
 
@@ -42,6 +43,12 @@ pub struct Routing {
     /// The failover rules, by subset or [`ANY_SUBSET`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failover: BTreeMap<String, FailoverRule>,
+    /// The parts of the lookups that datacenters get, by their names in lower case.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub shares: BTreeMap<String, u32>,
+    /// Whether DNS returns failing instances if there is no healthy one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub last_resort: bool,
 }
 
 /// A named part of a service's instances.
@@ -90,6 +97,9 @@ pub struct FailoverRule {
     /// Whether the round-trip time decides the order. Without a list, all datacenters count.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nearest: bool,
+    /// Below this, a target passes a part of its lookups on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_healthy: Option<MinHealthy>,
     /// A setting for Consul's proxies, which is only stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<Value>,
@@ -208,10 +218,17 @@ impl FailoverRule {
     fn parse(fields: &Fields<'_>) -> Result<Self, DecodeError> {
         let targets = fields.list("Targets")?.iter().map(Reference::parse_target);
         Ok(Self {
-            default: Reference::parse(fields, &["Datacenters", "Nearest", "Targets", "Policy"])?,
+            default: Reference::parse(
+                fields,
+                &["Datacenters", "Nearest", "Targets", "MinHealthy", "Policy"],
+            )?,
             datacenters: fields.texts("Datacenters")?,
             targets: targets.collect::<Result<_, _>>()?,
             nearest: fields.flag("Nearest")?,
+            min_healthy: fields
+                .get("MinHealthy")
+                .map(MinHealthy::parse)
+                .transpose()?,
             policy: fields.get("Policy").cloned(),
         })
     }
@@ -248,7 +265,28 @@ impl Routing {
                 .map(Reference::parse_target)
                 .transpose()?,
             failover: blocks(entry, "Failover", FailoverRule::parse)?,
+            shares: parse_shares(entry)?,
+            last_resort: entry.flag("LastResort")?,
         })
+    }
+
+    /// Applies the keys of `Meta` that stand for fields. They win over the fields, which a client may
+    /// have read from the previous version of the entry.
+    pub(super) fn apply_meta(&mut self, entry: &Fields<'_>) -> Result<(), DecodeError> {
+        let meta = FromMeta::parse(entry)?;
+        if meta.min_healthy.is_some() && self.failover.is_empty() {
+            return Err(DecodeError(
+                "Meta: causeway-min-healthy needs a Failover".to_owned(),
+            ));
+        }
+        for rule in self.failover.values_mut() {
+            rule.min_healthy = meta.min_healthy.or(rule.min_healthy);
+        }
+        if let Some(shares) = meta.shares {
+            self.shares = shares;
+        }
+        self.last_resort = meta.last_resort.unwrap_or(self.last_resort);
+        Ok(())
     }
 
     /// The routing of a stored entry. It fails for one that a later release wrote with new fields.
@@ -375,6 +413,7 @@ impl Routing {
             subset == ANY_SUBSET
                 && rule.default == Reference::default()
                 && rule.targets.is_empty()
+                && rule.min_healthy.is_none()
                 && rule.policy.is_none()
         };
         if self.failover.iter().all(is_typed) {

@@ -61,7 +61,9 @@ impl ServiceName<'_> {
     ) -> Result<Option<Selection>, RuleError> {
         match failover {
             Some(failover) if failover.awaits_rules() => Ok(None),
-            Some(failover) => failover.cached_selection(&self.request(setup, Some(failover)), now),
+            Some(failover) => Ok(failover
+                .cached_selection(&self.request(setup, Some(failover)), now)?
+                .map(Selection::drawn)),
             None => Selection::without_rules(&setup.config.datacenter, &self.request(setup, None))
                 .map(Some),
         }
@@ -83,6 +85,7 @@ impl ServiceName<'_> {
         failover
             .decide(&self.request(setup, Some(failover)), deadline)
             .await
+            .map(Selection::drawn)
     }
 }
 

@@ -187,9 +187,10 @@ fn service(
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> ImmediateReply {
+    let last_resort = selection.plan.last_resort(&selection.target, &live.value);
     let of = ServiceLookup {
         name: &selection.plan.request.service,
-        matcher: &selection.target.matcher,
+        matcher: last_resort.as_ref().unwrap_or(&selection.target.matcher),
         addressing,
         dc: &selection.target.id.datacenter,
         reports_datacenter: selection.change_count.is_some(),
@@ -202,6 +203,18 @@ fn service(
             answer::service(setup, context, of, view, first, rng),
         )
     })
+}
+
+/// The first target, if it is healthy and this machine has no address for the chosen one. A drain or
+/// a share must not take a working name away.
+fn instead(views: &Views, selection: &Selection, addressing: &Addressing) -> Option<Selection> {
+    if !selection.is_fallback || matches!(addressing, Addressing::Direct | Addressing::Virtual(_)) {
+        return None;
+    }
+    let first = &selection.plan.first;
+    let live = in_memory(views.cached_service(&first.id.datacenter, &first.id.service))?.ok()?;
+    first.select(&live.value).next()?;
+    Some(selection.back_to_first())
 }
 
 /// Makes the reply for a service from memory; `None`: the query must wait.
@@ -222,6 +235,9 @@ fn cached_service(
     let remote = Remote::service(setup, context, &selection, &live, now);
     let version = remote.as_ref().map(Remote::version);
     let addressing = remote.map_or(Some(Addressing::Direct), |remote| remote.cached())?;
+    if let Some(selection) = instead(views, &selection, &addressing) {
+        return cached_service(setup, views, selection, context, now, first, rng);
+    }
 
     let mut ready = service(
         setup,
@@ -499,6 +515,20 @@ async fn resolve_step(
                 };
             let remote = Remote::service(setup, context, &selection, &live, clock());
             let addressing = Remote::decide(remote, deadline).await;
+            let from_first = instead(views, &selection, &addressing).and_then(|selection| {
+                cached_service(
+                    setup,
+                    views,
+                    selection,
+                    context,
+                    clock(),
+                    None,
+                    &mut rng(context, clock()),
+                )
+            });
+            if let Some(ready) = from_first {
+                return ready.reply;
+            }
             service(
                 setup,
                 context,

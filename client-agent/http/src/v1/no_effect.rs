@@ -4,6 +4,7 @@
 //! The notice is a header, since clients parse the body. Commands print it as a warning.
 
 use causeway_api::config_entry::routing::Routing;
+use causeway_api::config_entry::steering::META_KEYS;
 use causeway_api::decode::Fields;
 use causeway_proto::config::Entry;
 use causeway_proto::kinds;
@@ -69,6 +70,22 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
     if rules.any(|rule| rule.policy.as_ref().is_some_and(is_set)) {
         unused.push("Failover.Policy");
     }
+    let keys = stored
+        .get("Meta")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flat_map(Map::keys);
+    let unknown: Vec<&str> = keys
+        .map(String::as_str)
+        .filter(|key| key.starts_with("causeway-") && !META_KEYS.contains(key))
+        .collect();
+    let mut notices = vec![listed(
+        &unknown,
+        &format!(
+            "the keys of Meta that set fields are {}",
+            META_KEYS.join(", ")
+        ),
+    )];
     if routing.redirect.is_some_and(|to| to.leaves(&entry.name)) && entry.name != "*" {
         let resolver = entry.resolver.clone().unwrap_or_default();
         let replaced = [
@@ -77,6 +94,8 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
             "Subsets",
             "OnlyPassing",
             "Hysteresis",
+            "Shares",
+            "LastResort",
         ]
         .into_iter();
         let is_given = [
@@ -85,6 +104,8 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
             !routing.subsets.is_empty(),
             resolver.only_passing,
             !resolver.hysteresis.is_empty(),
+            !routing.shares.is_empty(),
+            routing.last_resort,
         ];
         let replaced: Vec<&str> = replaced
             .zip(is_given)
@@ -92,13 +113,11 @@ pub(super) fn of_config_entry(entry: &Entry) -> Option<String> {
             .map(|(name, _)| name)
             .collect();
         let reason = "the entry of the service in Redirect applies instead";
-        let notices: Vec<String> = [listed(&replaced, reason), listed(&unused, NO_MESH)]
-            .into_iter()
-            .flatten()
-            .collect();
-        return (!notices.is_empty()).then(|| notices.join("; "));
+        notices.push(listed(&replaced, reason));
     }
-    listed(&unused, NO_MESH)
+    notices.push(listed(&unused, NO_MESH));
+    let notices: Vec<String> = notices.into_iter().flatten().collect();
+    (!notices.is_empty()).then(|| notices.join("; "))
 }
 
 /// The notice for the definition of a service.

@@ -87,6 +87,7 @@ impl Inner {
             views: self.views.for_token(token, stop.clone()),
             channel: self.channel.clone(),
             own: Arc::clone(&self.own),
+            node: Arc::clone(&self.node),
             rules: Arc::clone(&self.rules),
             rules_state: self.rules_state.clone(),
             datacenters: Arc::clone(&self.datacenters),

@@ -1,14 +1,15 @@
-//! Follows the failover rules and imports at the servers, and logs when that fails.
+//! Follows the failover rules, imports and drains at the servers, and logs when that fails.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use causeway_proto::config::config_client::ConfigClient;
 use causeway_proto::config::{EntriesReply, KnownImports, ListRequest};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_util::backoff;
+use causeway_util::clock::unix_ms;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -29,25 +30,52 @@ const SAVED_RULES_DELAY: Duration = Duration::from_millis(500);
 impl Inner {
     /// Follows the rules until the agent stops. `file` keeps them across restarts.
     pub(super) async fn follow_rules(self: Arc<Self>, file: Option<PathBuf>) {
-        let (latest, to_save) = watch::channel(None);
-        let use_file = async {
-            let Some(file) = file else { return };
-            tokio::join!(
-                self.restore_rules(&file),
-                rules_file::keep_current(file.clone(), to_save)
-            );
+        let (latest, to_apply) = watch::channel(None);
+        let save = async {
+            if let Some(file) = &file {
+                rules_file::keep_current(file.clone(), latest.subscribe()).await;
+            }
         };
+        let apply = self.apply_rules(to_apply, file.as_deref());
         self.stop
-            .run_until_cancelled(async { tokio::join!(self.read_rules(&latest), use_file) })
+            .run_until_cancelled(async { tokio::join!(self.read_rules(&latest), apply, save) })
             .await;
     }
 
-    /// Applies the saved rules if the servers do not send the current ones soon.
-    async fn restore_rules(&self, file: &Path) {
-        let (saved, ()) = tokio::join!(rules_file::read(file), sleep(SAVED_RULES_DELAY));
-        let is_loaded = self.rules_state.borrow().is_loaded();
-        if let Some(saved) = saved.filter(|_| !is_loaded) {
-            self.define(&saved.entries, saved.imports, RulesState::Saved);
+    /// Applies the rules whenever they change or a drain ends, which needs no server. Until the
+    /// servers have sent any, those in `file` apply.
+    async fn apply_rules(
+        &self,
+        mut latest: watch::Receiver<Option<EntriesReply>>,
+        file: Option<&Path>,
+    ) {
+        let _ = timeout(SAVED_RULES_DELAY, latest.changed()).await;
+        let saved = match file {
+            Some(file) if latest.borrow().is_none() => rules_file::read(file).await,
+            _ => None,
+        };
+
+        loop {
+            let loaded = latest.borrow_and_update().clone();
+            let state = if loaded.is_some() {
+                RulesState::Loaded
+            } else {
+                RulesState::Saved
+            };
+            let mut until_next_end = Duration::MAX;
+            if let Some(mut reply) = loaded.or_else(|| saved.clone()) {
+                let now_ms = unix_ms(SystemTime::now());
+                reply.drains.retain(|drain| drain.until_ms > now_ms);
+                // Without their times, the same drains are equal in every response.
+                for drain in &mut reply.drains {
+                    let left = Duration::from_millis(std::mem::take(&mut drain.until_ms) - now_ms);
+                    until_next_end = until_next_end.min(left);
+                }
+                self.define(reply, state);
+            }
+            if let Ok(Err(_)) = timeout(until_next_end, latest.changed()).await {
+                return;
+            }
         }
     }
 
@@ -67,7 +95,7 @@ impl Inner {
                 RULES_QUERY_WAIT
             };
             match self.list(min_index, wait, &known).await {
-                Ok((reply, answer)) => {
+                Ok((mut reply, answer)) => {
                     if std::mem::take(&mut is_logged) {
                         tracing::info!("the failover rules can be read again");
                     }
@@ -80,7 +108,11 @@ impl Inner {
                     failures = 0;
                     failing_since = None;
                     known.imports.clone_from(&reply.imports);
-                    self.define(&reply.entries, reply.imports.clone(), RulesState::Loaded);
+                    let now_ms = unix_ms(SystemTime::now());
+                    for drain in &mut reply.drains {
+                        drain.until_ms =
+                            now_ms.saturating_add(std::mem::take(&mut drain.remaining_ms));
+                    }
                     // The source has an age, which differs in every response.
                     let rules = Some(EntriesReply {
                         source: None,

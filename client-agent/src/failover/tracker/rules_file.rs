@@ -1,7 +1,8 @@
 //! Saves the rules in the data directory. An agent that starts without its servers answers from
 //! saved views, and must apply the same subsets and redirects to them as before.
 //!
-//! The file holds the servers' last `EntriesReply`, encoded as protobuf.
+//! The file holds the servers' last `EntriesReply`, encoded as protobuf. Its drains end by the
+//! agent's own clock.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -158,6 +158,26 @@ fn describe_rules(
         }
         Place::Default => "It does not fail over.".to_owned(),
     });
+
+    for (target, _) in &explanation.targets {
+        let kept = plan.kept_percent(target);
+        rules.extend(kept.map(|kept| {
+            format!(
+                "{} is drained, and keeps {kept}% of its lookups.",
+                target.id
+            )
+        }));
+    }
+    if let Some(split) = &explanation.selection.split {
+        let parts = split
+            .parts()
+            .iter()
+            .map(|(target, part)| format!("{:.0}% to {}", part * 100.0, target.id));
+        let parts = parts.collect::<Vec<_>>().join(", ");
+        rules.push(format!(
+            "DNS divides the lookups: {parts}. The marked target answers this agent's HTTP API."
+        ));
+    }
     rules
 }
 
@@ -183,7 +203,7 @@ fn describe_targets(
             service: target.id.service.to_string(),
             subset: target.id.subset.to_string(),
             chosen,
-            reason: reason(target, view, chosen, is_after_chosen),
+            reason: reason(&explanation.selection, target, view, is_after_chosen),
             age_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             instances: visible
                 .into_iter()
@@ -197,15 +217,16 @@ fn describe_targets(
 }
 
 fn reason(
+    selection: &Selection,
     target: &Target,
     view: &Result<LiveValue<ServiceView>, ViewError>,
-    chosen: bool,
     is_after_chosen: bool,
 ) -> String {
     let live = match view {
         Ok(live) => live,
         Err(error) => return format!("its instances are not known: {error}"),
     };
+    let chosen = target.id == selection.target.id;
     let count = target.select(&live.value).count();
     let all = live.value.instances.len();
     let found = format!("{count} of {all} instances qualify");
@@ -217,6 +238,8 @@ fn reason(
             format!("{found}; its servers cannot be reached, and nothing better is known")
         }
         _ if !live.up => format!("{found}, but its servers cannot be reached"),
+        _ if selection.plan.kept_percent(target).is_some() => format!("{found}, but it is drained"),
+        _ if selection.split.is_some() => found,
         _ if is_after_chosen => format!("{found}; it stands by"),
         _ => format!(
             "{found}; it takes over once it has been healthy and clearly better for the hysteresis"
@@ -282,8 +305,15 @@ async fn add_addresses(
     (now, deadline): (Instant, Instant),
 ) {
     let target = &selection.target;
-    let selected: Vec<&ServiceHealth> = target
-        .select(&live.value)
+    let last_resort = selection.plan.last_resort(target, &live.value);
+    if last_resort.is_some() {
+        resolution
+            .rules
+            .push("No instance is healthy, so DNS returns failing ones (LastResort).".to_owned());
+    }
+    let matcher = last_resort.as_ref().unwrap_or(&target.matcher);
+    let selected: Vec<&ServiceHealth> = matcher
+        .select(&target.id.datacenter, &live.value)
         .map(|one| &**one.instance)
         .collect();
     if selected.is_empty() {
