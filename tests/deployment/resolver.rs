@@ -6,6 +6,7 @@ mod neighbours;
 mod patroni;
 mod rules;
 mod sockets;
+mod steering;
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -3,10 +3,12 @@
 mod access;
 pub(crate) mod create;
 mod directory;
+pub(crate) mod drain;
 pub(crate) mod exports;
 pub(crate) mod join;
 pub mod links;
 pub(crate) mod rotate;
+pub(crate) mod what_if;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

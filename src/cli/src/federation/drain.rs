@@ -1,0 +1,249 @@
+//! `federation drain`: tells every datacenter to avoid one of them for a while.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use causeway_api::documents::operator::Drain;
+use causeway_proto::drain::MAX_DURATION;
+use causeway_util::{duration, percent};
+use futures::StreamExt;
+use serde_json::{Value, json};
+
+use crate::args::printable::cell;
+use crate::args::{Command, Input, Rest, columns, fail, flag, print_out};
+use crate::client::{self, Answer, Api, ApiError};
+
+const PATH: &str = "/v1/operator/drain";
+const DEFAULT_DURATION_NS: i64 = 3600 * 1_000_000_000;
+/// Maximum number of datacenters that are asked at the same time.
+const MAX_PARALLEL: usize = 64;
+
+/// The command.
+pub static DRAIN: Command = Command {
+    name: "federation drain",
+    operands: "[DATACENTER]",
+    rest: Rest::Flags,
+    about: "Move lookups away from a datacenter for a while, or list the drains",
+    more: "Every service that can fail over is answered from elsewhere, if it has a healthy instance there. Names that spell out the\n\
+           datacenter, and open connections, stay. The command writes to each datacenter, and needs operator:write there. Without\n\
+           a datacenter it lists the drains. Exit code 2 if only some datacenters answered; repeat the command for the others.",
+    flags: &[
+        flag(
+            "for",
+            "duration",
+            "End the drain after this time, 72h at most. Default: 1h.",
+        ),
+        flag("reason", "TEXT", "Show this text with the drain."),
+        flag("service", "NAME", "Drain only this service."),
+        flag(
+            "keep",
+            "PERCENT",
+            "Leave this part of the lookups there, such as 10%.",
+        ),
+        flag("undo", "", "End the drain now."),
+    ],
+    http: true,
+    run,
+};
+
+/// A change that is sent to every datacenter.
+struct Order {
+    method: &'static str,
+    params: String,
+    body: String,
+    /// The result in words, for a datacenter that responds with `true`.
+    result: String,
+}
+
+impl Order {
+    fn of(input: &Input, drained: &str) -> Result<Self, String> {
+        let service = input.value("service");
+        if matches!(service, Some("" | "*")) {
+            return Err("-service needs a name; leave it out to drain all services".to_owned());
+        }
+        let subject = service.map_or(drained.to_owned(), |name| format!("{name} in {drained}"));
+        if input.bool("undo") {
+            refuse_flags(input, &["for", "reason", "keep"], "with -undo")?;
+            let service = percent::encode(service.unwrap_or_default(), false);
+            return Ok(Self {
+                method: "DELETE",
+                params: format!(
+                    "&drained={}&service={service}",
+                    percent::encode(drained, false)
+                ),
+                body: String::new(),
+                result: format!("uses {subject} again"),
+            });
+        }
+
+        let time =
+            u64::try_from(input.duration("for", DEFAULT_DURATION_NS)?).map(Duration::from_nanos);
+        let time = time
+            .ok()
+            .filter(|time| (Duration::from_secs(1)..=MAX_DURATION).contains(time))
+            .map(duration::format)
+            .ok_or("-for must be between 1s and 72h")?;
+        let keep = input.value("keep").unwrap_or("0").trim_end_matches('%');
+        let keep = keep.parse::<u32>().ok().filter(|keep| *keep < 100);
+        let keep = keep.ok_or("-keep must be a whole percentage below 100, such as 10%")?;
+        let body = json!({
+            "Datacenter": drained, "Service": service, "Reason": input.value("reason"), "KeepPercent": keep, "Duration": time,
+        });
+        Ok(Self {
+            method: "PUT",
+            params: String::new(),
+            body: body.to_string(),
+            result: format!("avoids {subject} for {time}"),
+        })
+    }
+}
+
+fn refuse_flags(input: &Input, names: &[&str], when: &str) -> Result<(), String> {
+    match names.iter().find(|name| input.value(name).is_some()) {
+        Some(name) => Err(format!("-{name} has no meaning {when}")),
+        None => Ok(()),
+    }
+}
+
+/// Sends a request to all datacenters at once, so that an unreachable one delays no other. Returns
+/// the exit code.
+fn ask_all(
+    api: &Api,
+    datacenters: &[String],
+    (method, params, body): (&str, &str, &str),
+    mut take: impl FnMut(&str, Answer) -> Result<(), ApiError>,
+) -> ExitCode {
+    let requests = datacenters.iter().map(|datacenter| async move {
+        let path = format!("{PATH}?dc={}{params}", percent::encode(datacenter, false));
+        (
+            datacenter,
+            api.request_async(method, &path, body.to_owned()).await,
+        )
+    });
+    let mut answers = futures::stream::iter(requests).buffer_unordered(MAX_PARALLEL);
+
+    let mut failures = 0;
+    api.block_on(async {
+        while let Some((datacenter, answer)) = answers.next().await {
+            if let Err(error) = answer.and_then(|answer| take(datacenter, answer)) {
+                failures += 1;
+                eprintln!("{}", cell(&format!("{datacenter}: failed: {error}")));
+            }
+        }
+    });
+    match failures {
+        0 => ExitCode::SUCCESS,
+        _ if failures == datacenters.len() => ExitCode::FAILURE,
+        _ => {
+            eprintln!(
+                "{failures} of {} datacenters failed; repeat the command once they answer",
+                datacenters.len()
+            );
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// The drain is written all the same: a rule may follow, and prepared queries need none.
+fn warn_without_rule(api: &Api, service: &str) {
+    let Ok(entries) = api.read::<Vec<Value>>("/v1/config/service-resolver?stale") else {
+        return;
+    };
+    let mut names = entries.iter().filter_map(|entry| entry["Name"].as_str());
+    if !names.any(|name| name == "*" || name.eq_ignore_ascii_case(service)) {
+        eprintln!(
+            "Warning: the token sees no service-resolver for {service:?}; without a failover rule, the drain does not move its name"
+        );
+    }
+}
+
+fn list(api: &Api, datacenters: &[String]) -> ExitCode {
+    let mut rows = Vec::new();
+    let code = ask_all(api, datacenters, ("GET", "", ""), |datacenter, answer| {
+        let row = |drain: Drain| {
+            vec![
+                drain.datacenter,
+                if drain.service.is_empty() {
+                    "(all)".to_owned()
+                } else {
+                    drain.service
+                },
+                datacenter.to_owned(),
+                duration::format(Duration::from_secs(drain.remaining_ms.div_ceil(1000))),
+                format!("{}%", drain.keep_percent),
+                drain.reason,
+            ]
+        };
+        rows.extend(answer.document::<Vec<Drain>>()?.into_iter().map(row));
+        Ok(())
+    });
+
+    if !rows.is_empty() {
+        rows.sort();
+        let head = [
+            "Drained",
+            "Service",
+            "Avoided by",
+            "Ends in",
+            "Keeps",
+            "Reason",
+        ];
+        rows.insert(0, head.map(str::to_owned).to_vec());
+        print_out(&columns(&rows));
+    } else if code == ExitCode::SUCCESS {
+        print_out("No datacenter is drained\n");
+    }
+    code
+}
+
+fn run(input: &Input) -> ExitCode {
+    let order = match input.operands.as_slice() {
+        [] => refuse_flags(
+            input,
+            &["for", "reason", "service", "keep", "undo"],
+            "without a datacenter",
+        )
+        .map(|()| None),
+        [drained] => Order::of(input, &drained.to_lowercase()).map(|order| Some((drained, order))),
+        _ => Err("Name one datacenter, after the flags".to_owned()),
+    };
+    let order = match refuse_flags(
+        input,
+        &["datacenter"],
+        "here: the command asks every datacenter",
+    )
+    .and(order)
+    {
+        Ok(order) => order,
+        Err(reason) => return fail(&reason),
+    };
+
+    client::run(input, "Error listing the datacenters", |api| {
+        let datacenters = api.datacenters()?;
+        let Some((drained, order)) = &order else {
+            return Ok(list(api, &datacenters));
+        };
+        // A datacenter that was removed meanwhile may still be drained.
+        if !input.bool("undo") && !datacenters.contains(&drained.to_lowercase()) {
+            let known = datacenters.join(", ");
+            return Ok(fail(&format!(
+                "There is no datacenter {drained:?}; the federation has {known}"
+            )));
+        }
+
+        if let Some(service) = input.value("service").filter(|_| !input.bool("undo")) {
+            warn_without_rule(api, service);
+        }
+
+        let request = (order.method, order.params.as_str(), order.body.as_str());
+        Ok(ask_all(api, &datacenters, request, |datacenter, answer| {
+            let result = if answer.document::<bool>()? {
+                order.result.as_str()
+            } else {
+                "had no such drain"
+            };
+            print_out(&format!("{}\n", cell(&format!("{datacenter}: {result}"))));
+            Ok(())
+        }))
+    })
+}

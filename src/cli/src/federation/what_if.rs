@@ -1,0 +1,202 @@
+//! `federation what-if`: collects the state of the federation, and prints what the loss of one
+//! datacenter would break.
+
+mod forecast;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+use causeway_agent::resolver::{TargetId, UNRESOLVED};
+use causeway_api::config_entry::config_entry;
+use causeway_api::documents::federation::DatacenterStatus;
+use causeway_util::percent;
+use futures::StreamExt;
+use serde_json::Value;
+
+use self::forecast::{Federation, Forecast};
+use crate::args::printable::cell;
+use crate::args::{Command, Input, Rest, fail, print_out};
+use crate::client::{self, Answer, Api, ApiError};
+
+/// Maximum number of requests at the same time.
+const MAX_PARALLEL: usize = 16;
+
+/// The command.
+pub static WHAT_IF: Command = Command {
+    name: "federation what-if",
+    operands: "DATACENTER",
+    rest: Rest::Flags,
+    about: "List what the loss or a drain of a datacenter would break, without changing anything",
+    more: "It needs operator:read, and sees the services and nodes that the token may read. Exit code 2 if a name would have no\n\
+           answer, if datacenters would lose their path to each other, or if one of them did not answer.",
+    flags: &[],
+    http: true,
+    run,
+};
+
+/// Reads the path of each key. The errors are added to `unknown`, by datacenter.
+fn read_all<K>(
+    api: &Api,
+    requests: impl Iterator<Item = (K, String, String)>,
+    unknown: &mut BTreeMap<String, String>,
+) -> Vec<(K, Value)> {
+    let read = |(key, datacenter, path): (K, String, String)| async move {
+        let path = format!("{path}&dc={}", percent::encode(&datacenter, false));
+        let answer = api.request_async("GET", &path, "").await;
+        (key, datacenter, answer.and_then(Answer::json))
+    };
+    let answers = futures::stream::iter(requests.map(read)).buffer_unordered(MAX_PARALLEL);
+
+    let mut found = Vec::new();
+    for (key, datacenter, answer) in api.block_on(answers.collect::<Vec<_>>()) {
+        match answer {
+            Ok(value) => found.push((key, value)),
+            Err(error) => drop(unknown.insert(datacenter, error.to_string())),
+        }
+    }
+    found
+}
+
+/// The number of instances in a response of `/v1/health/service` that have no critical check.
+fn count_healthy(list: &Value) -> usize {
+    let is_healthy = |instance: &&Value| {
+        let mut checks = instance["Checks"].as_array().into_iter().flatten();
+        checks.all(|check| check["Status"] == "passing" || check["Status"] == "warning")
+    };
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter(is_healthy)
+        .count()
+}
+
+/// Returns the state, and the errors of the datacenters that did not answer.
+fn collect(
+    api: &Api,
+    datacenters: Vec<DatacenterStatus>,
+    lost: &str,
+) -> Result<(Federation, BTreeMap<String, String>), ApiError> {
+    let mut unknown = BTreeMap::new();
+    let entries: Vec<Value> = api.read("/v1/config/service-resolver")?;
+    let entries = entries
+        .iter()
+        .map(config_entry)
+        .collect::<Result<Vec<_>, _>>();
+    let entries = entries.map_err(|error| ApiError::Unreadable(error.to_string()))?;
+
+    let names = datacenters.iter().map(|one| &one.datacenter);
+    let catalogs = names.map(|name| {
+        (
+            name.clone(),
+            name.clone(),
+            "/v1/catalog/services?stale".to_owned(),
+        )
+    });
+    let mut registered = BTreeSet::new();
+    for (datacenter, services) in read_all(api, catalogs, &mut unknown) {
+        let names = services
+            .as_object()
+            .into_iter()
+            .flat_map(|services| services.keys());
+        registered.extend(names.map(|name| (datacenter.clone(), name.to_lowercase())));
+    }
+
+    let mut federation = Federation {
+        links: datacenters
+            .into_iter()
+            .map(|one| (one.datacenter, one.neighbours))
+            .collect(),
+        entries,
+        registered,
+        healthy: BTreeMap::new(),
+    };
+    let requests = federation.targets_to_count(lost).into_iter().map(
+        |(id, only_passing): (TargetId, bool)| {
+            let subset = if id.subset.is_empty() {
+                UNRESOLVED
+            } else {
+                &id.subset
+            };
+            let service = percent::encode(&id.service, true);
+            let path = format!(
+                "/v1/health/service/{service}?stale&subset={subset}&passing={only_passing}"
+            );
+            let datacenter = id.datacenter.to_string();
+            (id, datacenter, path)
+        },
+    );
+    let lists = read_all(api, requests, &mut unknown);
+    federation.healthy = lists
+        .into_iter()
+        .map(|(id, list)| (id, count_healthy(&list)))
+        .collect();
+    Ok((federation, unknown))
+}
+
+fn section(title: &str, lines: &[String]) -> String {
+    let lines: String = lines
+        .iter()
+        .map(|line| format!("  {}\n", cell(line)))
+        .collect();
+    if lines.is_empty() {
+        lines
+    } else {
+        format!("{title}:\n{lines}\n")
+    }
+}
+
+fn run(input: &Input) -> ExitCode {
+    let [lost] = input.operands.as_slice() else {
+        return fail("Name one datacenter");
+    };
+    if input.value("datacenter").is_some() {
+        return fail("-datacenter has no meaning here: the command asks every datacenter");
+    }
+    let lost = lost.to_lowercase();
+    client::run(input, "Error reading the federation", |api| {
+        let mut datacenters: Vec<DatacenterStatus> = api.read("/v1/federation/sites")?;
+        datacenters.retain(|one| one.state != "left");
+        if datacenters.iter().all(|one| one.datacenter != lost) {
+            return Ok(fail(&format!(
+                "There is no datacenter {lost:?}; `causeway federation list` shows them"
+            )));
+        }
+
+        let (federation, unknown) = collect(api, datacenters, &lost)?;
+        let Forecast {
+            unanswered,
+            only_there,
+            unmoved,
+            moved,
+            separated,
+        } = federation.without(&lost);
+        let unknown: Vec<String> = unknown
+            .iter()
+            .map(|(name, error)| format!("{name}: {error}"))
+            .collect();
+        let roles: Vec<String> = Vec::new();
+        let text = [
+            section("Not known, and counted as without instances", &unknown),
+            section("Names that would have no answer", &unanswered),
+            section("Services that exist only there", &only_there),
+            section("Paths that would be lost", &separated),
+            section("Roles that would be lost", &roles),
+            section("Services that a drain would not move", &unmoved),
+            section("Load that would move", &moved),
+        ];
+
+        let is_safe = [unknown, unanswered, only_there, separated]
+            .iter()
+            .all(Vec::is_empty);
+        let verdict = if is_safe {
+            "would keep all their names and paths"
+        } else {
+            "might lose names or paths"
+        };
+        print_out(&format!(
+            "{}Without {lost}, the other datacenters {verdict}.\n",
+            text.concat()
+        ));
+        Ok(ExitCode::from(if is_safe { 0 } else { 2 }))
+    })
+}
