@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Writes the seed inputs in fuzz/corpus: some valid ones of each kind, which libFuzzer mutates. Findings are added manually."""
-import gzip, io, json, os, struct, tarfile, hashlib
+import gzip, io, json, os, re, struct, tarfile, hashlib
 
 HERE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "corpus")
 
@@ -195,7 +195,7 @@ put("state", records=b"\1" + whole, far_header=b"\0" + far_header, raw=b"\0\x04\
 
 # RPCs, by their index in the method table
 TABLE = open(os.path.join(HERE, "../../proto/src/call/method.rs")).read().split("pub const TABLE")[1].split("];")[0]
-TABLE = [line.split("(")[1].split(",")[0].strip('"').split(".v1.")[-1] for line in TABLE.splitlines() if "row(" in line]
+TABLE = [path.split(".v1.")[-1] for path in re.findall(r'row\(\s*"([^"]+)"', TABLE)]
 
 
 def call(method, message):

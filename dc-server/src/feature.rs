@@ -26,13 +26,16 @@ pub const FIRST: u32 = 1;
 /// The level of this release. 2: feature levels; copies of tokens with a derived key instead of
 /// their secret. 3: services with several ports; locality of nodes and services; TLS settings of
 /// checks in the catalog; templated policies, and binding rules that grant policies; names of
-/// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`].
+/// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`], [`DRAINS`], [`PROMOTION`].
 pub const KNOWN: u32 = 4;
-/// The level from which the federation's state has a table of its own. No write needs it: the state
-/// moves when an operator raises the level, and until then servers can go back to release 0.2.0.
+/// The level from which the federation's state has a table of its own. No write of that state needs
+/// it: the state moves when the level is raised, and until then servers can go back to release
+/// 0.2.0.
 pub const FEDERATION_TABLE: u32 = 4;
 /// The level that drains need.
 pub const DRAINS: u32 = 4;
+/// The level from which the record of the primary also governs config entries and prepared queries.
+pub const PROMOTION: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
 pub use causeway_proto::member::TEMPLATED_POLICIES_LEVEL;
@@ -58,6 +61,14 @@ pub fn needed(command: &Command) -> u32 {
         }
         Some(Kind::Txn(txn)) if registration::txn_needs_feature_level_3(txn) => {
             registration::FEATURE_LEVEL
+        }
+        Some(Kind::Acl(change))
+            if change
+                .primary_record
+                .as_ref()
+                .is_some_and(|it| it.governs_all) =>
+        {
+            PROMOTION
         }
         Some(Kind::Acl(change)) if change.set.iter().any(needs_feature_level_3) => 3,
         Some(Kind::Acl(change)) if change.set.iter().any(is_derived) => 2,

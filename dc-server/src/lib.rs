@@ -9,6 +9,7 @@ pub mod consensus;
 pub mod feature;
 pub mod gateways;
 pub mod leader;
+pub mod primary;
 pub mod replicate;
 pub mod route;
 pub mod rpc;

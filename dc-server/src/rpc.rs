@@ -16,6 +16,7 @@ pub(crate) mod health;
 pub(crate) mod keyring;
 mod kv;
 mod operator;
+mod promotion;
 pub mod publishers;
 mod query;
 mod reserved;
@@ -60,7 +61,7 @@ use tonic::{Request, Response, Status};
 use crate::access::acl::Acls;
 use crate::access::exports::Policy;
 use crate::access::exports::enforcer::Exports;
-use crate::replicate::config::replicator::ConfigReplica;
+use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::store::{self, KeyedWrite, State, Store, Topic};
 
@@ -189,8 +190,8 @@ pub struct Handlers<L> {
     pub autopilot: Autopilot,
     /// Access control; `None`: it is off.
     pub acls: Option<Acls>,
-    /// Replica of the primary datacenter's config entries; `None`: this datacenter has its own.
-    pub copy: Option<Arc<ConfigReplica>>,
+    /// The role of the primary datacenter; `None`: these handlers are not part of a federation.
+    pub primary: Option<Arc<Primary>>,
     /// Held while a config entry is written, so that a checked condition still holds.
     pub(crate) config_write: tokio::sync::Mutex<()>,
     /// Keys replicated from other datacenters, which cannot be written here.
@@ -228,7 +229,7 @@ impl<L: Log> Handlers<L> {
             publishers,
             autopilot: store::autopilot::defaults(),
             acls: None,
-            copy: None,
+            primary: None,
             config_write: tokio::sync::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
             exports: Exports::new(Policy::default()),

@@ -44,7 +44,7 @@ use crate::gateways::Gateways;
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Duties, Leader, Timers};
-use crate::replicate::config::replicator::ConfigReplica;
+use crate::primary::{self, Primary};
 use crate::replicate::keys::replicator::HasToken;
 use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
 use crate::route::Router;
@@ -211,11 +211,16 @@ impl Server {
         handlers.limits = config.write_limits;
         handlers.acls = acls.clone();
         handlers.autopilot = config.autopilot.clone();
-        let queries = primary
-            .clone()
-            .filter(|_| config.replicate_prepared_queries);
-        let copy = primary.map(|primary| Arc::new(ConfigReplica::of(primary)));
-        handlers.copy = copy.clone();
+        let primary = Arc::new(Primary::new(primary::Parts {
+            datacenter: config.datacenter.clone(),
+            configured: primary,
+            copies_queries: config.replicate_prepared_queries,
+            store: store.clone(),
+            acls: acls.clone(),
+            gateways: gateways.clone(),
+            replication: copying.clone(),
+        }));
+        handlers.primary = Some(primary.clone());
 
         let exports = Exports::new(config.exports);
         exports.set_imports(config.imports);
@@ -291,8 +296,7 @@ impl Server {
             bootstrap: config.bootstrap,
             expect: config.bootstrap_expect,
             gateways: copying,
-            copy,
-            queries,
+            primary,
             config_entries: config.config_entries,
             pilot,
             autopilot: config.autopilot,

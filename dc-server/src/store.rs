@@ -22,6 +22,7 @@ mod health;
 mod invariants;
 mod journal;
 mod kv;
+mod primary;
 pub(crate) mod query;
 mod restore;
 mod session;

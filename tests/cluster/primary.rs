@@ -1,10 +1,10 @@
 //! The primary datacenter, which keeps tokens and policies, and its move to another one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use causeway_testkit::harness::{
-    Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait,
+    Federation, Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait,
 };
 use serde_json::{Value, json};
 
@@ -114,7 +114,8 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
                 },
             );
             assert!(
-                report.contains(&format!("Set primary_datacenter = {to:?}")),
+                report.contains(&format!("{to} is the primary datacenter now"))
+                    && !report.contains("primary_datacenter"),
                 "{report}"
             );
         };
@@ -285,4 +286,223 @@ fn the_primary_is_moved_by_a_command_and_nothing_is_lost() {
         }
     });
     assert_eq!(primary(one, &root).unwrap().0, "dc1");
+}
+
+/// A handover moves config entries and prepared queries while they are written, with access control
+/// and without. No acknowledged write is lost, and the third datacenter follows.
+#[test]
+fn a_handover_moves_config_entries_and_queries() {
+    std::thread::scope(|scope| {
+        scope.spawn(|| hand_over("handover-open", ""));
+        hand_over("handover-acl", ROOT);
+    });
+}
+
+const ROOT: &str = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
+
+/// Three datacenters that are not started yet. `root`: the management token; empty: no ACLs.
+fn three_datacenters(name: &str, root: &str) -> Federation {
+    let federation = Federation::prepare(name, 3, 1);
+    federation.configure(|_| match root {
+        "" => json!({ "primary_datacenter": "dc1" }),
+        _ => json!({ "primary_datacenter": "dc1", "acl": {
+            "enabled": true, "default_policy": "deny",
+            "tokens": { "initial_management": root, "agent": root, "replication": root },
+        } }),
+    });
+    federation
+}
+
+fn promote(node: &Node, root: &str, args: &[&str]) -> Result<String, String> {
+    let address = format!("127.0.0.1:{}", node.http);
+    let done = Command::new(causeway())
+        .args([
+            "federation",
+            "promote",
+            "-http-addr",
+            &address,
+            "-token",
+            root,
+        ])
+        .args(args)
+        .output()
+        .unwrap();
+    if done.status.success() {
+        Ok(printed(&done))
+    } else {
+        Err(printed(&done))
+    }
+}
+
+/// Waits until a list has exactly the entries with these names.
+fn await_names(node: &Node, root: &str, path: &str, names: &BTreeSet<String>) {
+    wait(&format!("{path} in {}", node.dc), TEST_TIMEOUT, || {
+        let all = get(node, path, root).json()?;
+        let found: BTreeSet<String> = all
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| text(it, "Name"))
+            .collect();
+        (found == *names)
+            .then_some(())
+            .ok_or_else(|| format!("{found:?} instead of {names:?}"))
+    });
+}
+
+fn hand_over(name: &str, root: &str) {
+    const RULES: &str = "/v1/config/service-resolver";
+    let mut federation = three_datacenters(name, root);
+    federation.nodes.iter_mut().for_each(Node::start);
+    let all = ["dc1", "dc2", "dc3"].map(|dc| federation.agent(dc));
+    let [one, two, three] = all;
+    let query =
+        |name: &str| json!({ "Name": name, "Service": { "Service": "consul" } }).to_string();
+    let made = wait("a query", TEST_TIMEOUT, || {
+        one.request("POST", "/v1/query", root, &query("old")).json()
+    });
+    for node in all {
+        await_names(node, root, "/v1/query", &["old".to_owned()].into());
+    }
+
+    let stop = std::sync::atomic::AtomicBool::new(false);
+    let port = one.http;
+    let mut rules: BTreeSet<String> = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let mut written = BTreeSet::new();
+            while !stop.load(std::sync::atomic::Ordering::Relaxed) {
+                let name = format!("web-{}", written.len());
+                let rule = json!({ "Kind": "service-resolver", "Name": name }).to_string();
+                wait("a rule", TEST_TIMEOUT, || {
+                    http::request_with(
+                        port,
+                        "PUT",
+                        "/v1/config",
+                        &[("X-Consul-Token", root)],
+                        rule.as_bytes(),
+                    )
+                    .ok()
+                });
+                written.insert(name);
+                poll_delay();
+            }
+            written
+        });
+        let ends = StopOnDrop(&stop);
+        wait("the handover", TEST_TIMEOUT, || {
+            let report = promote(three, root, &["dc2"])?;
+            report
+                .contains("dc2 is the primary datacenter now (move 1)")
+                .then_some(())
+                .ok_or(report)
+        });
+        drop(ends);
+        writer.join().unwrap()
+    });
+    for node in all {
+        await_names(node, root, RULES, &rules);
+    }
+
+    // dc2 owns what dc1 wrote: its deletions reach everybody.
+    let path = format!("/v1/query/{}", text(&made, "ID"));
+    let refused = one.request("DELETE", &path, root, "");
+    assert!(
+        refused.text().contains("copied from dc2"),
+        "{}",
+        refused.text()
+    );
+    two.request("DELETE", &path, root, "").ok().unwrap();
+    two.request("POST", "/v1/query", root, &query("new"))
+        .ok()
+        .unwrap();
+    let first = rules.pop_first().unwrap();
+    two.request("DELETE", &format!("{RULES}/{first}"), root, "")
+        .ok()
+        .unwrap();
+    for node in all {
+        await_names(node, root, "/v1/query", &["new".to_owned()].into());
+        await_names(node, root, RULES, &rules);
+    }
+
+    // The new primary is lost in its turn.
+    federation
+        .nodes
+        .iter_mut()
+        .filter(|node| node.dc == "dc2")
+        .for_each(Node::kill);
+    let [one, three] = ["dc1", "dc3"].map(|dc| federation.agent(dc));
+    wait("the promotion by force", TEST_TIMEOUT, || {
+        promote(one, root, &["-force", "dc3"])
+    });
+    let rule = json!({ "Kind": "service-resolver", "Name": "last" }).to_string();
+    one.request("PUT", "/v1/config", root, &rule).ok().unwrap();
+    rules.insert("last".to_owned());
+    for node in [one, three] {
+        await_names(node, root, RULES, &rules);
+        await_names(node, root, "/v1/query", &["new".to_owned()].into());
+    }
+}
+
+/// Servers of release 0.2.0 would move only tokens. They hold up a handover, and after a promotion
+/// by force they keep their copies until they are upgraded.
+#[test]
+#[ignore = "needs release 0.2.0"]
+fn servers_of_an_earlier_release_are_named_and_follow_after_their_upgrade() {
+    let mut federation = three_datacenters("promotion-mixed", ROOT);
+    for node in &mut federation.nodes {
+        node.program = (node.dc == "dc3").then(causeway_testkit::harness::earlier_release);
+        node.start();
+    }
+    let [one, two, three] = ["dc1", "dc2", "dc3"].map(|dc| federation.agent(dc));
+    let query = json!({ "Name": "old", "Service": { "Service": "consul" } }).to_string();
+    wait("a query", TEST_TIMEOUT, || {
+        one.request("POST", "/v1/query", ROOT, &query).ok()
+    });
+    let queries = BTreeSet::from(["old".to_owned()]);
+    for node in [two, three] {
+        await_names(node, ROOT, "/v1/query", &queries);
+        wait("the tokens", TEST_TIMEOUT, || {
+            let report = primary(node, ROOT)?.1;
+            (report["Running"] == true)
+                .then_some(())
+                .ok_or_else(|| report.to_string())
+        });
+    }
+
+    for args in [&["dc2"][..], &["dc3"], &["-force", "dc3"]] {
+        let refused = promote(one, ROOT, args).unwrap_err();
+        assert!(
+            refused.contains("dc3 has servers of an earlier release"),
+            "{refused}"
+        );
+    }
+    assert_eq!(primary(two, ROOT).unwrap().0, "dc1");
+    let report = wait("the promotion", TEST_TIMEOUT, || {
+        promote(two, ROOT, &["-force", "dc2"])
+    });
+    assert!(report.contains("servers of an earlier release"), "{report}");
+
+    // dc3 learns from dc1 where the tokens are, and goes on asking dc1 for queries.
+    wait("dc3 to be refused by dc1", TEST_TIMEOUT, || {
+        let jobs = get(federation.node("dc3-server-1"), "/v1/operator/jobs", ROOT)
+            .ok()?
+            .text();
+        jobs.contains("replicate prepared queries from there")
+            .then_some(())
+            .ok_or(jobs)
+    });
+    await_names(three, ROOT, "/v1/query", &queries);
+
+    let rule = json!({ "Kind": "service-resolver", "Name": "web" }).to_string();
+    for node in federation.nodes.iter_mut().filter(|node| node.dc == "dc3") {
+        node.kill();
+        node.program = None;
+        node.start();
+    }
+    wait("dc3 to write at dc2", TEST_TIMEOUT, || {
+        federation
+            .agent("dc3")
+            .request("PUT", "/v1/config", ROOT, &rule)
+            .ok()
+    });
 }

@@ -174,12 +174,13 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "dc-server",
         "rpc",
-        &["access", "replicate", "store", "feature"],
+        &["primary", "access", "replicate", "store", "feature"],
     ),
     (
         "dc-server",
         "leader",
         &[
+            "primary",
             "access",
             "replicate",
             "consensus",
@@ -187,6 +188,11 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
             "store",
             "feature",
         ],
+    ),
+    (
+        "dc-server",
+        "primary",
+        &["access", "replicate", "gateways", "store", "feature"],
     ),
     ("dc-server", "access", &["gateways", "store", "feature"]),
     ("dc-server", "replicate", &["gateways", "store"]),

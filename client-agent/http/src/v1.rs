@@ -14,6 +14,7 @@ pub(crate) mod kv;
 pub(crate) mod mesh;
 mod no_effect;
 pub(crate) mod operator;
+pub(crate) mod primary;
 pub(crate) mod query;
 pub(crate) mod session;
 pub(crate) mod snapshot;

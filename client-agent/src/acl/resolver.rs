@@ -217,7 +217,7 @@ impl Acls {
             ..Meta::default()
         };
         let mut client = AclClient::new(self.0.channel.clone());
-        let call = client.replication(meta.request(ReplicationRequest {}));
+        let call = client.replication(meta.request(ReplicationRequest::default()));
         let reply = tokio::time::timeout(SERVER_TIMEOUT, call)
             .await
             .ok()?
@@ -392,6 +392,18 @@ mod tests {
             Err(Status::unimplemented(""))
         }
         async fn logout(&self, _: Request<LogoutRequest>) -> Result<Response<LogoutReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+        async fn announce_primary(
+            &self,
+            _: Request<causeway_proto::acl::AnnounceRequest>,
+        ) -> Result<Response<causeway_proto::acl::AnnounceReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+        async fn describe_primary(
+            &self,
+            _: Request<causeway_proto::acl::DescribeRequest>,
+        ) -> Result<Response<causeway_proto::acl::DescribeReply>, Status> {
             Err(Status::unimplemented(""))
         }
         async fn move_primary(

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::channel::Channel;
+use causeway_proto::federation::directory_client::DirectoryClient;
+use causeway_proto::federation::{DirectoryRequest, GatewayStatus};
 use causeway_proto::member::{Member, MemberStatus, Members};
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -88,6 +90,22 @@ impl Gateways {
     pub fn exist(&self) -> bool {
         let is_gateway = |m: &Member| m.status != MemberStatus::Left && m.gateway_addr().is_some();
         self.local.is_some() || self.members.borrow().iter().any(is_gateway)
+    }
+
+    /// The datacenters known to a gateway; `None`: there are gateways, but none responds.
+    pub(crate) async fn directory(&self) -> Option<Vec<GatewayStatus>> {
+        for channel in self.channels() {
+            let mut client = DirectoryClient::new(channel);
+            let response = tokio::time::timeout(
+                Duration::from_secs(2),
+                client.sites(DirectoryRequest::default()),
+            )
+            .await;
+            let Ok(Ok(reply)) = response else { continue };
+            return Some(reply.into_inner().gateways);
+        }
+        // Without gateways there are no other datacenters.
+        (!self.exist()).then(Vec::new)
     }
 
     /// Calls another datacenter through one gateway after the other, until one returns a response.

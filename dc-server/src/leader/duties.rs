@@ -23,6 +23,8 @@ pub struct Duties {
     pub queries: Job,
     /// Replicates keys of other datacenters.
     pub keys: Job,
+    /// Announces a new primary datacenter.
+    pub primary: Job,
 }
 
 impl Default for Duties {
@@ -62,6 +64,11 @@ impl Default for Duties {
             queries: job(
                 "query-replication",
                 "copies prepared queries of the primary (the leader)",
+                0,
+            ),
+            primary: job(
+                "primary-announcement",
+                "tells other datacenters of a promotion (the leader)",
                 0,
             ),
             keys: job(

@@ -39,7 +39,7 @@ use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
 use crate::feature;
 use crate::gateways::Gateways;
-use crate::replicate::config;
+use crate::primary::Primary;
 use crate::replicate::keys::Replicator;
 use crate::store::{Event, State, Store};
 
@@ -117,10 +117,8 @@ pub struct Leader {
     pub expect: usize,
     /// Gateways to other datacenters.
     pub gateways: Gateways,
-    /// Replica of the primary datacenter's config entries; `None`: this datacenter has its own.
-    pub copy: Option<Arc<config::replicator::ConfigReplica>>,
-    /// Datacenter whose prepared queries are replicated; `None`: this datacenter has its own.
-    pub queries: Option<String>,
+    /// The role of the primary datacenter.
+    pub primary: Arc<Primary>,
     /// Config entries from the configuration files.
     pub config_entries: Vec<Entry>,
     /// The servers' health.
@@ -310,22 +308,29 @@ impl Leader {
         }
 
         let d = &self.duties;
+        let propose = |command| self.propose(command);
         let own = futures::future::join5(
             d.members.run(self.follow_members()),
             d.servers.run(self.follow_servers()),
             d.sessions.run(self.expire()),
             d.tombstones.run(self.reap()),
-            d.configs.run(self.keep_configs()),
+            d.configs.run(
+                self.primary
+                    .keep_configs(&self.config_entries, &d.configs, propose),
+            ),
         );
 
         let health = self.pilot.watch(|| self.autopilot());
-        let duties = futures::future::join4(
+        let duties = futures::future::join5(
             self.keep_autopilot(),
             self.keep_authority(),
             d.coordinates.run(self.write_coordinates()),
             d.acls.run(self.keep_acls()),
+            d.primary.run(self.primary.keep_announcing(&d.primary)),
         );
-        let queries = d.queries.run(self.keep_queries());
+        let queries = d
+            .queries
+            .run(self.primary.keep_queries(&d.queries, propose));
         let all = futures::future::join5(
             own,
             d.keys
@@ -623,57 +628,14 @@ impl Leader {
         }
     }
 
-    /// Replicates the primary datacenter's config entries or, if this datacenter has its own,
-    /// writes those of the configuration files.
-    async fn keep_configs(&self) {
-        if let Some(copy) = &self.copy {
-            let job = &self.duties.configs;
-            config::replicator::follow(copy, &self.gateways, &self.store, job, |command| {
-                self.propose(command)
-            })
-            .await;
-        }
-        for command in config::missing(&self.store.state().configs("", "").0, &self.config_entries)
-        {
-            self.propose(command).await;
-        }
-    }
-
     /// Replicates the primary's tokens, policies and roles, and deletes expired tokens.
     async fn keep_acls(&self) {
         let Some(acls) = &self.acls else { return };
+        let propose = |command| self.propose(command);
         let copy = acls.copy(&self.gateways, &self.duties.acls, |command| {
-            self.propose(command)
+            self.primary.write_replicated(command, propose)
         });
-        futures::future::join(copy, acls.maintain(|command| self.propose(command))).await;
-    }
-
-    /// Replicates the primary datacenter's prepared queries or, if replication is off, deletes the
-    /// copies.
-    async fn keep_queries(&self) {
-        if let Some(primary) = &self.queries {
-            let job = &self.duties.queries;
-            let propose = |command| self.propose(command);
-            crate::replicate::queries::replicator::follow(
-                primary,
-                &self.gateways,
-                &self.store,
-                job,
-                propose,
-            )
-            .await;
-        }
-        let left_over =
-            crate::replicate::queries::changes("", &self.store.state().queries().0, &[]);
-        if !left_over.is_empty() {
-            tracing::info!(
-                queries = left_over.len(),
-                "deleted replicated prepared queries: replication is off"
-            );
-        }
-        for command in left_over {
-            self.propose(command).await;
-        }
+        futures::future::join(copy, acls.maintain(propose)).await;
     }
 
     /// Removes tombstones that are older than [`TOMBSTONE_TTL`].

@@ -1,7 +1,7 @@
 //! Replicates config entries from the primary datacenter.
 //!
-//! `primary_datacenter` is authoritative. Writes are forwarded to it. The leaders of the other
-//! datacenters follow it, and keep their replica while it is unreachable. Without that setting each
+//! The primary is authoritative. Writes are forwarded to it. The leaders of the other
+//! datacenters follow it, and keep their replica while it is unreachable. Without a primary each
 //! datacenter has its own entries.
 
 pub(crate) mod replicator;

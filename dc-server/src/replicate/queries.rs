@@ -37,15 +37,40 @@ fn name(query: &PreparedQuery) -> Option<Arc<str>> {
 }
 
 /// Replaces a query's token by the key derived from it for this datacenter.
-pub(crate) fn derive(query: &mut PreparedQuery, own: &str) {
+fn derive(query: &mut PreparedQuery, own: &str) {
     if !query.token.is_empty() && DerivedToken::parse(&query.token).is_none() {
         query.token = DerivedToken::new(&query.token, own).to_text();
     }
 }
 
+/// Stands for a token whose secret the primary does not have. No datacenter accepts it.
+fn unknown_token() -> String {
+    DerivedToken::new("", "").to_text()
+}
+
+/// Prepares a query for the datacenter `to`. `known`: all datacenters. A query that this datacenter
+/// took over at its promotion has a key that was derived for this datacenter, and must not leave
+/// it.
+pub(crate) fn prepare_copy(query: &mut PreparedQuery, to: &str, known: &[String]) {
+    if DerivedToken::parse(&query.token).is_some() {
+        query.token = unknown_token();
+    }
+    lend(query, to, known);
+    derive(query, to);
+}
+
+/// Keeps the token of the existing copy if the primary does not know the query's token.
+fn keep_known_token(query: &mut PreparedQuery, ours: Option<&PreparedQuery>) {
+    if let Some(ours) = ours.filter(|ours| !ours.token.is_empty() && query.token == unknown_token())
+    {
+        query.token.clone_from(&ours.token);
+        query.lent.clone_from(&ours.lent);
+    }
+}
+
 /// Adds to a copy for the datacenter `to` the secrets that it may present to other datacenters on
 /// failover, derived from the query's token. `known`: all datacenters. Call it before [`derive`].
-pub(crate) fn lend(query: &mut PreparedQuery, to: &str, known: &[String]) {
+fn lend(query: &mut PreparedQuery, to: &str, known: &[String]) {
     query.lent.clear();
     if query.token.is_empty() || DerivedToken::parse(&query.token).is_some() {
         return;
@@ -278,6 +303,20 @@ mod tests {
         assert_eq!(copy.token, DerivedToken::new("secret", "dc2").to_text());
         lend(&mut copy, "dc5", &known);
         assert!(copy.lent.is_empty(), "nobody lends what was lent");
+    }
+
+    #[test]
+    fn a_promoted_primary_keeps_its_key_and_others_keep_theirs() {
+        let copy_at = |datacenter| PreparedQuery {
+            token: DerivedToken::new("secret", datacenter).to_text(),
+            ..query(1, "a", "")
+        };
+        let mut sent = copy_at("dc2");
+        prepare_copy(&mut sent, "dc3", &[]);
+        keep_known_token(&mut sent, None);
+        assert_eq!(sent.token, unknown_token());
+        keep_known_token(&mut sent, Some(&copy_at("dc3")));
+        assert_eq!(sent, copy_at("dc3"));
     }
 
     #[test]

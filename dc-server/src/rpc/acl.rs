@@ -2,15 +2,14 @@
 
 use causeway_proto::access::{
     ANONYMOUS_SECRET, DENIED, DefaultPolicy, DerivedToken, HIDDEN, NOT_FOUND, ResolvedToken,
-    TokenKind,
 };
 use causeway_proto::acl::acl_server::Acl;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    AuthMethod, Bootstrap, BootstrapRequest, Change, DeleteReply, DeleteRequest, GetRequest, Item,
-    ItemReply, ItemsReply, Kind, ListRequest, LoginRequest, LogoutReply, LogoutRequest, MoveReply,
-    MoveRequest, OwnRequest, PrimaryRecord, Ref, ReplicationReply, ReplicationRequest,
-    ResolveReply, ResolveRequest, SetRequest,
+    AnnounceReply, AnnounceRequest, AuthMethod, Bootstrap, BootstrapRequest, Change, DeleteReply,
+    DeleteRequest, DescribeReply, DescribeRequest, GetRequest, Item, ItemReply, ItemsReply, Kind,
+    ListRequest, LoginRequest, LogoutReply, LogoutRequest, MoveReply, MoveRequest, OwnRequest, Ref,
+    ReplicationReply, ReplicationRequest, ResolveReply, ResolveRequest, SetRequest,
 };
 use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
@@ -20,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, time_left};
 use crate::access::acl::copies::copy_for_datacenter;
-use crate::access::acl::primary::{MoveError, ready};
+use crate::access::acl::primary::published;
 use crate::access::acl::resolver::{delete_reset_file, now_ms, now_ns, read_reset_index};
 use crate::access::acl::write::{ItemSeed, WriteError};
 use crate::access::acl::{Acls, Credential, holdings, write};
@@ -505,9 +504,7 @@ impl<L: Log> Acl for Service<L> {
             if *copies {
                 let index = state.acl_index(Kind::Unspecified);
                 if *unless_same && index == known {
-                    let primary_record = state
-                        .acl_primary()
-                        .map(|primary_record| PrimaryRecord::clone(primary_record));
+                    let primary_record = state.acl_primary().map(|record| published(record));
                     return (
                         ItemsReply {
                             primary_record,
@@ -521,9 +518,7 @@ impl<L: Log> Acl for Service<L> {
                     .map(|kind| state.acls(kind).0)
                     .concat();
                 items.retain(|item| !matches!(&item.item, Some(Of::Token(token)) if token.local));
-                let primary_record = state
-                    .acl_primary()
-                    .map(|primary_record| PrimaryRecord::clone(primary_record));
+                let primary_record = state.acl_primary().map(|record| published(record));
                 if let Some(remote_caller) = remote_caller.filter(|_| *derived) {
                     // An operator chose this datacenter as the next primary, which needs the
                     // secrets.
@@ -734,107 +729,42 @@ impl<L: Log> Acl for Service<L> {
         &self,
         request: Request<MoveRequest>,
     ) -> Result<Response<MoveReply>, Status> {
-        let acls = self.acls()?;
-        let meta = Meta::read(request.metadata().as_ref());
-        let call = call_id(&request);
-        let MoveRequest { to, force, .. } = request.get_ref().clone();
-        if to.is_empty() {
-            return Err(Reason::Invalid.status(MoveError::Nowhere.to_string()));
-        }
+        Box::pin(self.promote(request)).await.map(Response::new)
+    }
 
-        let own = &self.datacenter;
-        let state = self.store.state();
-        let term = state
-            .acl_primary()
-            .map_or(0, |primary_record| primary_record.term);
-        let primary = acls.primary_of(&state);
-        let next = PrimaryRecord {
-            term: term + 1,
-            datacenter: to.clone(),
-        };
-        drop(state);
+    async fn announce_primary(
+        &self,
+        request: Request<AnnounceRequest>,
+    ) -> Result<Response<AnnounceReply>, Status> {
+        Box::pin(self.receive_announcement(request)).await?;
+        Ok(Response::new(AnnounceReply {}))
+    }
 
-        // For the loss of the primary: sets it in this datacenter only, so the others need the same
-        // command.
-        if force {
-            let taken = to.eq_ignore_ascii_case(own);
-            let change = Change {
-                primary_record: Some(next.clone()),
-                taken,
-                ..Change::default()
-            };
-            self.write(call, Command::Acl(change)).await?;
-            tracing::warn!(
-                primary = to,
-                term = next.term,
-                "primary datacenter moved by force"
-            );
-            return Ok(Response::new(MoveReply {
-                primary_record: Some(next),
-                done: true,
-            }));
-        }
-
-        let now = primary.clone().unwrap_or_else(|| own.clone());
-        let primary_record = PrimaryRecord {
-            term,
-            datacenter: now.clone(),
-        };
-        if now.eq_ignore_ascii_case(&to) {
-            let done = primary.is_none() || acls.wait_for_takeover(&primary_record, &meta).await;
-            return Ok(Response::new(MoveReply {
-                primary_record: Some(primary_record),
-                done,
-            }));
-        }
-        if let Some(meta) = self.meta_for_primary(false, request.get_ref().handed_on, &meta)? {
-            let request = MoveRequest {
-                handed_on: true,
-                to,
-                force,
-            };
-            return acls.forward_move(&meta, request).await.map(Response::new);
-        }
-        if acls.settings().tokens.get(TokenKind::Replication).is_none() {
-            let error = MoveError::NoToken {
-                to,
-                own: own.clone(),
-            };
-            return Err(Reason::Refused.status(error.to_string()));
-        }
-
-        let says = acls.replication_of(&to, &meta).await.map_err(|status| {
-            Reason::from_status(&status).status(format!(
-                "{to} cannot be asked how its copy stands: {}",
-                status.message()
-            ))
-        })?;
-        ready(&to, own, &says).map_err(|error| Reason::Refused.status(error.to_string()))?;
-        self.write(
-            call,
-            Command::Acl(Change {
-                primary_record: Some(next.clone()),
-                ..Change::default()
-            }),
-        )
-        .await?;
-        tracing::info!(
-            primary = to,
-            term = next.term,
-            "moving the primary datacenter"
-        );
-        let done = acls.wait_for_takeover(&next, &meta).await;
-        Ok(Response::new(MoveReply {
-            primary_record: Some(next),
-            done,
-        }))
+    async fn describe_primary(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<DescribeReply>, Status> {
+        let reply = Box::pin(self.describe(&request)).await?;
+        Ok(self.answer(1).response(reply))
     }
 
     async fn replication(
         &self,
-        _: Request<ReplicationRequest>,
+        request: Request<ReplicationRequest>,
     ) -> Result<Response<ReplicationReply>, Status> {
-        Ok(self.answer(1).response(self.acls()?.replication()))
+        let ReplicationRequest { standing, baseline } = *request.get_ref();
+        if !standing {
+            return Ok(self.answer(1).response(self.acls()?.replication()));
+        }
+        let baseline = baseline && request.extensions().get::<Neighbour>().is_some();
+        Ok(self.answer(1).response(ReplicationReply {
+            standing: Some(self.primary()?.standing(baseline)),
+            ..self
+                .acls
+                .as_ref()
+                .map(Acls::replication)
+                .unwrap_or_default()
+        }))
     }
 }
 

@@ -78,17 +78,16 @@ impl<L: Log> Config for Service<L> {
 
         let kind = entry.kind.clone();
         let name = entry.name.clone();
-        if let Some(copy) = &self.copy {
-            let primary = copy.primary();
+        if let Some(primary) = self.primary.as_ref().and_then(|primary| primary.source()) {
             if request.handed_on {
                 return Err(Reason::Refused.status(format!(
-                    "datacenter {} was asked as the primary, and has {primary:?} as its own primary_datacenter: set the same on all servers",
+                    "datacenter {} was asked as the primary, and has {primary:?} as its own primary_datacenter: during a promotion ask again in a moment, else set the same on all servers",
                     self.datacenter
                 )));
             }
 
             let meta = Meta {
-                datacenter: Some(primary.to_owned()),
+                datacenter: Some(primary.clone()),
                 hops: meta.hops + 1,
                 ..meta
             };
@@ -217,8 +216,11 @@ impl<L: Log> Service<L> {
         }
 
         // Only the leader replicates from the primary.
-        let copy = self.copy.as_ref().filter(|_| self.log.contact().is_leader);
-        response.get_mut().source = copy.map(|copy| copy.source());
+        let primary = self
+            .primary
+            .as_ref()
+            .filter(|_| self.log.contact().is_leader);
+        response.get_mut().source = primary.and_then(|primary| primary.config_source());
         // They only concern this datacenter.
         response.get_mut().imports =
             imports.filter(|_| !request.metadata().contains_key(FROM.as_str()));

@@ -29,9 +29,9 @@ use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id, publishers, time_left};
 use crate::access::neighbour::Neighbour;
-use crate::replicate::queries::{derive, lend};
-use crate::store::Topic;
+use crate::replicate::queries::prepare_copy;
 use crate::store::query::is_template;
+use crate::store::{State, Topic};
 
 /// Timeout for an execution, including failover.
 const EXECUTION_TIMEOUT: Duration = Duration::from_secs(9);
@@ -340,18 +340,37 @@ impl<L: Log> Queries for Service<L> {
         } else {
             Vec::new()
         };
-        self.read(&request, &[Topic::Queries], |state| {
-            let (queries, index) = state.queries();
-            let mut queries: Vec<_> = queries.iter().map(|query| for_clients(query)).collect();
-            if let Some(remote_caller) = remote_caller {
-                for query in &mut queries {
-                    lend(query, &remote_caller.datacenter, &known);
-                    derive(query, &remote_caller.datacenter);
+        let successor = |state: &State| {
+            let primary = state.promoted().map(|record| record.datacenter.clone());
+            primary.filter(|primary| *primary != self.datacenter)
+        };
+        let response = self
+            .read(&request, &[Topic::Queries], |state| {
+                let (queries, index) = state.queries();
+                let mut queries: Vec<_> = queries.iter().map(|query| for_clients(query)).collect();
+                if let Some(remote_caller) = remote_caller {
+                    let successor = successor(state);
+                    for query in &mut queries {
+                        // The next primary catches up with the queries that were handed to it.
+                        if successor.as_ref() == Some(&query.origin) {
+                            query.origin.clear();
+                        }
+                        prepare_copy(query, &remote_caller.datacenter, &known);
+                    }
                 }
-            }
-            (QueriesReply { queries }, index)
-        })
-        .await
+                (QueriesReply { queries }, index)
+            })
+            .await?;
+
+        // A replica must not take the queries of a former primary for complete. This is checked
+        // last, since a promotion also ends the blocking queries that began before it.
+        match (remote_caller, successor(&self.store.state())) {
+            (Some(caller), Some(primary)) if caller.datacenter != primary => Err(Reason::Refused
+                .status(format!(
+                    "{primary} is the primary datacenter now: replicate prepared queries from there"
+                ))),
+            _ => Ok(response),
+        }
     }
 
     async fn execute(

@@ -6,8 +6,6 @@ use std::time::Duration;
 use causeway_proto::command;
 use causeway_proto::config::{ApplyReply, ApplyRequest};
 use causeway_proto::coordinate::{Datacenter, NodeCoordinate};
-use causeway_proto::federation::directory_client::DirectoryClient;
-use causeway_proto::federation::{DirectoryRequest, GatewayStatus};
 use causeway_proto::meta::Meta;
 use causeway_proto::operator::{HealthReply, RemovePeerRequest};
 use causeway_proto::query::queries_client::QueriesClient;
@@ -44,24 +42,6 @@ pub(super) struct Node {
     /// The other datacenters as a gateway last listed them. They still exist while no gateway
     /// responds.
     pub(super) last_listed: Mutex<Option<Vec<String>>>,
-}
-
-impl Node {
-    /// The datacenters known to a gateway; `None`: there are gateways, but none responds.
-    async fn directory(&self) -> Option<Vec<GatewayStatus>> {
-        for channel in self.gateways.channels() {
-            let mut client = DirectoryClient::new(channel);
-            let response = tokio::time::timeout(
-                Duration::from_secs(2),
-                client.sites(DirectoryRequest::default()),
-            )
-            .await;
-            let Ok(Ok(reply)) = response else { continue };
-            return Some(reply.into_inner().gateways);
-        }
-        // Without gateways there are no other datacenters.
-        (!self.gateways.exist()).then(Vec::new)
-    }
 }
 
 impl rpc::Log for Node {
@@ -125,11 +105,14 @@ impl rpc::Log for Node {
     }
 
     async fn others(&self) -> Option<Vec<String>> {
-        Some(by_distance(self.directory().await?, &self.datacenter))
+        Some(by_distance(
+            self.gateways.directory().await?,
+            &self.datacenter,
+        ))
     }
 
     async fn datacenter_coordinates(&self) -> Vec<Datacenter> {
-        let known = self.directory().await.unwrap_or_default();
+        let known = self.gateways.directory().await.unwrap_or_default();
         let members = self.gateways.members.borrow().clone();
         let own = members
             .iter()

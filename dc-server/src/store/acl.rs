@@ -412,7 +412,7 @@ impl Writer<'_> {
         if change
             .primary_record
             .as_ref()
-            .is_some_and(|primary_record| primary_record.term <= term)
+            .is_some_and(|record| !self.state.is_superseded_by(record))
         {
             return refused(
                 "the primary datacenter was moved concurrently; check /v1/acl/replication",
@@ -468,7 +468,16 @@ impl Writer<'_> {
             if change.taken {
                 self.adopt_copies();
             }
-            self.state.acls.primary = Some(Arc::new(primary_record.clone()));
+            self.change_owner(primary_record, change);
+            let mut record = primary_record.clone();
+            if let Some(old) = self
+                .state
+                .acl_primary()
+                .filter(|_| record.dropped.is_empty())
+            {
+                record.dropped.clone_from(&old.dropped);
+            }
+            self.state.acls.primary = Some(Arc::new(record));
             // Wakes the datacenters that copy these tables.
             [Kind::Token, Kind::Policy, Kind::Role]
                 .into_iter()
@@ -863,6 +872,7 @@ mod tests {
             primary_record: Some(PrimaryRecord {
                 term,
                 datacenter: "dc2".into(),
+                ..PrimaryRecord::default()
             }),
             taken,
             ..Change::default()
@@ -928,6 +938,7 @@ mod tests {
         let primary_record = Some(PrimaryRecord {
             term: 1,
             datacenter: "dc2".into(),
+            ..PrimaryRecord::default()
         });
         assert_eq!(
             apply(

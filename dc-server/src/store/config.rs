@@ -55,6 +55,13 @@ impl Writer<'_> {
         };
         let key = key(&entry.kind, &entry.name);
         let existing = self.state.configs.get(&key).cloned();
+        // A datacenter may delete the entries that it wrote before it had a primary.
+        let is_copy = existing.as_ref().is_some_and(|old| !old.origin.is_empty());
+        if !entry.origin.is_empty() {
+            self.may_write_copy()?;
+        } else if request.verb() != Verb::Delete || is_copy {
+            self.may_write_original()?;
+        }
         match request.verb() {
             Verb::Unspecified | Verb::DeleteCas => return Err(Refusal::ConfigVerb),
             Verb::Cas

@@ -57,6 +57,9 @@ impl State {
 
 impl Writer<'_> {
     pub(super) fn query_apply(&mut self, verb: Verb, query: &PreparedQuery) -> Result<(), Refusal> {
+        if !query.origin.is_empty() {
+            self.may_write_copy()?;
+        }
         match verb {
             Verb::Create | Verb::Update => self.query_set(query, verb),
             Verb::Delete => {
@@ -179,7 +182,7 @@ impl State {
         self.queries.insert(id, Arc::new(query));
     }
 
-    fn unlink_query(&mut self, query: &PreparedQuery) {
+    pub(super) fn unlink_query(&mut self, query: &PreparedQuery) {
         let name = fold(&query.name);
         if self
             .query_names

@@ -48,8 +48,10 @@ pub const RENEW: &str = "/causeway.federation.v1.Directory/Renew";
 
 /// All methods, sorted by path.
 pub const TABLE: &[Method] = &[
+    row("/causeway.acl.v1.Acl/AnnouncePrimary", Kind::Write, true),
     row("/causeway.acl.v1.Acl/Bootstrap", Kind::Write, false),
     row("/causeway.acl.v1.Acl/Delete", Kind::Write, true),
+    row("/causeway.acl.v1.Acl/DescribePrimary", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Get", Kind::Read, true),
     row("/causeway.acl.v1.Acl/List", Kind::Read, true),
     row("/causeway.acl.v1.Acl/Login", Kind::Write, true),

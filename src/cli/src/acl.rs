@@ -3,7 +3,6 @@
 
 mod format;
 pub mod login;
-pub(crate) mod primary;
 pub(crate) mod templates;
 pub(crate) mod translate;
 

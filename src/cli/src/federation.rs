@@ -7,6 +7,7 @@ pub(crate) mod drain;
 pub(crate) mod exports;
 pub(crate) mod join;
 pub mod links;
+pub(crate) mod primary;
 pub(crate) mod rotate;
 pub(crate) mod what_if;
 

@@ -47,9 +47,9 @@ use std::process::ExitCode;
 
 use causeway_config::options::closest_match;
 
-use self::acl::{login, primary, templates, translate};
+use self::acl::{login, templates, translate};
 use self::args::{Command, Input, UsageError, completion, print_out};
-use self::federation::{create, exports, join, rotate};
+use self::federation::{create, exports, join, primary, rotate};
 
 /// All commands, in the order of the help.
 pub static COMMANDS: &[&Command] = &[
@@ -107,6 +107,8 @@ pub static COMMANDS: &[&Command] = &[
     &federation::GATEWAY,
     &join::JOIN,
     &federation::LIST,
+    &primary::PRIMARY,
+    &primary::PROMOTE,
     &federation::REMOVE,
     &rotate::ROTATE,
     &federation::STATUS,

@@ -291,4 +291,48 @@ pub struct PrimaryMove {
     pub term: u64,
     /// Whether the move is complete.
     pub done: bool,
+    /// The writes that a promotion by force undoes. With the status 409 nothing was changed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<LostWrite>,
+    /// The datacenters whose copies could not be compared before a promotion by force.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub not_compared: Vec<PrimaryView>,
+}
+
+/// A write that a datacenter has and the new primary lacks.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LostWrite {
+    /// The datacenter that has it.
+    pub datacenter: String,
+    /// `added`, `changed` or `deleted`.
+    pub change: String,
+    /// `token`, `policy`, `role`, `config entry` or `prepared query`.
+    pub kind: String,
+    /// The item.
+    pub name: String,
+}
+
+/// The primary as one datacenter knows it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PrimaryView {
+    /// The datacenter that was asked.
+    pub datacenter: String,
+    /// Its primary; empty: unknown.
+    pub primary: String,
+    /// Number of moves that it knows of.
+    pub term: u64,
+    /// Why it could not be asked, or does not follow.
+    pub error: String,
+}
+
+/// The response of `GET /v1/federation/primary`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PrimaryStatus {
+    /// All datacenters, this one first.
+    pub datacenters: Vec<PrimaryView>,
+    /// The writes that only this datacenter had when it last yielded to a new primary.
+    pub dropped: Vec<LostWrite>,
 }

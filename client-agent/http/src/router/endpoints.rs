@@ -15,7 +15,7 @@ use crate::v1::internal::{link_status, reach, resolve, ui};
 use crate::v1::operator::{autopilot, drain, keyring, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
-    mesh, operator, query, session, snapshot, status, txn,
+    mesh, operator, primary, query, session, snapshot, status, txn,
 };
 
 /// Support of an endpoint for blocking queries.
@@ -321,7 +321,7 @@ macro_rules! later {
 #[rustfmt::skip]
 pub(crate) const TABLE: &[Endpoint] = &[
     row("/", GET, Right::Open, Handler::Now(|_| Ok(Reply::text("Consul Agent"))), "The text `Consul Agent`."),
-    row("/v1/acl/", ANY, Right::Servers, later!(acl::answer), "Access control: tokens, policies, roles, auth methods, binding rules, `bootstrap`, `login`, `logout`, `replication`, `primary` (`to`, `force`: makes another datacenter the primary one). 401 `ACL support disabled` where it is off. Endpoints of Consul before 1.4 answer 410.").below(acl::path::methods).params(&["authmethod", "dc", "expanded", "force", "policy", "role", "servicename", "to"]).modes().codes(&[401, 404, 410]),
+    row("/v1/acl/", ANY, Right::Servers, later!(acl::answer), "Access control: tokens, policies, roles, auth methods, binding rules, `bootstrap`, `login`, `logout`, `replication`, `primary` (as `PUT /v1/federation/primary`). 401 `ACL support disabled` where it is off. Endpoints of Consul before 1.4 answer 410.").below(acl::path::methods).params(&["accept-loss", "authmethod", "dc", "expanded", "force", "policy", "role", "servicename", "to"]).modes().codes(&[401, 404, 409, 410]),
     row("/v1/acl/templated-policies", GET, Right::Known, Handler::Now(acl::templates::list), "Templated policies, by name.").codes(&[401]),
     row("/v1/acl/templated-policy/name/", GET, Right::Known, Handler::Now(acl::templates::one), "A templated policy.").codes(&[401]),
     row("/v1/acl/templated-policy/preview/", POST, Right::Known, Handler::Now(acl::templates::preview), "The policy that a templated one gives with the `Name` of the body.").codes(&[401]),
@@ -383,6 +383,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/exported-services", GET, Right::Known, later!(mesh::nothing), "Service mesh: no exported services. `exports` of the configuration says what other datacenters may read.").params(&["dc"]).reads(),
     row("/v1/federation/doctor/", GET, Right::Doctor, later!(federation::doctor), "Checks what links to other datacenters need, at each end.").codes(&[404]),
     row("/v1/federation/gateway/remove/", PUT, Right::Operator, later!(federation::remove_gateway), "Removes a gateway of this datacenter that is gone, in every datacenter.").codes(&[404]),
+    row("/v1/federation/primary", GET_PUT, Right::Servers, later!(primary::answer), "The primary as each datacenter knows it, and the writes that this one dropped when it yielded. PUT promotes `to`; with `force`, without the current primary. 409 lists the writes that would be lost, unless `accept-loss` is given.").params(&["accept-loss", "dc", "force", "to"]).codes(&[409]),
     row("/v1/federation/readmit/", PUT, Right::Operator, later!(federation::readmit), "Readmits a datacenter that was removed. Certificates issued before are refused; `old-certificates` accepts them again, also later. Needs `acl:write`, too.").params(&["old-certificates"]).codes(&[404]),
     row("/v1/federation/remove/", PUT, Right::Operator, later!(federation::remove), "Removes a datacenter from the federation, everywhere.").codes(&[404]),
     row("/v1/federation/sites", GET, Right::Operator, later!(federation::datacenters), "Datacenters that this gateway knows.").codes(&[404]),

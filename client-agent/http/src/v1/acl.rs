@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use causeway_api::decode;
 use causeway_api::decode::{DecodeError, Fields};
-use causeway_api::documents::acl::{ExpandedToken, PrimaryMove};
+use causeway_api::documents::acl::ExpandedToken;
 use causeway_api::render::Seq;
 use causeway_proto::access::{
     Access, Authorizer, DISABLED, NOT_FOUND, TokenKind, needs_feature_level_3,
@@ -19,8 +19,8 @@ use causeway_proto::access::{
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
-    BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, MoveRequest,
-    OwnRequest, Ref, ReplicationRequest, SetRequest, Token,
+    BootstrapRequest, DeleteRequest, GetRequest, Item, Kind, Link, ListRequest, OwnRequest, Ref,
+    ReplicationRequest, SetRequest, Token,
 };
 use causeway_proto::member;
 use causeway_util::{duration, time};
@@ -87,7 +87,7 @@ pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
     match (route, call.method.as_str()) {
         (AclRequest::Bootstrap, _) => bootstrap(call).await,
         (AclRequest::Replication, _) => replication(call).await,
-        (AclRequest::Primary, _) => move_primary(call).await,
+        (AclRequest::Primary, _) => super::primary::promote(call).await,
         (AclRequest::Own, _) => own(call).await,
         (AclRequest::Clone(id), _) => clone(call, id).await,
         (AclRequest::New(kind), _) => {
@@ -548,30 +548,6 @@ struct ReplicationJson<'a> {
     primary_term: Option<u64>,
 }
 
-/// Moves the role of the primary to another datacenter. Consul has no such endpoint.
-async fn move_primary(call: &Call<'_>) -> Result<Reply, Failure> {
-    let meta = call.meta()?;
-    let to = call.params.get("to").to_owned();
-    let force = call.params.flag("force")?;
-    let (reply, _) = call_once!(
-        call,
-        meta,
-        AclClient<_>,
-        move_primary,
-        MoveRequest {
-            to,
-            force,
-            handed_on: false
-        }
-    )?;
-    let primary = reply.primary_record.unwrap_or_default();
-    call.json(&PrimaryMove {
-        datacenter: primary.datacenter,
-        term: primary.term,
-        done: reply.done,
-    })
-}
-
 async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
     let mut options = call.options()?;
     let (reply, _) = read!(
@@ -579,7 +555,7 @@ async fn replication(call: &Call<'_>) -> Result<Reply, Failure> {
         &mut options,
         AclClient<_>,
         replication,
-        ReplicationRequest {}
+        ReplicationRequest::default()
     )?;
     call.json(&ReplicationJson {
         enabled: reply.enabled,

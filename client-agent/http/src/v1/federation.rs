@@ -331,7 +331,7 @@ async fn replication(
         ..Meta::default()
     };
     let mut client = AclClient::new(call.channel());
-    let pending = client.replication(meta.request(ReplicationRequest {}));
+    let pending = client.replication(meta.request(ReplicationRequest::default()));
     let answered = tokio::time::timeout(SERVERS_TIMEOUT, pending).await;
     answered
         .unwrap_or_else(|_| Err(Reason::Deadline.status("no answer in time")))

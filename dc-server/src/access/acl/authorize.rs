@@ -131,9 +131,15 @@ pub enum ReplyFilter {
 
 /// The permission of every method, sorted by path.
 pub const TABLE: &[(&str, Need)] = &[
+    // Authorised by the proof in the record, which a token with `acl:write` made.
+    ("/causeway.acl.v1.Acl/AnnouncePrimary", Need::Open),
     // Open to the first caller: the store allows one bootstrap.
     ("/causeway.acl.v1.Acl/Bootstrap", Need::Open),
     ("/causeway.acl.v1.Acl/Delete", Need::Acl(Access::Write)),
+    (
+        "/causeway.acl.v1.Acl/DescribePrimary",
+        Need::Acl(Access::Read),
+    ),
     ("/causeway.acl.v1.Acl/Get", Need::Acl(Access::Read)),
     ("/causeway.acl.v1.Acl/List", Need::Acl(Access::Read)),
     // Login is authorised by the JWT and the auth method. Logout ends the call's own token, if a
@@ -1142,7 +1148,9 @@ pub fn captured(path: &str, request: &Bytes, state: &State) -> Option<(String, b
     }
     let decoded: ExecuteRequest = message(request).ok()?;
     let query = state.resolve_query(&decoded.id_or_name)?;
-    (!query.token.is_empty()).then(|| (query.token.clone(), !query.origin.is_empty()))
+    // A promoted datacenter has made its copies its own, with their derived keys.
+    let is_copied = !query.origin.is_empty() || DerivedToken::parse(&query.token).is_some();
+    (!query.token.is_empty()).then(|| (query.token.clone(), is_copied))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use causeway_proto::access::DerivedToken;
+use causeway_proto::access::{ANONYMOUS, ANONYMOUS_SECRET, DerivedToken};
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{Item, Ref, Token};
 
@@ -18,6 +18,10 @@ use crate::store::{State, acl_reference, same_acl};
 /// The copy of a token for another datacenter. `secret`: whether it includes the secret.
 pub fn copy_for_datacenter(token: Token, to: &str, secret: bool) -> Token {
     let derived = match token.secret_id.as_str() {
+        // A primary that was promoted by force has no secrets, but this one is well known.
+        "" if token.accessor_id == ANONYMOUS => {
+            DerivedToken::new(ANONYMOUS_SECRET, to).as_bytes().to_vec()
+        }
         "" => Vec::new(),
         secret => DerivedToken::new(secret, to).as_bytes().to_vec(),
     };

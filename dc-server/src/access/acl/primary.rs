@@ -18,7 +18,7 @@ pub const MAX_LAG_MS: u64 = 5000;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MoveError {
     /// No target was given.
-    #[error("name the new primary: causeway acl primary move -to NAME")]
+    #[error("name the new primary: causeway federation promote NAME")]
     Nowhere,
     /// The old primary could not replicate from the new one.
     #[error(
@@ -68,6 +68,21 @@ pub fn primary(
         .map(str::to_owned)
 }
 
+/// A record as other datacenters get it.
+pub fn published(record: &PrimaryRecord) -> PrimaryRecord {
+    PrimaryRecord {
+        term: record.term,
+        datacenter: record.datacenter.clone(),
+        governs_all: record.governs_all,
+        forced: record.forced,
+        former: record.former.clone(),
+        accessor_id: record.accessor_id.clone(),
+        proofs: record.proofs.clone(),
+        baseline: Vec::new(),
+        dropped: Vec::new(),
+    }
+}
+
 /// Checks whether a datacenter can become the primary. `says`: its replication state.
 pub fn ready(to: &str, own: &str, says: &ReplicationReply) -> Result<(), MoveError> {
     if !says.enabled || !says.source.eq_ignore_ascii_case(own) {
@@ -92,7 +107,7 @@ pub fn ready(to: &str, own: &str, says: &ReplicationReply) -> Result<(), MoveErr
 }
 
 /// Reaction to the record of the datacenter from which we replicate.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum PrimaryStep {
     /// It is the primary: replicate its items.
     Copy,
@@ -131,6 +146,7 @@ mod tests {
         PrimaryRecord {
             term,
             datacenter: datacenter.into(),
+            ..PrimaryRecord::default()
         }
     }
 

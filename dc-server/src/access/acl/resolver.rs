@@ -19,8 +19,7 @@ use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::item::Item as Of;
 use causeway_proto::acl::{
     Change, DeleteReply, DeleteRequest, GetRequest, ItemReply, Kind, LogoutReply, LogoutRequest,
-    MoveReply, MoveRequest, OwnRequest, PrimaryRecord, ReplicationReply, ReplicationRequest,
-    ResolveRequest, SetRequest, Token,
+    OwnRequest, ResolveRequest, SetRequest, Token,
 };
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, acl_not_bootstrapped};
@@ -43,9 +42,6 @@ const UNKNOWN_TOKEN_TTL: Duration = Duration::from_secs(1);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a write that is forwarded to the primary.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(9);
-/// How long a command waits for another datacenter to become the primary; it succeeds without that,
-/// too.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the leader creates missing items and deletes expired ones.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Concurrent lookups at the primary.
@@ -194,7 +190,7 @@ impl Acls {
     }
 
     /// Whether a datacenter is the primary, by its record or by our configuration. Replication of
-    /// config entries follows the latter.
+    /// config entries follows the latter after a move by release 0.2.0.
     pub(crate) fn is_primary(&self, datacenter: &str) -> bool {
         self.0.configured.as_deref() == Some(datacenter)
             || self.primary().as_deref() == Some(datacenter)
@@ -236,67 +232,6 @@ impl Acls {
             term: term(&state),
             ..change
         })
-    }
-
-    /// Asks another datacenter about its replication and its primary, which needs no token.
-    pub(crate) async fn replication_of(
-        &self,
-        datacenter: &str,
-        meta: &Meta,
-    ) -> Result<ReplicationReply, Status> {
-        let meta = Meta {
-            datacenter: Some(datacenter.to_owned()),
-            hops: meta.hops + 1,
-            ..Meta::default()
-        };
-        let gateways = self.client_gateways();
-        gateways
-            .call(
-                &meta,
-                LOOKUP_TIMEOUT,
-                ReplicationRequest {},
-                client!(AclClient::replication),
-            )
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Forwards a move of the primary to the current one.
-    pub(crate) async fn forward_move(
-        &self,
-        meta: &Meta,
-        request: MoveRequest,
-    ) -> Result<MoveReply, Status> {
-        let gateways = self.client_gateways();
-        gateways
-            .call(
-                meta,
-                FORWARD_TIMEOUT,
-                request,
-                client!(AclClient::move_primary),
-            )
-            .await
-            .map(tonic::Response::into_inner)
-    }
-
-    /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but
-    /// it still may.
-    pub(crate) async fn wait_for_takeover(
-        &self,
-        primary_record: &PrimaryRecord,
-        meta: &Meta,
-    ) -> bool {
-        let taken = async {
-            loop {
-                if let Ok(says) = self.replication_of(&primary_record.datacenter, meta).await
-                    && says.term >= primary_record.term
-                {
-                    return;
-                }
-                tokio::time::sleep(MAINTENANCE_INTERVAL / 2).await;
-            }
-        };
-        tokio::time::timeout(TAKEOVER_TIMEOUT, taken).await.is_ok()
     }
 
     /// The identity of a token in this server's store; `None`: unknown or expired.

@@ -118,7 +118,7 @@ impl Tokens {
             Err(unknown) if Reason::from_status(&unknown) == Reason::Denied => {
                 let mut client = AclClient::new(self.settings.gateway.clone());
                 let primary = client
-                    .replication(to(first).request(ReplicationRequest {}))
+                    .replication(to(first).request(ReplicationRequest::default()))
                     .await?
                     .into_inner()
                     .primary;

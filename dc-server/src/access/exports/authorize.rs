@@ -138,11 +138,18 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
     let rule = match (family, name) {
         // A caller that presents a token may learn about that token.
         (Family::Acl, "Acl/Resolve" | "Acl/Own") => Rule::Open,
-        (Family::Acl, "Acl/Get" | "Acl/List" | "Acl/Replication") => Rule::Acl(Op::Read),
+        (Family::Acl, "Acl/DescribePrimary" | "Acl/Get" | "Acl/List" | "Acl/Replication") => {
+            Rule::Acl(Op::Read)
+        }
         // Tokens are created and deleted where their auth method is.
         (
             Family::Acl,
-            "Acl/Delete" | "Acl/Login" | "Acl/Logout" | "Acl/MovePrimary" | "Acl/Set",
+            "Acl/AnnouncePrimary"
+            | "Acl/Delete"
+            | "Acl/Login"
+            | "Acl/Logout"
+            | "Acl/MovePrimary"
+            | "Acl/Set",
         ) => Rule::Acl(Op::Write),
         (Family::Catalog, "Catalog/Register" | "Catalog/Deregister") => Rule::Catalog(Op::Write),
         (Family::Catalog, "Catalog/Changes") => Rule::Filtered(Filter::Journal),

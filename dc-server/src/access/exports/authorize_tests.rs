@@ -234,13 +234,23 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
         // A caller that presents a token may learn about that token.
         ("acl.v1.Acl/Own", body(&acl::OwnRequest {}), "ppppppppp"),
         (
+            "acl.v1.Acl/AnnouncePrimary",
+            body(&acl::AnnounceRequest::default()),
+            "pdddddddd",
+        ),
+        (
+            "acl.v1.Acl/DescribePrimary",
+            body(&acl::DescribeRequest::default()),
+            "pdddddddd",
+        ),
+        (
             "acl.v1.Acl/MovePrimary",
             body(&acl::MoveRequest::default()),
             "pdddddddd",
         ),
         (
             "acl.v1.Acl/Replication",
-            body(&acl::ReplicationRequest {}),
+            body(&acl::ReplicationRequest::default()),
             "pdddddddd",
         ),
         (

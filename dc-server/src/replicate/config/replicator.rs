@@ -19,7 +19,7 @@ use tonic::Status;
 use super::{changes, local_entries};
 use crate::gateways::client::client;
 use crate::gateways::{Gateways, query_delay};
-use crate::replicate::NOT_WRITTEN;
+use crate::replicate::{NOT_WRITTEN, consistent_read};
 use crate::store::Store;
 
 /// Timeout of a blocking query at the primary; so often an unchanged replica is confirmed.
@@ -30,54 +30,46 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// State of the replica of the primary's entries.
-#[derive(Debug)]
-pub struct ConfigReplica {
-    primary: String,
-    confirmed: Mutex<Option<Instant>>,
+#[derive(Debug, Default)]
+pub(crate) struct ConfigReplica {
+    /// The datacenter whose entries it last equalled, and when.
+    confirmed: Mutex<Option<(String, Instant)>>,
 }
 
 impl ConfigReplica {
-    /// A replica that was not confirmed yet.
-    pub fn of(primary: String) -> Self {
-        Self {
-            primary,
-            confirmed: Mutex::new(None),
-        }
-    }
-
-    /// The datacenter that it replicates.
-    pub fn primary(&self) -> &str {
-        &self.primary
-    }
-
     /// Its source and age, for responses.
-    pub fn source(&self) -> Source {
-        let confirmed = *self.confirmed.lock();
-        let age_ms = confirmed.map_or(0, |at| {
+    pub(crate) fn source(&self, primary: &str) -> Source {
+        let confirmed = self.confirmed.lock();
+        let at = confirmed
+            .as_ref()
+            .filter(|(of, _)| of == primary)
+            .map(|(_, at)| at);
+        let age_ms = at.map_or(0, |at| {
             u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)
         });
         Source {
-            datacenter: self.primary.clone(),
+            datacenter: primary.to_owned(),
             age_ms,
-            known: confirmed.is_some(),
+            known: at.is_some(),
         }
     }
 
-    fn confirm(&self, at: Option<Instant>) {
-        *self.confirmed.lock() = at;
+    fn confirm(&self, primary: &str, at: Option<Instant>) {
+        *self.confirmed.lock() = at.map(|at| (primary.to_owned(), at));
     }
 }
 
 /// Replicates until dropped. `propose` writes a command to the log and returns once it is applied
 /// or has failed. Reports each try to `job`.
 pub(crate) async fn follow<F: Future<Output = ()>>(
+    primary: &str,
     copy: &ConfigReplica,
     gateways: &Gateways,
     store: &Store,
     job: &Job,
     propose: impl Fn(Command) -> F,
 ) {
-    copy.confirm(None);
+    copy.confirm(primary, None);
     let mut index = 0;
     let mut failures = 0_u32;
     let mut first = true;
@@ -85,7 +77,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     loop {
         let mut delay = Duration::ZERO;
         let meta = Meta {
-            datacenter: Some(copy.primary.clone()),
+            datacenter: Some(primary.to_owned()),
             min_index: index,
             wait: Some(BLOCKING_QUERY_WAIT),
             hops: 1,
@@ -95,9 +87,9 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
         match list(gateways, &meta, BLOCKING_QUERY_WAIT + RESPONSE_TIMEOUT).await {
             Ok((reply, answer)) => {
                 let ours = store.state().configs("", "").0;
-                let commands = changes(&copy.primary, &ours, &reply.entries);
+                let commands = changes(primary, &ours, &reply.entries);
                 let changed = !commands.is_empty();
-                announce(copy, &ours, &reply.entries, first);
+                announce(primary, &ours, &reply.entries, first);
                 first = false;
                 for command in commands {
                     propose(command).await;
@@ -105,17 +97,17 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
                 // Failed writes show up as differences again.
                 let whole = !changed || {
                     let ours = store.state().configs("", "").0;
-                    changes(&copy.primary, &ours, &reply.entries).is_empty()
+                    changes(primary, &ours, &reply.entries).is_empty()
                 };
                 if changed {
                     tracing::info!(
-                        primary = copy.primary,
+                        primary,
                         entries = reply.entries.len(),
                         "replicated config entries"
                     );
                 }
                 if whole {
-                    copy.confirm(Some(Instant::now()));
+                    copy.confirm(primary, Some(Instant::now()));
                     job.record_success(Instant::now());
                 } else {
                     job.record_failure(Instant::now(), NOT_WRITTEN);
@@ -127,13 +119,13 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             Err(status) => {
                 if failures == 0 && Reason::from_status(&status) == Reason::Denied {
                     tracing::warn!(
-                        primary = copy.primary,
+                        primary,
                         error = status.message(),
                         "cannot replicate config entries: the primary does not export them; add an exports block with methods = [\"config\"] for this datacenter there"
                     );
                 }
                 tracing::debug!(
-                    primary = copy.primary,
+                    primary,
                     error = status.message(),
                     "cannot replicate config entries; retrying"
                 );
@@ -142,7 +134,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             }
         }
 
-        let source = copy.source();
+        let source = copy.source(primary);
         if source.known {
             metrics::gauge!("causeway_config_replication_age_seconds")
                 .set(source.age_ms as f64 / 1000.0);
@@ -159,13 +151,31 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     }
 }
 
+/// Makes the replica equal to the primary's entries once.
+pub(crate) async fn catch_up<F: Future<Output = ()>>(
+    primary: &str,
+    gateways: &Gateways,
+    store: &Store,
+    propose: impl Fn(Command) -> F,
+) -> Result<(), Status> {
+    let (reply, _) = list(gateways, &consistent_read(primary), RESPONSE_TIMEOUT).await?;
+    let differ = || changes(primary, &store.state().configs("", "").0, &reply.entries);
+    for command in differ() {
+        propose(command).await;
+    }
+    differ()
+        .is_empty()
+        .then_some(())
+        .ok_or_else(|| Reason::Internal.status(NOT_WRITTEN))
+}
+
 /// Logs what happens to entries that were written here, before it happens.
-fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: bool) {
+fn announce(primary: &str, ours: &[Arc<Entry>], theirs: &[Entry], first: bool) {
     let (replaced, stay) = local_entries(ours, theirs);
     for entry in replaced {
         // Logs the whole entry, since this is its last trace.
         tracing::warn!(
-            primary = copy.primary,
+            primary,
             kind = entry.kind,
             name = entry.name,
             was = ?entry.resolver,
@@ -178,7 +188,7 @@ fn announce(copy: &ConfigReplica, ours: &[Arc<Entry>], theirs: &[Entry], first: 
             .map(|e| format!("{}/{}", e.kind, e.name))
             .collect();
         tracing::warn!(
-            primary = copy.primary,
+            primary,
             entries = names.join(" "),
             "config entries of this datacenter are unknown to the primary and stay in effect; write them there, or delete them"
         );

@@ -11,13 +11,14 @@ use causeway_proto::jobs::Job;
 use causeway_proto::member::servers_accept_derived_tokens;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_client::QueriesClient;
-use causeway_proto::query::{ListRequest, QueriesReply};
+use causeway_proto::query::{ListRequest, PreparedQuery, QueriesReply};
+use causeway_proto::rejection::Reason;
 use tonic::Status;
 
-use super::{changes, derive, lend};
+use super::{changes, derive, keep_known_token, lend};
 use crate::gateways::client::client;
 use crate::gateways::{Gateways, query_delay};
-use crate::replicate::NOT_WRITTEN;
+use crate::replicate::{NOT_WRITTEN, consistent_read};
 use crate::store::{Store, Topic};
 
 /// Timeout of a blocking query at the primary.
@@ -64,16 +65,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
         match response {
             Ok((mut reply, answer)) => {
                 if derived {
-                    // A primary of the previous release sends secrets.
-                    let own = store.state().datacenter().to_owned();
-                    for query in reply
-                        .queries
-                        .iter_mut()
-                        .filter(|query| query.lent.is_empty())
-                    {
-                        lend(query, &own, &[]);
-                        derive(query, &own);
-                    }
+                    prepare_tokens(&mut reply.queries, store);
                 }
                 let differ = || changes(primary, &store.state().queries().0, &reply.queries);
                 let commands = differ();
@@ -126,6 +118,39 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
     }
 }
 
+/// Makes the copies equal to the primary's queries once.
+pub(crate) async fn catch_up<F: Future<Output = ()>>(
+    primary: &str,
+    gateways: &Gateways,
+    store: &Store,
+    propose: impl Fn(Command) -> F,
+) -> Result<(), Status> {
+    let (mut reply, _) = list(gateways, &consistent_read(primary), RESPONSE_TIMEOUT, true).await?;
+    prepare_tokens(&mut reply.queries, store);
+    let differ = || changes(primary, &store.state().queries().0, &reply.queries);
+    for command in differ() {
+        propose(command).await;
+    }
+    differ()
+        .is_empty()
+        .then_some(())
+        .ok_or_else(|| Reason::Internal.status(NOT_WRITTEN))
+}
+
+/// Gives the primary's queries the tokens that their copies have here.
+fn prepare_tokens(queries: &mut [PreparedQuery], store: &Store) {
+    let state = store.state();
+    for query in queries {
+        let ours = state.query(&query.id).0;
+        keep_known_token(query, ours.as_deref());
+        // A primary of the previous release sends secrets, and a former primary has some.
+        if query.lent.is_empty() {
+            lend(query, state.datacenter(), &[]);
+            derive(query, state.datacenter());
+        }
+    }
+}
+
 async fn list(
     gateways: &Gateways,
     meta: &Meta,
@@ -153,7 +178,7 @@ mod tests {
     use causeway_proto::channel::{Channel, Request};
     use causeway_proto::jobs::job;
     use causeway_proto::member::Members;
-    use causeway_proto::query::{PreparedQuery, Verb};
+    use causeway_proto::query::Verb;
     use tokio::sync::{Notify, watch};
 
     use super::super::command;

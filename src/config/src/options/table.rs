@@ -40,7 +40,7 @@ options! {
     BOOTSTRAP = "bootstrap", Flag, "false", Some("bootstrap"), Used, "Let this server elect itself; only for the single server of a datacenter.";
     BOOTSTRAP_EXPECT = "bootstrap_expect", Number, "0", Some("bootstrap-expect"), Used, "Number of servers to wait for before the first election.";
     DEV_MODE = "dev_mode", Flag, "false", Some("dev"), Used, "Run a single server on this machine for trying things out; state is removed at the end.";
-    PRIMARY_DATACENTER = "primary_datacenter", Text, "", Some("primary-datacenter"), Used, "Datacenter that owns tokens, policies and config entries. Writes are forwarded to it, the others replicate it. Set the same on every server. Default: each datacenter has its own.";
+    PRIMARY_DATACENTER = "primary_datacenter", Text, "", Some("primary-datacenter"), Used, "Datacenter that owns tokens, policies and config entries. Writes are forwarded to it, the others replicate it. Set the same on every server; `federation promote` overrides it. Default: each datacenter has its own.";
     REPLICATE_PREPARED_QUERIES = "replicate_prepared_queries", Flag, "true", None, Used, "Replicate prepared queries from `primary_datacenter`, so that they can be executed here by name. A name that exists here is skipped. Change replicas at the primary.";
     DISABLE_HOST_NODE_ID = "disable_host_node_id", Flag, "true", Some("disable-host-node-id"), Used, "Generate a random node ID. When false, a new ID is derived from the host (SHA-512 of `/sys/class/dmi/id/product_uuid` or `/etc/machine-id`, as in Consul).";
     BIND_ADDR = "bind_addr", Text, "0.0.0.0", Some("bind"), Used, "Address for gossip and RPC. Addresses may be templates such as `{{ GetPrivateIP }}` or `{{ GetInterfaceIP \"eth0\" }}`.";

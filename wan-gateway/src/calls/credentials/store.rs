@@ -64,7 +64,7 @@ pub(crate) async fn follow<F: Future<Output = bool>>(
     let mut known = None;
     loop {
         let mut client = AclClient::new(servers.clone());
-        let query = client.replication(Meta::default().request(ReplicationRequest {}));
+        let query = client.replication(Meta::default().request(ReplicationRequest::default()));
         let says = match tokio::time::timeout(REQUEST_TIMEOUT, query).await {
             Ok(Ok(reply)) => Some(reply.into_inner().with_secrets),
             // ACLs are disabled: there are no tokens.

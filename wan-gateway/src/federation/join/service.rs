@@ -501,11 +501,11 @@ impl JoinService {
         reply
     }
 
-    /// The current primary datacenter, which `causeway acl primary move` may have changed since the
-    /// configuration was written. `None`: the servers do not answer.
+    /// The current primary datacenter, which `causeway federation promote` may have changed since
+    /// the configuration was written. `None`: the servers do not answer.
     async fn primary(&self) -> Option<String> {
         let mut client = AclClient::new(self.servers.clone());
-        let call = client.replication(Meta::default().request(ReplicationRequest {}));
+        let call = client.replication(Meta::default().request(ReplicationRequest::default()));
         let reply = tokio::time::timeout(PRIMARY_QUERY_TIMEOUT, call)
             .await
             .ok()?;

@@ -106,6 +106,7 @@ fn few_methods_need_nothing() {
     assert_eq!(
         open,
         [
+            "Acl/AnnouncePrimary",
             "Acl/Bootstrap",
             "Acl/Login",
             "Acl/Logout",

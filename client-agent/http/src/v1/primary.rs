@@ -1,0 +1,86 @@
+//! `/v1/federation/primary`, and its older name `/v1/acl/primary`: shows and moves the role of the
+//! primary datacenter. Consul has no such endpoint.
+
+use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
+use http::{Method, StatusCode};
+
+use crate::call::{Call, call_once};
+use crate::message::failure::Failure;
+use crate::message::reply::Reply;
+
+fn lost_write(item: SharedItem) -> LostWrite {
+    let change = match item.difference() {
+        Difference::Added => "added",
+        Difference::Changed | Difference::Unspecified => "changed",
+        Difference::Deleted => "deleted",
+    };
+    LostWrite {
+        datacenter: item.datacenter,
+        change: change.to_owned(),
+        kind: item.kind,
+        name: item.name,
+    }
+}
+
+fn view(standing: Standing) -> PrimaryView {
+    let record = standing.primary_record.unwrap_or_default();
+    let error = match (standing.error, standing.outdated.join(", ")) {
+        (error, outdated) if error.is_empty() && !outdated.is_empty() => {
+            format!(
+                "servers of an earlier release cannot follow a promotion ({outdated}): upgrade them"
+            )
+        }
+        (error, _) => error,
+    };
+    PrimaryView {
+        datacenter: standing.datacenter,
+        primary: record.datacenter,
+        term: record.term,
+        error,
+    }
+}
+
+pub(crate) async fn answer(call: &Call<'_>) -> Result<Reply, Failure> {
+    if *call.method == Method::PUT {
+        return promote(call).await;
+    }
+    let meta = call.meta()?;
+    let (reply, _) = call_once!(
+        call,
+        meta,
+        AclClient<_>,
+        describe_primary,
+        DescribeRequest::default()
+    )?;
+    call.json(&PrimaryStatus {
+        datacenters: reply.datacenters.into_iter().map(view).collect(),
+        dropped: reply.dropped.into_iter().map(lost_write).collect(),
+    })
+}
+
+pub(super) async fn promote(call: &Call<'_>) -> Result<Reply, Failure> {
+    let meta = call.meta()?;
+    let request = MoveRequest {
+        to: call.params.get("to").to_owned(),
+        force: call.params.flag("force")?,
+        accept_loss: call.params.flag("accept-loss")?,
+        handed_on: false,
+    };
+    let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, request)?;
+    let status = if reply.primary_record.is_some() {
+        StatusCode::OK
+    } else {
+        StatusCode::CONFLICT
+    };
+    let primary = reply.primary_record.unwrap_or_default();
+    let moved = call.json(&PrimaryMove {
+        datacenter: primary.datacenter,
+        term: primary.term,
+        done: reply.done,
+        losses: reply.differences.into_iter().map(lost_write).collect(),
+        not_compared: reply.not_compared.into_iter().map(view).collect(),
+    })?;
+    Ok(moved.status(status))
+}

@@ -1,0 +1,144 @@
+//! The role of the primary datacenter, and its move to another one.
+//!
+//! The primary has the originals of the global tokens, policies and roles, of config entries and of
+//! prepared queries. `primary_datacenter` names it until a promotion writes a record with a term.
+//!
+//! | promotion | steps |
+//! |---|---|
+//! | handover | The old primary writes the record, and accepts no writes from then on. The new one catches up, and then writes the record itself ([`takeover`]). |
+//! | by force | The copies of the reachable datacenters are compared ([`inventory`]). The new primary writes the record at once. |
+//!
+//! The new primary then announces the record until every datacenter has it ([`announcer`]). A
+//! datacenter follows only if an operator with the right to do so ordered the move ([`record`]), so
+//! that none can make itself the primary of the others.
+
+mod announcer;
+pub(crate) mod inventory;
+mod peers;
+pub(crate) mod record;
+mod replication;
+mod takeover;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use causeway_proto::acl::{PrimaryRecord, Standing};
+use causeway_proto::config::Source;
+use causeway_proto::member::{MemberStatus, tag};
+use parking_lot::Mutex;
+
+use crate::access::acl::Acls;
+use crate::access::acl::primary::{primary, published};
+use crate::feature;
+use crate::gateways::Gateways;
+use crate::replicate::config::replicator::ConfigReplica;
+use crate::store::Store;
+
+/// Dependencies of a [`Primary`].
+pub(crate) struct Parts {
+    /// Own datacenter.
+    pub(crate) datacenter: String,
+    /// `primary_datacenter`, if that is another one.
+    pub(crate) configured: Option<String>,
+    /// `replicate_prepared_queries`.
+    pub(crate) copies_queries: bool,
+    pub(crate) store: Arc<Store>,
+    /// `None`: access control is off.
+    pub(crate) acls: Option<Acls>,
+    /// For calls with a client's token, or without a token.
+    pub(crate) gateways: Gateways,
+    /// For calls with the replication token.
+    pub(crate) replication: Gateways,
+}
+
+/// This server's part in the role of the primary datacenter.
+pub struct Primary {
+    parts: Parts,
+    configs: ConfigReplica,
+    /// Replication holds this for reading while it runs. A takeover holds it for writing, so that
+    /// no older response overwrites what it has caught up with.
+    copying: tokio::sync::RwLock<()>,
+    /// Asks replication to release `copying`.
+    pause: tokio::sync::Notify,
+    /// The last refusal of an announcement, by datacenter.
+    refusals: Mutex<BTreeMap<String, String>>,
+}
+
+impl std::fmt::Debug for Primary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Primary")
+            .field("source", &self.source())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Primary {
+    pub(crate) fn new(parts: Parts) -> Self {
+        Self {
+            parts,
+            configs: ConfigReplica::default(),
+            copying: tokio::sync::RwLock::default(),
+            pause: tokio::sync::Notify::new(),
+            refusals: Mutex::default(),
+        }
+    }
+
+    /// The datacenter in which config entries and prepared queries are written; `None`: this one.
+    pub(crate) fn source(&self) -> Option<String> {
+        let Parts {
+            store,
+            configured,
+            datacenter,
+            ..
+        } = &self.parts;
+        primary(store.state().promoted(), configured.as_deref(), datacenter)
+    }
+
+    /// Source and age of the replicated config entries; `None`: they are written here.
+    pub(crate) fn config_source(&self) -> Option<Source> {
+        self.source().map(|primary| self.configs.source(&primary))
+    }
+
+    /// The current record; before any move, one of term 0 from the configuration.
+    pub(crate) fn record(&self) -> PrimaryRecord {
+        let Parts {
+            store,
+            configured,
+            datacenter,
+            ..
+        } = &self.parts;
+        let configured = configured.as_ref().unwrap_or(datacenter).clone();
+        match store.state().acl_primary() {
+            Some(record) if record.governs_all => published(record),
+            Some(record) => PrimaryRecord {
+                former: vec![configured],
+                ..published(record)
+            },
+            None => PrimaryRecord {
+                datacenter: configured,
+                ..PrimaryRecord::default()
+            },
+        }
+    }
+
+    /// This datacenter's view of the primary. `baseline`: whether the record includes that.
+    pub(crate) fn standing(&self, baseline: bool) -> Standing {
+        let mut record = self.record();
+        if let Some(stored) = self.parts.store.state().promoted().filter(|_| baseline) {
+            record.baseline.clone_from(&stored.baseline);
+        }
+        let members = self.parts.gateways.members.borrow().clone();
+        let outdated = members
+            .iter()
+            .filter(|member| member.is_server() && member.status != MemberStatus::Left)
+            .filter(|server| feature::of_tag(server.tag(tag::FEATURE_LEVEL)) < feature::PROMOTION);
+        Standing {
+            datacenter: self.parts.datacenter.clone(),
+            primary_record: Some(record),
+            outdated: outdated.map(|server| server.name.clone()).collect(),
+            copies_queries: self.parts.copies_queries,
+            has_acls: self.parts.acls.is_some(),
+            error: String::new(),
+        }
+    }
+}

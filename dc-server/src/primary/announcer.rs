@@ -1,0 +1,149 @@
+//! Announces a promotion until every datacenter knows of it, on the leader.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file reads the clock, and waits"
+)]
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use causeway_proto::acl::PrimaryRecord;
+use causeway_proto::jobs::Job;
+use causeway_proto::rejection::Reason;
+use futures::StreamExt as _;
+use tonic::Status;
+
+use super::Primary;
+use super::peers::MAX_CONCURRENT_CALLS;
+use super::record::{is_news, is_related};
+use crate::store::Topic;
+
+/// Interval of announcements to a datacenter that does not answer. A returning primary accepts
+/// writes for about this long after its link is up.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a datacenter that has answered is asked again: it may have been started from
+/// an older copy of its data, or have been upgraded.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(20);
+
+impl Primary {
+    /// Runs until dropped. The primary tells all others; these tell only the primary, which starts
+    /// its takeover.
+    pub(crate) async fn keep_announcing(&self, job: &Job) {
+        let store = &self.parts.store;
+        loop {
+            let mut changes = store.watch(&[Topic::Acls]);
+            let record = self.record();
+            if !record.governs_all {
+                changes.changed().await;
+                continue;
+            }
+            self.refusals.lock().clear();
+            tokio::select! {
+                () = self.announce_forever(&record, job) => {}
+                () = self.until_replaced(&record) => {}
+            }
+        }
+    }
+
+    /// Completes when the record is no longer the current one.
+    pub(super) async fn until_replaced(&self, record: &PrimaryRecord) {
+        loop {
+            let mut changes = self.parts.store.watch(&[Topic::Acls]);
+            if self.record() != *record {
+                return;
+            }
+            changes.changed().await;
+        }
+    }
+
+    /// The reason for which a datacenter refused the last announcement.
+    pub(crate) fn refusal_of(&self, datacenter: &str) -> Option<String> {
+        self.refusals.lock().get(datacenter).cloned()
+    }
+
+    async fn announce_forever(&self, record: &PrimaryRecord, job: &Job) {
+        let mut answered: BTreeMap<String, Instant> = BTreeMap::new();
+        loop {
+            answered.retain(|_, at| at.elapsed() < RECHECK_INTERVAL);
+            let listed = match self.source() {
+                Some(primary) => Ok(vec![primary]),
+                None => self.others().await,
+            };
+            let mut failure = listed
+                .as_ref()
+                .err()
+                .map(|status| status.message().to_owned());
+            let mut due = listed.unwrap_or_default();
+            if failure.is_none() {
+                self.refusals
+                    .lock()
+                    .retain(|datacenter, _| due.contains(datacenter));
+            }
+            due.retain(|datacenter| !answered.contains_key(datacenter));
+
+            let tell = |datacenter: String| async move {
+                let result = self.tell(&datacenter, record).await;
+                (datacenter, result)
+            };
+            let mut results = futures::stream::iter(due)
+                .map(tell)
+                .buffer_unordered(MAX_CONCURRENT_CALLS);
+            while let Some((datacenter, result)) = results.next().await {
+                let Err(status) = result else {
+                    self.refusals.lock().remove(&datacenter);
+                    answered.insert(datacenter, Instant::now());
+                    continue;
+                };
+                let error = status.message();
+                failure = Some(format!("{datacenter}: {error}"));
+                if matches!(
+                    Reason::from_status(&status),
+                    Reason::Denied | Reason::Refused
+                ) {
+                    if self
+                        .refusals
+                        .lock()
+                        .insert(datacenter.clone(), error.to_owned())
+                        .as_deref()
+                        != Some(error)
+                    {
+                        tracing::warn!(
+                            datacenter,
+                            error,
+                            "a datacenter does not accept the new primary"
+                        );
+                    }
+                    answered.insert(datacenter, Instant::now());
+                }
+            }
+
+            let refusal = self
+                .refusals
+                .lock()
+                .first_key_value()
+                .map(|(datacenter, error)| format!("{datacenter}: {error}"));
+            match failure.or(refusal) {
+                Some(reason) => job.record_failure(Instant::now(), &reason),
+                None => job.record_success(Instant::now()),
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Announces the record to a datacenter, unless that has it or is not concerned.
+    async fn tell(&self, datacenter: &str, record: &PrimaryRecord) -> Result<(), Status> {
+        let (standing, _) = self.ask(datacenter, false).await?;
+        let theirs = standing.primary_record.unwrap_or_default();
+        if !is_related(record, &theirs) || !is_news(record, &theirs) {
+            return Ok(());
+        }
+        if !standing.outdated.is_empty() {
+            return Err(Reason::Refused.status(format!(
+                "servers of an earlier release cannot follow a promotion ({}): upgrade them",
+                standing.outdated.join(", ")
+            )));
+        }
+        let record = self.standing(true).primary_record;
+        self.announce(datacenter, record.unwrap_or_default()).await
+    }
+}

@@ -1,0 +1,213 @@
+//! Calls to other datacenters about the primary.
+
+use std::time::Duration;
+
+use causeway_proto::acl::acl_client::AclClient;
+use causeway_proto::acl::{
+    AnnounceRequest, DescribeReply, DescribeRequest, MoveReply, MoveRequest, PrimaryRecord,
+    ReplicationReply, ReplicationRequest, Standing,
+};
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::{Reason, is_acl_disabled};
+use futures::StreamExt as _;
+use tonic::Status;
+
+use super::Primary;
+use crate::gateways::client::client;
+use crate::gateways::distance::by_distance;
+
+/// Timeout for a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a write.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a command waits for another datacenter to take over; it succeeds without that, too.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which that is checked.
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Datacenters that are asked at the same time.
+pub(super) const MAX_CONCURRENT_CALLS: usize = 32;
+
+/// A call without a token.
+fn to(datacenter: &str) -> Meta {
+    Meta {
+        datacenter: Some(datacenter.to_owned()),
+        hops: 1,
+        ..Meta::default()
+    }
+}
+
+impl Primary {
+    /// The other datacenters.
+    pub(crate) async fn others(&self) -> Result<Vec<String>, Status> {
+        let known = self.parts.gateways.directory().await.ok_or_else(|| {
+            Reason::Unreachable
+                .status("no gateway of this datacenter answers: start one, and try again")
+        })?;
+        Ok(by_distance(known, &self.parts.datacenter))
+    }
+
+    /// Asks a datacenter about its replication and its standing. That of an earlier release is
+    /// derived from what it says.
+    pub(crate) async fn ask(
+        &self,
+        datacenter: &str,
+        baseline: bool,
+    ) -> Result<(Standing, ReplicationReply), Status> {
+        let request = ReplicationRequest {
+            standing: true,
+            baseline,
+        };
+        let gateways = &self.parts.gateways;
+        let mut reply = match gateways
+            .call(
+                &to(datacenter),
+                READ_TIMEOUT,
+                request,
+                client!(AclClient::replication),
+            )
+            .await
+        {
+            Ok(reply) => reply.into_inner(),
+            Err(status) if is_acl_disabled(&status) => ReplicationReply::default(),
+            Err(status) => return Err(status),
+        };
+        let standing = reply.standing.take().unwrap_or_else(|| Standing {
+            // Without access control it does not name its primary, which may be ours.
+            primary_record: Some(PrimaryRecord {
+                term: reply.term,
+                datacenter: reply.primary.clone(),
+                former: if reply.primary.is_empty() {
+                    vec![self.record().datacenter]
+                } else {
+                    Vec::new()
+                },
+                ..PrimaryRecord::default()
+            }),
+            outdated: vec!["its leader".to_owned()],
+            has_acls: !reply.primary.is_empty(),
+            ..Standing::default()
+        });
+        // Only this server says whom it asked, and why that failed.
+        let standing = Standing {
+            datacenter: datacenter.to_owned(),
+            error: String::new(),
+            ..standing
+        };
+        Ok((standing, reply))
+    }
+
+    /// The standings of datacenters. One that cannot be asked has an error instead of a record.
+    pub(crate) async fn survey(&self, datacenters: &[String]) -> Vec<Standing> {
+        let ask = |datacenter: String| async move {
+            match self.ask(&datacenter, false).await {
+                Ok((standing, _)) => standing,
+                Err(status) => Standing {
+                    datacenter,
+                    error: status.message().to_owned(),
+                    ..Standing::default()
+                },
+            }
+        };
+        futures::stream::iter(datacenters.to_vec())
+            .map(ask)
+            .buffered(MAX_CONCURRENT_CALLS)
+            .collect()
+            .await
+    }
+
+    /// The shared items of datacenters, read with the caller's token.
+    pub(crate) async fn items_of(
+        &self,
+        datacenters: Vec<String>,
+        caller: &Meta,
+    ) -> Vec<Result<DescribeReply, Status>> {
+        let read = |datacenter: String| async move {
+            if datacenter == self.parts.datacenter {
+                return Ok(self.items());
+            }
+            let meta = Meta {
+                token: caller.token.clone(),
+                ..to(&datacenter)
+            };
+            let request = DescribeRequest { items: true };
+            let reply = self
+                .parts
+                .gateways
+                .call(
+                    &meta,
+                    READ_TIMEOUT,
+                    request,
+                    client!(AclClient::describe_primary),
+                )
+                .await?;
+            Ok(reply.into_inner())
+        };
+        futures::stream::iter(datacenters)
+            .map(read)
+            .buffered(MAX_CONCURRENT_CALLS)
+            .collect()
+            .await
+    }
+
+    /// The shared items of this datacenter.
+    pub(crate) fn items(&self) -> DescribeReply {
+        super::inventory::describe(&self.parts.store.state(), self.source().is_none())
+    }
+
+    /// Tells a datacenter of a record.
+    pub(crate) async fn announce(
+        &self,
+        datacenter: &str,
+        record: PrimaryRecord,
+    ) -> Result<(), Status> {
+        let request = AnnounceRequest {
+            primary_record: Some(record),
+        };
+        let gateways = &self.parts.gateways;
+        gateways
+            .call(
+                &to(datacenter),
+                WRITE_TIMEOUT,
+                request,
+                client!(AclClient::announce_primary),
+            )
+            .await
+            .map(drop)
+    }
+
+    /// Forwards a handover to the current primary.
+    pub(crate) async fn forward_move(
+        &self,
+        meta: &Meta,
+        request: MoveRequest,
+    ) -> Result<MoveReply, Status> {
+        let gateways = &self.parts.gateways;
+        let reply = gateways
+            .call(
+                meta,
+                WRITE_TIMEOUT,
+                request,
+                client!(AclClient::move_primary),
+            )
+            .await?;
+        Ok(reply.into_inner())
+    }
+
+    /// Waits until a datacenter has taken over as the primary of this term; `false`: not yet, but
+    /// it still may.
+    pub(crate) async fn wait_for_takeover(&self, record: &PrimaryRecord) -> bool {
+        let taken = async {
+            loop {
+                if let Ok((standing, _)) = self.ask(&record.datacenter, false).await
+                    && standing
+                        .primary_record
+                        .is_some_and(|theirs| theirs.term >= record.term)
+                {
+                    return;
+                }
+                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(TAKEOVER_TIMEOUT, taken).await.is_ok()
+    }
+}

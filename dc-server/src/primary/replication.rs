@@ -1,0 +1,105 @@
+//! Replicates config entries and prepared queries from whichever datacenter is the primary, on the
+//! leader.
+#![allow(clippy::disallowed_methods, reason = "this file reads the clock")]
+
+use std::time::Instant;
+
+use causeway_proto::acl::PrimaryRecord;
+use causeway_proto::command::Command;
+use causeway_proto::config::Entry;
+use causeway_proto::jobs::Job;
+
+use super::{Parts, Primary};
+use crate::replicate::{config, queries};
+
+impl Primary {
+    /// Replicates the primary's config entries or, if this is the primary, writes those of the
+    /// configuration files. Runs until dropped.
+    pub(crate) async fn keep_configs<F: Future<Output = ()>>(
+        &self,
+        of_files: &[Entry],
+        job: &Job,
+        propose: impl Fn(Command) -> F,
+    ) {
+        let Parts {
+            store, replication, ..
+        } = &self.parts;
+        loop {
+            let record = self.record();
+            if let Some(primary) = self.source() {
+                let follow = config::replicator::follow(
+                    &primary,
+                    &self.configs,
+                    replication,
+                    store,
+                    job,
+                    &propose,
+                );
+                self.replicate(&record, job, follow).await;
+                continue;
+            }
+            let missing = config::missing(&store.state().configs("", "").0, of_files);
+            for command in missing {
+                propose(command).await;
+            }
+            self.until_replaced(&record).await;
+        }
+    }
+
+    /// Replicates the primary's prepared queries or, if replication is off, deletes the copies.
+    /// Runs until dropped.
+    pub(crate) async fn keep_queries<F: Future<Output = ()>>(
+        &self,
+        job: &Job,
+        propose: impl Fn(Command) -> F,
+    ) {
+        let Parts {
+            store,
+            replication,
+            copies_queries,
+            ..
+        } = &self.parts;
+        loop {
+            let record = self.record();
+            if let Some(primary) = self.source().filter(|_| *copies_queries) {
+                let follow =
+                    queries::replicator::follow(&primary, replication, store, job, &propose);
+                self.replicate(&record, job, follow).await;
+                continue;
+            }
+            let left_over = queries::changes("", &store.state().queries().0, &[]);
+            if !left_over.is_empty() {
+                tracing::info!(
+                    queries = left_over.len(),
+                    "deleted replicated prepared queries: replication is off"
+                );
+            }
+            for command in left_over {
+                propose(command).await;
+            }
+            self.until_replaced(&record).await;
+        }
+    }
+
+    /// Runs a replication until the record is replaced, or a takeover begins.
+    async fn replicate(&self, record: &PrimaryRecord, job: &Job, follow: impl Future<Output = ()>) {
+        let work = async {
+            // Before its takeover the new primary may lack items, which would be deleted here.
+            while record.governs_all && !self.wait_for_takeover(record).await {
+                let reason = format!(
+                    "{} cannot be reached, or has not taken over as the primary yet",
+                    record.datacenter
+                );
+                job.record_failure(Instant::now(), &reason);
+            }
+            follow.await;
+        };
+        let paused = self.pause.notified();
+        let _copying = self.copying.read().await;
+        tokio::select! {
+            () = Box::pin(work) => {}
+            () = paused => {}
+            () = self.until_replaced(record) => {}
+        }
+    }
+}

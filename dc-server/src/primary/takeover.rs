@@ -1,0 +1,132 @@
+//! Writes the record of a promotion to this datacenter's log: takes over the role, gives it up, or
+//! follows another primary.
+
+use causeway_proto::acl::{Change, Difference, PrimaryRecord};
+use causeway_proto::command::{Command, command};
+use causeway_proto::rejection::Reason;
+use tonic::Status;
+
+use super::{Parts, Primary, inventory};
+use crate::access::acl::primary::published;
+use crate::replicate::{config, queries};
+
+/// Upper bound on the dropped writes that are stored. The log has all of them.
+const MAX_DROPPED: usize = 1000;
+
+fn to_command(change: Change) -> Command {
+    Command {
+        call: None,
+        command: Some(command::Command::Acl(change)),
+    }
+}
+
+impl Primary {
+    /// The log entry for a record. `handover`: this primary gives up the role by itself, so the
+    /// new one gets all its writes.
+    pub(crate) fn change_for(&self, record: &PrimaryRecord, handover: bool) -> Change {
+        let own = &self.parts.datacenter;
+        let taken = record.datacenter == *own;
+        let yields = !taken && self.source().is_none();
+        let mut stored = published(record);
+        if taken {
+            let held = inventory::of(&self.parts.store.state());
+            stored.baseline = inventory::fingerprints(held.iter().map(|held| &held.item));
+        } else if yields && !handover {
+            let held = inventory::of(&self.parts.store.state());
+            let items: Vec<_> = held.iter().map(|held| held.item.clone()).collect();
+            stored.dropped = inventory::differences(own, &items, &record.baseline);
+            for item in stored
+                .dropped
+                .iter()
+                .filter(|item| item.difference() != Difference::Deleted)
+            {
+                let same = held
+                    .iter()
+                    .find(|held| held.item.fingerprint == item.fingerprint);
+                tracing::warn!(
+                    primary = record.datacenter,
+                    kind = item.kind,
+                    name = item.name,
+                    was = same.map(|held| held.content.as_str()),
+                    "dropping a write that the new primary does not have"
+                );
+            }
+            tracing::warn!(
+                primary = record.datacenter,
+                term = record.term,
+                dropped = stored.dropped.len(),
+                "yielding to a new primary datacenter; `causeway federation primary` lists the dropped writes and deletions"
+            );
+            stored.dropped.truncate(MAX_DROPPED);
+        }
+        Change {
+            primary_record: Some(stored),
+            taken,
+            yields,
+            keeps_queries: !self.parts.copies_queries,
+            ..Change::default()
+        }
+    }
+
+    /// Completes a handover: catches up with the config entries and prepared queries of the old
+    /// primary, which accepts no more writes, and then records the move.
+    pub(crate) async fn take_over<F: Future<Output = ()>>(
+        &self,
+        record: &PrimaryRecord,
+        propose: impl Fn(Command) -> F,
+    ) -> Result<(), Status> {
+        let Parts {
+            store,
+            replication,
+            copies_queries,
+            ..
+        } = &self.parts;
+        // The lock is fair, so a replication that ends cannot begin again before this has it.
+        let mut lock = std::pin::pin!(self.copying.write());
+        let _copying = match futures::poll!(&mut lock) {
+            std::task::Poll::Ready(guard) => guard,
+            std::task::Poll::Pending => {
+                self.pause.notify_waiters();
+                lock.await
+            }
+        };
+
+        if let Some(primary) = self.source() {
+            config::replicator::catch_up(&primary, replication, store, &propose).await?;
+            if *copies_queries {
+                queries::replicator::catch_up(&primary, replication, store, &propose).await?;
+            }
+        }
+        propose(to_command(self.change_for(record, false))).await;
+        if store.state().is_superseded_by(record) {
+            return Err(Reason::Internal
+                .status("cannot record the primary datacenter; the leader's log has the reason"));
+        }
+        Ok(())
+    }
+
+    /// Writes a command of ACL replication, which ends a handover with the record once it has all
+    /// tokens. The other items must be complete before that, too.
+    pub(crate) async fn write_replicated<F: Future<Output = ()>>(
+        &self,
+        command: Command,
+        propose: impl Fn(Command) -> F,
+    ) {
+        let (record, taken) = match &command.command {
+            Some(command::Command::Acl(Change {
+                primary_record: Some(record),
+                taken,
+                ..
+            })) if record.governs_all => (record, *taken),
+            _ => return propose(command).await,
+        };
+        if !taken {
+            propose(to_command(self.change_for(record, true))).await;
+        } else if let Err(status) = Box::pin(self.take_over(record, propose)).await {
+            tracing::warn!(
+                error = status.message(),
+                "cannot take over as the primary datacenter; retrying"
+            );
+        }
+    }
+}

@@ -1,0 +1,465 @@
+//! The methods of the service `Acl` that move the role of the primary datacenter; see
+//! [`crate::primary`]. They also work without access control.
+
+use causeway_proto::access::{Access, DENIED, TokenKind};
+use causeway_proto::acl::{
+    AnnounceRequest, DescribeReply, DescribeRequest, Difference, MoveReply, MoveRequest,
+    PrimaryRecord, SharedItem, Standing,
+};
+use causeway_proto::command::command::Command;
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::Reason;
+use tonic::{Request, Status};
+
+use super::{Log, Service, call_id};
+use crate::access::acl::Credential;
+use crate::access::acl::primary::{MoveError, published, ready};
+use crate::access::neighbour::Neighbour;
+use crate::primary::{Primary, inventory, record};
+use crate::store::KeyedWrite;
+
+fn refused(text: impl ToString) -> Status {
+    Reason::Refused.status(text.to_string())
+}
+
+/// Refuses a move that servers of an earlier release would apply to tokens only.
+fn require_upgraded(standing: &Standing) -> Result<(), Status> {
+    if standing.outdated.is_empty() {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "{} has servers of an earlier release, which cannot follow a promotion ({}): upgrade them first",
+        standing.datacenter,
+        standing.outdated.join(", ")
+    )))
+}
+
+fn not_asked(datacenter: &str, status: &Status) -> Status {
+    Reason::from_status(status).status(format!(
+        "{datacenter} cannot be asked how its copy stands: {}",
+        status.message()
+    ))
+}
+
+/// Whether a datacenter follows the same line of primaries.
+fn is_concerned(current: &PrimaryRecord, standing: &Standing) -> bool {
+    standing
+        .primary_record
+        .as_ref()
+        .is_some_and(|theirs| record::is_related(current, theirs))
+}
+
+fn moved(record: &PrimaryRecord, done: bool) -> MoveReply {
+    MoveReply {
+        primary_record: Some(published(record)),
+        done,
+        ..MoveReply::default()
+    }
+}
+
+impl<L: Log> Service<L> {
+    pub(super) fn primary(&self) -> Result<&Primary, Status> {
+        self.primary
+            .as_deref()
+            .ok_or_else(|| refused("this server is not part of a federation"))
+    }
+
+    /// Makes a datacenter the primary.
+    pub(super) async fn promote(&self, request: Request<MoveRequest>) -> Result<MoveReply, Status> {
+        let meta = Meta::read(request.metadata().as_ref());
+        let call = call_id(&request);
+        let mut request = request.into_inner();
+        if request.to.is_empty() {
+            return Err(Reason::Invalid.status(MoveError::Nowhere.to_string()));
+        }
+        request.to.make_ascii_lowercase();
+        self.log.current().await?;
+        if request.force {
+            self.promote_by_force(&request, &meta, call).await
+        } else {
+            self.hand_over(request, &meta, call).await
+        }
+    }
+
+    /// Adds the proofs that the caller's token ordered the move. A token that another datacenter
+    /// forwarded has no secret to make them with.
+    async fn sign(
+        &self,
+        next: &mut PrimaryRecord,
+        meta: &Meta,
+        others: &[String],
+    ) -> Result<(), Status> {
+        if let (Some(acls), credential @ Credential::Secret(secret)) =
+            (&self.acls, Credential::of(meta))
+        {
+            let identity = acls.resolve(credential).await?;
+            record::sign(next, &identity.accessor, secret, others);
+        }
+        Ok(())
+    }
+
+    /// Moves the role with the help of the current primary, so that no write is lost.
+    async fn hand_over(
+        &self,
+        request: MoveRequest,
+        meta: &Meta,
+        call: Option<KeyedWrite>,
+    ) -> Result<MoveReply, Status> {
+        let primary = self.primary()?;
+        let (own, to) = (&self.datacenter, &request.to);
+        let current = primary.record();
+        if current.datacenter == *to {
+            let done = to == own || primary.wait_for_takeover(&current).await;
+            return Ok(moved(&current, done));
+        }
+        if current.datacenter != *own {
+            return self
+                .forward_handover(&current.datacenter, request, meta)
+                .await;
+        }
+
+        let (target, replication) = primary
+            .ask(to, false)
+            .await
+            .map_err(|status| not_asked(to, &status))?;
+        let others = primary.others().await?;
+        let mut concerned = primary.survey(&others).await;
+        concerned.retain(|standing| is_concerned(&current, standing));
+        concerned.push(primary.standing(false));
+        concerned
+            .iter()
+            .chain([&target])
+            .try_for_each(require_upgraded)?;
+
+        if let Some(acls) = &self.acls {
+            if acls.settings().tokens.get(TokenKind::Replication).is_none() {
+                return Err(refused(MoveError::NoToken {
+                    to: to.clone(),
+                    own: own.clone(),
+                }));
+            }
+            ready(to, own, &replication).map_err(refused)?;
+        } else if target.has_acls
+            || target
+                .primary_record
+                .as_ref()
+                .is_none_or(|theirs| theirs.datacenter != *own)
+        {
+            return Err(refused(format!(
+                "{to} does not replicate from {own}: its servers need primary_datacenter = {own:?}, and the same acl.enabled"
+            )));
+        }
+        if !target.copies_queries && concerned.iter().any(|standing| standing.copies_queries) {
+            return Err(refused(format!(
+                "{to} has no copies of prepared queries, which would be deleted everywhere: set replicate_prepared_queries = true on its servers"
+            )));
+        }
+
+        let mut next = record::next(to, false, &[&current]);
+        self.sign(&mut next, meta, &others).await?;
+        self.write(call, Command::Acl(primary.change_for(&next, true)))
+            .await?;
+        tracing::info!(
+            primary = to,
+            term = next.term,
+            "moving the primary datacenter"
+        );
+        Ok(moved(&next, primary.wait_for_takeover(&next).await))
+    }
+
+    async fn forward_handover(
+        &self,
+        current: &str,
+        request: MoveRequest,
+        meta: &Meta,
+    ) -> Result<MoveReply, Status> {
+        let primary = self.primary()?;
+        if request.handed_on || matches!(Credential::of(meta), Credential::Derived(_)) {
+            return Err(refused(format!(
+                "{} takes {current} for the primary datacenter: run the command there",
+                self.datacenter
+            )));
+        }
+        let (standing, _) = primary.ask(current, false).await.map_err(|status| {
+            Reason::from_status(&status).status(format!(
+                "the primary datacenter {current} cannot be asked for a handover: {}. If it is lost, add -force",
+                status.message()
+            ))
+        })?;
+        require_upgraded(&standing)?;
+        let meta = Meta {
+            datacenter: Some(current.to_owned()),
+            hops: meta.hops + 1,
+            ..meta.clone()
+        };
+        primary
+            .forward_move(
+                &meta,
+                MoveRequest {
+                    handed_on: true,
+                    ..request
+                },
+            )
+            .await
+    }
+
+    /// Moves the role without the current primary.
+    async fn promote_by_force(
+        &self,
+        request: &MoveRequest,
+        meta: &Meta,
+        call: Option<KeyedWrite>,
+    ) -> Result<MoveReply, Status> {
+        let primary = self.primary()?;
+        let (own, to) = (&self.datacenter, &request.to);
+        let current = primary.record();
+        let target = if to == own {
+            primary.standing(false)
+        } else {
+            primary
+                .ask(to, true)
+                .await
+                .map_err(|status| not_asked(to, &status))?
+                .0
+        };
+        require_upgraded(&target)?;
+        require_upgraded(&primary.standing(false))?;
+        if target.has_acls != self.acls.is_some() {
+            return Err(refused(format!(
+                "{to} and {own} differ in acl.enabled, so neither can be the primary of the other"
+            )));
+        }
+
+        let others = primary.others().await?;
+        let mut standings = primary.survey(&others).await;
+        standings.push(primary.standing(false));
+        standings.retain(|standing| standing.datacenter != *to);
+        let (mut concerned, mut unknown): (Vec<_>, Vec<_>) = standings
+            .into_iter()
+            .partition(|standing| standing.error.is_empty());
+        concerned.retain(|standing| is_concerned(&current, standing));
+        let theirs = target.primary_record.unwrap_or_default();
+        let mut known: Vec<&PrimaryRecord> = concerned
+            .iter()
+            .filter_map(|standing| standing.primary_record.as_ref())
+            .collect();
+
+        // The datacenter is the primary already, and this one only has to follow.
+        if theirs.datacenter == *to && record::prevails(&theirs, &known) {
+            if record::is_news(&theirs, &current) {
+                self.write(call, Command::Acl(primary.change_for(&theirs, false)))
+                    .await?;
+                tracing::warn!(
+                    primary = to,
+                    term = theirs.term,
+                    "following another primary datacenter by force"
+                );
+            }
+            return Ok(moved(&theirs, true));
+        }
+
+        known.push(&theirs);
+        let mut next = record::next(to, true, &known);
+        let names = concerned.iter().map(|standing| standing.datacenter.clone());
+        let mut items = primary
+            .items_of(names.chain([to.clone()]).collect(), meta)
+            .await;
+        let kept = items
+            .pop()
+            .transpose()
+            .map_err(|status| not_asked(to, &status))?
+            .unwrap_or_default();
+        let mut differences = Vec::new();
+        for (standing, items) in concerned.into_iter().zip(items) {
+            match items {
+                Ok(items) => differences.extend(inventory::losses(
+                    &standing.datacenter,
+                    &items,
+                    standing.has_acls,
+                    &kept,
+                )),
+                Err(status) => unknown.push(Standing {
+                    error: status.message().to_owned(),
+                    ..standing
+                }),
+            }
+        }
+        if !differences.is_empty() && !request.accept_loss {
+            return Ok(MoveReply {
+                differences,
+                not_compared: unknown,
+                ..MoveReply::default()
+            });
+        }
+
+        self.sign(&mut next, meta, &others).await?;
+        if to != own {
+            primary.announce(to, next.clone()).await?;
+            next.baseline = inventory::fingerprints(kept.items.iter().chain(&kept.local_items));
+        }
+        let written = self
+            .write(call, Command::Acl(primary.change_for(&next, false)))
+            .await;
+        // The announcement of the new primary may have been faster.
+        if primary.record() != published(&next) {
+            written?;
+        }
+        tracing::warn!(
+            primary = to,
+            term = next.term,
+            "primary datacenter moved by force"
+        );
+        Ok(MoveReply {
+            differences,
+            not_compared: unknown,
+            ..moved(&next, true)
+        })
+    }
+
+    /// Whether the record proves that a token with `acl:write` in this datacenter ordered the move.
+    fn is_ordered(&self, next: &PrimaryRecord) -> bool {
+        let token = self.store.state().acl_token(&next.accessor_id).cloned();
+        token
+            .and_then(|token| record::proven_key(next, &token, &self.datacenter))
+            .and_then(|key| self.acls.as_ref()?.local_identity(Credential::Derived(key)))
+            .is_some_and(|identity| identity.authorizer.acl(Access::Write))
+    }
+
+    /// Applies a record that another datacenter announces.
+    pub(super) async fn receive_announcement(
+        &self,
+        request: Request<AnnounceRequest>,
+    ) -> Result<(), Status> {
+        let primary = self.primary()?;
+        let own = &self.datacenter;
+        let from = request
+            .extensions()
+            .get::<Neighbour>()
+            .map(|caller| caller.datacenter.clone());
+        let from =
+            from.ok_or_else(|| Reason::Denied.status("only other datacenters announce a primary"))?;
+        let next = request.into_inner().primary_record.unwrap_or_default();
+        if !next.governs_all
+            || next.term == 0
+            || (next.datacenter != from && next.datacenter != *own)
+        {
+            return Err(Reason::Invalid.status(
+                "the announcement names neither its sender nor its receiver as the primary",
+            ));
+        }
+
+        self.log.current().await?;
+        let current = primary.record();
+        if !record::is_related(&current, &next) {
+            return Err(refused(format!(
+                "{own} follows {}, which this promotion does not replace",
+                current.datacenter
+            )));
+        }
+        if !record::is_news(&next, &current) {
+            let is_same = (next.term, &next.datacenter) == (current.term, &current.datacenter);
+            return is_same.then_some(()).ok_or_else(|| {
+                refused(format!(
+                    "{own} follows {} since move {}: run the command again",
+                    current.datacenter, current.term
+                ))
+            });
+        }
+
+        if next.datacenter == *own && !next.forced {
+            // With access control, its replication ends the handover once it has all tokens.
+            if self.acls.is_some() {
+                return Ok(());
+            }
+            let propose = |command| async move {
+                // Failed writes show up as differences.
+                let _ = self.log.propose(command).await;
+            };
+            primary.take_over(&next, propose).await?;
+            tracing::info!(term = next.term, "this datacenter became the primary");
+            return Ok(());
+        }
+
+        // Without access control, `exports` has decided. The current primary writes all tokens.
+        if self.acls.is_some() && from != current.datacenter && !self.is_ordered(&next) {
+            return Err(Reason::Denied.status(format!(
+                "{DENIED}: the token of the promotion is unknown in {own}, or lacks 'acl:write' there. In {own}, run `causeway federation promote -force {}`",
+                next.datacenter
+            )));
+        }
+        self.write(None, Command::Acl(primary.change_for(&next, false)))
+            .await?;
+        tracing::info!(
+            primary = next.datacenter,
+            term = next.term,
+            "recorded a new primary datacenter"
+        );
+        Ok(())
+    }
+
+    /// Lists the shared items, or the standing of each datacenter and the writes dropped here.
+    pub(super) async fn describe(
+        &self,
+        request: &Request<DescribeRequest>,
+    ) -> Result<DescribeReply, Status> {
+        let primary = self.primary()?;
+        if request.get_ref().items {
+            return Ok(primary.items());
+        }
+
+        let current = primary.record();
+        let mut datacenters = vec![primary.standing(false)];
+        // Another datacenter does not learn through this one what third ones say.
+        if request.extensions().get::<Neighbour>().is_none() {
+            let mut others = primary.others().await?;
+            others.sort();
+            datacenters.extend(primary.survey(&others).await);
+        }
+        for standing in &mut datacenters {
+            if standing
+                .primary_record
+                .as_ref()
+                .is_some_and(|theirs| record::is_news(&current, theirs))
+            {
+                standing.error = primary.refusal_of(&standing.datacenter).unwrap_or_default();
+            }
+        }
+        let mut dropped = self
+            .store
+            .state()
+            .promoted()
+            .map(|record| record.dropped.clone())
+            .unwrap_or_default();
+        // Only the primary has all deleted items: a token without its secret is not replicated.
+        let is_deleted = |item: &SharedItem| item.difference() == Difference::Deleted;
+        if dropped.iter().any(is_deleted) {
+            let meta = Meta::read(request.metadata().as_ref());
+            for items in primary
+                .items_of(vec![current.datacenter.clone()], &meta)
+                .await
+            {
+                match items {
+                    Ok(items) => inventory::name_deleted(&mut dropped, &items.items),
+                    Err(status) => {
+                        dropped
+                            .iter_mut()
+                            .filter(|item| is_deleted(item))
+                            .for_each(|item| {
+                                "unknown".clone_into(&mut item.kind);
+                                item.name = format!(
+                                    "cannot ask {}: {}",
+                                    current.datacenter,
+                                    status.message()
+                                );
+                            })
+                    }
+                }
+            }
+        }
+        Ok(DescribeReply {
+            datacenters,
+            dropped,
+            ..DescribeReply::default()
+        })
+    }
+}

@@ -1,0 +1,217 @@
+//! `federation promote`, its older name `acl primary move`, and `federation primary`: move and show
+//! the role of the primary datacenter. Consul has no such commands.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, PrimaryView};
+
+use super::{or_dash, print_json, wants_json};
+use crate::args::printable::printable;
+use crate::args::{Command, FORMAT, Flag, Input, Rest, columns, fail, flag, print_out};
+use crate::client::{self, Api, ApiError, document, escape};
+
+const PATH: &str = "/v1/federation/primary";
+/// How long the command waits for the reachable datacenters to learn of a promotion.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const FORCE: Flag = flag(
+    "force",
+    "",
+    "Promote without a handover by the current primary, which is lost.",
+);
+const ACCEPT_LOSS: Flag = flag(
+    "accept-loss",
+    "",
+    "With -force: promote although other datacenters have writes that the new primary lacks.",
+);
+
+/// `federation promote`.
+pub static PROMOTE: Command = Command {
+    name: "federation promote",
+    operands: "DATACENTER",
+    rest: Rest::Flags,
+    about: "Make a datacenter the primary for tokens, policies, config entries and prepared queries",
+    more: "The current primary stops accepting writes, and the new one takes over once it has replicated everything. With -force it takes\n\
+           over at once, unless another reachable datacenter has writes that it lacks: the command lists those, and changes nothing.\n\
+           The move overrides primary_datacenter and needs no restart. Unreachable datacenters follow when they return. With access\n\
+           control, use a token that has acl:write in all datacenters.",
+    flags: &[FORCE, ACCEPT_LOSS],
+    http: true,
+    run: |input| match input.operands.as_slice() {
+        [to] => promote(input, PATH, to),
+        _ => fail("Usage: causeway federation promote [-force] DATACENTER"),
+    },
+};
+
+/// `acl primary move`.
+pub static MOVE: Command = Command {
+    name: "acl primary move",
+    operands: "",
+    rest: Rest::Flags,
+    about: "Make a datacenter the primary; another name for `federation promote`",
+    more: "",
+    flags: &[
+        flag("to", "datacenter", "New primary datacenter."),
+        FORCE,
+        ACCEPT_LOSS,
+    ],
+    http: true,
+    run: |input| match input.value("to").filter(|to| !to.is_empty()) {
+        // Agents of release 0.2.0 know only this path.
+        Some(to) => promote(input, "/v1/acl/primary", to),
+        None => fail("Must specify the -to parameter"),
+    },
+};
+
+/// `federation primary`.
+pub static PRIMARY: Command = Command {
+    name: "federation primary",
+    operands: "",
+    rest: Rest::Flags,
+    about: "Show the primary of each datacenter, and the writes that this one dropped when it yielded",
+    more: "",
+    flags: &[FORMAT],
+    http: true,
+    run: show,
+};
+
+fn writes(all: &[LostWrite]) -> String {
+    let head = ["Datacenter", "Change", "Kind", "Name"]
+        .map(str::to_owned)
+        .to_vec();
+    let row = |it: &LostWrite| {
+        [&it.datacenter, &it.change, &it.kind, &it.name]
+            .map(String::clone)
+            .to_vec()
+    };
+    columns(
+        &[head]
+            .into_iter()
+            .chain(all.iter().map(row))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn views(all: &[PrimaryView]) -> String {
+    let head = ["Datacenter", "Primary", "Move", "Problem"]
+        .map(str::to_owned)
+        .to_vec();
+    let row = |it: &PrimaryView| {
+        let term = if it.primary.is_empty() {
+            String::new()
+        } else {
+            it.term.to_string()
+        };
+        [&it.datacenter, &it.primary, &term, &it.error]
+            .map(|text| or_dash(text))
+            .to_vec()
+    };
+    columns(
+        &[head]
+            .into_iter()
+            .chain(all.iter().map(row))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn show(input: &Input) -> ExitCode {
+    client::run(input, "Error reading the primary datacenter", |api| {
+        let response = api.get(PATH)?;
+        if wants_json(input) {
+            return Ok(print_json(&response));
+        }
+        let status: PrimaryStatus = document(&response)?;
+        print_out(&views(&status.datacenters));
+        if !status.dropped.is_empty() {
+            print_out(&format!(
+                "\nThese writes were undone when this datacenter yielded to a new primary. Repeat those that you need; the leader's log has their content.\n{}",
+                writes(&status.dropped)
+            ));
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn promote(input: &Input, path: &str, to: &str) -> ExitCode {
+    let switches = match (input.bool("force"), input.bool("accept-loss")) {
+        (true, true) => "&force&accept-loss",
+        (true, false) => "&force",
+        (false, false) => "",
+        (false, true) => return fail("-accept-loss goes with -force: a handover loses nothing"),
+    };
+    let path = format!("{path}?to={}{switches}", escape(to, false));
+    client::run(input, "Error moving the primary datacenter", |api| {
+        let mut answer = api.request("PUT", &path, "")?;
+        let is_refused = answer.code == 409;
+        if is_refused {
+            answer.code = 200;
+        }
+        let moved: PrimaryMove = answer.document()?;
+        for PrimaryView {
+            datacenter, error, ..
+        } in &moved.not_compared
+        {
+            eprintln!(
+                "{}",
+                printable(&format!(
+                    "Writes that only {datacenter} has are unknown, and will be undone: {error}"
+                ))
+            );
+        }
+        if is_refused {
+            return Ok(fail(&format!(
+                "Nothing was changed. These datacenters differ from {to}, and its promotion would undo the differences:\n{}\
+                 Promote the datacenter with the latest copy instead, or add -accept-loss.",
+                writes(&moved.losses)
+            )));
+        }
+
+        let PrimaryMove {
+            datacenter: to,
+            term,
+            ..
+        } = &moved;
+        if !moved.done {
+            print_out(&format!(
+                "The move to {to} (move {term}) has begun and goes on by itself; `causeway federation primary` shows when it is done.\n"
+            ));
+            return Ok(ExitCode::SUCCESS);
+        }
+        print_out(&format!(
+            "{to} is the primary datacenter now (move {term}).\n"
+        ));
+        if !moved.losses.is_empty() {
+            print_out(&format!(
+                "These differences are undone:\n{}",
+                writes(&moved.losses)
+            ));
+        }
+        match spread(api, *term) {
+            Ok(status) => print_out(&views(&status.datacenters)),
+            Err(error) => eprintln!("Cannot check which datacenters follow: {error}"),
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// Waits until each datacenter knows of the move, or has a reason not to.
+fn spread(api: &Api, term: u64) -> Result<PrimaryStatus, ApiError> {
+    let began = Instant::now();
+    loop {
+        let mut status: PrimaryStatus = api.read(PATH)?;
+        let is_settled = |view: &PrimaryView| view.term >= term || !view.error.is_empty();
+        if status.datacenters.iter().all(is_settled) || began.elapsed() > SPREAD_TIMEOUT {
+            for view in status
+                .datacenters
+                .iter_mut()
+                .filter(|view| !is_settled(view))
+            {
+                "it does not follow yet; `causeway federation primary` in the new primary shows why".clone_into(&mut view.error);
+            }
+            return Ok(status);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
