@@ -40,6 +40,11 @@ pub static CREATE: Command = Command {
             "Address at which the other datacenters reach all gateways of a datacenter: a load balancer, port forwarding; repeatable.",
         ),
         flag(
+            "standby",
+            "name",
+            "Give this datacenter the key of the authority, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
+        ),
+        flag(
             "offline-ca",
             "",
             "Give no gateway the key of the authority. Certificates then expire after a year unless you replace them.",
@@ -78,6 +83,26 @@ fn federate(datacenters: &mut [Datacenter], offline: bool) {
         });
         datacenter.authority = at == 0 && !offline;
     }
+}
+
+/// Gives the authority's key to more datacenters.
+fn add_standbys(
+    datacenters: &mut [Datacenter],
+    names: &[String],
+    offline: bool,
+) -> Result<(), String> {
+    for name in names {
+        if offline {
+            return Err("-standby gives a datacenter the authority's key, and -offline-ca gives it to none: choose one".to_owned());
+        }
+        let mut others = datacenters.iter_mut().skip(1);
+        let standby = others.find(|datacenter| datacenter.name.eq_ignore_ascii_case(name));
+        let standby = standby.ok_or_else(|| {
+            format!("-standby {name:?}: name one of the datacenters after the first")
+        })?;
+        standby.authority = true;
+    }
+    Ok(())
 }
 
 /// Settings of the servers in each datacenter; those of the first one create all tokens.
@@ -169,6 +194,7 @@ fn created(input: &Input) -> Result<String, FederationError> {
 
     let offline = input.bool("offline-ca");
     federate(&mut datacenters, offline);
+    add_standbys(&mut datacenters, input.values("standby"), offline).map_err(usage)?;
     for (at, datacenter) in datacenters.iter().enumerate() {
         if datacenters[..at]
             .iter()
@@ -248,6 +274,8 @@ fn created(input: &Input) -> Result<String, FederationError> {
     }
 
     let first = &datacenters[0].name;
+    let holders = datacenters.iter().filter(|datacenter| datacenter.authority);
+    let holders = Vec::from_iter(holders.map(|datacenter| datacenter.name.as_str())).join(" and ");
     text.push_str(&if offline {
         format!(
             "==> No gateway has the authority's key: certificates expire after a year, and nothing renews them. Agents warn from 60 days before.\n\
@@ -255,10 +283,15 @@ fn created(input: &Input) -> Result<String, FederationError> {
         )
     } else {
         format!(
-            "==> The gateways of {first} have the authority's key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
+            "==> The gateways of {holders} have the authority's key: they renew all certificates, and admit datacenters (causeway federation token create)\n\
              ==> {CA_KEY} makes certificates that all datacenters accept: keep a copy where nobody else gets it, and remove it here\n"
         )
     });
+    if datacenters.len() > 1 {
+        text.push_str(&format!(
+            "==> Keep {CA_KEY} and a copy of {first}/token outside all datacenters: you need them if {first} is lost\n"
+        ));
+    }
     Ok(text)
 }
 
@@ -298,6 +331,23 @@ mod tests {
             "dc1=10.1.0.1,",
         ] {
             assert!(of(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_a_named_standby_gets_the_key() {
+        let holders = |names: &[&str], offline| {
+            let mut all = ["dc1=10.1.0.1", "dc2=10.2.0.1", "dc3=10.3.0.1"]
+                .map(|text| Datacenter::parse(text).unwrap());
+            federate(&mut all, offline);
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            add_standbys(&mut all, &names, offline).ok()?;
+            Some(all.map(|datacenter| datacenter.authority))
+        };
+        assert_eq!(holders(&[], false), Some([true, false, false]));
+        assert_eq!(holders(&["DC3"], false), Some([true, false, true]));
+        for (name, offline) in [("dc1", false), ("dc9", false), ("dc2", true)] {
+            assert_eq!(holders(&[name], offline), None, "{name}");
         }
     }
 
