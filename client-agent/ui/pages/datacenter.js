@@ -107,7 +107,7 @@ function Ways({ dc, gateway }) {
 function Doctor({ name }) {
   const [findings, set] = useState(/** @type {any[] | undefined} */ (undefined));
   const path = `/v1/federation/doctor/${name === config.datacenter ? '' : encodeURIComponent(name)}`;
-  const words = { PASS: 'good', FAIL: 'bad', WARN: 'warn', SKIP: 'none' };
+  const words = { PASS: 'good', FAIL: 'bad', WARN: 'warn', NOTE: 'none', SKIP: 'none' };
   const wrong = findings?.filter((finding) => finding.Verdict === 'FAIL') ?? [];
   const report = wrong.map((finding) => `${finding.At}: ${finding.Check} ${finding.Subject}: ${finding.Found}. ${finding.Advice}`).join('\n');
   return html`<section><h2>Doctor</h2>

@@ -294,7 +294,7 @@ impl From<Option<LinkTraffic>> for Traffic {
 pub struct Finding {
     /// The datacenter that ran the check.
     pub at: String,
-    /// `PASS`, `WARN`, `FAIL` or `SKIP`.
+    /// `PASS`, `NOTE`, `WARN`, `FAIL` or `SKIP`.
     pub verdict: String,
     /// What was checked, such as `udp` or `certificate`.
     pub check: String,

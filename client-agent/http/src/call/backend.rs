@@ -211,7 +211,7 @@ pub struct ReadmissionResult {
 pub struct Finding {
     /// The datacenter that ran the check.
     pub at: String,
-    /// `PASS`, `FAIL` or `SKIP`.
+    /// `PASS`, `NOTE`, `WARN`, `FAIL` or `SKIP`.
     pub verdict: &'static str,
     /// What was checked: `names`, `udp`, `tcp`, `proxy`, `mtu`, `certificate`, `clock`.
     pub check: String,

@@ -5,6 +5,7 @@ mod connections;
 mod renewal;
 mod replicas;
 mod servers;
+mod single_points;
 
 use std::time::Duration;
 
@@ -263,15 +264,21 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
     };
     // Without a gateway nothing is renewed by design, and the other checks report gateways that are
     // down.
-    let renewal =
-        async { Some(renewal::finding(call, &query_datacenters(call).await.ok()?.gateways).await) };
+    let federation = async {
+        let Ok(known) = query_datacenters(call).await else {
+            return Vec::new();
+        };
+        let (renewal, only_holder) = renewal::finding(call, &known.gateways).await;
+        let notes = single_points::findings(own, &known.gateways, only_holder.as_deref());
+        [renewal].into_iter().chain(notes).collect()
+    };
 
-    let (looked, here, there, replicas, renewal) = tokio::join!(
+    let (looked, here, there, replicas, federation) = tokio::join!(
         look,
         replication(call, None),
         there,
         Box::pin(replicas::findings(call, &meta)),
-        Box::pin(renewal)
+        Box::pin(federation)
     );
 
     let silent = here
@@ -295,7 +302,7 @@ pub(crate) async fn doctor(call: &Call<'_>) -> Result<Reply, Failure> {
             .zip(there)
             .and_then(|(name, reply)| servers::replication(name, &reply)),
     );
-    findings.extend(replicas.into_iter().chain(renewal).chain(connections));
+    findings.extend(replicas.into_iter().chain(federation).chain(connections));
 
     // A gateway checks only its own certificate. One in this process has found what the agent would
     // report.

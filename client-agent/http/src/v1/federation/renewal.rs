@@ -21,41 +21,48 @@ enum CaKey {
     Unknown,
 }
 
-/// Asks this datacenter, and then the others, until one has the CA key.
-pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> Finding {
+/// Asks this datacenter, and then the others, until two have the CA key. Also returns the
+/// datacenter that is known to be its only holder.
+pub(super) async fn finding(call: &Call<'_>, known: &[GatewayStatus]) -> (Finding, Option<String>) {
     let own = &call.ctx.info.datacenter;
     let mut answers = vec![(own.clone(), probe(call, None).await)];
+    let holders = |answers: &[(String, CaKey)]| {
+        let holders = answers.iter().filter(|(_, key)| *key == CaKey::Present);
+        holders.map(|(name, _)| name.clone()).collect::<Vec<_>>()
+    };
 
-    if answers[0].1 != CaKey::Present {
-        let others = known
-            .iter()
-            .filter(|status| !status.local && status.state() != GatewayState::Left);
-        let others: Vec<(String, bool)> = others
-            .filter_map(|status| {
-                Some((
-                    status.record.as_ref()?.datacenter.clone(),
-                    status.state() == GatewayState::Linked,
-                ))
-            })
-            .collect();
-        let probes = futures::stream::iter(others).map(|(name, is_linked)| async move {
-            let key = if is_linked {
-                probe(call, Some(name.clone())).await
-            } else {
-                CaKey::Unknown
-            };
-            (name, key)
-        });
-        let mut probes = probes.buffered(MAX_CONCURRENT_PROBES);
-        while let Some((name, key)) = probes.next().await {
-            answers.push((name, key));
-            if key == CaKey::Present {
-                break;
-            }
+    let others = known
+        .iter()
+        .filter(|status| !status.local && status.state() != GatewayState::Left);
+    let others: Vec<(String, bool)> = others
+        .filter_map(|status| {
+            Some((
+                status.record.as_ref()?.datacenter.clone(),
+                status.state() == GatewayState::Linked,
+            ))
+        })
+        .collect();
+    let probes = futures::stream::iter(others).map(|(name, is_linked)| async move {
+        let key = if is_linked {
+            probe(call, Some(name.clone())).await
+        } else {
+            CaKey::Unknown
+        };
+        (name, key)
+    });
+    let mut probes = probes.buffered(MAX_CONCURRENT_PROBES);
+    while let Some(answer) = probes.next().await {
+        answers.push(answer);
+        if holders(&answers).len() > 1 {
+            break;
         }
     }
 
-    judge(own, &answers)
+    let is_complete = answers.iter().all(|(_, key)| *key != CaKey::Unknown);
+    let only = <[String; 1]>::try_from(holders(&answers))
+        .ok()
+        .filter(|_| is_complete);
+    (judge(own, &answers), only.map(|[name]| name))
 }
 
 /// Requests the renewal of no certificate. Gateways of every release refuse that request for its

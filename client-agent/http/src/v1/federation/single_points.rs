@@ -1,0 +1,106 @@
+//! Findings of `doctor` on single points of failure. Their verdict is `NOTE`: nothing is broken,
+//! and a small federation may accept them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use causeway_proto::federation::{GatewayRecord, GatewayState, GatewayStatus};
+
+use crate::call::backend::Finding;
+
+/// The direct links of each datacenter.
+type Links<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
+/// `only_holder`: the datacenter that alone has the CA key.
+pub(super) fn findings(
+    own: &str,
+    known: &[GatewayStatus],
+    only_holder: Option<&str>,
+) -> Vec<Finding> {
+    let members = known
+        .iter()
+        .filter(|status| status.local || status.state() != GatewayState::Left);
+    let members: Vec<&GatewayRecord> = members
+        .filter_map(|status| status.record.as_ref())
+        .collect();
+    if members.len() < 2 {
+        return Vec::new();
+    }
+    let note = |check: &str, subject: &str, found: String, advice: &str| Finding {
+        at: own.to_owned(),
+        verdict: "NOTE",
+        check: check.to_owned(),
+        subject: subject.to_owned(),
+        found,
+        advice: advice.to_owned(),
+    };
+
+    let mut notes = Vec::new();
+    notes.extend(only_holder.map(|holder| {
+        note(
+            "single-ca-key",
+            holder,
+            format!("only {holder} has the CA key: without it no certificate is renewed and no datacenter joins"),
+            "keep a copy of the key outside all datacenters, or set \"gateway.ca_key_file\" in a second datacenter that you trust as much",
+        )
+    }));
+    let links = links(&members);
+    notes.extend(links.keys().filter(|name| is_hub(&links, name)).map(|hub| {
+        note(
+            "single-hub",
+            hub,
+            format!("other datacenters reach each other only through {hub}"),
+            "let the gateways of a second datacenter accept links, at an address that the others reach (\"gateway.listen\", \"gateway.advertise\")",
+        )
+    }));
+    let alone = members
+        .iter()
+        .find(|record| record.datacenter == own && record.gateways.len() == 1);
+    notes.extend(alone.map(|_| {
+        note(
+            "single-gateway",
+            own,
+            format!("{own} has one gateway, and is cut off while that is down"),
+            &format!("add another: `causeway federation token create -gateway -datacenter {own}`"),
+        )
+    }));
+    notes
+}
+
+/// Advertised addresses do not show who can be dialled, so the links that exist are used.
+fn links<'a>(members: &[&'a GatewayRecord]) -> Links<'a> {
+    let names: BTreeSet<&str> = members
+        .iter()
+        .map(|record| record.datacenter.as_str())
+        .collect();
+    let mut links = Links::new();
+    for record in members {
+        for neighbour in record
+            .neighbours
+            .iter()
+            .filter(|name| names.contains(name.as_str()))
+        {
+            links
+                .entry(&record.datacenter)
+                .or_default()
+                .insert(neighbour);
+            links
+                .entry(neighbour)
+                .or_default()
+                .insert(&record.datacenter);
+        }
+    }
+    links
+}
+
+/// Whether some neighbours of a datacenter have no path to each other without it.
+fn is_hub(links: &Links<'_>, hub: &str) -> bool {
+    let neighbours = |name: &str| links.get(name).into_iter().flatten().copied();
+    let mut reached = BTreeSet::from([hub]);
+    let mut pending: Vec<&str> = neighbours(hub).take(1).collect();
+    while let Some(name) = pending.pop() {
+        if reached.insert(name) {
+            pending.extend(neighbours(name));
+        }
+    }
+    neighbours(hub).any(|name| !reached.contains(name))
+}
