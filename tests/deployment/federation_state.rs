@@ -27,7 +27,7 @@ use crate::fixture::{Deployment, Machine, Options, printed, succeeded};
 const IDENTITY: &str = "causeway/federation/identity";
 
 /// The files of a certificate in a server's configuration directory.
-fn files(server: &Machine, kind: &str) -> Files {
+pub(crate) fn files(server: &Machine, kind: &str) -> Files {
     let path = |suffix: &str| {
         server
             .config_dir
@@ -41,7 +41,7 @@ fn files(server: &Machine, kind: &str) -> Files {
 }
 
 /// The CA as `federation create` left it.
-fn first_authority(server: &Machine) -> Authority {
+pub(crate) fn first_authority(server: &Machine) -> Authority {
     let read = |name: &str| fs::read(server.home.join("created").join(name)).unwrap();
     Authority::from_pem(
         &read("consul-agent-ca.pem"),
@@ -51,7 +51,13 @@ fn first_authority(server: &Machine) -> Authority {
 }
 
 /// Writes a certificate and its key.
-fn issue(authority: &Authority, kind: Kind, datacenter: &str, age: Duration, to: &Files) {
+pub(crate) fn issue(
+    authority: &Authority,
+    kind: Kind,
+    datacenter: &str,
+    age: Duration,
+    to: &Files,
+) {
     let datacenter = datacenter.to_owned();
     let domain = "consul".to_owned();
     let subject = Subject {

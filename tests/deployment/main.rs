@@ -14,6 +14,7 @@ mod import;
 mod manual;
 mod permissions;
 mod programs;
+mod promotion;
 mod resolver;
 mod tokens;
 mod zones;
