@@ -170,6 +170,10 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
         code == 2 && forecast.contains("web, in dc3") && forecast.contains("dc2 | dc3"),
         "{forecast}"
     );
+    assert!(
+        forecast.contains("it is the primary") && forecast.contains("it is the only holder"),
+        "{forecast}"
+    );
     deployment.cut("dc1");
     wait("the loss of the name", TEST_TIMEOUT, || {
         match other.connect(NAME) {

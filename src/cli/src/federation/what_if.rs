@@ -8,7 +8,8 @@ use std::process::ExitCode;
 
 use causeway_agent::resolver::{TargetId, UNRESOLVED};
 use causeway_api::config_entry::config_entry;
-use causeway_api::documents::federation::DatacenterStatus;
+use causeway_api::documents::acl::PrimaryStatus;
+use causeway_api::documents::federation::{DatacenterStatus, Finding};
 use causeway_util::percent;
 use futures::StreamExt;
 use serde_json::Value;
@@ -133,6 +134,35 @@ fn collect(
     Ok((federation, unknown))
 }
 
+/// The duties that only this datacenter has.
+fn roles(api: &Api, lost: &str) -> Vec<String> {
+    let primary = api.read::<PrimaryStatus>("/v1/federation/primary");
+    let is_primary =
+        primary.map(|status| status.datacenters.iter().any(|view| view.primary == lost));
+    let findings = api.read::<Vec<Finding>>("/v1/federation/doctor/");
+    let is_holder = |finding: &Finding| finding.check == "single-ca-key" && finding.subject == lost;
+    let has_key = findings.map(|findings| findings.iter().any(is_holder));
+
+    let roles = [
+        (
+            is_primary,
+            "the primary",
+            "rules and tokens could not be written until `causeway federation promote -force`",
+        ),
+        (
+            has_key,
+            "the only holder of the CA key",
+            "no certificate could be renewed, and no datacenter could join",
+        ),
+    ];
+    let line = |(has_role, role, consequence)| match has_role {
+        Ok(true) => Some(format!("it is {role}: {consequence}")),
+        Ok(false) => None,
+        Err(error) => Some(format!("it is not known whether it is {role}: {error}")),
+    };
+    roles.into_iter().filter_map(line).collect()
+}
+
 fn section(title: &str, lines: &[String]) -> String {
     let lines: String = lines
         .iter()
@@ -174,7 +204,7 @@ fn run(input: &Input) -> ExitCode {
             .iter()
             .map(|(name, error)| format!("{name}: {error}"))
             .collect();
-        let roles: Vec<String> = Vec::new();
+        let roles = roles(api, &lost);
         let text = [
             section("Not known, and counted as without instances", &unknown),
             section("Names that would have no answer", &unanswered),
