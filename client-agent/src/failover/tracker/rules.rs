@@ -31,9 +31,10 @@ impl Inner {
     /// Follows the rules until the agent stops. `file` keeps them across restarts.
     pub(super) async fn follow_rules(self: Arc<Self>, file: Option<PathBuf>) {
         let (latest, to_apply) = watch::channel(None);
+        let to_save = latest.subscribe();
         let save = async {
             if let Some(file) = &file {
-                rules_file::keep_current(file.clone(), latest.subscribe()).await;
+                rules_file::keep_current(file.clone(), to_save).await;
             }
         };
         let apply = self.apply_rules(to_apply, file.as_deref());
