@@ -208,6 +208,7 @@ pub(super) async fn query(
                 Box::pin(failover.settle(&selection, index, deadline)).await?
             }
             None if selection.change_count.is_some() => decide().await?,
+            None if turn.is_some() => selection.clone(),
             None => return reply.map(|(reply, _)| reply),
         };
 
