@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use causeway_testkit::harness::{
-    Federation, Node, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait,
+    Federation, Node, NodeKind, StopOnDrop, TEST_TIMEOUT, causeway, http, poll_delay, printed, wait,
 };
 use serde_json::{Value, json};
 
@@ -303,7 +303,12 @@ const ROOT: &str = "5e0b7a52-6d1c-4f0e-9a53-0d7a4b1f2c3d";
 /// Three datacenters that are not started yet. `root`: the management token; empty: no ACLs.
 fn three_datacenters(name: &str, root: &str) -> Federation {
     let federation = Federation::prepare(name, 3, 1);
-    federation.configure(|_| match root {
+    federation.configure(|node| match root {
+        // Without tokens, only an export lets another datacenter move the primary.
+        "" if node.role == NodeKind::Server => json!({ "primary_datacenter": "dc1", "exports": [
+            { "to": "*", "services": ["*"], "kv": ["*"], "operations": ["read", "write"] },
+            { "to": "*", "methods": ["acl", "config", "status"], "operations": ["read", "write"] },
+        ] }),
         "" => json!({ "primary_datacenter": "dc1" }),
         _ => json!({ "primary_datacenter": "dc1", "acl": {
             "enabled": true, "default_policy": "deny",

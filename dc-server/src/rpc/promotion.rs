@@ -371,6 +371,12 @@ impl<L: Log> Service<L> {
             if self.acls.is_some() {
                 return Ok(());
             }
+            if from != current.datacenter {
+                return Err(Reason::Denied.status(format!(
+                    "{DENIED}: only the primary datacenter {} hands its role over",
+                    current.datacenter
+                )));
+            }
             let propose = |command| async move {
                 // Failed writes show up as differences.
                 let _ = self.log.propose(command).await;

@@ -44,6 +44,7 @@ const EXEC: &str = "_rexec";
 const SERVERS: &str = "what servers say of themselves";
 const CONFIGS: &str = "config entries";
 const DRAINS: &str = "drains (methods = [\"operator\"])";
+const PROMOTIONS: &str = "moving the primary datacenter (methods = [\"acl\"], with write)";
 /// How a method is authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
@@ -80,6 +81,9 @@ enum Rule {
     /// Tokens and policies: protected by tokens if no exports are configured, else granted by
     /// method family.
     Acl(Op),
+    /// Moves of the primary datacenter: like [`Rule::Acl`], but without tokens they must be granted
+    /// by their method family even if no exports are configured.
+    Promotion,
     Open,
     Txn,
     View,
@@ -141,16 +145,11 @@ fn rule(path: &str) -> Option<(Family, Rule)> {
         (Family::Acl, "Acl/DescribePrimary" | "Acl/Get" | "Acl/List" | "Acl/Replication") => {
             Rule::Acl(Op::Read)
         }
+        (Family::Acl, "Acl/AnnouncePrimary" | "Acl/MovePrimary") => Rule::Promotion,
         // Tokens are created and deleted where their auth method is.
-        (
-            Family::Acl,
-            "Acl/AnnouncePrimary"
-            | "Acl/Delete"
-            | "Acl/Login"
-            | "Acl/Logout"
-            | "Acl/MovePrimary"
-            | "Acl/Set",
-        ) => Rule::Acl(Op::Write),
+        (Family::Acl, "Acl/Delete" | "Acl/Login" | "Acl/Logout" | "Acl/Set") => {
+            Rule::Acl(Op::Write)
+        }
         (Family::Catalog, "Catalog/Register" | "Catalog/Deregister") => Rule::Catalog(Op::Write),
         (Family::Catalog, "Catalog/Changes") => Rule::Filtered(Filter::Journal),
         (Family::Catalog, "Catalog/Inventory") => Rule::Filtered(Filter::Inventory),
@@ -269,7 +268,12 @@ pub fn authorize(
     if !rights.is_open() {
         match rule {
             // Checked by `may_rule` above.
-            Rule::Open | Rule::Ruling(_) | Rule::Keyring | Rule::Rotation | Rule::Drain(_) => {}
+            Rule::Open
+            | Rule::Ruling(_)
+            | Rule::Keyring
+            | Rule::Rotation
+            | Rule::Drain(_)
+            | Rule::Promotion => {}
             Rule::Acl(op) if rights.named(family, op) => {}
             Rule::Acl(_) => return Err(denied("the access control")),
             Rule::Status if rights.named(family, Op::Read) => {}
@@ -418,6 +422,10 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
             rights.are_behind_tokens() || rights.named(family, op),
             DRAINS,
         ),
+        Rule::Promotion => (
+            (rights.are_behind_tokens() && rights.is_open()) || rights.named(family, Op::Write),
+            PROMOTIONS,
+        ),
         _ if rights.is_open() => return Ok(()),
         Rule::Acl(op) => (rights.named(family, op), "the access control"),
         Rule::Status => (rights.named(family, Op::Read), SERVERS),
@@ -467,6 +475,8 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
         },
         Rule::Drain(_) if rights.are_behind_tokens() => return Ok(()),
         Rule::Drain(op) => (op, DRAINS),
+        Rule::Promotion if rights.are_behind_tokens() && rights.is_open() => return Ok(()),
+        Rule::Promotion => (Op::Write, PROMOTIONS),
         // Nodes that allow `exec` run the command in such an event.
         Rule::Event if is_exec(&message::<FireRequest>(request)?) => (Op::Write, "exec"),
         _ => return Ok(()),

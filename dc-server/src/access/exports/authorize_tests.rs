@@ -236,7 +236,7 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
         (
             "acl.v1.Acl/AnnouncePrimary",
             body(&acl::AnnounceRequest::default()),
-            "pdddddddd",
+            "ddddddddd",
         ),
         (
             "acl.v1.Acl/DescribePrimary",
@@ -246,7 +246,7 @@ fn rows() -> Vec<(&'static str, bytes::Bytes, &'static str)> {
         (
             "acl.v1.Acl/MovePrimary",
             body(&acl::MoveRequest::default()),
-            "pdddddddd",
+            "ddddddddd",
         ),
         (
             "acl.v1.Acl/Replication",
@@ -868,6 +868,41 @@ fn ruling_is_granted_by_name() {
                 outcome(&path, &policy.rights(from, "dc1"), &request, &store),
                 expected,
                 "{method} {from} {policy:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_promotion_takes_tokens_or_an_export_by_name() {
+    let store = store();
+    let of = |methods: &[Family]| Policy {
+        rules: Some(vec![Rule {
+            datacenter: "dc2".into(),
+            services: texts(&["*"]),
+            read: true,
+            write: true,
+            methods: methods.to_vec(),
+            ..Rule::default()
+        }]),
+        ..Policy::default()
+    };
+    for (method, request) in [
+        ("AnnouncePrimary", body(&acl::AnnounceRequest::default())),
+        ("MovePrimary", body(&acl::MoveRequest::default())),
+    ] {
+        let path = format!("/causeway.acl.v1.Acl/{method}");
+        for (policy, tokens, expected) in [
+            (Policy::default(), false, 'd'),
+            (Policy::default(), true, 'p'),
+            (of(&[]), true, 'd'),
+            (of(&[Family::Acl]), false, 'p'),
+        ] {
+            let rights = policy.rights("dc2", "dc1").behind_tokens(tokens);
+            assert_eq!(
+                outcome(&path, &rights, &request, &store),
+                expected,
+                "{method} {tokens} {policy:?}"
             );
         }
     }
