@@ -253,6 +253,46 @@ pub(crate) fn losses(
     all
 }
 
+/// The items of a primary that the `target` of a handover lacks, and that the handover would delete
+/// or revert everywhere. Only items that are the same `before` and `now` count, since later writes
+/// are still being replicated. `has_acls`, `copies_queries`: what the target replicates.
+pub(crate) fn lacking(
+    before: &DescribeReply,
+    now: &DescribeReply,
+    target: &DescribeReply,
+    has_acls: bool,
+    copies_queries: bool,
+) -> Vec<SharedItem> {
+    let contents = |reply: &DescribeReply| -> BTreeMap<u64, u64> {
+        fingerprints(reply.items.iter().chain(&reply.local_items))
+            .iter()
+            .map(|it| (it.key, it.content))
+            .collect()
+    };
+    let (earlier, theirs) = (contents(before), contents(target));
+    let is_lacking = |item: &&SharedItem| {
+        let Fingerprint { key, content } = item.fingerprint.unwrap_or_default();
+        earlier.get(&key) == Some(&content)
+            && match item.kind.as_str() {
+                CONFIG_ENTRY => theirs.get(&key) != Some(&content),
+                QUERY => copies_queries && theirs.get(&key) != Some(&content),
+                // ACL replication reports outdated copies itself, but not tokens that it skips.
+                _ => has_acls && !theirs.contains_key(&key),
+            }
+    };
+    // After a move by release 0.2.0, the originals of tokens are listed as local items.
+    let of_acls = now
+        .local_items
+        .iter()
+        .filter(|item| item.kind != CONFIG_ENTRY && item.kind != QUERY);
+    now.items
+        .iter()
+        .chain(of_acls)
+        .filter(is_lacking)
+        .cloned()
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use causeway_proto::acl::Token;
@@ -316,5 +356,41 @@ mod tests {
                 ("k/deleted", Difference::Deleted)
             ]
         );
+    }
+
+    #[test]
+    fn a_handover_waits_for_all_but_the_latest_writes() {
+        let token = Token {
+            accessor_id: "skipped".into(),
+            ..Token::default()
+        };
+        let query = PreparedQuery {
+            id: "q".into(),
+            name: "hidden".into(),
+            ..PreparedQuery::default()
+        };
+        let listed = |items: Vec<SharedItem>| DescribeReply {
+            items,
+            ..DescribeReply::default()
+        };
+        let before = listed(vec![
+            entry("same", ""),
+            entry("stale", "2"),
+            of_acl(Of::Token(token)).unwrap().item,
+            of_query(&query).item,
+            entry("deleted since", ""),
+        ]);
+        let mut now = before.clone();
+        now.items.pop();
+        now.items.push(entry("added since", ""));
+        let target = listed(vec![entry("same", ""), entry("stale", "1")]);
+        let names = |replicates: bool| -> Vec<String> {
+            lacking(&before, &now, &target, replicates, replicates)
+                .into_iter()
+                .map(|item| item.name)
+                .collect()
+        };
+        assert_eq!(names(true), ["k/stale", "skipped", "hidden"]);
+        assert_eq!(names(false), ["k/stale"]);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{
     AnnounceRequest, DescribeReply, DescribeRequest, MoveReply, MoveRequest, PrimaryRecord,
-    ReplicationReply, ReplicationRequest, Standing,
+    ReplicationReply, ReplicationRequest, SharedItem, Standing,
 };
 use causeway_proto::meta::Meta;
 use causeway_proto::rejection::{Reason, is_acl_disabled};
@@ -22,7 +22,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long a command waits for another datacenter to take over; it succeeds without that, too.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which that is checked.
+/// How long a handover waits for its target to replicate the items that it lacks.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which both are checked.
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Datacenters that are asked at the same time.
 pub(super) const MAX_CONCURRENT_CALLS: usize = 32;
@@ -152,6 +154,39 @@ impl Primary {
     /// The shared items of this datacenter.
     pub(crate) fn items(&self) -> DescribeReply {
         super::inventory::describe(&self.parts.store.state(), self.source().is_none())
+    }
+
+    /// The items of this datacenter that the target of a handover still lacks after a short wait.
+    pub(crate) async fn lacking_in(
+        &self,
+        target: &Standing,
+        caller: &Meta,
+    ) -> Result<Vec<SharedItem>, Status> {
+        let before = self.items();
+        let mut deadline = std::pin::pin!(tokio::time::sleep(CATCH_UP_TIMEOUT));
+        loop {
+            let theirs = self
+                .items_of(vec![target.datacenter.clone()], caller)
+                .await
+                .pop()
+                .transpose()?
+                .unwrap_or_default();
+            let lacking = super::inventory::lacking(
+                &before,
+                &self.items(),
+                &theirs,
+                target.has_acls,
+                target.copies_queries,
+            );
+            if lacking.is_empty() {
+                return Ok(lacking);
+            }
+            tokio::select! {
+                biased;
+                () = &mut deadline => return Ok(lacking),
+                () = tokio::time::sleep(TAKEOVER_POLL_INTERVAL) => {}
+            }
+        }
     }
 
     /// Tells a datacenter of a record.

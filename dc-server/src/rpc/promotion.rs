@@ -18,6 +18,9 @@ use crate::access::neighbour::Neighbour;
 use crate::primary::{Primary, inventory, record};
 use crate::store::KeyedWrite;
 
+/// Upper bound on the items that an error names.
+const MAX_ITEMS_IN_ERROR: usize = 10;
+
 fn refused(text: impl ToString) -> Status {
     Reason::Refused.status(text.to_string())
 }
@@ -39,6 +42,19 @@ fn not_asked(datacenter: &str, status: &Status) -> Status {
         "{datacenter} cannot be asked how its copy stands: {}",
         status.message()
     ))
+}
+
+/// Names the first items, for an error.
+fn named(items: &[SharedItem]) -> String {
+    let mut names: Vec<String> = items
+        .iter()
+        .take(MAX_ITEMS_IN_ERROR)
+        .map(|item| format!("{} {:.100}", item.kind, item.name))
+        .collect();
+    if items.len() > names.len() {
+        names.push(format!("and {} more", items.len() - names.len()));
+    }
+    names.join(", ")
 }
 
 /// Whether a datacenter follows the same line of primaries.
@@ -154,6 +170,7 @@ impl<L: Log> Service<L> {
                 "{to} has no copies of prepared queries, which would be deleted everywhere: set replicate_prepared_queries = true on its servers"
             )));
         }
+        self.require_complete_copy(&target, meta).await?;
 
         let mut next = record::next(to, false, &[&current]);
         self.sign(&mut next, meta, &others).await?;
@@ -165,6 +182,37 @@ impl<L: Log> Service<L> {
             "moving the primary datacenter"
         );
         Ok(moved(&next, primary.wait_for_takeover(&next).await))
+    }
+
+    /// Refuses a handover to a datacenter that lacks items of this one.
+    async fn require_complete_copy(&self, target: &Standing, meta: &Meta) -> Result<(), Status> {
+        let (own, to) = (&self.datacenter, &target.datacenter);
+        let mut reader = meta.clone();
+        // The key of a forwarded command is valid only here, and must not leave this datacenter.
+        if matches!(Credential::of(meta), Credential::Derived(_)) {
+            reader.token = self
+                .acls
+                .as_ref()
+                .and_then(|acls| acls.settings().tokens.get(TokenKind::Replication))
+                .map(|secret| String::from(&*secret));
+        }
+        let lacking = self
+            .primary()?
+            .lacking_in(target, &reader)
+            .await
+            .map_err(|status| {
+                Reason::from_status(&status).status(format!(
+                    "the copies in {to} cannot be compared: {}. Run the command in {own}; with access control, use a token that has acl:write in both",
+                    status.message()
+                ))
+            })?;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "{to} lacks the current form of these items, which would be lost everywhere: {}. Check its replication, the `exports` of {own}, and whether it has queries of the same names. A token whose secret {own} does not have must be replaced",
+            named(&lacking)
+        )))
     }
 
     async fn forward_handover(
