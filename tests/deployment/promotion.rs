@@ -288,6 +288,17 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc2"]);
     one.run(&["federation", "promote", "-force", "-accept-loss", "dc1"]);
     assert_eq!([one, two, three].map(primary_of), ["dc1"; 3]);
+
+    // A promotion that the others refuse is repeated with a token that they accept.
+    two.run(&["federation", "promote", "-force", "-accept-loss", "dc2"]);
+    assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
+    succeeded(&two.cli_as(root, &["federation", "promote", "-force", "dc2"])).unwrap();
+    wait("all to follow dc2", TEST_TIMEOUT, || {
+        let found = [one, two, three].map(primary_of);
+        (found == ["dc2"; 3])
+            .then_some(())
+            .ok_or_else(|| format!("{found:?}"))
+    });
 }
 
 #[test]

@@ -260,6 +260,11 @@ impl<L: Log> Service<L> {
     ) -> Result<MoveReply, Status> {
         let primary = self.primary()?;
         let (own, to) = (&self.datacenter, &request.to);
+        if self.acls.is_some() && matches!(Credential::of(meta), Credential::Derived(_)) {
+            return Err(refused(format!(
+                "a token that another datacenter forwarded cannot prove a promotion by force: run the command at an agent of {own}"
+            )));
+        }
         let current = primary.record();
         let target = if to == own {
             primary.standing(false)
@@ -294,6 +299,9 @@ impl<L: Log> Service<L> {
 
         // The datacenter is the primary already, and this one only has to follow.
         if theirs.datacenter == *to && record::prevails(&theirs, &known) {
+            if to == own {
+                return self.sign_again(&theirs, meta, &others, call).await;
+            }
             if record::is_news(&theirs, &current) {
                 self.write(call, Command::Acl(primary.change_for(&theirs, false)))
                     .await?;
@@ -362,6 +370,37 @@ impl<L: Log> Service<L> {
             not_compared: unknown,
             ..moved(&next, true)
         })
+    }
+
+    /// Repeats this datacenter's promotion if the caller has another token than the one that ordered
+    /// it, whose proofs some datacenters may not accept.
+    async fn sign_again(
+        &self,
+        current: &PrimaryRecord,
+        meta: &Meta,
+        others: &[String],
+        call: Option<KeyedWrite>,
+    ) -> Result<MoveReply, Status> {
+        let primary = self.primary()?;
+        let mut next = record::next(&self.datacenter, true, &[current]);
+        self.sign(&mut next, meta, others).await?;
+        if next.accessor_id.is_empty() || next.accessor_id == current.accessor_id {
+            return Ok(moved(current, true));
+        }
+        let mut change = primary.change_for(&next, false);
+        // The old primary finds its dropped writes by what this one had when it first took over.
+        if let (Some(stored), Some(first)) = (
+            change.primary_record.as_mut(),
+            primary.standing(true).primary_record,
+        ) {
+            stored.baseline = first.baseline;
+        }
+        self.write(call, Command::Acl(change)).await?;
+        tracing::info!(
+            term = next.term,
+            "repeated the promotion with another token"
+        );
+        Ok(moved(&next, true))
     }
 
     /// Whether the record proves that a token with `acl:write` in this datacenter ordered the move.
