@@ -483,7 +483,8 @@ fn servers_of_an_earlier_release_are_named_and_follow_after_their_upgrade() {
     }
     assert_eq!(primary(two, ROOT).unwrap().0, "dc1");
     let report = wait("the promotion", TEST_TIMEOUT, || {
-        promote(two, ROOT, &["-force", "dc2"])
+        // The copies of an earlier release cannot be compared.
+        promote(two, ROOT, &["-force", "-accept-loss", "dc2"])
     });
     assert!(report.contains("servers of an earlier release"), "{report}");
 

@@ -268,6 +268,8 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     await_notes(three, root, &["single-gateway dc3"]);
 
     // The operators of dc2 have all permissions there, and none elsewhere.
+    let refused = succeeded(&two.cli(&["federation", "promote", "-force", "dc2"])).unwrap_err();
+    assert!(refused.contains("cannot be compared"), "{refused}");
     let promoted = printed(&two.cli(&["federation", "promote", "-force", "-accept-loss", "dc2"]));
     for other in ["dc1", "dc3"] {
         assert!(

@@ -326,6 +326,7 @@ impl<L: Log> Service<L> {
             .map_err(|status| not_asked(to, &status))?
             .unwrap_or_default();
         let mut differences = Vec::new();
+        let unreachable = unknown.len();
         for (standing, items) in concerned.into_iter().zip(items) {
             match items {
                 Ok(items) => differences.extend(inventory::losses(
@@ -346,6 +347,12 @@ impl<L: Log> Service<L> {
                 not_compared: unknown,
                 ..MoveReply::default()
             });
+        }
+        if let Some(unread) = unknown.get(unreachable).filter(|_| !request.accept_loss) {
+            return Err(refused(format!(
+                "Nothing was changed. {} answers, but its copies cannot be compared with those of {to}: {}. Use a token that has acl:write there, or add -accept-loss",
+                unread.datacenter, unread.error
+            )));
         }
 
         self.sign(&mut next, meta, &others).await?;

@@ -35,6 +35,8 @@ pub static PROMOTE: Command = Command {
     about: "Make a datacenter the primary for tokens, policies, config entries and prepared queries",
     more: "The current primary stops accepting writes, and the new one takes over once it has replicated everything. With -force it takes\n\
            over at once, unless another reachable datacenter has writes that it lacks: the command lists those, and changes nothing.\n\
+           A datacenter whose copies cannot be read stops it, too. If DATACENTER is the primary already, this one follows it without a\n\
+           comparison, and `federation primary` then lists the writes that it dropped.\n\
            The move overrides primary_datacenter and needs no restart. Unreachable datacenters follow when they return. With access\n\
            control, use a token that has acl:write in all datacenters.",
     flags: &[FORCE, ACCEPT_LOSS],
