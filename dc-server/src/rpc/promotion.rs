@@ -18,6 +18,9 @@ use crate::access::neighbour::Neighbour;
 use crate::primary::{Primary, inventory, record};
 use crate::store::KeyedWrite;
 
+/// Request header of agents that take a response without a record for a refusal. Those of release
+/// 0.2.0 would report it as a success.
+const READS_REFUSALS: &str = "x-causeway-reads-refusals";
 /// Upper bound on the items that an error names.
 const MAX_ITEMS_IN_ERROR: usize = 10;
 
@@ -73,6 +76,17 @@ fn moved(record: &PrimaryRecord, done: bool) -> MoveReply {
     }
 }
 
+/// Turns a refusal into an error for a caller that would not recognise it.
+fn for_caller(reply: MoveReply, reads_refusals: bool) -> Result<MoveReply, Status> {
+    if reads_refusals || reply.primary_record.is_some() {
+        return Ok(reply);
+    }
+    Err(refused(format!(
+        "Nothing was changed. The promotion would undo what other datacenters have of these items: {}. Promote the datacenter with the latest copy, or add -accept-loss at an upgraded agent",
+        named(&reply.differences)
+    )))
+}
+
 impl<L: Log> Service<L> {
     pub(super) fn primary(&self) -> Result<&Primary, Status> {
         self.primary
@@ -84,6 +98,7 @@ impl<L: Log> Service<L> {
     pub(super) async fn promote(&self, request: Request<MoveRequest>) -> Result<MoveReply, Status> {
         let meta = Meta::read(request.metadata().as_ref());
         let call = call_id(&request);
+        let reads_refusals = request.metadata().contains_key(READS_REFUSALS);
         let mut request = request.into_inner();
         if request.to.is_empty() {
             return Err(Reason::Invalid.status(MoveError::Nowhere.to_string()));
@@ -91,7 +106,8 @@ impl<L: Log> Service<L> {
         request.to.make_ascii_lowercase();
         self.log.current().await?;
         if request.force {
-            self.promote_by_force(&request, &meta, call).await
+            let reply = self.promote_by_force(&request, &meta, call).await?;
+            for_caller(reply, reads_refusals)
         } else {
             self.hand_over(request, &meta, call).await
         }
@@ -561,5 +577,26 @@ impl<L: Log> Service<L> {
             dropped,
             ..DescribeReply::default()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_an_error_for_agents_of_an_earlier_release() {
+        let refusal = MoveReply {
+            differences: vec![SharedItem {
+                kind: "policy".into(),
+                name: "late".into(),
+                ..SharedItem::default()
+            }],
+            ..MoveReply::default()
+        };
+        assert!(for_caller(refusal.clone(), true).is_ok());
+        let status = for_caller(refusal, false).unwrap_err();
+        assert!(status.message().contains("policy late"), "{status:?}");
+        assert!(for_caller(moved(&PrimaryRecord::default(), true), false).is_ok());
     }
 }

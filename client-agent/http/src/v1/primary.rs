@@ -5,10 +5,15 @@ use causeway_api::documents::acl::{LostWrite, PrimaryMove, PrimaryStatus, Primar
 use causeway_proto::acl::acl_client::AclClient;
 use causeway_proto::acl::{DescribeRequest, Difference, MoveRequest, SharedItem, Standing};
 use http::{Method, StatusCode};
+use tonic::metadata::MetadataValue;
 
 use crate::call::{Call, call_once};
 use crate::message::failure::Failure;
 use crate::message::reply::Reply;
+
+/// Request header that tells servers that this agent takes a response without a record for a
+/// refusal. Without it they return an error, which cannot list all differences.
+const READS_REFUSALS: &str = "x-causeway-reads-refusals";
 
 fn lost_write(item: SharedItem) -> LostWrite {
     let change = match item.difference() {
@@ -68,7 +73,13 @@ pub(super) async fn promote(call: &Call<'_>) -> Result<Reply, Failure> {
         accept_loss: call.params.flag("accept-loss")?,
         handed_on: false,
     };
-    let (reply, _) = call_once!(call, meta, AclClient<_>, move_primary, request)?;
+    let mut request = meta.request(request);
+    request
+        .metadata_mut()
+        .insert(READS_REFUSALS, MetadataValue::from_static("true"));
+    let mut client =
+        AclClient::new(call.channel()).max_decoding_message_size(crate::call::MAX_RESPONSE_BYTES);
+    let (reply, _) = crate::call::once(&meta, client.move_primary(request)).await?;
     let status = if reply.primary_record.is_some() {
         StatusCode::OK
     } else {
