@@ -92,6 +92,8 @@ mod tests {
     use std::time::Duration;
 
     use causeway_proto::access::{DefaultPolicy, Tokens};
+    use causeway_proto::acl::{Change, PrimaryRecord};
+    use causeway_proto::command::{Command, command};
     use causeway_proto::member::Members;
     use parking_lot::Mutex;
     use tokio::sync::watch;
@@ -126,11 +128,12 @@ mod tests {
             }),
             local: None,
         };
+        let store = Arc::new(Store::new());
         let acls = Acls::new(
             settings,
             "dc2".into(),
             Some("dc1".into()),
-            Arc::new(Store::new()),
+            Arc::clone(&store),
             nowhere,
         );
         let arrived = Arc::new(Mutex::new(Vec::new()));
@@ -167,5 +170,25 @@ mod tests {
         ];
         let expected = expected.map(|(to, token)| (to.to_owned(), token.map(str::to_owned)));
         assert_eq!(*arrived.lock(), expected);
+
+        // The configured primary counts after a move by release 0.2.0, and not after a promotion.
+        for (index, governs_all) in [(1, false), (2, true)] {
+            let change = Change {
+                primary_record: Some(PrimaryRecord {
+                    term: 1,
+                    datacenter: "dc3".into(),
+                    governs_all,
+                    ..PrimaryRecord::default()
+                }),
+                ..Change::default()
+            };
+            let command = Command {
+                call: None,
+                command: Some(command::Command::Acl(change)),
+            };
+            assert_eq!(store.apply(index, &command).outcome.error, "");
+            assert!(acls.is_primary("dc3"));
+            assert_eq!(acls.is_primary("dc1"), !governs_all);
+        }
     }
 }

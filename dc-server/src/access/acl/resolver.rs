@@ -190,10 +190,11 @@ impl Acls {
     }
 
     /// Whether a datacenter is the primary, by its record or by our configuration. Replication of
-    /// config entries follows the latter after a move by release 0.2.0.
+    /// config entries follows the latter after a move by release 0.2.0, but not after a promotion.
     pub(crate) fn is_primary(&self, datacenter: &str) -> bool {
-        self.0.configured.as_deref() == Some(datacenter)
-            || self.primary().as_deref() == Some(datacenter)
+        let state = self.0.store.state();
+        (state.promoted().is_none() && self.0.configured.as_deref() == Some(datacenter))
+            || self.primary_of(&state).as_deref() == Some(datacenter)
     }
 
     /// Whether a secret belongs to a token that is valid only in this datacenter.
