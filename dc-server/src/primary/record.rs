@@ -55,6 +55,21 @@ pub(crate) fn prevails(record: &PrimaryRecord, known: &[&PrimaryRecord]) -> bool
     record.governs_all && known.iter().all(agrees)
 }
 
+/// A record for a caller without a token. Only a former primary gets the baseline, by which it finds
+/// the writes that it drops. `asker`: the datacenter that asks for that.
+pub(crate) fn without_token(mut record: PrimaryRecord, asker: Option<&str>) -> PrimaryRecord {
+    record.accessor_id.clear();
+    record.proofs.clear();
+    if !record
+        .former
+        .iter()
+        .any(|former| Some(former.as_str()) == asker)
+    {
+        record.baseline.clear();
+    }
+    record
+}
+
 fn key(token: &DerivedToken) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes())
 }
@@ -172,5 +187,17 @@ mod tests {
                 ..two
             }
         ));
+    }
+
+    #[test]
+    fn callers_without_a_token_get_no_accessor_and_only_former_primaries_the_baseline() {
+        let mut record = next("dc2", true, &[&configured("dc1")]);
+        sign(&mut record, "a", "secret", &[]);
+        record.baseline = vec![causeway_proto::acl::Fingerprint::default()];
+        for (asker, baseline) in [(Some("dc1"), 1), (Some("dc3"), 0), (None, 0)] {
+            let shown = without_token(record.clone(), asker);
+            assert!(shown.accessor_id.is_empty() && shown.proofs.is_empty());
+            assert_eq!(shown.baseline.len(), baseline);
+        }
     }
 }

@@ -756,9 +756,17 @@ impl<L: Log> Acl for Service<L> {
         if !standing {
             return Ok(self.answer(1).response(self.acls()?.replication()));
         }
-        let baseline = baseline && request.extensions().get::<Neighbour>().is_some();
+        let asker = request
+            .extensions()
+            .get::<Neighbour>()
+            .filter(|_| baseline)
+            .map(|caller| caller.datacenter.as_str());
+        let mut standing = self.primary()?.standing(asker.is_some());
+        standing.primary_record = standing
+            .primary_record
+            .map(|record| crate::primary::record::without_token(record, asker));
         Ok(self.answer(1).response(ReplicationReply {
-            standing: Some(self.primary()?.standing(baseline)),
+            standing: Some(standing),
             ..self
                 .acls
                 .as_ref()

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use causeway_proto::access::{Access, Authorizer, DerivedToken, HIDDEN, Kind, Permission};
 use causeway_proto::acl::item::Item as Of;
-use causeway_proto::acl::{ItemReply, ItemsReply};
+use causeway_proto::acl::{DescribeRequest, ItemReply, ItemsReply};
 use causeway_proto::catalog::{
     Check, DeregisterRequest, InventoryReply, Node, NodeServicesReply, NodesReply, RegisterRequest,
     ServiceHealth, ServiceNodesReply, ServicesReply,
@@ -340,8 +340,17 @@ pub fn need(path: &str) -> Option<Need> {
         .map(|at| TABLE[at].1)
 }
 
-/// The permission that a request needs, which may be less than its method's.
+/// The permission that a request needs, which may differ from its method's.
 pub fn need_of(path: &str, request: &Bytes) -> Option<Need> {
+    // The list names all config entries and prepared queries, whatever else the token may read.
+    if path == "/causeway.acl.v1.Acl/DescribePrimary"
+        && !matches!(
+            message::<DescribeRequest>(request),
+            Ok(DescribeRequest { items: false })
+        )
+    {
+        return Some(Need::Acl(Access::Write));
+    }
     let names_none =
         || message::<ExportsRequest>(request).is_ok_and(|decoded| decoded.readers_of.is_empty());
     // Failover rules apply whatever an agent's tokens may read. The handler returns nothing else,

@@ -983,3 +983,12 @@ fn refusals_tell_no_names_that_the_token_may_not_read() {
         Err(lacking("'service:write'"))
     );
 }
+
+#[test]
+fn listing_the_shared_items_needs_acl_write() {
+    let path = "/causeway.acl.v1.Acl/DescribePrimary";
+    for (items, access) in [(false, Access::Read), (true, Access::Write)] {
+        let request = body(&DescribeRequest { items });
+        assert_eq!(need_of(path, &request), Some(Need::Acl(access)));
+    }
+}
