@@ -86,10 +86,14 @@ impl Primary {
         let work = async {
             // Before its takeover the new primary may lack items, which would be deleted here.
             while record.governs_all && !self.wait_for_takeover(record).await {
-                let reason = format!(
-                    "{} cannot be reached, or has not taken over as the primary yet",
-                    record.datacenter
-                );
+                let primary = &record.datacenter;
+                let reason = match self.ask(primary, false).await {
+                    Ok(_) => format!("{primary} has not taken over as the primary yet"),
+                    Err(status) => format!(
+                        "cannot ask {primary} whether it has taken over as the primary: {}",
+                        status.message()
+                    ),
+                };
                 job.record_failure(Instant::now(), &reason);
             }
             follow.await;
