@@ -141,6 +141,11 @@ impl<L: Log> Service<L> {
         let (own, to) = (&self.datacenter, &request.to);
         let current = primary.record();
         if current.datacenter == *to {
+            if current.term > 0 && !current.governs_all {
+                return Err(refused(format!(
+                    "release 0.2.0 moved only the tokens, policies and roles to {to}: add -force to move config entries and prepared queries, too"
+                )));
+            }
             let done = to == own || primary.wait_for_takeover(&current).await;
             return Ok(moved(&current, done));
         }
