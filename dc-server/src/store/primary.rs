@@ -161,6 +161,10 @@ mod tests {
         for verb in [config::Verb::Set, config::Verb::Delete] {
             assert!(entry(&store, verb, "").contains("dc2 is the primary"));
         }
+        for verb in [query::Verb::Update, query::Verb::Delete] {
+            assert!(query(&store, verb, "").contains("dc2 is the primary"));
+        }
+        assert_eq!(query(&store, query::Verb::Delete, "dc2"), "");
         assert_eq!(entry(&store, config::Verb::Delete, "dc2"), "");
     }
 

@@ -59,6 +59,14 @@ impl Writer<'_> {
     pub(super) fn query_apply(&mut self, verb: Verb, query: &PreparedQuery) -> Result<(), Refusal> {
         if !query.origin.is_empty() {
             self.may_write_copy()?;
+        } else if self
+            .state
+            .queries
+            .get(query.id.as_str())
+            .is_some_and(|old| !old.origin.is_empty())
+        {
+            // It became a copy after the call was validated.
+            self.may_write_original()?;
         }
         match verb {
             Verb::Create | Verb::Update => self.query_set(query, verb),
