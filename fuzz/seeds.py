@@ -195,7 +195,7 @@ put("state", records=b"\1" + whole, far_header=b"\0" + far_header, raw=b"\0\x04\
 
 # RPCs, by their index in the method table
 TABLE = open(os.path.join(HERE, "../../proto/src/call/method.rs")).read().split("pub const TABLE")[1].split("];")[0]
-TABLE = [path.split(".v1.")[-1] for path in re.findall(r'row\(\s*"([^"]+)"', TABLE)]
+TABLE = [path.split(".v1.")[-1] for path in re.findall(r'row\(\s*"?([^",]+)', TABLE)]
 
 
 def call(method, message):
