@@ -22,9 +22,10 @@
 //!    datacenter, and sends [`frame::Frame::Open`] on it.
 //! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]). It
 //!    forwards the bytes, undecoded, to a gateway of the other datacenter.
-//! 4. There [`TunnelServer`] draws an instance that the flow's selector allows, by weight. It passes
-//!    the channel on to the agent beside that instance, if one has registered with it. Otherwise the
-//!    flow ends at the gateway itself. If the instance refuses, the caller asks for another node.
+//! 4. There [`TunnelServer`] draws an instance that the flow's selector allows, by weight. It
+//!    passes the channel on to the agent beside that instance, if one has registered with it.
+//!    Otherwise the flow ends at the gateway itself. If the instance refuses, the caller asks for
+//!    another node.
 //! 5. The end of the flow checks the exports, their limits and the address of the instance
 //!    ([`destination`]), and connects to it. It checks the exports again while the flow lasts.
 //!

@@ -1,5 +1,5 @@
-//! Drains: orders to avoid a datacenter for a while. Each datacenter stores those that it follows in
-//! its own log, so they work without the primary and without the drained datacenter.
+//! Drains: orders to avoid a datacenter for a while. Each datacenter stores those that it follows
+//! in its own log, so they work without the primary and without the drained datacenter.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ pub const MAX_DRAINS: usize = 256;
 /// Maximum length of a reason or of a service's name, in bytes.
 pub const MAX_TEXT_BYTES: usize = 256;
 
-/// The percentage of a service's lookups that a datacenter keeps; `None`: it is not drained. A drain
-/// of that service goes before one of all services.
+/// The percentage of a service's lookups that a datacenter keeps; `None`: it is not drained. A
+/// drain of that service goes before one of all services.
 pub fn kept_percent(drains: &[Drain], datacenter: &str, service: &str) -> Option<u32> {
     let applies = |drain: &&Drain| {
         drain.datacenter.eq_ignore_ascii_case(datacenter)

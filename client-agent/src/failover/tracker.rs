@@ -24,8 +24,9 @@
 //!
 //! # Invariants
 //!
-//! - The published decision of a choice names the current target of its machine, unless the
-//!   lookups are divided, and waiters have been sent its number of changes. `Failover::check_invariants` asserts this in tests.
+//! - The published decision of a choice names the current target of its machine, unless the lookups
+//!   are divided, and waiters have been sent its number of changes. `Failover::check_invariants`
+//!   asserts this in tests.
 //! - There are at most [`MAX_CHOICES`] choices. A new one displaces the least recently used one;
 //!   if all have waiters, the lookup is decided each time and is not cached.
 //! - A guard's version is read before the target, so a later move always invalidates it.
@@ -44,10 +45,10 @@
 //!
 //! Without servers the last rules stay valid, also across a restart ([`rules_file`]), and without a
 //! gateway the last datacenters do. An agent that has never had rules lets lookups wait and then
-//! fail, since any answer could include instances that a subset excludes. A view that cannot be read counts as a target
-//! without instances, and is opened again. A view may lag behind a server's response;
-//! [`Failover::settle`] waits for it, so that a client does not get an empty answer while another
-//! target is about to take over.
+//! fail, since any answer could include instances that a subset excludes. A view that cannot be
+//! read counts as a target without instances, and is opened again. A view may lag behind a server's
+//! response; [`Failover::settle`] waits for it, so that a client does not get an empty answer while
+//! another target is about to take over.
 #![allow(
     clippy::disallowed_methods,
     reason = "reads the clock, draws jitter and owns the tasks"
@@ -183,7 +184,8 @@ impl Selection {
         }
     }
 
-    /// Draws the target of one DNS answer, if the lookups are divided. Such an answer is not cached.
+    /// Draws the target of one DNS answer, if the lookups are divided. Such an answer is not
+    /// cached.
     #[must_use]
     pub fn drawn(mut self) -> Self {
         if let Some(target) = self
@@ -668,8 +670,8 @@ impl Failover {
     }
 }
 
-/// Drops the least recently used choice that nobody waits for, if the table is full. Returns whether
-/// there is room for the request. One with a filter never displaces one without.
+/// Drops the least recently used choice that nobody waits for, if the table is full. Returns
+/// whether there is room for the request. One with a filter never displaces one without.
 fn make_room(choices: &mut HashMap<Request, Arc<Choice>>, request: &Request, now: Instant) -> bool {
     let has_filter = |request: &Request| request.matcher.selector().has_filters();
     let rivals = || {
@@ -977,7 +979,8 @@ impl Inner {
             // A choice of the old rules may move once more before it is dropped.
             last_turn + 2
         } else if new.has_routing() {
-            // The entries may have changed while the agent was stopped, and clients keep their turn.
+            // The entries may have changed while the agent was stopped, and clients keep their
+            // turn.
             newest.unwrap_or_default() % STARTING_TURNS
         } else {
             0

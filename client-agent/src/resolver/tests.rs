@@ -1,4 +1,5 @@
-//! Tests of the resolver: examples of rules, and a comparison with a model on generated federations.
+//! Tests of the resolver: examples of rules, and a comparison with a model on generated
+//! federations.
 #![allow(clippy::disallowed_methods, reason = "a test's clock")]
 
 use std::collections::BTreeMap;

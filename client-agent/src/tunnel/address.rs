@@ -3,7 +3,8 @@
 //! Every agent computes the same address for a name, so programs may pass addresses between
 //! machines. They lie in 127.64.0.0/10, which needs no setup and no privileges, and does not
 //! collide with 127.0.0.1 and its usual neighbours. Two names may share an address (the chance is 1
-//! in 8 with 1,000 names). Only if their ports collide as well, the second name gets no address, and [`super::Tunnel::list`] reports that.
+//! in 8 with 1,000 names). Only if their ports collide as well, the second name gets no address,
+//! and [`super::Tunnel::list`] reports that.
 
 use std::net::Ipv4Addr;
 

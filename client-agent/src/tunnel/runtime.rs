@@ -114,8 +114,8 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const EXPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remote names to listen for.
 const MAX_HOSTS: usize = 4096;
-/// Maximum number of selections by tag, filter or subset besides them. Clients can make these up, so
-/// one that is not in use makes room for a new one.
+/// Maximum number of selections by tag, filter or subset besides them. Clients can make these up,
+/// so one that is not in use makes room for a new one.
 const MAX_SELECTIONS: usize = 1024;
 /// Interval at which a datacenter is asked for its exports until it has answered once.
 const FIRST_EXPORTS_INTERVAL: Duration = Duration::from_secs(1);
@@ -608,8 +608,8 @@ impl Inner {
         })
     }
 
-    /// A datacenter's exports. If they are not known, it is asked, unless that has failed before and
-    /// `retries` is not set.
+    /// A datacenter's exports. If they are not known, it is asked, unless that has failed before
+    /// and `retries` is not set.
     async fn await_exports(
         &self,
         datacenter: &str,

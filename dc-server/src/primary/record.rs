@@ -55,8 +55,8 @@ pub(crate) fn prevails(record: &PrimaryRecord, known: &[&PrimaryRecord]) -> bool
     record.governs_all && known.iter().all(agrees)
 }
 
-/// A record for a caller without a token. Only a former primary gets the baseline, by which it finds
-/// the writes that it drops. `asker`: the datacenter that asks for that.
+/// A record for a caller without a token. Only a former primary gets the baseline, by which it
+/// finds the writes that it drops. `asker`: the datacenter that asks for that.
 pub(crate) fn without_token(mut record: PrimaryRecord, asker: Option<&str>) -> PrimaryRecord {
     record.accessor_id.clear();
     record.proofs.clear();

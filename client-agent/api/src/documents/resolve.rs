@@ -1,5 +1,5 @@
-//! The response of `/v1/internal/resolve`, which explains the instances behind a name. Consul has no
-//! such document.
+//! The response of `/v1/internal/resolve`, which explains the instances behind a name. Consul has
+//! no such document.
 
 use serde::{Deserialize, Serialize};
 

@@ -205,8 +205,8 @@ fn service(
     })
 }
 
-/// The first target, if it is healthy and this machine has no address for the chosen one. A drain or
-/// a share must not take a working name away.
+/// The first target, if it is healthy and this machine has no address for the chosen one. A drain
+/// or a share must not take a working name away.
 fn instead(views: &Views, selection: &Selection, addressing: &Addressing) -> Option<Selection> {
     if !selection.is_fallback || matches!(addressing, Addressing::Direct | Addressing::Virtual(_)) {
         return None;

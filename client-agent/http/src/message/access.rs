@@ -76,9 +76,9 @@ pub(crate) fn no_namespace(params: &Params, headers: &http::HeaderMap) -> Result
     Ok(())
 }
 
-/// Parameters that select the response, here or in Consul 1.8.7 or later. An endpoint refuses those that it
-/// does not support, since the response would answer another request. All other unknown parameters
-/// are ignored, as in Consul: clients add their own against caches.
+/// Parameters that select the response, here or in Consul 1.8.7 or later. An endpoint refuses those
+/// that it does not support, since the response would answer another request. All other unknown
+/// parameters are ignored, as in Consul: clients add their own against caches.
 const SELECTORS: [&str; 6] = [
     "expanded",
     "filter",

@@ -317,7 +317,8 @@ pub(crate) async fn services(call: &Call<'_>) -> Result<Reply, Failure> {
 }
 
 /// How to show the instances of a service, with the virtual address of the listed ones. The catalog
-/// ignores `service-resolver` entries, and its responses have no health, so the agent's view decides.
+/// ignores `service-resolver` entries, and its responses have no health, so the agent's view
+/// decides.
 async fn rendering_of_service<'a>(
     call: &'a Call<'_>,
     options: &'a Options,

@@ -1,5 +1,5 @@
-//! `/v1/internal/resolve/SERVICE`: explains which instances stand behind a name, as this agent's DNS
-//! decides it.
+//! `/v1/internal/resolve/SERVICE`: explains which instances stand behind a name, as this agent's
+//! DNS decides it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
