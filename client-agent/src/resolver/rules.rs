@@ -457,6 +457,15 @@ impl Plan {
         kept_percent(&self.rules.drains, datacenter, service).filter(|_| self.can_fail_over())
     }
 
+    /// Whether lookups may leave a target that has a healthy instance.
+    pub fn is_steered(&self) -> bool {
+        let spills = self
+            .failover
+            .as_ref()
+            .is_some_and(|rule| rule.min_healthy.is_some());
+        spills || !self.shares.is_empty() || self.kept_percent(&self.first).is_some()
+    }
+
     /// The number that `Shares` gives a target. Other services and subsets have none.
     pub(super) fn share_of(&self, target: &Target) -> u32 {
         let (id, first) = (&target.id, &self.first.id);

@@ -81,6 +81,13 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
     await_served_by(own, "dc2");
     await_served_by(other, "dc2");
 
+    // This token sees no instance in the datacenter that takes over.
+    let narrow = deployment.create_token(
+        r#"service "web" { policy = "read" } node_prefix "dc2-" { policy = "read" }"#,
+    );
+    let narrow_list = || own.get("/v1/health/service/web?passing", &narrow.secret);
+    wait("the new token", TEST_TIMEOUT, || narrow_list().ok());
+
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = Stop(&is_done);
@@ -88,6 +95,7 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
             while !is_done.load(Ordering::SeqCst) {
                 own.connect(NAME).unwrap();
                 other.connect(NAME).unwrap();
+                assert!(narrow_list().text().contains("dc2-agent"));
                 assert_ne!(
                     own.get("/v1/health/service/web?passing", "")
                         .ok()

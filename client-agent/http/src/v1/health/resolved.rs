@@ -159,14 +159,14 @@ pub(super) async fn query(
         // Boxed to keep the future of other requests small.
         Box::pin(await_rules(call, failover, request, &options)).await?;
     }
-    let own = match call.ctx.acls {
+    let shared = failover;
+    let mut own = match call.ctx.acls {
         Some(_) => failover_for(call, failover, request).await,
         None => None,
     };
-    let failover: &Failover = own.as_deref().map_or(failover, |own| own);
-    let decide = || failover.decide(request, failover.deadline(CHOICE_TIMEOUT));
-
-    let mut selection = decide().await?;
+    let deadline = || shared.deadline(CHOICE_TIMEOUT);
+    let failover: &Failover = own.as_deref().map_or(shared, |own| own);
+    let mut selection = failover.decide(request, deadline()).await?;
     let min_index = options.meta.min_index;
     // Clients choose their own timeouts by `wait`.
     let wait = if min_index > 0 {
@@ -180,6 +180,17 @@ pub(super) async fn query(
     let has_turn = (1..TURN_COUNT).contains(&(min_index >> INDEX_BITS));
 
     for _ in 0..MAX_FAILOVERS {
+        // A healthy datacenter must not be left for one in which this client sees nothing. A drain
+        // may begin while the client waits.
+        if own.is_none() && selection.plan.is_steered() {
+            own = Box::pin(client_failover(call, shared, Concerns::Hidden)).await;
+            if let Some(own) = &own {
+                selection = own.decide(request, deadline()).await?;
+            }
+        }
+        let failover: &Failover = own.as_deref().map_or(shared, |own| own);
+        let decide = || failover.decide(request, deadline());
+
         let blocking = options.meta.min_index > 0;
         let turn = (selection.is_diverted() || has_turn).then(|| selection.turn());
         // There is no count while no datacenter has the service.
