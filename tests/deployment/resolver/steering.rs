@@ -166,6 +166,10 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
         .server("dc1")
         .cli_as(&reader.secret, &["federation", "drain", "dc2"]);
     assert_eq!(refused.status.code(), Some(1), "{}", printed(&refused));
+    let blind = deployment
+        .server("dc1")
+        .cli_as(&reader.secret, &["federation", "what-if", "dc2"]);
+    assert_eq!(blind.status.code(), Some(2), "{}", printed(&blind));
     assert!(
         federation(&deployment, "dc1", "drain dc9")
             .1

@@ -29,13 +29,14 @@ pub static WHAT_IF: Command = Command {
     rest: Rest::Flags,
     about: "List what the loss or a drain of a datacenter would break, without changing anything",
     more: "It needs operator:read, and sees the services and nodes that the token may read. Exit code 2 if a name would have no\n\
-           answer, if datacenters would lose their path to each other, or if one of them did not answer.",
+           answer, if datacenters would lose their path to each other, or if one of them is silent or partly hidden.",
     flags: &[],
     http: true,
     run,
 };
 
-/// Reads the path of each key. The errors are added to `unknown`, by datacenter.
+/// Reads the path of each key. Errors and incomplete responses are added to `unknown`, by
+/// datacenter.
 fn read_all<K>(
     api: &Api,
     requests: impl Iterator<Item = (K, String, String)>,
@@ -44,12 +45,17 @@ fn read_all<K>(
     let read = |(key, datacenter, path): (K, String, String)| async move {
         let path = format!("{path}&dc={}", percent::encode(&datacenter, false));
         let answer = api.request_async("GET", &path, "").await;
-        (key, datacenter, answer.and_then(Answer::json))
+        let is_filtered = answer.as_ref().is_ok_and(|answer| answer.is_filtered);
+        (key, datacenter, is_filtered, answer.and_then(Answer::json))
     };
     let answers = futures::stream::iter(requests.map(read)).buffer_unordered(MAX_PARALLEL);
 
     let mut found = Vec::new();
-    for (key, datacenter, answer) in api.block_on(answers.collect::<Vec<_>>()) {
+    for (key, datacenter, is_filtered, answer) in api.block_on(answers.collect::<Vec<_>>()) {
+        if is_filtered {
+            let reason = "the token may not read all its services and nodes";
+            unknown.insert(datacenter.clone(), reason.to_owned());
+        }
         match answer {
             Ok(value) => found.push((key, value)),
             Err(error) => drop(unknown.insert(datacenter, error.to_string())),
@@ -206,7 +212,7 @@ fn run(input: &Input) -> ExitCode {
             .collect();
         let roles = roles(api, &lost);
         let text = [
-            section("Not known, and counted as without instances", &unknown),
+            section("Not known in full, so the following may be wrong", &unknown),
             section("Names that would have no answer", &unanswered),
             section("Services that exist only there", &only_there),
             section("Paths that would be lost", &separated),
