@@ -52,6 +52,9 @@ pub enum RuleError {
         "\"imports\" does not allow {0}; add it on the servers, or change the service-resolver"
     )]
     NotImported(TargetId),
+    /// The rule names a datacenter whose distance cannot be measured.
+    #[error("the gateways know no datacenter {0:?}; check its spelling in the service-resolver")]
+    UnknownDatacenter(Arc<str>),
     /// The rule has more targets than are followed.
     #[error("only the first {MAX_FALLBACKS} failover targets are followed")]
     TooManyTargets,
@@ -583,6 +586,7 @@ impl Plan {
             .iter()
             .map(|to| (follow(&from, to), !to.place().is_empty()));
         let mut named: Vec<_> = named.zip(0_u64..).collect();
+        let mut errors = Vec::new();
         if rule.nearest {
             let by_name: HashMap<&str, _> = datacenters
                 .iter()
@@ -592,7 +596,8 @@ impl Plan {
                 _ if self.is_own(name) => Some((false, 0)),
                 known => known.map(|known| (!known.linked, known.rtt_us.unwrap_or(u64::MAX))),
             };
-            named.retain(|((id, _), _)| distance(&id.datacenter).is_some());
+            let unknown = named.extract_if(.., |((id, _), _)| distance(&id.datacenter).is_none());
+            errors.extend(unknown.map(|((id, _), _)| RuleError::UnknownDatacenter(id.datacenter)));
             named.sort_by_cached_key(|((id, _), _)| distance(&id.datacenter));
             for ((id, _), cost) in &mut named {
                 *cost = distance(&id.datacenter).map_or(u64::MAX, |(_, rtt_us)| rtt_us);
@@ -600,7 +605,6 @@ impl Plan {
         }
 
         let mut fallbacks: Vec<Fallback> = Vec::new();
-        let mut errors = Vec::new();
         for ((id, is_pinned), cost) in named {
             // Datacenters with a share are always followed.
             if fallbacks.len() >= MAX_FALLBACKS && !self.shares.contains_key(&*id.datacenter) {

@@ -126,6 +126,16 @@ fn datacenters_are_ordered_by_the_list_or_by_round_trip() {
 }
 
 #[test]
+fn a_misspelt_datacenter_is_reported() {
+    let rules = rules(&[
+        json!({"Name": "web", "Failover": {"*": {"Nearest": true}}, "Shares": {"dc1": 1, "dc22": 1}}),
+    ]);
+    let plan = rules.plan(&Request::plain("web")).unwrap();
+    let (_, errors) = plan.fallbacks(&[known("dc2", None, true)]);
+    assert_eq!(errors, [RuleError::UnknownDatacenter("dc22".into())]);
+}
+
+#[test]
 fn redirects_are_followed_but_never_move_a_named_datacenter() {
     let rules = rules(&[
         json!({"Name": "web", "Redirect": {"Service": "shop"}}),

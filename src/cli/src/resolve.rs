@@ -120,6 +120,12 @@ fn run(input: &Input) -> ExitCode {
     let [name] = input.operands.as_slice() else {
         return fail("Give one name, such as web or primary.db.service.dc2.consul");
     };
+    if let Some(other) = input
+        .value("format")
+        .filter(|format| !["pretty", "json"].contains(format))
+    {
+        return fail(&format!("-format must be pretty or json, not {other:?}"));
+    }
     client::run(input, "Error resolving the name", |api| {
         // A token that may not read the agent still works with the usual domain.
         let config = api.get("/v1/agent/self").unwrap_or_default();
@@ -132,6 +138,9 @@ fn run(input: &Input) -> ExitCode {
             Ok(name) => name,
             Err(reason) => return Ok(fail(&reason)),
         };
+        if name.subset.is_some() && input.value("subset").is_some() {
+            return Ok(fail("The name has a subset already; leave -subset out"));
+        }
         if name.datacenter.is_some() && input.value("datacenter").is_some() {
             return Ok(fail(
                 "The name has a datacenter already; leave -datacenter out",

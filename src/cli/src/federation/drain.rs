@@ -136,7 +136,7 @@ fn ask_all(
         _ if failures == datacenters.len() => ExitCode::FAILURE,
         _ => {
             eprintln!(
-                "{failures} of {} datacenters failed; repeat the command once they answer",
+                "{failures} of {} datacenters failed; remove the cause, and repeat the command",
                 datacenters.len()
             );
             ExitCode::from(2)

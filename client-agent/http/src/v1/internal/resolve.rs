@@ -231,7 +231,9 @@ fn reason(
     let all = live.value.instances.len();
     let found = format!("{count} of {all} instances qualify");
     match count {
-        0 if all == 0 => "it has no instance that the agent's DNS token may read".to_owned(),
+        0 if all == 0 => {
+            "no instance is registered, or the agent's DNS token may read none".to_owned()
+        }
         0 => found,
         _ if chosen && live.up => found,
         _ if chosen => {
