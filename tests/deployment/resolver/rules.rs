@@ -205,4 +205,17 @@ fn a_node_of_the_earlier_release_refuses_a_tag_and_serves_the_plain_name() {
             .code,
         ResponseCode::ServFail
     );
+
+    // That datacenter cannot follow a drain, and the operator is told so.
+    let drained = deployment
+        .server("dc1")
+        .cli(&["federation", "drain", "dc3"]);
+    let text = printed(&drained);
+    assert_eq!(drained.status.code(), Some(2), "{text}");
+    assert!(text.contains("dc1: avoids dc3"), "{text}");
+    let failure = text.lines().find(|line| line.starts_with("dc2: failed"));
+    assert!(
+        failure.is_some_and(|line| line.contains("upgrade")),
+        "{text}"
+    );
 }

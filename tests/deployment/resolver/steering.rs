@@ -96,6 +96,8 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
                 own.connect(NAME).unwrap();
                 other.connect(NAME).unwrap();
                 assert!(narrow_list().text().contains("dc2-agent"));
+                let result = own.get("/v1/query/web/execute", &narrow.secret).text();
+                assert!(result.contains("dc2-agent"), "{result}");
                 assert_ne!(
                     own.get("/v1/health/service/web?passing", "")
                         .ok()
