@@ -8,13 +8,15 @@
 //!    earlier choices that a [`machine::Machine`] remembers. Drains, `MinHealthy` and `Shares` can
 //!    divide the lookups between several of them ([`Split`]).
 //! 3. [`Target::select`] returns the target's instances with their weights, and [`Matcher::check`]
-//!    says why another one is left out.
+//!    says why another one is left out. In the agent's own datacenter, `PrioritizeByLocality` can
+//!    confine them to an [`Area`].
 //!
 //! A connection takes the last step in the service's datacenter, with the target's
 //! [`Selector`](causeway_proto::selector::Selector). A prepared query has its own conditions and
 //! failover in place of an entry, and its server applies them as a selector as well.
 //! [`crate::failover`] runs the second step whenever a view or a rule changes.
 
+mod area;
 pub mod machine;
 mod matcher;
 mod rules;
@@ -30,6 +32,7 @@ use std::time::Instant;
 
 use causeway_proto::catalog::ServiceHealth;
 
+pub use self::area::Area;
 use self::machine::{Availability, Candidate, Machine};
 pub use self::matcher::{Matcher, Weighted, order_by_weight};
 pub use self::rules::{Fallback, Plan, RuleError, Rules};

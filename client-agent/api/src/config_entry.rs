@@ -25,7 +25,7 @@ fn known(f: &Fields<'_>, names: &[&str]) -> Result<(), DecodeError> {
     }
 }
 
-/// Fields of a resolver that are stored unchanged: notes and settings for proxies.
+/// Fields of a resolver that are stored as they were written.
 const UNCHANGED_FIELDS: &[&str] = &[
     "Meta",
     "RequestTimeout",
@@ -51,6 +51,7 @@ fn resolver(f: &Fields<'_>) -> Result<Entry, DecodeError> {
     let mut routing = Routing::parse(f)?;
     routing.apply_meta(f)?;
     routing.validate(&name)?;
+    routing::prioritizes_by_locality(f)?;
     let resolver = ServiceResolver {
         connect_timeout: f.text("ConnectTimeout")?,
         failover: routing.typed_failover(&name),

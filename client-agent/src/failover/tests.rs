@@ -356,7 +356,7 @@ async fn an_agent_without_servers_uses_its_saved_rules_or_does_not_answer() {
         let failover = Failover::start(
             servers(entries),
             s.views.clone(),
-            "n1",
+            ("n1", None),
             Some(file.clone()),
             stop.clone(),
         );

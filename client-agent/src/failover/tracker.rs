@@ -69,6 +69,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use causeway_proto::catalog::Locality;
 use causeway_proto::channel::Channel;
 use causeway_proto::config::EntriesReply;
 use causeway_util::tasks::Tasks;
@@ -379,13 +380,15 @@ impl Failover {
     pub fn start(
         channel: Channel,
         views: Views,
-        node: &str,
+        (node, locality): (&str, Option<Locality>),
         file: Option<PathBuf>,
         stop: CancellationToken,
     ) -> Self {
         let failover = Self::new(channel, views, node, stop);
         let inner = &failover.0;
-        inner.rules.store(Arc::new(Rules::unknown(&inner.own)));
+        let mut rules = Rules::unknown(&inner.own);
+        rules.locality = locality;
+        inner.rules.store(Arc::new(rules));
         inner.rules_state.send_replace(RulesState::Awaited);
         inner.tasks.spawn(inner.clone().follow_rules(file));
         inner.tasks.spawn(inner.clone().follow_datacenters());

@@ -10,6 +10,7 @@ use causeway_proto::selector::{Exclusion, Selector};
 use causeway_util::filter::{Filter, FilterError};
 use rand::RngExt;
 
+use super::area::Area;
 use crate::views::ServiceView;
 
 /// A selected instance.
@@ -29,11 +30,15 @@ pub struct Matcher {
     filters: Vec<Arc<Filter>>,
     catalog_filter: Option<Arc<Filter>>,
     is_last_resort: bool,
+    /// The area to which [`Matcher::select`] is confined.
+    area: Option<Area>,
 }
 
 impl PartialEq for Matcher {
     fn eq(&self, other: &Self) -> bool {
-        self.selector == other.selector && self.is_last_resort == other.is_last_resort
+        self.selector == other.selector
+            && self.is_last_resort == other.is_last_resort
+            && self.area == other.area
     }
 }
 
@@ -68,6 +73,7 @@ impl Matcher {
                 .map(|text| compile(text, &SERVICE_NODE))
                 .transpose()?,
             is_last_resort: false,
+            area: None,
             selector,
         })
     }
@@ -103,10 +109,31 @@ impl Matcher {
 
     /// Accepts failing instances as well, except for those in maintenance.
     #[must_use]
-    pub fn as_last_resort(&self) -> Self {
+    pub(super) fn as_last_resort(&self) -> Self {
         Self {
             is_last_resort: true,
             ..self.clone()
+        }
+    }
+
+    /// Selects only the instances in an area.
+    #[must_use]
+    pub(super) fn confined_to(&self, area: Area) -> Self {
+        Self {
+            area: Some(area),
+            ..self.clone()
+        }
+    }
+
+    /// Says how `LastResort` or `PrioritizeByLocality` has changed the selection, if one has.
+    pub fn exception(&self) -> Option<String> {
+        match &self.area {
+            Some(area) => Some(format!(
+                "Only the instances in {area} answer, since this agent is there (PrioritizeByLocality)."
+            )),
+            None => self.is_last_resort.then(|| {
+                "No instance is healthy, so DNS returns failing ones (LastResort).".to_owned()
+            }),
         }
     }
 
@@ -175,7 +202,11 @@ impl Matcher {
     ) -> impl Iterator<Item = Weighted<'a>> {
         view.instances.iter().filter_map(move |instance| {
             let weight = self.check(datacenter, instance).ok()?;
-            Some(Weighted { instance, weight })
+            let is_near = self
+                .area
+                .as_ref()
+                .is_none_or(|area| area.contains(instance));
+            is_near.then_some(Weighted { instance, weight })
         })
     }
 }

@@ -1,10 +1,12 @@
 //! The rules of `service-resolver` entries, and the plan that they give a request.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_api::config_entry::routing::{ANY_SUBSET, FailoverRule, Reference, Routing};
+use causeway_proto::catalog::{Locality, ServiceHealth};
 use causeway_proto::config::{Drain, Entry, Imports};
 use causeway_proto::drain::kept_percent;
 use causeway_proto::imports::is_imported;
@@ -12,7 +14,7 @@ use causeway_proto::kinds::SERVICE_RESOLVER;
 use causeway_proto::selector::Selector;
 use causeway_util::duration;
 
-use super::{KnownDatacenter, Matcher, Place, Request, Target, TargetId, UNRESOLVED};
+use super::{Area, KnownDatacenter, Matcher, Place, Request, Target, TargetId, UNRESOLVED};
 use crate::views::ServiceView;
 
 /// Default time for which a preferred target must be healthy before it answers again.
@@ -123,6 +125,8 @@ pub struct Rules {
     imports: Option<Imports>,
     /// The drains that are in effect. Their times do not count.
     pub drains: Vec<Drain>,
+    /// The locality of the agent that applies them.
+    pub locality: Option<Locality>,
     /// Rises when the entries or the imports change.
     entries_version: u64,
     /// The turn at which lookups start under these rules. A turn numbers a period in which one
@@ -153,6 +157,7 @@ pub struct Plan {
     /// Whether a redirect or a subset applies.
     pub is_routed: bool,
     has_last_resort: bool,
+    prioritizes_by_locality: bool,
     failover: Option<FailoverRule>,
     /// The parts of the lookups that datacenters get; empty: the first target gets all.
     shares: BTreeMap<String, u32>,
@@ -198,6 +203,7 @@ impl Rules {
             by_name: by_name.collect(),
             imports,
             drains: Vec::new(),
+            locality: None,
             entries_version: 0,
             first_turn: 0,
         }
@@ -214,6 +220,7 @@ impl Rules {
         let has_changed = self.by_name != old.by_name || self.imports != old.imports;
         self.entries_version = old.entries_version + u64::from(has_changed);
         self.first_turn = old.first_turn;
+        self.locality.clone_from(&old.locality);
     }
 
     fn find(&self, service: &str) -> Result<Option<&Rule>, RuleError> {
@@ -437,6 +444,8 @@ impl Rules {
             hysteresis,
             is_routed,
             has_last_resort,
+            prioritizes_by_locality: !matches!(request.place, Place::Datacenter(_))
+                && routing.is_some_and(|routing| routing.prioritizes_by_locality),
             failover: failover.or_else(|| (!shares.is_empty()).then(FailoverRule::default)),
             shares,
             rules: self.clone(),
@@ -487,11 +496,19 @@ impl Plan {
 
     /// The part of its lookups that a target takes with the instances of a view, from 0 to 1.
     pub fn strength(&self, target: &Target, view: &ServiceView) -> f64 {
-        let mut healthy = target.select(view);
+        self.strength_of(target, view.instances.iter().map(|instance| &**instance))
+    }
+
+    fn strength_of<'a>(
+        &self,
+        target: &Target,
+        instances: impl Iterator<Item = &'a ServiceHealth> + Clone,
+    ) -> f64 {
+        let mut healthy = instances.clone().filter(|instance| target.admits(instance));
         let Some(min_healthy) = self.failover.as_ref().and_then(|rule| rule.min_healthy) else {
             return if healthy.next().is_some() { 1.0 } else { 0.0 };
         };
-        let registered = view.instances.iter().filter(|instance| {
+        let registered = instances.filter(|instance| {
             target
                 .matcher
                 .check_scope(&target.id.datacenter, instance)
@@ -500,13 +517,36 @@ impl Plan {
         min_healthy.strength(healthy.count(), registered.count())
     }
 
-    /// The conditions for a DNS answer in place of the target's, if `LastResort` applies. It does not
-    /// for other datacenters, whose gateways connect to healthy instances only.
-    pub fn last_resort(&self, target: &Target, view: &ServiceView) -> Option<Matcher> {
-        let applies = self.has_last_resort
+    /// The smallest area around this agent that can take all its lookups, if `PrioritizeByLocality`
+    /// applies. It does not for other datacenters, whose gateways choose the instance.
+    pub fn area<'a>(
+        &self,
+        target: &Target,
+        instances: impl Iterator<Item = &'a ServiceHealth> + Clone,
+    ) -> Option<Area> {
+        let applies = self.prioritizes_by_locality && self.is_own(&target.id.datacenter);
+        let locality = self.rules.locality.as_ref().filter(|_| applies)?;
+        Area::around(locality).find(|area| {
+            let inside = instances.clone().filter(|instance| area.contains(instance));
+            self.strength_of(target, inside) >= 1.0
+        })
+    }
+
+    /// The conditions for a DNS answer: those of the target, unless `PrioritizeByLocality` or
+    /// `LastResort` applies. The latter does not for other datacenters, whose gateways connect to
+    /// healthy instances only.
+    pub fn answer_matcher<'a>(&self, target: &'a Target, view: &ServiceView) -> Cow<'a, Matcher> {
+        if let Some(area) = self.area(target, view.instances.iter().map(|instance| &**instance)) {
+            return Cow::Owned(target.matcher.confined_to(area));
+        }
+        let is_last_resort = self.has_last_resort
             && self.is_own(&target.id.datacenter)
             && target.select(view).next().is_none();
-        applies.then(|| target.matcher.as_last_resort())
+        if is_last_resort {
+            Cow::Owned(target.matcher.as_last_resort())
+        } else {
+            Cow::Borrowed(&target.matcher)
+        }
     }
 
     /// Whether the first target takes all lookups with this view, so that no other view matters.

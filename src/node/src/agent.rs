@@ -184,7 +184,7 @@ pub(super) async fn start(
     let failover = Failover::start(
         acl.with_token(channel.clone(), Tokens::dns),
         views.clone(),
-        &plan.node_name,
+        (&plan.node_name, plan.locality.clone()),
         plan.data_dir.as_ref().map(|dir| dir.join("resolver-rules")),
         stop.clone(),
     );

@@ -49,6 +49,9 @@ pub struct Routing {
     /// Whether DNS returns failing instances if there is no healthy one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub last_resort: bool,
+    /// Whether agents prefer the instances in their own zone. The field is stored as it was written.
+    #[serde(skip)]
+    pub prioritizes_by_locality: bool,
 }
 
 /// A named part of a service's instances.
@@ -137,6 +140,22 @@ fn blocks<T>(
         }
     }
     Ok(parsed)
+}
+
+/// Parses the field `PrioritizeByLocality`.
+pub(super) fn prioritizes_by_locality(entry: &Fields<'_>) -> Result<bool, DecodeError> {
+    let Some(value) = entry.get("PrioritizeByLocality") else {
+        return Ok(false);
+    };
+    let fields = block(value)?;
+    known(&fields, &["Mode"])?;
+    match fields.text("Mode")?.as_str() {
+        "" | "none" => Ok(false),
+        "failover" => Ok(true),
+        mode => Err(DecodeError(format!(
+            "PrioritizeByLocality.Mode must be \"failover\" or \"none\", not {mode:?}"
+        ))),
+    }
 }
 
 impl Subset {
@@ -267,6 +286,8 @@ impl Routing {
             failover: blocks(entry, "Failover", FailoverRule::parse)?,
             shares: parse_shares(entry)?,
             last_resort: entry.flag("LastResort")?,
+            // Release 0.2.0 stored any value.
+            prioritizes_by_locality: prioritizes_by_locality(entry).unwrap_or(false),
         })
     }
 

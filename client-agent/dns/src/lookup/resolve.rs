@@ -187,10 +187,12 @@ fn service(
     first: Option<usize>,
     rng: &mut impl RngExt,
 ) -> ImmediateReply {
-    let last_resort = selection.plan.last_resort(&selection.target, &live.value);
+    let matcher = selection
+        .plan
+        .answer_matcher(&selection.target, &live.value);
     let of = ServiceLookup {
         name: &selection.plan.request.service,
-        matcher: last_resort.as_ref().unwrap_or(&selection.target.matcher),
+        matcher: &matcher,
         addressing,
         dc: &selection.target.id.datacenter,
         reports_datacenter: selection.change_count.is_some(),

@@ -130,12 +130,24 @@ async fn instances<E: Borrow<ServiceHealth> + Sync>(
     let target = &selection.target;
     let datacenter = &*target.id.datacenter;
     let named = selection.plan.request.matcher.selector();
+    // A list with failing instances is for monitoring, and stays whole.
+    let area = named
+        .only_passing
+        .then(|| {
+            selection
+                .plan
+                .area(target, entries.iter().map(Borrow::borrow))
+        })
+        .flatten();
     let is_listed = |entry: &&ServiceHealth| {
+        let is_near = area.as_ref().is_none_or(|area| area.contains(entry));
         // The request's own filter is applied to the entries as they are rendered.
         let is_in_subset =
             target.id.subset.is_empty() || target.matcher.check_scope(datacenter, entry).is_ok();
         let is_passing = |service| named.check_health(service, &entry.checks).is_ok();
-        is_in_subset && (!named.only_passing || entry.service.as_ref().is_some_and(is_passing))
+        is_in_subset
+            && is_near
+            && (!named.only_passing || entry.service.as_ref().is_some_and(is_passing))
     };
     let listed: Vec<&ServiceHealth> = entries
         .iter()

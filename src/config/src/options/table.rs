@@ -380,7 +380,7 @@ options! {
     TELEMETRY_DISABLE_PER_TENANCY_USAGE_METRICS = "telemetry.disable_per_tenancy_usage_metrics", Flag, "", None, Unsupported, "Enterprise: there are no tenancies to count.";
     TLS_GRPC_USE_AUTO_CERT = "tls.grpc.use_auto_cert", Flag, "", None, Unsupported, "The gRPC port of proxies.";
     REPORTING = "reporting", Raw, "", None, Unsupported, "Nothing is ever sent to a vendor.";
-    LOCALITY_REGION = "locality.region", Text, "", None, Used, "Region of this node, shown in the catalog. A service may have a `locality` of its own.";
+    LOCALITY_REGION = "locality.region", Text, "", None, Used, "Region of this node, for the catalog and for `PrioritizeByLocality`. A service may have a `locality` of its own.";
     LOCALITY_ZONE = "locality.zone", Text, "", None, Used, "Zone of this node within `locality.region`.";
     DEFAULT_INTENTION_POLICY = "default_intention_policy", Text, "", None, Unsupported, "Intentions: part of the mesh.";
     FEDERATION_STALE_IF_UNREACHABLE = "federation.stale_if_unreachable", Duration, "72h", None, Reloadable, "Maximum staleness of data about an unreachable datacenter, for DNS and for stale and cached reads. Older data is answered with SERVFAIL or 500.";

@@ -307,13 +307,8 @@ async fn add_addresses(
     (now, deadline): (Instant, Instant),
 ) {
     let target = &selection.target;
-    let last_resort = selection.plan.last_resort(target, &live.value);
-    if last_resort.is_some() {
-        resolution
-            .rules
-            .push("No instance is healthy, so DNS returns failing ones (LastResort).".to_owned());
-    }
-    let matcher = last_resort.as_ref().unwrap_or(&target.matcher);
+    let matcher = selection.plan.answer_matcher(target, &live.value);
+    resolution.rules.extend(matcher.exception());
     let selected: Vec<&ServiceHealth> = matcher
         .select(&target.id.datacenter, &live.value)
         .map(|one| &**one.instance)

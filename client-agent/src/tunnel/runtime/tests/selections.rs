@@ -308,7 +308,7 @@ fn unknown_rules() -> Failover {
         views::Limits::default(),
         stop.clone(),
     );
-    Failover::start(channel, views, "n1", None, stop)
+    Failover::start(channel, views, ("n1", None), None, stop)
 }
 
 #[tokio::test(start_paused = true)]
