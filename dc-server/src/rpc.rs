@@ -154,6 +154,8 @@ pub struct Limits {
     pub max_value: usize,
     /// Shortest TTL of a session, milliseconds (Consul's `session_ttl_min`).
     pub session_ttl_min_ms: u64,
+    /// Whether sessions must depend on a TTL and on no check.
+    pub session_ttl_only: bool,
     /// Upper bound on the subjects that have views.
     pub max_topics: usize,
 }
@@ -163,6 +165,7 @@ impl Default for Limits {
         Self {
             max_value: 512 << 10,
             session_ttl_min_ms: 10_000,
+            session_ttl_only: false,
             max_topics: 65_536,
         }
     }

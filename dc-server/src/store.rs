@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 pub(crate) use acl::{reference as acl_reference, same as same_acl};
 use arc_swap::ArcSwap;
+pub(crate) use catalog::SERF_CHECK;
 use causeway_proto::command::{self, Outcome};
 use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;

@@ -14,7 +14,7 @@ use causeway_util::uuid::v4_from_bits;
 use tonic::{Request, Response, Status};
 
 use super::{Log, Service, call_id};
-use crate::store::Topic;
+use crate::store::{SERF_CHECK, Topic};
 
 /// Longest TTL of a session, milliseconds (Consul's 24 h).
 const MAX_TTL_MS: u64 = 24 * 3600 * 1000;
@@ -28,6 +28,29 @@ fn check_id(id: &str) -> Result<(), Status> {
         _ => Err(Reason::Refused
             .status("failed session lookup: index error: UUID must be 36 characters")),
     }
+}
+
+/// Makes a session depend on its TTL alone. A check would release a lock as soon as its holder's
+/// datacenter is cut off, while the holder still relies on the TTL.
+fn keep_only_ttl(session: &mut Session) -> Result<(), Status> {
+    // Clients get this check without asking for it.
+    session.node_checks.retain(|check| check != SERF_CHECK);
+    if let Some(check) = session
+        .node_checks
+        .iter()
+        .chain(&session.service_checks)
+        .next()
+    {
+        return Err(Reason::Refused.status(format!(
+            "sessions cannot depend on the check {check:?}, because session_ttl_only is set; remove the check"
+        )));
+    }
+    if session.ttl_ms == 0 {
+        return Err(Reason::Refused.status(
+            "sessions need a TTL, because session_ttl_only is set; give one such as \"15s\"",
+        ));
+    }
+    Ok(())
 }
 
 impl<L: Log> Service<L> {
@@ -69,6 +92,9 @@ impl<L: Log> Sessions for Service<L> {
         let call = call_id(&request);
         let mut session = request.into_inner().session.unwrap_or_default();
         self.check_session(&session)?;
+        if self.limits.session_ttl_only {
+            keep_only_ttl(&mut session)?;
+        }
         let state = self.store.state();
         // A bounded number of attempts, in case the random number generator is defective.
         let id = match call {

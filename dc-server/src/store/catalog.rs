@@ -15,7 +15,7 @@ use super::state::{
 };
 
 /// Health check that follows a member's gossip status.
-const SERF_CHECK: &str = "serfHealth";
+pub(crate) const SERF_CHECK: &str = "serfHealth";
 
 impl State {
     /// A node by name (case-insensitive), with its services, checks and sessions.

@@ -180,6 +180,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
     config.limits.hold = s.duration(&t::PERF_RPC_HOLD_TIMEOUT);
     config.limits.call = call_timeout(plan);
     config.write_limits.max_value = body_size(plan, &t::LIMITS_KV_MAX_VALUE_SIZE);
+    config.write_limits.session_ttl_only = s.bool(&t::SESSION_TTL_ONLY);
     let ttl = s.duration(&t::SESSION_TTL_MIN).as_millis();
     config.write_limits.session_ttl_min_ms =
         u64::try_from(ttl).unwrap_or(u64::MAX).clamp(1, 86_400_000);
