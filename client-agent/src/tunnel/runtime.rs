@@ -3,7 +3,7 @@
 //!
 //! | role | modules |
 //! |---|---|
-//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`accept_loop`], [`dial`] |
+//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`peers`], [`accept_loop`], [`dial`] |
 //! | calling gateway | [`admission`], [`permits`] |
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`picker`], [`sockets`], [`exports`] |
@@ -30,6 +30,7 @@ mod metrics;
 mod names;
 mod names_file;
 mod outcome;
+mod peers;
 mod permits;
 mod picker;
 mod program;
@@ -77,6 +78,7 @@ use memory_budget::Budgets;
 pub use names::{Addressing, Demand};
 use names::{DatacenterNames, Decided, NameTable, exports_unknown};
 use parking_lot::Mutex;
+pub use peers::PEERS_KEY;
 use selected::{Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};

@@ -249,6 +249,7 @@ pub(super) async fn start(
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };
     let tunnel = Tunnel::start(parts, stop.clone());
+    tunnel.listen_for_peers(registry.clone());
 
     let dns = match plan.dns.is_empty() && plan.encrypted_dns.is_none() {
         true => None,
