@@ -273,8 +273,8 @@ impl Rules {
         subset != UNRESOLVED && !subset.is_empty() && self.route_of(&request).is_ok()
     }
 
-    /// The subset that names all of a service's instances. It is empty where the plain name does, so
-    /// that both share a virtual address.
+    /// The subset that names all of a service's instances. It is empty where the plain name does,
+    /// so that both share a virtual address.
     pub fn whole_subset(&self, service: &str) -> &'static str {
         let is_whole =
             |rule: &Rule| rule.routing.default_subset.is_empty() && rule.routing.redirect.is_none();
@@ -284,8 +284,8 @@ impl Rules {
         }
     }
 
-    /// Applies the subset and the health rule of a service's entry, but not its redirect. The subset
-    /// of `named` is as in a [`Request`].
+    /// Applies the subset and the health rule of a service's entry, but not its redirect. The
+    /// subset of `named` is as in a [`Request`].
     pub fn target(&self, named: TargetId, matcher: Matcher) -> Result<Target, RuleError> {
         let named_subset = named.subset.clone();
         if *named_subset == *UNRESOLVED {

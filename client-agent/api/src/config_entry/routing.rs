@@ -49,7 +49,8 @@ pub struct Routing {
     /// Whether DNS returns failing instances if there is no healthy one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub last_resort: bool,
-    /// Whether agents prefer the instances in their own zone. The field is stored as it was written.
+    /// Whether agents prefer the instances in their own zone. The field is stored as it was
+    /// written.
     #[serde(skip)]
     pub prioritizes_by_locality: bool,
 }
@@ -291,8 +292,8 @@ impl Routing {
         })
     }
 
-    /// Applies the keys of `Meta` that stand for fields. They win over the fields, which a client may
-    /// have read from the previous version of the entry.
+    /// Applies the keys of `Meta` that stand for fields. They win over the fields, which a client
+    /// may have read from the previous version of the entry.
     pub(super) fn apply_meta(&mut self, entry: &Fields<'_>) -> Result<(), DecodeError> {
         let meta = FromMeta::parse(entry)?;
         if meta.min_healthy.is_some() && self.failover.is_empty() {
