@@ -8,7 +8,9 @@ pub(crate) mod exports;
 pub(crate) mod join;
 pub mod links;
 pub(crate) mod primary;
+pub(crate) mod quorum;
 pub(crate) mod rotate;
+mod topology;
 pub(crate) mod what_if;
 
 use std::collections::BTreeSet;

@@ -109,6 +109,7 @@ pub static COMMANDS: &[&Command] = &[
     &federation::LIST,
     &primary::PRIMARY,
     &primary::PROMOTE,
+    &federation::quorum::QUORUM,
     &federation::REMOVE,
     &rotate::ROTATE,
     &federation::STATUS,

@@ -2,25 +2,15 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
 use super::PORT;
 use crate::fixture::{Machine, succeeded};
+use crate::postgres;
 use crate::programs::Daemon;
-
-/// The directory of PostgreSQL's programs on Debian.
-fn postgres_programs() -> PathBuf {
-    let versions =
-        fs::read_dir("/usr/lib/postgresql").expect("this test needs PostgreSQL: run .ci/clients");
-    versions
-        .map(|entry| entry.unwrap().path().join("bin"))
-        .max()
-        .unwrap()
-}
 
 fn start_member(machine: &Machine, directory: &Path, name: &str, ip: &str, token: &str) -> Daemon {
     let config = json!({
@@ -34,36 +24,12 @@ fn start_member(machine: &Machine, directory: &Path, name: &str, ip: &str, token
         },
         "postgresql": {
             "listen": format!("{ip}:{PORT}"), "connect_address": format!("{ip}:{PORT}"),
-            "data_dir": directory.join(name), "bin_dir": postgres_programs(), "pgpass": directory.join(format!("{name}.pgpass")),
+            "data_dir": directory.join(name), "bin_dir": postgres::programs(), "pgpass": directory.join(format!("{name}.pgpass")),
             "authentication": {"superuser": {"username": "postgres", "password": "none"}, "replication": {"username": "copy", "password": "none"}},
             "parameters": {"unix_socket_directories": "", "shared_buffers": "16MB", "fsync": "off"},
         },
     });
-    let file = directory.join(format!("{name}.yml"));
-    fs::write(&file, config.to_string()).unwrap();
-
-    // PostgreSQL refuses to run as root.
-    let id = |what| {
-        succeeded(
-            &machine
-                .command("id")
-                .args([what, "postgres"])
-                .output()
-                .unwrap(),
-        )
-        .unwrap()
-        .trim()
-        .parse()
-        .unwrap()
-    };
-    let mut command = machine.command("patroni");
-    command
-        .arg(file)
-        .current_dir(directory)
-        .env("HOME", directory)
-        .uid(id("-u"))
-        .gid(id("-g"));
-    Daemon::start(machine, command, &format!("{name}.log"))
+    postgres::start_patroni(machine, directory, name, &config)
 }
 
 #[test]
@@ -77,7 +43,7 @@ fn writes_reach_the_primary_across_a_switchover() {
 
     let sql = |role: &str, statement: &str| {
         let address = caller.resolve(&format!("{role}.pg.service.dc2.consul"))?;
-        let mut command = caller.command(postgres_programs().join("psql"));
+        let mut command = caller.command(postgres::programs().join("psql"));
         command.args([
             "-h",
             &address.ip().to_string(),

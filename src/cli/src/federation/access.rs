@@ -137,8 +137,8 @@ pub(super) fn renew(api: &Api, datacenter: &str) -> Result<Option<Tokens>, ApiEr
     Ok(Some(plan.tokens))
 }
 
-/// Deletes tokens that no join token will contain.
-fn forget(api: &Api, tokens: &[&str]) {
+/// Deletes tokens whose secrets nobody will get.
+pub(super) fn forget(api: &Api, tokens: &[&str]) {
     for secret in tokens {
         // Best effort: their secrets were never published.
         let own = api

@@ -202,10 +202,12 @@ impl Datacenter {
     /// Environment variables for the command line. The servers renew its certificate, which they
     /// find beside their own.
     pub(super) fn env(&self) -> String {
-        let at = SocketAddr::new(
-            self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()),
-            HTTPS_PORT,
-        );
+        self.env_at(HTTPS_PORT)
+    }
+
+    /// As [`Datacenter::env`], for servers with another port of HTTPS.
+    pub(super) fn env_at(&self, port: u16) -> String {
+        let at = SocketAddr::new(self.loopback().unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
         let mut place = format!("{}{}", self.dir, self.name);
         for special in ["\\", "\"", "$", "`"] {
             place = place.replace(special, &format!("\\{special}"));

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use causeway_agent::resolver::{KnownDatacenter, Request, Rules, Target, TargetId};
 use causeway_proto::config::Entry;
 
+use crate::federation::topology;
+
 /// The service of the servers, which every datacenter has for itself.
 const SERVERS_SERVICE: &str = "consul";
 
@@ -105,25 +107,7 @@ impl Federation {
 
     /// The groups of datacenters that reach each other, directly or through relays.
     fn groups(&self, without: Option<&str>) -> Vec<BTreeSet<&str>> {
-        let mut groups: Vec<BTreeSet<&str>> = Vec::new();
-        let is_left =
-            |name: &&String| Some(name.as_str()) != without && self.links.contains_key(*name);
-        for (name, neighbours) in self.links.iter().filter(|(name, _)| is_left(name)) {
-            let mut group: BTreeSet<&str> = neighbours
-                .iter()
-                .chain([name])
-                .filter(is_left)
-                .map(String::as_str)
-                .collect();
-            let (apart, touching): (Vec<_>, Vec<_>) = groups
-                .into_iter()
-                .partition(|other| other.is_disjoint(&group));
-            group.extend(touching.into_iter().flatten());
-            groups = apart;
-            groups.push(group);
-        }
-        groups.sort();
-        groups
+        topology::groups(&self.links, without)
     }
 
     fn count(&self, id: &TargetId) -> usize {

@@ -1,0 +1,147 @@
+//! A Patroni cluster with a member in each datacenter never has two writable primaries.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Instant;
+
+use causeway_agent::tunnel::address;
+use causeway_agent::tunnel::host::{Host, Kind};
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use serde_json::json;
+
+use super::{DATACENTERS, PORT, Quorum};
+use crate::fixture::{Machine, code_blocks, copy_directory, succeeded};
+use crate::postgres;
+use crate::programs::Daemon;
+
+fn start_member(quorum: &Quorum, machine: &Machine, directory: &Path) -> Daemon {
+    let name = &machine.datacenter;
+    // The manual has the name, but these machines have no resolver on port 53.
+    let own = address::of(&Host::new(name, Kind::Service, "pg"));
+    let config = json!({
+        "scope": "pg", "name": name,
+        "restapi": {"listen": "127.0.0.1:8008", "connect_address": format!("{own}:8008")},
+        "consul": {
+            "url": format!("https://127.0.0.1:{PORT}"), "token": quorum.token, "verify": true,
+            "cacert": directory.join("consul-agent-ca.pem"),
+            "cert": directory.join("global-cli-consul-0.pem"), "key": directory.join("global-cli-consul-0-key.pem"),
+        },
+        "bootstrap": {
+            "dcs": {"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "postgresql": {"use_pg_rewind": true, "parameters": {"wal_keep_size": "512MB"}}},
+            "initdb": [{"locale": "C"}, "data-checksums"],
+            "pg_hba": ["host all all 127.0.0.0/8 trust", "host replication all 127.0.0.0/8 trust"],
+        },
+        "postgresql": {
+            "listen": "127.0.0.1:5432", "connect_address": format!("{own}:5432"),
+            "data_dir": directory.join(name), "bin_dir": postgres::programs(), "pgpass": directory.join(format!("{name}.pgpass")),
+            "authentication": {"superuser": {"username": "postgres", "password": "none"}, "replication": {"username": "copy", "password": "none"}},
+            "parameters": {"unix_socket_directories": "", "shared_buffers": "16MB", "fsync": "off"},
+        },
+    });
+    postgres::start_patroni(machine, directory, name, &config)
+}
+
+fn sql(machine: &Machine, host: &str, statement: &str) -> Result<String, String> {
+    let mut command = machine.command(postgres::programs().join("psql"));
+    command
+        .args(["-h", host, "-U", "postgres", "-XAtqc", statement])
+        .env("PGCONNECT_TIMEOUT", "5");
+    succeeded(&machine.within(|| command.output()).unwrap()).map(|text| text.trim().to_owned())
+}
+
+/// The machine that accepts a write. It fails the test if one accepts a write both before and after
+/// another.
+fn primary(machines: &[&Machine; 3]) -> Result<usize, String> {
+    let accepts = |at: &usize| {
+        let statement = "create table if not exists t (v int); insert into t values (1)";
+        sql(machines[*at], "127.0.0.1", statement).is_ok()
+    };
+    let writable: Vec<usize> = (0..3).filter(accepts).collect();
+    match writable[..] {
+        [] => Err("no database is writable".to_owned()),
+        [one] => Ok(one),
+        [first, ..] => {
+            assert!(!accepts(&first), "two writable primaries: {writable:?}");
+            Err("the primary has just changed".to_owned())
+        }
+    }
+}
+
+/// `CUTS` sets another number of cuts.
+#[test]
+#[ignore = "needs clients and root"]
+fn one_primary_is_writable_through_twenty_cuts() {
+    let quorum = Quorum::start("quorum-patroni", ["dc1-agent", "dc2-agent", "dc3-agent"]);
+    let deployment = &quorum.deployment;
+    deployment.publish();
+    let directory = tempfile::tempdir().unwrap();
+    copy_directory(&quorum.directory.join("client.d"), directory.path());
+    for file in fs::read_dir(directory.path()).unwrap() {
+        fs::set_permissions(file.unwrap().path(), fs::Permissions::from_mode(0o644)).unwrap();
+    }
+    fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
+
+    let machines = DATACENTERS.map(|name| deployment.agent(name));
+    let blocks = code_blocks("quorum.md", "## Patroni");
+    let token = deployment.create_token(r#"service_prefix "" { policy = "write" }"#);
+    for machine in machines {
+        let server = deployment.server(&machine.datacenter);
+        fs::write(server.config_dir.join("pg.hcl"), &blocks[0]).unwrap();
+        server.signal("HUP");
+        fs::write(
+            machine.config_dir.join("pg.hcl"),
+            blocks[1].replace("TOKEN", &token.secret),
+        )
+        .unwrap();
+        machine.signal("HUP");
+        machine.run(&["reach", "enable"]);
+    }
+    let _members = machines.map(|machine| start_member(&quorum, machine, directory.path()));
+
+    // Returns the primary once it has two replicas, and every datacenter finds it by name.
+    let settle = || {
+        wait("a primary with two replicas", TEST_TIMEOUT, || {
+            let at = primary(&machines)?;
+            let replicas = sql(
+                machines[at],
+                "127.0.0.1",
+                "select count(*) from pg_stat_replication where state = 'streaming'",
+            )?;
+            if replicas != "2" {
+                return Err(format!("{} has {replicas} replicas", DATACENTERS[at]));
+            }
+            for machine in machines {
+                let address = machine.resolve("pg-primary.service.any.consul")?;
+                sql(
+                    machine,
+                    &address.ip().to_string(),
+                    "insert into t values (2)",
+                )?;
+            }
+            Ok(at)
+        })
+    };
+
+    let cuts = std::env::var("CUTS").map_or(20, |count| count.parse().unwrap());
+    for number in 1..=cuts {
+        let old = settle();
+        deployment.cut(DATACENTERS[old]);
+        let cut = Instant::now();
+        let new = wait("another primary", TEST_TIMEOUT, || {
+            match primary(&machines)? {
+                at if at == old => Err("the old one is still writable".to_owned()),
+                at => Ok(at),
+            }
+        });
+        println!(
+            "cut {number}: {} took over from {} after {:?}",
+            DATACENTERS[new],
+            DATACENTERS[old],
+            cut.elapsed()
+        );
+        assert_ne!(primary(&machines), Ok(old));
+        deployment.heal(DATACENTERS[old]);
+    }
+    settle();
+}
