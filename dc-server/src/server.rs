@@ -298,6 +298,7 @@ impl Server {
             gateways: copying,
             primary,
             config_entries: config.config_entries,
+            session_ttl_only: config.write_limits.session_ttl_only,
             pilot,
             autopilot: config.autopilot,
             coordinates,

@@ -229,6 +229,7 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
         false
     );
 
+    let of_replaced = quorum.session(2, Duration::from_secs(3600));
     // A new machine has neither the member's data nor the agent's.
     let host = deployment.agent("dc3");
     members[2].kill();
@@ -248,6 +249,9 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
         }
     });
     quorum.await_voters(0);
+    quorum
+        .put(2, &format!("/v1/session/renew/{of_replaced}"), "")
+        .unwrap();
     deployment.cut("dc2");
     quorum.write(2, "with", "the new member");
     deployment.heal("dc2");

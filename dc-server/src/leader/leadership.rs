@@ -121,6 +121,8 @@ pub struct Leader {
     pub primary: Arc<Primary>,
     /// Config entries from the configuration files.
     pub config_entries: Vec<Entry>,
+    /// Whether sessions outlive the membership of their node.
+    pub session_ttl_only: bool,
     /// The servers' health.
     pub pilot: Arc<Pilot>,
     /// Autopilot configuration to write if there is none yet.
@@ -432,6 +434,15 @@ impl Leader {
                         .into_iter()
                         .map(|command| vec![command]),
                 );
+            }
+
+            if self.session_ttl_only {
+                let with_sessions = |node: &str| {
+                    catalog_node(&state, node).filter(|_| !state.sessions(Some(node)).0.is_empty())
+                };
+                commands
+                    .iter_mut()
+                    .for_each(|commands| reconcile::spare_sessions(commands, with_sessions));
             }
 
             drop(state);

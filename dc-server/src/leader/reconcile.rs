@@ -69,7 +69,7 @@ fn replaced(member: &Member, members: &[Member], last: &CatalogNode) -> bool {
 fn follow_status(member: &Member, known: Option<&CatalogNode>, own: &str) -> Option<Command> {
     match member.status {
         MemberStatus::Alive => alive(member, known),
-        MemberStatus::Failed => failed(member, known?),
+        MemberStatus::Failed => failed(&member.name, known?),
         MemberStatus::Left if member.name != own => known.map(|known| deregister(&known.node.name)),
         MemberStatus::Left | MemberStatus::Leaving => None,
     }
@@ -92,6 +92,25 @@ pub fn vanished<'a>(
         })
         .map(|k| deregister(&k.node.name))
         .collect()
+}
+
+/// Marks a node as failed where a command would deregister it, if `with_sessions` returns its entry.
+/// Its sessions then last until their TTL ends, and another machine can take over its name.
+pub fn spare_sessions(
+    commands: &mut Vec<Command>,
+    with_sessions: impl Fn(&str) -> Option<CatalogNode>,
+) {
+    let spare = |command: Command| match &command.command {
+        Some(command::Command::Deregister(request)) => match with_sessions(&request.node) {
+            Some(known) => failed(&known.node.name, &known),
+            None => Some(command),
+        },
+        _ => Some(command),
+    };
+    *commands = std::mem::take(commands)
+        .into_iter()
+        .filter_map(spare)
+        .collect();
 }
 
 fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
@@ -142,14 +161,14 @@ fn alive(member: &Member, known: Option<&CatalogNode>) -> Option<Command> {
     ))
 }
 
-fn failed(member: &Member, known: &CatalogNode) -> Option<Command> {
+fn failed(name: &str, known: &CatalogNode) -> Option<Command> {
     if known.serf.as_deref() == Some("critical") {
         return None;
     }
     Some(register(
         known.node.clone(),
         None,
-        serf_check(&member.name, "critical", FAILED),
+        serf_check(name, "critical", FAILED),
         true,
     ))
 }
