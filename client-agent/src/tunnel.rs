@@ -61,6 +61,6 @@ pub mod window;
 
 pub use runtime::{
     Addressing, AdmissionParts, Counts, Demand, FileBudget, Gateways, GatewaysByName,
-    ListenerStatus, LocalPorts, LocalServices, PEERS_KEY, RegisteredService, Tunnel, TunnelParts,
+    ListenerStatus, LocalPorts, LocalServices, RegisteredService, Tunnel, TunnelParts,
     TunnelServer, TunnelServerParts, admitting,
 };

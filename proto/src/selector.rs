@@ -14,6 +14,8 @@ use prost::Message;
 use crate::catalog::{Check, Node, Service};
 use crate::query::{ServiceQuery, StringMap};
 
+/// The key of a service's metadata that lists the datacenters of its peers, separated by commas.
+pub const PEERS_KEY: &str = "causeway-peers";
 /// Maximum size of a connection's encoded selector, in bytes. It must fit into the first frame.
 const MAX_SELECTOR_BYTES: usize = 2048;
 /// Maximum number of filters in a connection's selector: that of the lookup, and that of a subset.
@@ -218,6 +220,7 @@ impl Selector {
             match check.status.as_str() {
                 "passing" => {}
                 _ if self.ignored_checks.contains(&check.id) => {}
+                _ if is_left_to_peers(service, check) => {}
                 "warning" => warning = warning.or(Some(check.id.as_str())),
                 _ => return Err(Exclusion::Critical(&check.id)),
             }
@@ -231,6 +234,12 @@ impl Selector {
         };
         Ok(u16::try_from(weight.max(0)).unwrap_or(u16::MAX))
     }
+}
+
+/// Whether a check of its node does not count for a service. The members of a cluster must go on
+/// reaching each other while a machine is in maintenance or short of disk space.
+fn is_left_to_peers(service: &Service, check: &Check) -> bool {
+    check.service_id.is_empty() && check.id != "serfHealth" && service.meta.contains_key(PEERS_KEY)
 }
 
 impl From<&ServiceQuery> for Selector {

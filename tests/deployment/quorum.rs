@@ -197,6 +197,23 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
     assert_eq!(info[0]["Node"], "dc2");
     assert!(!info.to_string().contains("serfHealth"), "{info}");
 
+    // The members that are left must reach each other while their machines are in maintenance.
+    for (own, other) in [("dc2", "dc3"), ("dc3", "dc2")] {
+        let token = deployment.token(own);
+        deployment
+            .agent(own)
+            .put("/v1/agent/maintenance?enable=true", &token, "")
+            .ok()
+            .unwrap();
+        let path = format!("/v1/health/service/quorum-global-peer?passing&dc={own}");
+        wait("a peer in maintenance", TEST_TIMEOUT, || {
+            match deployment.agent(other).get(&path, "").ok()?.text() {
+                found if found.contains("_node_maintenance") => Ok(()),
+                found => Err(found),
+            }
+        });
+    }
+
     // dc1 is the federation's primary as well.
     deployment.cut("dc1");
     let cut = Instant::now();
@@ -257,7 +274,7 @@ fn a_lock_outlives_the_datacenter_of_its_holder() {
     deployment.heal("dc2");
 
     members.iter().for_each(Machine::kill);
-    let path = "/v1/health/service/web?passing&dc=dc2";
+    let path = "/v1/health/service/web?dc=dc2";
     wait(
         "the catalogs without the quorum",
         TEST_TIMEOUT,

@@ -78,7 +78,6 @@ use memory_budget::Budgets;
 pub use names::{Addressing, Demand};
 use names::{DatacenterNames, Decided, NameTable, exports_unknown};
 use parking_lot::Mutex;
-pub use peers::PEERS_KEY;
 use selected::{Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};

@@ -3,28 +3,30 @@
 //! The members of a cluster store each other's virtual addresses and never look them up. So a
 //! service names the datacenters of its peers in its metadata, under [`PEERS_KEY`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use causeway_proto::selector::PEERS_KEY;
+use futures::StreamExt;
 
 use super::{Addressing, Demand, Tunnel};
 use crate::registry::Registry;
 use crate::resolver::Matcher;
 use crate::tunnel::host::{Host, Kind};
 
-/// The key of a service's metadata that lists datacenters, separated by commas.
-pub const PEERS_KEY: &str = "causeway-peers";
-/// Maximum number of peers of all services of an agent.
-const MAX_PEERS: usize = 64;
+/// Maximum number of peers of one service.
+const MAX_PEERS: usize = 16;
+/// Maximum number of concurrent attempts.
+const MAX_CONCURRENT: usize = 64;
 /// Time between two attempts, and the timeout of one.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which attempts may fail before that is logged. They do while the agent starts.
 const FAILURE_LOG_DELAY: Duration = Duration::from_secs(10);
 
-/// The names that the services of a registry ask for, without those in the datacenter `own`.
-fn peers(registry: &Registry, own: &str) -> BTreeSet<Host> {
-    let mut peers = BTreeSet::new();
+/// The names that the services of a registry ask for, without those in the datacenter `own`. The
+/// first one of a service that is beyond the limit has `false`.
+fn peers(registry: &Registry, own: &str) -> BTreeMap<Host, bool> {
+    let mut peers = BTreeMap::new();
     for service in registry
         .snapshot()
         .services
@@ -39,7 +41,11 @@ fn peers(registry: &Registry, own: &str) -> BTreeSet<Host> {
         let others = listed
             .map(str::trim)
             .filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(own));
-        peers.extend(others.map(|datacenter| Host::new(datacenter, Kind::Service, &service.name)));
+        for (datacenter, number) in others.zip(0..=MAX_PEERS) {
+            *peers
+                .entry(Host::new(datacenter, Kind::Service, &service.name))
+                .or_default() |= number < MAX_PEERS;
+        }
     }
     peers
 }
@@ -62,38 +68,35 @@ impl Tunnel {
         loop {
             changes.mark_unchanged();
             let peers = peers(registry, self.0.parts.views.datacenter());
-            let attempts = peers.iter().take(MAX_PEERS).map(|host| async move {
-                self.listen_for(host)
-                    .await
-                    .err()
-                    .map(|reason| (Some(host.clone()), reason.into_string()))
+            let has_peers = !peers.is_empty();
+            let attempts = futures::stream::iter(peers).map(|(host, is_allowed)| async move {
+                let result = if is_allowed {
+                    self.listen_for(&host).await
+                } else {
+                    Err(format!("{PEERS_KEY} names more than {MAX_PEERS} datacenters").into())
+                };
+                result.err().map(|reason| (host, reason))
             });
-            let mut failures: Vec<_> = join_all(attempts).await.into_iter().flatten().collect();
-            if peers.len() > MAX_PEERS {
-                failures.push((
-                    None,
-                    format!("the services of this agent name more than {MAX_PEERS} peers"),
-                ));
-            }
+            let results: Vec<_> = attempts.buffer_unordered(MAX_CONCURRENT).collect().await;
+            let failures: BTreeMap<_, _> = results.into_iter().flatten().collect();
 
-            logged.retain(|host| failures.iter().any(|(failed, _)| failed == host));
+            logged.retain(|host| failures.contains_key(host));
             if failures.is_empty() {
                 failing_since = None;
             } else if failing_since.get_or_insert_with(Instant::now).elapsed() >= FAILURE_LOG_DELAY
             {
                 for (host, reason) in failures {
-                    let peer = host.as_ref().map(Host::to_string);
-                    if logged.insert(host) {
+                    if logged.insert(host.clone()) {
                         tracing::warn!(
-                            peer,
-                            reason,
+                            peer = %host,
+                            %reason,
                             "cannot listen for a peer of a service; retrying"
                         );
                     }
                 }
             }
 
-            if peers.is_empty() && changes.changed().await.is_err() {
+            if !has_peers && changes.changed().await.is_err() {
                 return;
             }
             tokio::time::sleep(INTERVAL).await;

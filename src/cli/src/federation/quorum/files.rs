@@ -6,10 +6,11 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind as HostKind};
-use causeway_agent::tunnel::{PEERS_KEY, address};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_gateway::Access;
+use causeway_proto::selector::PEERS_KEY;
 use causeway_util::uuid;
 use serde_json::{Value, json};
 
