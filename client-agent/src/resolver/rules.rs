@@ -154,10 +154,11 @@ pub struct Plan {
     pub entries: Vec<String>,
     /// Time for which a preferred target must be healthy before it answers again.
     pub hysteresis: Duration,
-    /// Whether a redirect or a subset applies.
+    /// Whether a redirect, a subset or `PrioritizeByLocality` applies.
     pub is_routed: bool,
+    /// Whether the last of these does.
+    pub prioritizes_by_locality: bool,
     has_last_resort: bool,
-    prioritizes_by_locality: bool,
     failover: Option<FailoverRule>,
     /// The parts of the lookups that datacenters get; empty: the first target gets all.
     shares: BTreeMap<String, u32>,
@@ -253,10 +254,14 @@ impl Rules {
         self.leading_elsewhere().filter(|name| *name != ANY_SERVICE)
     }
 
-    /// Whether any entry has subsets or a redirect.
+    /// Whether any entry has subsets, a redirect or `PrioritizeByLocality`.
     pub fn has_routing(&self) -> bool {
         let mut rules = self.by_name.values().flatten();
-        rules.any(|rule| rule.routing.redirect.is_some() || !rule.subsets.is_empty())
+        rules.any(|rule| {
+            rule.routing.redirect.is_some()
+                || !rule.subsets.is_empty()
+                || rule.routing.prioritizes_by_locality
+        })
     }
 
     /// Whether any entry has a failover or a redirect.
@@ -436,7 +441,10 @@ impl Rules {
         // A failed instance may still have the tag of a role that it has lost.
         let has_last_resort = routing.is_some_and(|routing| routing.last_resort)
             && !target.matcher.selector().is_narrow();
-        let is_routed = is_redirected || !target.id.subset.is_empty();
+        let prioritizes_by_locality = self.locality.is_some()
+            && !matches!(request.place, Place::Datacenter(_))
+            && routing.is_some_and(|routing| routing.prioritizes_by_locality);
+        let is_routed = is_redirected || !target.id.subset.is_empty() || prioritizes_by_locality;
         Ok(Plan {
             request: request.clone(),
             first: Arc::new(target),
@@ -444,8 +452,7 @@ impl Rules {
             hysteresis,
             is_routed,
             has_last_resort,
-            prioritizes_by_locality: !matches!(request.place, Place::Datacenter(_))
-                && routing.is_some_and(|routing| routing.prioritizes_by_locality),
+            prioritizes_by_locality,
             failover: failover.or_else(|| (!shares.is_empty()).then(FailoverRule::default)),
             shares,
             rules: self.clone(),

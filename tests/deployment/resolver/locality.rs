@@ -56,10 +56,14 @@ fn dns_and_passing_lists_stay_in_the_zone_while_it_is_healthy() {
         );
     };
     await_numbers("db.service.consul", "passing", &[1, 2, 3]);
+    let path = "/v1/health/service/db?passing";
+    let index = agent.get(path, "").index();
     write_resolver(
         &deployment,
         json!({ "Name": "db", "PrioritizeByLocality": { "Mode": "failover" } }),
     );
+    let changed = agent.get(&format!("{path}&index={index}&wait=2m"), "");
+    assert_ne!(changed.index(), index, "a watcher must notice the rule");
     await_numbers("db.service.consul", "passing", &[1]);
     await_numbers("db.service.dc2.consul", "", &[1, 2, 3]);
     let explanation = agent.run(&["resolve", "db.service.consul"]);

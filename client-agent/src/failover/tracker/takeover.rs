@@ -49,7 +49,10 @@ impl Failover {
     async fn wait_for_other_plan(&self, plan: &Plan) {
         let mut rules_state = self.0.rules_state.subscribe();
         let is_same = |now: Plan| {
-            now.first == plan.first && now.is_routed == plan.is_routed && !now.can_fail_over()
+            now.first == plan.first
+                && now.is_routed == plan.is_routed
+                && now.prioritizes_by_locality == plan.prioritizes_by_locality
+                && !now.can_fail_over()
         };
         loop {
             let rules = self.rules();
