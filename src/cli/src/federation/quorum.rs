@@ -139,11 +139,12 @@ fn steps(quorum: &Quorum, has_access_control: bool) -> String {
     text += &format!(
         "    1. Copy {name}/DATACENTER/for-servers/{service}-servers.json into the configuration directory of all its servers, and run `causeway reload` on them.\n    \
              2. Choose a machine with an agent. Copy {name}/DATACENTER/for-agent/{service}-agent.json into that agent's configuration directory, and reload it.\n    \
-             3. Copy {name}/DATACENTER to that machine as /etc/causeway/{name}, and run `causeway agent -config-dir /etc/causeway/{name}` there.\n"
+             3. Copy {name}/DATACENTER to that machine as /etc/causeway/{name}, and run `causeway agent -config-dir /etc/causeway/{name}` there.\n    \
+             Only their owner may read these files: give each copy to the user that runs the agent.\n"
     );
     if has_access_control {
         text += &format!(
-            "==> The DNS tokens of these agents and of the gateways need the policy {service}, unless they may read all services. For the anonymous token:\n    \
+            "==> The DNS tokens of these agents and of the gateways need the policy {service}, unless they may read all services. A local token counts as the anonymous one, for which you run:\n    \
              causeway acl token update -id anonymous -merge-policies -policy-name {service}\n"
         );
     }

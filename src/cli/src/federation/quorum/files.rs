@@ -11,7 +11,7 @@ use causeway_agent::tunnel::host::{Host, Kind as HostKind};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
 use causeway_gateway::Access;
 use causeway_proto::selector::PEERS_KEY;
-use causeway_util::uuid;
+use causeway_util::{files, uuid};
 use serde_json::{Value, json};
 
 use crate::federation::directory::{Datacenter, Secrets, beside};
@@ -212,7 +212,8 @@ impl Quorum {
             let own = directory.join(member.name);
             self.write_credentials(&own, &[Kind::Server, Kind::Cli], &shared.management_token)?;
             if let Some(unit) = self.datacenter().unit() {
-                write(&own.join(format!("causeway-{}.service", self.name)), &unit)?;
+                let path = own.join(format!("causeway-{}.service", self.name));
+                files::replace(&path, unit, files::PUBLIC).map_err(disk(&path))?;
             }
             let token = service_tokens.get(at).map_or("", String::as_str);
             let file = |role: &str| own.join(format!("for-{role}/{}-{role}.json", self.service()));
