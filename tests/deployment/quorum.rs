@@ -39,7 +39,7 @@ impl Quorum {
     /// dc1 is behind a forwarded port, dc2 accepts links as well, and dc3 only dials out. Nothing
     /// is exported or published but what the manual says. `hosts` names the machines of the
     /// members.
-    fn start(name: &str, hosts: [&str; 3]) -> Self {
+    fn start(name: &str, hosts: [&str; 3], prepare_host: &dyn Fn(&Machine)) -> Self {
         let mut deployment = Deployment::empty(name);
         let server = |number| [Ipv4Addr::new(10, number, 0, 1)];
         deployment.add_datacenter("dc1", &server(1), &Uplink::Forwarded(server(1).to_vec()));
@@ -67,6 +67,7 @@ impl Quorum {
         let directory = operator.home.join("global");
         let members = hosts.map(|host| {
             let host = deployment.machine(host);
+            prepare_host(host);
             let own = directory.join(&host.datacenter);
             for server in deployment.servers(&host.datacenter) {
                 copy_directory(&own.join("for-servers"), &server.config_dir);
@@ -169,7 +170,11 @@ fn a_quorum_that_depends_on_one_datacenter_is_refused() {
 #[ignore = "needs root"]
 fn a_lock_outlives_the_datacenter_of_its_holder() {
     const TTL: Duration = Duration::from_secs(10);
-    let quorum = Quorum::start("quorum", ["dc1-server-1", "dc2-agent", "dc3-agent"]);
+    let quorum = Quorum::start(
+        "quorum",
+        ["dc1-server-1", "dc2-agent", "dc3-agent"],
+        &|_| {},
+    );
     let (deployment, members) = (&quorum.deployment, &quorum.members);
     quorum.await_voters(0);
 

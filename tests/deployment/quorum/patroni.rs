@@ -29,11 +29,12 @@ fn start_member(quorum: &Quorum, machine: &Machine, directory: &Path) -> Daemon 
         },
         "bootstrap": {
             "dcs": {"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "postgresql": {"use_pg_rewind": true, "parameters": {"wal_keep_size": "512MB"}}},
-            "initdb": [{"locale": "C"}, "data-checksums"],
+            "initdb": [{"locale": "C"}, "data-checksums", "no-sync"],
             "pg_hba": ["host all all 127.0.0.0/8 trust", "host replication all 127.0.0.0/8 trust"],
         },
         "postgresql": {
             "listen": "127.0.0.1:5432", "connect_address": format!("{own}:5432"),
+            "basebackup": {"checkpoint": "fast"},
             "data_dir": directory.join(name), "bin_dir": postgres::programs(), "pgpass": directory.join(format!("{name}.pgpass")),
             "authentication": {"superuser": {"username": "postgres", "password": "none"}, "replication": {"username": "copy", "password": "none"}},
             "parameters": {"unix_socket_directories": "", "shared_buffers": "16MB", "fsync": "off"},
@@ -72,7 +73,11 @@ fn primary(machines: &[&Machine; 3]) -> Result<usize, String> {
 #[test]
 #[ignore = "needs clients and root"]
 fn one_primary_is_writable_through_twenty_cuts() {
-    let quorum = Quorum::start("quorum-patroni", ["dc1-agent", "dc2-agent", "dc3-agent"]);
+    let quorum = Quorum::start(
+        "quorum-patroni",
+        ["dc1-agent", "dc2-agent", "dc3-agent"],
+        &|host| drop(host.run(&["reach", "enable"])),
+    );
     let deployment = &quorum.deployment;
     deployment.publish();
     let directory = tempfile::tempdir().unwrap();
@@ -95,7 +100,6 @@ fn one_primary_is_writable_through_twenty_cuts() {
         )
         .unwrap();
         machine.signal("HUP");
-        machine.run(&["reach", "enable"]);
     }
     let _members = machines.map(|machine| start_member(&quorum, machine, directory.path()));
 
@@ -106,7 +110,7 @@ fn one_primary_is_writable_through_twenty_cuts() {
             let replicas = sql(
                 machines[at],
                 "127.0.0.1",
-                "select count(*) from pg_stat_replication where state = 'streaming'",
+                "select count(*) from pg_stat_replication where state = 'streaming' and application_name like 'dc_'",
             )?;
             if replicas != "2" {
                 return Err(format!("{} has {replicas} replicas", DATACENTERS[at]));
