@@ -17,7 +17,8 @@
 //! 1. A datacenter exports a service with `connect` ([`grants`]). When a program looks that
 //!    service, or one of its nodes, up in DNS, [`Tunnel`] gives it a virtual loopback address
 //!    ([`address`]) and listens there on the service's own ports ([`listeners`]). Datacenters to
-//!    which this machine has a route keep their real addresses.
+//!    which this machine has a route keep their real addresses. An [`Offer`] is a further listener,
+//!    at an address that other machines reach.
 //! 2. Each accepted connection becomes a flow. The agent opens a channel to a gateway of its own
 //!    datacenter, and sends [`frame::Frame::Open`] on it.
 //! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]). It
@@ -61,6 +62,6 @@ pub mod window;
 
 pub use runtime::{
     Addressing, AdmissionParts, Counts, Demand, FileBudget, Gateways, GatewaysByName,
-    ListenerStatus, LocalPorts, LocalServices, RegisteredService, Tunnel, TunnelParts,
+    ListenerStatus, LocalPorts, LocalServices, Offer, RegisteredService, Tunnel, TunnelParts,
     TunnelServer, TunnelServerParts, admitting,
 };

@@ -463,6 +463,7 @@ async fn a_virtual_name_is_missing_only_where_that_is_known() {
         gateways: Arc::new(Vec::new),
         node: "n1".to_owned(),
         routed: Vec::new(),
+        offers: Vec::new(),
         names_file: None,
         failover: causeway_agent::failover::Failover::idle(
             fake.channel(),

@@ -107,6 +107,11 @@ impl Grants {
         self.rules_for(service).any(|rule| rule.proxy_protocol)
     }
 
+    /// Whether the service may be offered to whole networks.
+    pub fn allow_listeners(&self, service: &str) -> bool {
+        self.rules_for(service).any(|rule| rule.listeners)
+    }
+
     /// Whether the datacenter can limit a connection to some of a service's instances.
     pub fn honours_selectors(&self) -> bool {
         self.honours_selectors

@@ -3,7 +3,7 @@
 //!
 //! | role | modules |
 //! |---|---|
-//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`peers`], [`accept_loop`], [`dial`] |
+//! | calling agent | [`names`], [`selected`], [`eviction`], [`reconcile`], [`redirect`], [`names_file`], [`peers`], [`offers`], [`accept_loop`], [`dial`] |
 //! | calling gateway | [`admission`], [`permits`] |
 //! | receiving gateway | [`flow_server`], [`registered_agents`], [`tickets`] |
 //! | receiving agent | [`flow_server`], [`register_with_gateways`], [`connector`], [`picker`], [`sockets`], [`exports`] |
@@ -29,6 +29,7 @@ mod memory_budget;
 mod metrics;
 mod names;
 mod names_file;
+mod offers;
 mod outcome;
 mod peers;
 mod permits;
@@ -77,6 +78,7 @@ use limits::{FileGuard, Sessions};
 use memory_budget::Budgets;
 pub use names::{Addressing, Demand};
 use names::{DatacenterNames, Decided, NameTable, exports_unknown};
+pub use offers::Offer;
 use parking_lot::Mutex;
 use selected::{Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
@@ -153,6 +155,8 @@ pub struct TunnelParts {
     /// Datacenters with a route from this machine, in lower case. Their names keep their real
     /// addresses.
     pub routed: Vec<String>,
+    /// The services that it offers to other machines.
+    pub offers: Vec<Arc<Offer>>,
     /// File that preserves the names used by programs across restarts; `None`: not saved.
     pub names_file: Option<PathBuf>,
     /// Ports to keep free for services of this machine.
@@ -366,8 +370,10 @@ impl Tunnel {
             stop,
         });
         inner.tasks.spawn(inner.clone().run());
-        inner.tasks.close();
-        Self(inner)
+        let tunnel = Self(inner);
+        tunnel.start_offers();
+        tunnel.0.tasks.close();
+        tunnel
     }
 
     /// How to address a service or node, if that is known from memory.
@@ -863,13 +869,22 @@ impl Inner {
     fn accepting_at(self: &Arc<Self>, at: SocketAddrV4) -> Option<Arc<AcceptLoop>> {
         let state = self.state.lock();
         let mut hosts = state.hosts.iter().filter(|(_, of)| of.address == *at.ip());
-        let (host, of) = hosts.find(|(_, of)| of.ports.contains_key(&at.port()))?;
+        let (host, _) = hosts.find(|(_, of)| of.ports.contains_key(&at.port()))?;
+        self.accept_loop(&state, host, at.port())
+    }
+
+    fn accept_loop(
+        self: &Arc<Self>,
+        state: &State,
+        host: &Host,
+        port: u16,
+    ) -> Option<Arc<AcceptLoop>> {
         Some(Arc::new(AcceptLoop {
             inner: self.clone(),
             host: Arc::new(host.clone()),
-            port: at.port(),
+            port,
             path: state.datacenters.get(&host.datacenter)?.path.clone(),
-            metrics: of.metrics.clone(),
+            metrics: state.hosts.get(host)?.metrics.clone(),
         }))
     }
 

@@ -12,6 +12,7 @@ mod gossip;
 mod identity;
 pub mod listeners;
 mod network;
+pub mod offers;
 pub mod sockaddr;
 pub mod sources;
 pub(crate) mod tls;
@@ -160,6 +161,8 @@ pub struct Plan {
     pub exports: Policy,
     /// Datacenters that may answer for names of this one; `None`: all.
     pub imports: Option<Imports>,
+    /// Services of other datacenters that this agent offers at ordinary addresses.
+    pub offers: Vec<offers::Offer>,
     /// Key prefixes replicated from other datacenters.
     pub kv_replication: Vec<Job>,
     /// Tokens to create together with the first one.
@@ -234,6 +237,7 @@ pub fn plan(settings: &Settings) -> Result<Plan, ConfigError> {
         config_entries,
         exports: exports::exports(s, &datacenter)?,
         imports: exports::imports(s, &datacenter)?,
+        offers: offers::offers(s, &datacenter)?,
         kv_replication: exports::kv_replication(s, &datacenter)?,
         initial_tokens: tokens::initial(s)?,
         definitions,

@@ -245,6 +245,7 @@ pub(super) async fn start(
             .iter()
             .map(|name| name.to_lowercase())
             .collect(),
+        offers: plan.offers.iter().map(tunnel::offer).collect(),
         names_file: plan.data_dir.as_ref().map(|dir| dir.join("remote-names")),
         local_ports: Arc::new(tunnel::local_ports(&registry, plan.advertise)),
     };

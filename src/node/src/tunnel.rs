@@ -7,9 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use causeway_agent::registry::Registry;
+use causeway_agent::resolver::Matcher;
+use causeway_agent::tunnel::host::Host;
 use causeway_agent::tunnel::{
-    Gateways, GatewaysByName, LocalPorts, LocalServices, RegisteredService,
+    Gateways, GatewaysByName, LocalPorts, LocalServices, Offer, RegisteredService,
 };
+use causeway_config::plan::offers;
 use causeway_proto::access::Tokens;
 use causeway_proto::channel::Channel;
 use causeway_proto::member::{Members, tag};
@@ -134,6 +137,20 @@ pub(super) fn local_ports(
         }
         ports
     }
+}
+
+/// Converts a block of `listeners`. Its name means what it means in DNS.
+pub(super) fn offer(block: &offers::Offer) -> Arc<Offer> {
+    let tag = block.tag.as_deref();
+    let subset = tag.and_then(|tag| tag.strip_suffix(".subset"));
+    let matcher = Matcher::of_dns(tag.filter(|_| subset.is_none()), false);
+    let host = Host::selection(
+        &block.datacenter,
+        &block.service,
+        subset.unwrap_or_default(),
+        matcher.selector().clone(),
+    );
+    Arc::new(Offer::new(host, block.address, block.allow_from.clone()))
 }
 
 /// Looks up services in this agent's registry.

@@ -56,6 +56,9 @@ pub struct Export {
     pub flows_per_client: u32,
     /// Whether connections begin with a header of the PROXY protocol.
     pub proxy_protocol: bool,
+    /// Whether agents may offer the services to whole networks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub listeners: bool,
 }
 
 /// A replicated key prefix: an entry of `/v1/internal/replication`.
@@ -150,6 +153,7 @@ impl From<&ExportRule> for Export {
             flows: rule.flows,
             flows_per_client: rule.flows_per_client,
             proxy_protocol: rule.proxy_protocol,
+            listeners: rule.listeners,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! an answer needs.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use causeway_agent::tunnel::{Addressing, Demand, Tunnel};
 use causeway_agent::views::{LiveValue, NodeView, ServiceView, ViewVersion};
 use causeway_proto::name::ANY;
 use causeway_proto::query::ExecuteReply;
-use causeway_proto::selector::{has_tag, named_port};
+use causeway_proto::selector::{Selector, has_tag, named_port};
 
 use super::answer::{QueryContext, Setup};
 
@@ -89,12 +90,13 @@ impl ServiceName<'_> {
     }
 }
 
-/// An answer for a client on this machine about another datacenter, which may need a virtual
-/// address.
+/// An answer about another datacenter, which may need a virtual address or that of a listener.
 pub struct Remote<'a> {
     tunnel: &'a Tunnel,
     host: Host,
     demand: Demand,
+    /// Set for a client on another machine.
+    offered: Option<Addressing>,
 }
 
 fn tunnel_to<'a>(setup: &'a Setup, context: &QueryContext, datacenter: &str) -> Option<&'a Tunnel> {
@@ -139,7 +141,13 @@ impl<'a> Remote<'a> {
         now: Instant,
     ) -> Option<Self> {
         let target = &selection.target;
-        let tunnel = tunnel_to(setup, context, &target.id.datacenter)?;
+        let Some(tunnel) = tunnel_to(setup, context, &target.id.datacenter) else {
+            return Self::offered(
+                setup.tunnel.as_ref()?,
+                context.from.filter(|_| !context.local)?,
+                selection,
+            );
+        };
         let selected = target.select(&live.value).map(|one| &**one.instance);
         let demand = Demand::of(selected, live.age(now).is_none());
         if demand.ports.is_empty() {
@@ -156,7 +164,39 @@ impl<'a> Remote<'a> {
             tunnel,
             host: Host::of_target(target, selector),
             demand,
+            offered: None,
         })
+    }
+
+    /// The answer for a client to which a listener offers the target, or the name that leads to it.
+    fn offered(tunnel: &'a Tunnel, client: IpAddr, selection: &Selection) -> Option<Self> {
+        if !tunnel.has_offer_for(client) {
+            return None;
+        }
+        let (request, target) = (&selection.plan.request, &selection.target);
+        let selector = Selector {
+            only_passing: false,
+            ..request.matcher.selector().clone()
+        };
+        let named = matches!(request.place, Place::Datacenter(_)).then(|| {
+            Host::selection(
+                &target.id.datacenter,
+                &request.service,
+                &request.subset,
+                selector.clone(),
+            )
+        });
+        named
+            .into_iter()
+            .chain([Host::of_target(target, selector)])
+            .find_map(|host| {
+                Some(Self {
+                    offered: Some(tunnel.offered_addressing(&host, client)?),
+                    tunnel,
+                    host,
+                    demand: Demand::default(),
+                })
+            })
     }
 
     /// As [`Remote::service`], for a node.
@@ -171,6 +211,7 @@ impl<'a> Remote<'a> {
             tunnel: tunnel_to(setup, context, datacenter)?,
             host: Host::new(datacenter, Kind::Node, &live.value.node.as_ref()?.name),
             demand: Demand::of([], live.age(now).is_none()),
+            offered: None,
         })
     }
 
@@ -182,17 +223,24 @@ impl<'a> Remote<'a> {
 
     /// The addressing, if it is known from memory.
     pub fn cached(&self) -> Option<Addressing> {
-        self.tunnel.cached_addressing(&self.host, &self.demand)
+        self.offered
+            .clone()
+            .or_else(|| self.tunnel.cached_addressing(&self.host, &self.demand))
     }
 
     /// The addressing, once the agent listens.
     pub async fn decide(remote: Option<Self>, deadline: Instant) -> Addressing {
         match remote {
             Some(Self {
-                tunnel,
-                host,
-                demand,
-            }) => tunnel.decide(&host, &demand, deadline).await,
+                offered: Some(offered),
+                ..
+            }) => offered,
+            Some(remote) => {
+                remote
+                    .tunnel
+                    .decide(&remote.host, &remote.demand, deadline)
+                    .await
+            }
             None => Addressing::Direct,
         }
     }
@@ -204,9 +252,10 @@ impl<'a> Remote<'a> {
             tunnel,
             host,
             demand,
+            offered: None,
         }) = remote
         else {
-            return Addressing::Direct;
+            return Self::decide(remote, deadline).await;
         };
         let demand = Demand {
             is_current: true,

@@ -353,6 +353,7 @@ pub fn node(
     let is_requested = |t: RecordType| context.qtype == t || context.qtype == RecordType::ANY;
     let found = match addressing {
         Addressing::Virtual(address) => Addr::Ip((*address).into()),
+        Addressing::Offered(address) => Addr::Ip((*address.ip()).into()),
         Addressing::Direct => parse_address(node_address(node, setup.translates(dc))),
         Addressing::Unavailable(_) | Addressing::Unknown(_) if context.qtype == RecordType::TXT => {
             Addr::Nowhere
@@ -486,19 +487,33 @@ fn through_tunnel(
 ) -> Option<Reply> {
     match of.addressing {
         Addressing::Direct => None,
-        Addressing::Virtual(address) => {
-            Some(at_address(setup, context, of, *address, instances, ttl))
-        }
+        Addressing::Virtual(address) => Some(at_address(
+            setup,
+            context,
+            of,
+            (*address, None),
+            instances,
+            ttl,
+        )),
+        Addressing::Offered(at) => Some(at_address(
+            setup,
+            context,
+            of,
+            (*at.ip(), Some(at.port())),
+            instances,
+            ttl,
+        )),
         Addressing::Unavailable(reason) => Some(unavailable(reason)),
         Addressing::Unknown(reason) => Some(unreachable(reason)),
     }
 }
 
+/// `only_port`: the port that serves all instances, whatever their own.
 fn at_address(
     setup: &Setup,
     context: &QueryContext,
     of: ServiceLookup<'_>,
-    address: Ipv4Addr,
+    (address, only_port): (Ipv4Addr, Option<u16>),
     instances: &[Numbered<'_>],
     ttl: u32,
 ) -> Reply {
@@ -522,7 +537,7 @@ fn at_address(
                     .as_ref()
                     .and_then(|service| u16::try_from(of.port(service)).ok());
                 if let Some(port) = port.filter(|port| *port > 0) {
-                    *weights.entry(port).or_default() += u32::from(*weight);
+                    *weights.entry(only_port.unwrap_or(port)).or_default() += u32::from(*weight);
                 }
             }
             let divisor = weights
@@ -554,6 +569,7 @@ pub fn at_virtual_name(
 ) -> Reply {
     let address = match addressing {
         Addressing::Virtual(address) => *address,
+        Addressing::Offered(address) => *address.ip(),
         Addressing::Direct => return missing(setup, context),
         Addressing::Unavailable(reason) => return unavailable(reason),
         Addressing::Unknown(reason) => return unreachable(reason),

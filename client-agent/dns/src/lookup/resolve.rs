@@ -210,7 +210,12 @@ fn service(
 /// The first target, if it is healthy and this machine has no address for the chosen one. A drain
 /// or a share must not take a working name away.
 fn instead(views: &Views, selection: &Selection, addressing: &Addressing) -> Option<Selection> {
-    if !selection.is_fallback || matches!(addressing, Addressing::Direct | Addressing::Virtual(_)) {
+    if !selection.is_fallback
+        || matches!(
+            addressing,
+            Addressing::Direct | Addressing::Virtual(_) | Addressing::Offered(_)
+        )
+    {
         return None;
     }
     let first = &selection.plan.first;

@@ -158,6 +158,15 @@ pub(crate) fn uses_virtual_addresses(setup: &Setup, client: SocketAddr) -> bool 
     setup.tunnel.is_some() && client.ip().to_canonical().is_loopback()
 }
 
+/// Whether a listener offers a service to a client on another machine.
+pub(crate) fn has_offer(setup: &Setup, client: SocketAddr) -> bool {
+    let tunnel = setup
+        .tunnel
+        .as_ref()
+        .filter(|_| !uses_virtual_addresses(setup, client));
+    tunnel.is_some_and(|tunnel| tunnel.has_offer_for(client.ip()))
+}
+
 /// Whether a resolver forwards the query for a client elsewhere. A subnet of length 0 names nobody.
 fn is_for_another_machine(header: &RequestHeader) -> bool {
     let client = header.client().map(|ip| ip.to_canonical());

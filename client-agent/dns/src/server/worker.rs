@@ -137,6 +137,10 @@ impl Worker {
             Packet::Other => {
                 return self.handle_uncached(bytes, client, now, unix, max_bytes, None);
             }
+            // Its answers depend on its network, which the key of the cache does not have.
+            Packet::FastQuery(_) if request::has_offer(&self.setup, client) => {
+                return self.handle_uncached(bytes, client, now, unix, max_bytes, None);
+            }
             Packet::FastQuery(fast) => fast,
         };
 

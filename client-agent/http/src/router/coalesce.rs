@@ -200,6 +200,7 @@ mod tests {
             gateways: Arc::new(Vec::new),
             node: "s1".into(),
             routed: Vec::new(),
+            offers: Vec::new(),
             names_file: None,
             failover: causeway_agent::failover::fake::stage().failover,
             files: causeway_agent::tunnel::FileBudget::new(100),

@@ -1,7 +1,7 @@
 //! The table from which DNS and HTTP learn how to address remote names, without a lock.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,6 +18,8 @@ pub enum Addressing {
     Direct,
     /// At this virtual address, which accepts connections.
     Virtual(Ipv4Addr),
+    /// At this listener, which is offered to a client on another machine.
+    Offered(SocketAddrV4),
     /// At no address, for this reason. The one in the catalog may be another machine's here.
     Unavailable(Arc<str>),
     /// At no address, until the datacenter reports its exports. The text says so.
@@ -29,7 +31,7 @@ impl Addressing {
     pub fn virtual_address(&self) -> Option<Ipv4Addr> {
         match self {
             Self::Virtual(address) => Some(*address),
-            Self::Direct | Self::Unavailable(_) | Self::Unknown(_) => None,
+            Self::Direct | Self::Offered(_) | Self::Unavailable(_) | Self::Unknown(_) => None,
         }
     }
 }

@@ -4,14 +4,15 @@
 //! service names the datacenters of its peers in its metadata, under [`PEERS_KEY`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use causeway_proto::selector::PEERS_KEY;
 use futures::StreamExt;
 
+use super::selected::Selected;
 use super::{Addressing, Demand, Tunnel};
 use crate::registry::Registry;
-use crate::resolver::Matcher;
 use crate::tunnel::host::{Host, Kind};
 
 /// Maximum number of peers of one service.
@@ -19,9 +20,9 @@ const MAX_PEERS: usize = 16;
 /// Maximum number of concurrent attempts.
 const MAX_CONCURRENT: usize = 64;
 /// Time between two attempts, and the timeout of one.
-const INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which attempts may fail before that is logged. They do while the agent starts.
-const FAILURE_LOG_DELAY: Duration = Duration::from_secs(10);
+pub(super) const FAILURE_LOG_DELAY: Duration = Duration::from_secs(10);
 
 /// The names that the services of a registry ask for, without those in the datacenter `own`. The
 /// first one of a service that is beyond the limit has `false`.
@@ -103,27 +104,36 @@ impl Tunnel {
         }
     }
 
-    /// Listens for a service, even if this machine has a route to its datacenter. The error is the
-    /// reason for the log.
+    /// Listens at the virtual address of a peer. The error is the reason for the log.
     async fn listen_for(&self, host: &Host) -> Result<(), Box<str>> {
-        let deadline = Instant::now() + INTERVAL;
-        let live = self
-            .0
-            .parts
-            .views
-            .live_service(&host.datacenter, &host.name, deadline)
-            .await;
-        let live = live.map_err(|error| error.to_string())?;
-        let matcher = Matcher::default();
-        let healthy = matcher.select(&host.datacenter, &live.value);
-        let demand = Demand::of(healthy.map(|one| &**one.instance), live.up);
-        if demand.ports.is_empty() {
-            return Err("it has no healthy instance, or this agent's DNS token may not read the service and its node".into());
-        }
-        match self.decide_without_route(host, &demand, deadline).await {
-            Addressing::Virtual(_) => Ok(()),
+        match self.follow(host).await? {
+            Addressing::Virtual(_) | Addressing::Offered(_) => Ok(()),
             Addressing::Direct => Err("its datacenter does not export it with \"connect\"".into()),
             Addressing::Unavailable(reason) | Addressing::Unknown(reason) => Err((*reason).into()),
         }
+    }
+
+    /// Does what a lookup of a service does, even if this machine has a route to its datacenter.
+    pub(super) async fn follow(&self, host: &Host) -> Result<Addressing, Box<str>> {
+        let deadline = Instant::now() + INTERVAL;
+        let parts = &self.0.parts;
+        let selected = self
+            .0
+            .selected(host)
+            .unwrap_or_else(|| Arc::new(Selected::new(host)));
+        let meaning = selected.meaning(&parts.failover);
+        let live = parts
+            .views
+            .live_service(&host.datacenter, &meaning.service, deadline)
+            .await;
+        let live = live.map_err(|error| error.to_string())?;
+        let demand = Demand {
+            ports: meaning.ports(&live.value),
+            is_current: live.up,
+        };
+        if demand.ports.is_empty() {
+            return Err("it has no healthy instance, or this agent's DNS token may not read the service and its node".into());
+        }
+        Ok(self.decide_without_route(host, &demand, deadline).await)
     }
 }

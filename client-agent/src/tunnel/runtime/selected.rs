@@ -7,12 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwapOption;
-use causeway_proto::selector::{LimitError, Selector};
+use causeway_proto::selector::{LimitError, Selector, named_port};
 use causeway_util::filter::FilterError;
 use parking_lot::Mutex;
+use rand::RngExt;
 
 use crate::failover::Failover;
-use crate::resolver::{Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED};
+use crate::resolver::{
+    Matcher, Place, Request, RuleError, Rules, Target, UNRESOLVED, order_by_weight,
+};
 use crate::tunnel::grants::Grants;
 use crate::tunnel::host::Host;
 use crate::tunnel::instances;
@@ -76,6 +79,24 @@ pub(super) struct Evaluated {
     view: Arc<ServiceView>,
     /// The ports of the selected instances.
     pub(super) ports: BTreeSet<u16>,
+}
+
+impl Evaluated {
+    /// The port of an instance that is drawn by weight: the one that the name asks for, or else its
+    /// default port.
+    pub(super) fn draw_port(&self, rng: &mut impl RngExt) -> Option<u16> {
+        let target = self.meaning.target.as_ref().ok()?;
+        let ports = target.select(&self.view).filter_map(|one| {
+            let service = one.instance.service.as_ref()?;
+            let port =
+                named_port(service, &target.matcher.selector().port_name).unwrap_or(service.port);
+            Some((
+                u16::try_from(port).ok().filter(|port| *port > 0)?,
+                one.weight,
+            ))
+        });
+        order_by_weight(ports, rng).first().copied()
+    }
 }
 
 /// The instances that the name of a service stands for.

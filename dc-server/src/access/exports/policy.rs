@@ -190,6 +190,8 @@ pub struct Connect {
     pub rate: u32,
     /// Whether services receive the client's address by the PROXY protocol.
     pub proxy_protocol: bool,
+    /// Whether agents of such a datacenter may offer the services to whole networks.
+    pub listeners: bool,
 }
 
 impl Connect {
@@ -218,6 +220,7 @@ impl Connect {
             flows_per_client: self.flows_per_client,
             rate: self.rate,
             proxy_protocol: self.proxy_protocol,
+            listeners: self.listeners,
             ..ExportRule::default()
         }
     }

@@ -88,6 +88,9 @@ fn describe(export: &Export) -> String {
     if !networks.is_empty() {
         text.push_str(&format!(", also in {}", networks.join(" ")));
     }
+    if export.listeners {
+        text.push_str(", also through listeners");
+    }
     for (limit, scope) in [
         (export.flows, "datacenter"),
         (export.flows_per_client, "node"),

@@ -27,6 +27,7 @@ const EXPORT_KEYS: &[&str] = &[
     "flows",
     "flows_per_client",
     "proxy_protocol",
+    "listeners",
 ];
 /// Keys of a block in `imports`.
 const IMPORT_KEYS: &[&str] = &["from", "services"];
@@ -170,6 +171,7 @@ fn block(
             .unwrap_or(0),
         rate,
         proxy_protocol: reader.bool("proxy_protocol")?,
+        listeners: reader.bool("listeners")?,
     };
 
     let limits = [
@@ -179,6 +181,7 @@ fn block(
         ("flows", connections.flows > 0),
         ("flows_per_client", connections.flows_per_client > 0),
         ("proxy_protocol", connections.proxy_protocol),
+        ("listeners", connections.listeners),
     ];
     if let Some((key, _)) = limits.iter().find(|(_, set)| *set && !connect) {
         return Err(reader.error(key, "has no effect without \"connect\" in \"operations\""));

@@ -350,6 +350,7 @@ async fn add_addresses(
                 .map(|port| format!("{address}:{port}"))
                 .collect();
         }
+        Addressing::Offered(address) => resolution.addresses = vec![address.to_string()],
         Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
             resolution.error = reason.to_string()
         }

@@ -50,6 +50,7 @@ impl Caller {
             gateways,
             node: "app-1".to_owned(),
             routed: Vec::new(),
+            offers: Vec::new(),
             names_file: None,
             failover,
             files: FileBudget::new(files),

@@ -1,0 +1,152 @@
+//! A container reaches a service of another datacenter as `docs/containers.md` says.
+
+use std::fs;
+use std::io::Read;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
+use causeway_testkit::lab::{Space, cable};
+use hickory_proto::rr::RecordType;
+use serde_json::json;
+
+use super::{Responder, register, set_status, write_resolver};
+use crate::fixture::{Machine, code_blocks};
+
+const LISTENER: &str = "172.17.0.1:15432";
+const NAME: &str = "db.service.dc2.consul";
+
+/// A container behind a bridge of its own, whose network is 172.`number`.0.0/24.
+fn container(host: &Machine, number: u8) -> Space {
+    let container = Space::new(&format!("container-{number}"));
+    let (bridge, own) = (format!("172.{number}.0.1"), format!("172.{number}.0.2/24"));
+    cable(
+        host.space.as_ref().unwrap(),
+        &format!("docker{number}"),
+        &format!("{bridge}/24"),
+        &container,
+        "eth0",
+        &own,
+    );
+    container.ip(&format!("route add default via {bridge}"));
+    container
+}
+
+/// The name of the instance that answers.
+fn ask(container: &Space, address: &str) -> Result<String, String> {
+    let ask = || {
+        let mut socket = TcpStream::connect(address)?;
+        socket.set_read_timeout(Some(TEST_TIMEOUT))?;
+        let mut name = String::new();
+        socket.read_to_string(&mut name).map(|_| name)
+    };
+    container.within(ask).map_err(|error| error.to_string())
+}
+
+fn dig(container: &Space, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
+    let server = SocketAddr::from((Ipv4Addr::new(172, 17, 0, 1), 8600));
+    container.within(|| dns::query_at(server, name, kind, TEST_TIMEOUT))
+}
+
+fn await_address(container: &Space, name: &str, expected: &str) {
+    wait(&format!("{name} at {expected}"), TEST_TIMEOUT, || {
+        let found = format!("{:?}", dig(container, name, RecordType::A)?.answers);
+        if found.contains(expected) {
+            Ok(())
+        } else {
+            Err(found)
+        }
+    });
+}
+
+fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
+    wait(reason, TEST_TIMEOUT, || {
+        if let Ok(name) = ask(container, LISTENER) {
+            return Err(format!("{name} answered"));
+        }
+        let listed = crate::fixture::printed(&host.cli_as(token, &["reach", "list"]));
+        if listed.contains(reason) {
+            Ok(())
+        } else {
+            Err(listed)
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_listener_serves_the_networks_that_both_datacenters_allow() {
+    let deployment = super::start("listeners");
+    let (host, owner) = (deployment.agent("dc1"), deployment.agent("dc2"));
+    let root = &deployment.token("dc1");
+    let (allowed, stranger) = (container(host, 17), container(host, 18));
+    let _instances = [("replica", 21), ("primary", 22)].map(|(tag, number)| {
+        let address = Ipv4Addr::new(127, 0, 0, number);
+        register(
+            &deployment,
+            owner,
+            "db",
+            "passing",
+            json!({ "ID": tag, "Tags": [tag], "Address": address }),
+        );
+        Responder::start(owner, address, tag)
+    });
+
+    let blocks = code_blocks("containers.md", "## Offer a service");
+    fs::write(host.config_dir.join("listeners.hcl"), &blocks[1]).unwrap();
+    let tagged = json!({ "service": "primary.db.service.dc2", "address": "172.17.0.1:25432", "allow_from": ["172.17.0.0/24"] });
+    host.write_config("tagged.json", &json!({ "listeners": tagged }));
+    host.terminate();
+    host.start();
+
+    // The export for `connect` is not enough.
+    await_refusal(host, &allowed, root, "listeners = true");
+    assert_eq!(dig(&allowed, NAME, RecordType::A).unwrap().answers, []);
+    let export = deployment.server("dc2").config_dir.join("listeners.hcl");
+    fs::write(&export, &blocks[0]).unwrap();
+    deployment.server("dc2").signal("HUP");
+
+    // The stranger's answer is cached first.
+    await_address(&stranger, NAME, "127.0.0.2");
+    await_address(&allowed, NAME, "172.17.0.1");
+    await_address(&stranger, NAME, "127.0.0.2");
+    assert_eq!(
+        dig(&allowed, NAME, RecordType::SRV).unwrap().ports(),
+        [15432]
+    );
+    assert_eq!(
+        dig(&allowed, &format!("primary.{NAME}"), RecordType::SRV)
+            .unwrap()
+            .ports(),
+        [25432]
+    );
+    assert!(host.resolve(NAME).unwrap().ip().is_loopback());
+
+    for expected in ["replica", "primary"] {
+        wait(expected, TEST_TIMEOUT, || {
+            ask(&allowed, LISTENER)
+                .and_then(|name| if name == expected { Ok(()) } else { Err(name) })
+        });
+    }
+    wait("the tagged listener", TEST_TIMEOUT, || {
+        ask(&allowed, "172.17.0.1:25432")
+    });
+    (0..20).for_each(|_| assert_eq!(ask(&allowed, "172.17.0.1:25432").unwrap(), "primary"));
+    assert!(ask(&stranger, LISTENER).is_err());
+    await_refusal(host, &stranger, root, "172.18.0.2 is not in");
+
+    write_resolver(
+        &deployment,
+        json!({ "Name": "db", "Failover": { "*": { "Datacenters": ["dc2"] } } }),
+    );
+    await_address(&allowed, "db.service.consul", "172.17.0.1");
+
+    set_status(&deployment, owner, "primary", "fail");
+    wait("the failed primary", TEST_TIMEOUT, || {
+        ask(&allowed, "172.17.0.1:25432").map_or(Ok(()), Err)
+    });
+    assert_eq!(ask(&allowed, LISTENER).unwrap(), "replica");
+
+    fs::remove_file(export).unwrap();
+    deployment.server("dc2").signal("HUP");
+    await_refusal(host, &allowed, root, "listeners = true");
+}
