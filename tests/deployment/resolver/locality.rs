@@ -5,7 +5,7 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{register, set_status, write_resolver};
-use crate::fixture::{Deployment, Machine, Options};
+use crate::fixture::{Deployment, Machine, Options, printed};
 
 #[test]
 fn dns_and_passing_lists_stay_in_the_zone_while_it_is_healthy() {
@@ -66,7 +66,8 @@ fn dns_and_passing_lists_stay_in_the_zone_while_it_is_healthy() {
     assert_ne!(changed.index(), index, "a watcher must notice the rule");
     await_numbers("db.service.consul", "passing", &[1]);
     await_numbers("db.service.dc2.consul", "", &[1, 2, 3]);
-    let explanation = agent.run(&["resolve", "db.service.consul"]);
+    let explanation =
+        printed(&agent.cli_as(&deployment.token("dc2"), &["resolve", "db.service.consul"]));
     assert!(explanation.contains("the zone \"a\""), "{explanation}");
 
     for (id, status, expected) in [

@@ -46,7 +46,7 @@ pub fn query_within(
     query_at(([127, 0, 0, 1], port).into(), name, kind, timeout)
 }
 
-/// As [`query_within`], to any local address.
+/// As [`query_within`], to any address of the test's own network.
 pub fn query_at(
     at: SocketAddr,
     name: &str,
@@ -61,7 +61,12 @@ pub fn query_at(
         Name::from_str(name).map_err(|e| fail(&e))?,
         kind,
     ));
-    let socket = UdpSocket::bind(("127.0.0.1", 0)).map_err(|e| fail(&e))?;
+    let own = if at.ip().is_loopback() {
+        "127.0.0.1"
+    } else {
+        "0.0.0.0"
+    };
+    let socket = UdpSocket::bind((own, 0)).map_err(|e| fail(&e))?;
     socket
         .set_read_timeout(Some(timeout))
         .map_err(|e| fail(&e))?;
