@@ -12,6 +12,7 @@ mod gateways;
 mod health;
 mod import;
 mod manual;
+mod operating;
 mod permissions;
 mod postgres;
 mod programs;
