@@ -5,7 +5,7 @@ use std::fs;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::json;
 
-use crate::fixture::{Deployment, Machine, Options};
+use crate::fixture::{Deployment, Machine, Options, code_blocks};
 
 /// The value of a setting in a unit.
 fn setting<'a>(unit: &'a str, key: &str) -> &'a str {
@@ -59,4 +59,56 @@ fn a_restart_by_the_unit_keeps_services_and_sessions() {
         server.put(&renewal, token, "").ok().unwrap();
     }
     assert_eq!(registered_at(), before);
+}
+
+#[test]
+fn a_datacenter_is_restored_from_nothing_but_its_backups() {
+    let deployment = Deployment::start("backup");
+    let (server, token) = (deployment.server("dc2"), &deployment.token("dc2"));
+    let backups = server.home.join("backups");
+    fs::create_dir(&backups).unwrap();
+    let unit = include_str!("../../.ci/packaging/causeway-backup@.service");
+    // The fixture has loaded `env` already.
+    let (_, command) = setting(unit, "ExecStart")
+        .trim_end_matches('\'')
+        .split_once("&& ")
+        .unwrap();
+    let back_up = || server.shell(&format!("RETAIN=2 STATE_DIRECTORY=backups\n{command}"));
+    for value in ["1", "2", "3"] {
+        wait("a write", TEST_TIMEOUT, || {
+            server.put("/v1/kv/order", token, value).ok()
+        });
+        back_up().unwrap();
+    }
+    let metrics = || fs::read_to_string(backups.join("causeway.prom")).unwrap();
+    let last_success = metrics();
+    assert!(
+        last_success.contains("\ncauseway_backup_last_success_timestamp_seconds 1"),
+        "{last_success}"
+    );
+
+    server.kill();
+    assert!(back_up().is_err());
+    assert_eq!(metrics(), last_success);
+    assert_eq!(
+        fs::read_dir(&backups).unwrap().count(),
+        3,
+        "two snapshots and the metrics"
+    );
+
+    fs::remove_dir_all(server.config_dir.join("data")).unwrap();
+    server.start();
+    let restore = &code_blocks("operating.md", "### Restore a datacenter from nothing")[0];
+    wait("the restore", TEST_TIMEOUT, || server.shell(restore));
+
+    let (other, root) = (deployment.agent("dc3"), &deployment.token("dc1"));
+    let value = wait("the key from another datacenter", TEST_TIMEOUT, || {
+        other.get("/v1/kv/order?raw&dc=dc2", root).ok()
+    });
+    assert_eq!(value.text(), "3");
+    assert_eq!(
+        wait("a connection", TEST_TIMEOUT, || other
+            .connect("web.service.dc2.consul")),
+        "dc2-agent"
+    );
 }

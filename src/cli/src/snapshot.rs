@@ -1,8 +1,11 @@
 //! `snapshot save | restore | inspect | decode`.
 
+mod retention;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use causeway_api::archive;
@@ -10,6 +13,7 @@ use causeway_api::archive::Meta;
 use causeway_http::snapshot_document;
 use causeway_proto::command::SnapshotRecord;
 use causeway_proto::command::snapshot_record::Record;
+use causeway_util::clock::unix_ms;
 use causeway_util::files;
 use prost::Message;
 use serde_json::json;
@@ -24,7 +28,18 @@ pub static SAVE: Command = Command {
     rest: Rest::Flags,
     about: "Save a snapshot of the servers' state",
     more: "The snapshot is verified before it replaces FILE.",
-    flags: &[],
+    flags: &[
+        flag(
+            "retain",
+            "number",
+            "Take FILE for a directory: add a snapshot that is named after the time, and then delete all but this many of those.",
+        ),
+        flag(
+            "metrics-file",
+            "path",
+            "After a success, write its time to this file, for the textfile collector of Prometheus's node exporter.",
+        ),
+    ],
     http: true,
     run: save,
 };
@@ -92,19 +107,51 @@ fn save(input: &Input) -> ExitCode {
         Ok(path) => path,
         Err(code) => return code,
     };
+    let retain = match input.value("retain").map(str::parse::<usize>) {
+        None => None,
+        Some(Ok(count @ 1..)) if path.is_dir() => Some(count),
+        Some(Ok(1..)) => {
+            return fail(&format!(
+                "-retain needs an existing directory, and {} is none",
+                path.display()
+            ));
+        }
+        Some(_) => return fail("-retain must be a number from 1"),
+    };
     client::run(input, "Error saving snapshot", |api| {
         let body = api.request("GET", "/v1/snapshot", Bytes::new())?.ok()?;
         let index = match archive::unpack(&body[..]) {
             Ok((Meta { index, .. }, _)) => index,
             Err(error) => return Ok(fail(&format!("Error verifying snapshot file: {error}"))),
         };
-        if let Err(error) = files::replace(path, &body, files::PRIVATE) {
+        let seconds = unix_ms(SystemTime::now()) / 1000;
+        let saved = match retain {
+            Some(_) => path.join(retention::file_name(seconds, index)),
+            None => path.to_owned(),
+        };
+        if let Err(error) = files::replace(&saved, &body, files::PRIVATE) {
             return Ok(fail(&format!(
                 "Error writing snapshot file {}: {error}",
-                path.display()
+                saved.display()
             )));
         }
         print_out(&format!("Saved and verified snapshot to index {index}\n"));
+
+        if let Some(count) = retain
+            && let Err(error) = retention::prune(path, &saved, count)
+        {
+            return Ok(fail(&format!(
+                "Error deleting old snapshots in {}: {error}",
+                path.display()
+            )));
+        }
+        if let Some(file) = input.value("metrics-file")
+            && let Err(error) = retention::write_metrics(Path::new(file), seconds, body.len())
+        {
+            return Ok(fail(&format!(
+                "Error writing the metrics file {file}: {error}"
+            )));
+        }
         Ok(ExitCode::SUCCESS)
     })
 }
