@@ -487,6 +487,18 @@ fn flags_work_with_one_dash_and_two_and_errors_help() {
         code == 127 && text.contains("did you mean \"members\""),
         "{text}"
     );
+    for (words, status, near) in [
+        (&["federaton", "list"], 127, "federation"),
+        (&["federation", "stauts"], 1, "status"),
+    ] {
+        let (code, text) = run(words);
+        assert!(
+            code == status && text.ends_with(&format!("did you mean {near:?}?\n")),
+            "{text}"
+        );
+    }
+    assert_eq!(run(&["help", "federation"]), run(&["federation", "-help"]));
+    assert!(run(&["help", "kv", "get"]).1.contains("-recurse"));
     let (code, text) = run(&["agent", "-nonsense"]);
     assert!(
         code == 1 && text.contains("flag provided but not defined: -nonsense"),

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use causeway_config::options::reference as options;
 use causeway_util::{boolean, duration};
 
-pub use self::help::{beginning, family, help, overview};
+pub use self::help::{beginning, family, help, next_words, overview};
 pub use self::output::{columns, fail, is_terminal, name, names, pretty, print_out};
 
 /// A flag of a command.

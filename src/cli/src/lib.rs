@@ -197,6 +197,13 @@ pub fn main(args: &[String]) -> ExitCode {
         "-autocomplete-uninstall" | "--autocomplete-uninstall" if args.len() == 1 => {
             return completion::install(false);
         }
+        "help"
+            if args
+                .get(1)
+                .is_some_and(|word| word != "help" && !word.starts_with('-')) =>
+        {
+            return main(&[&args[1..], &["-help".to_owned()]].concat());
+        }
         "" | "help" | "-h" | "-help" | "--help" => {
             print_out(&args::overview(COMMANDS));
             return if first.is_empty() {
@@ -233,13 +240,14 @@ pub fn main(args: &[String]) -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             // An error, as in Consul: the command is incomplete.
-            eprint!("{text}");
+            let word = args.get(family.split(' ').count());
+            eprint!(
+                "{text}{}",
+                word.map(|word| unknown(&family, word)).unwrap_or_default()
+            );
             return ExitCode::FAILURE;
         }
-        let hint = closest_match(first, COMMANDS.iter().map(|c| c.name))
-            .map(|c| format!("Unknown command {first:?}; did you mean {c:?}?\n\n"))
-            .unwrap_or_default();
-        eprint!("{hint}{}", args::overview(COMMANDS));
+        eprint!("{}{}", args::overview(COMMANDS), unknown("", first));
         return ExitCode::from(127);
     };
 
@@ -287,6 +295,18 @@ pub fn main(args: &[String]) -> ExitCode {
     }
 }
 
+/// The last line of the help after a word that is no command of a family, where it is seen.
+fn unknown(family: &str, word: &str) -> String {
+    let known = args::next_words(COMMANDS.iter().copied(), family);
+    let hint =
+        closest_match(word, known.into_iter()).map(|near| format!("; did you mean {near:?}?"));
+    format!(
+        "\nUnknown command {:?}{}\n",
+        args::beginning(word),
+        hint.unwrap_or_default()
+    )
+}
+
 /// The datacenter of the agent that the flags select; `None`: the agent does not answer, or the
 /// token may not read it.
 fn own_datacenter(input: &Input) -> Option<String> {
@@ -320,6 +340,20 @@ mod tests {
             let refused = format!("invalid value {value:?} for flag -{flag}: parse error");
             assert_eq!(checked, if taken { Ok(()) } else { Err(refused) }, "{name}");
         }
+    }
+
+    #[test]
+    fn the_overview_fits_a_screen_and_names_only_what_exists() {
+        let text = args::overview(COMMANDS);
+        assert!(
+            text.lines().count() <= 24 && text.lines().all(|line| line.len() < 80),
+            "{text}"
+        );
+        let mut words = args::next_words(COMMANDS.iter().copied(), "");
+        let mut described = text.lines().skip(3).take_while(|line| !line.is_empty());
+        assert!(described.all(|line| words.contains(line.split_whitespace().next().unwrap())));
+        words.retain(|word| !text.split_whitespace().any(|shown| shown == *word));
+        assert_eq!(Vec::from_iter(words), ["connect", "intention", "resource"]);
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Generates help for all commands, for a family, and for a single one.
 
+use std::collections::BTreeSet;
+
 use causeway_config::options::reference as options;
 
-use super::{Command, Flag, HTTP_FLAGS};
+use super::{Command, Flag, HTTP_FLAGS, Rest};
 
 /// Shortens an unknown flag for an error message: it may be a secret that was meant as a value.
 pub fn beginning(word: &str) -> String {
@@ -22,16 +24,70 @@ fn list<'a>(rows: impl Iterator<Item = (&'a str, &'a str)> + Clone) -> String {
         .collect()
 }
 
-/// The list of commands.
+/// The commands that the overview describes, in its order. It only names the others.
+const MAIN_COMMANDS: [(&str, &str); 11] = [
+    ("dev", "Try it: run two datacenters on this machine"),
+    (
+        "federation",
+        "Create, inspect, drain and repair a federation",
+    ),
+    ("agent", "Run an agent, a server or a gateway"),
+    ("members", "List the nodes of this datacenter"),
+    ("catalog", "List datacenters, nodes and services"),
+    ("resolve", "Explain which instances stand behind a name"),
+    ("kv", "Read and write KV entries"),
+    (
+        "config",
+        "Read and write config entries, such as failover rules",
+    ),
+    ("acl", "Manage tokens, policies, roles and auth methods"),
+    ("operator", "Inspect and repair the Raft cluster"),
+    ("snapshot", "Back up and restore a datacenter"),
+];
+/// Width of the overview, in characters.
+const SCREEN_WIDTH: usize = 80;
+
+/// The words that may follow `family`, which is empty for the first word of a command.
+pub fn next_words<'a>(
+    commands: impl IntoIterator<Item = &'a Command>,
+    family: &str,
+) -> BTreeSet<&'static str> {
+    let prefix = if family.is_empty() {
+        String::new()
+    } else {
+        format!("{family} ")
+    };
+    let rests = commands
+        .into_iter()
+        .filter_map(|command| command.name.strip_prefix(&prefix));
+    rests.filter_map(|rest| rest.split(' ').next()).collect()
+}
+
+/// The top-level commands, on one screen. Those that only say that Causeway lacks them are left out.
 pub fn overview(commands: &[&Command]) -> String {
-    let mut out = String::from(
-        "Usage: causeway [-version] [-help] <command> [<args>]\n\nAvailable commands are:\n",
-    );
-    out.push_str(&list(
-        commands.iter().map(|command| (command.name, command.about)),
-    ));
-    out.push_str("\n`causeway <command> -help` says more of each; `causeway -autocomplete-install` has the shells complete them.\n");
-    out
+    let supported = commands
+        .iter()
+        .copied()
+        .filter(|command| !matches!(command.rest, Rest::Refused));
+    let mut others = next_words(supported, "");
+    others.retain(|word| MAIN_COMMANDS.iter().all(|(main, _)| main != word));
+    let mut lines: Vec<String> = Vec::new();
+    for word in others {
+        match lines
+            .last_mut()
+            .filter(|line| line.len() + word.len() + 2 < SCREEN_WIDTH)
+        {
+            Some(line) => *line += &format!("  {word}"),
+            None => lines.push(format!("    {word}")),
+        }
+    }
+    format!(
+        "Usage: causeway [-version] [-help] <command> [<args>]\n\nAvailable commands are:\n{}\nMore commands:\n{}\n\n\
+         `causeway help <command>` describes a command or lists its subcommands.\n\
+         `causeway -autocomplete-install` sets up completion in your shell.\n",
+        list(MAIN_COMMANDS.into_iter()),
+        lines.join("\n")
+    )
 }
 
 /// The commands of a family, such as `kv`.
