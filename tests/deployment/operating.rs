@@ -59,6 +59,12 @@ fn a_restart_by_the_unit_keeps_services_and_sessions() {
         server.put(&renewal, token, "").ok().unwrap();
     }
     assert_eq!(registered_at(), before);
+
+    let log = agent.log();
+    assert!(
+        log.contains(&format!(" http={} ", agent.local(8500))) && !log.contains("causeway_node::"),
+        "{log}"
+    );
 }
 
 #[test]

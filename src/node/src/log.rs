@@ -131,7 +131,7 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
     layers.push(if json {
         format.json().boxed()
     } else {
-        format.with_ansi(false).boxed()
+        format.with_ansi(false).with_target(false).boxed()
     });
     if let Some(file) = file {
         let format = tracing_subscriber::fmt::layer()
@@ -140,13 +140,14 @@ pub fn start(settings: &Settings) -> Result<Level, ConfigError> {
         layers.push(if json {
             format.json().boxed()
         } else {
-            format.boxed()
+            format.with_target(false).boxed()
         });
     }
     if let Some(syslog) = syslog {
         layers.push(
             tracing_subscriber::fmt::layer()
                 .with_ansi(false)
+                .with_target(false)
                 .without_time()
                 .with_level(false)
                 .with_writer(OneLine(syslog))

@@ -264,7 +264,8 @@ pub(super) async fn start(
         })?;
     }
 
-    tracing::info!(dns = ?plan.dns, http = ?plan.http, https = ?plan.https, "ready");
+    let (dns, http, https) = (listed(&plan.dns), listed(&plan.http), listed(&plan.https));
+    tracing::info!(%dns, %http, %https, "ready");
     systemd::notify(systemd::READY);
     Ok(Node {
         shared,
@@ -290,4 +291,12 @@ fn log_start(shared: &Shared, warnings: &[String]) {
             "RPC inside the datacenter is not encrypted: create certificates with `causeway tls`"
         );
     }
+}
+
+/// Addresses for the log.
+fn listed(addresses: &[impl ToString]) -> String {
+    if addresses.is_empty() {
+        return "none".to_owned();
+    }
+    Vec::from_iter(addresses.iter().map(ToString::to_string)).join(",")
 }
