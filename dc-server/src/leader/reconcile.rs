@@ -94,8 +94,8 @@ pub fn vanished<'a>(
         .collect()
 }
 
-/// Marks a node as failed where a command would deregister it, if `with_sessions` returns its entry.
-/// Its sessions then last until their TTL ends, and another machine can take over its name.
+/// Marks a node as failed where a command would deregister it, if `with_sessions` returns its
+/// entry. Its sessions then last until their TTL ends, and another machine can take over its name.
 pub fn spare_sessions(
     commands: &mut Vec<Command>,
     with_sessions: impl Fn(&str) -> Option<CatalogNode>,

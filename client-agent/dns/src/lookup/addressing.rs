@@ -245,8 +245,8 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// As [`Remote::decide`], for a `.virtual.` name. It has a virtual address even where there is a
-    /// route, and only the datacenter's exports can show that it has none.
+    /// As [`Remote::decide`], for a `.virtual.` name. It has a virtual address even where there is
+    /// a route, and only the datacenter's exports can show that it has none.
     pub async fn decide_virtual(remote: Option<Self>, deadline: Instant) -> Addressing {
         let Some(Self {
             tunnel,

@@ -1,5 +1,5 @@
-//! Offers services of other datacenters at ordinary addresses, to containers and to machines without
-//! an agent. Operators configure these as `listeners`.
+//! Offers services of other datacenters at ordinary addresses, to containers and to machines
+//! without an agent. Operators configure these as `listeners`.
 //!
 //! A connection to an offer becomes a flow like one to the service's virtual address, with the same
 //! limits, metrics and token.

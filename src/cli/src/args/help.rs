@@ -63,7 +63,8 @@ pub fn next_words<'a>(
     rests.filter_map(|rest| rest.split(' ').next()).collect()
 }
 
-/// The top-level commands, on one screen. Those that only say that Causeway lacks them are left out.
+/// The top-level commands, on one screen. Those that only say that Causeway lacks them are left
+/// out.
 pub fn overview(commands: &[&Command]) -> String {
     let supported = commands
         .iter()
