@@ -183,7 +183,7 @@ fn five_lines_of_the_readme_let_nobody_in_who_does_not_belong() {
         }
     });
     assert!(done.contains("Success"), "{done}");
-    let https = format!("https=[{}:8501]", ip(1));
+    let https = format!("https={}:8501", ip(1));
     wait_for_log(&https, || primary.log());
 
     // Control: the federation's own credentials work.
