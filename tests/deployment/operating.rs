@@ -48,6 +48,10 @@ fn a_restart_by_the_unit_keeps_services_and_sessions() {
     assert!(before.is_some());
 
     let unit = fs::read_to_string(server.config_dir.join("causeway.service")).unwrap();
+    let (_, option) = setting(&unit, "ExecStart").split_once(" -hcl=").unwrap();
+    fs::write(agent.config_dir.join("unit.hcl"), option).unwrap();
+    agent.kill();
+    agent.start();
     for _ in 0..3 {
         agent.stop_with(setting(&unit, "RestartKillSignal").trim_start_matches("SIG"));
         assert!(agent.log().trim_end().ends_with("ended"), "{}", agent.log());

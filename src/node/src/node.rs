@@ -200,12 +200,7 @@ impl Node {
 
     async fn wait_for_shutdown(
         &mut self,
-        Signals {
-            int,
-            term,
-            hup,
-            usr2,
-        }: &mut Signals,
+        Signals { int, term, hup }: &mut Signals,
     ) -> ShutdownReason {
         let orphaned = orphaned();
         tokio::pin!(orphaned);
@@ -233,8 +228,6 @@ impl Node {
             tokio::select! {
                 () = next(int) => return by_signal(plan.leave_on_interrupt, &t::SKIP_LEAVE_ON_INTERRUPT),
                 () = next(term) => return by_signal(plan.leave_on_terminate, &t::LEAVE_ON_TERMINATE),
-                // The systemd unit sends it for a restart, which must keep services and sessions.
-                () = next(usr2) => return ShutdownReason::Stop,
                 Some(end) = self.ends.recv() => return end,
                 () = &mut orphaned => return ShutdownReason::Stop,
                 reason = &mut broken => {
@@ -260,24 +253,17 @@ struct Signals {
     int: Option<Signal>,
     term: Option<Signal>,
     hup: Option<Signal>,
-    usr2: Option<Signal>,
 }
 
 impl Signals {
     fn listen() -> Self {
-        let [int, term, hup, usr2] = [
+        let [int, term, hup] = [
             SignalKind::interrupt(),
             SignalKind::terminate(),
             SignalKind::hangup(),
-            SignalKind::user_defined2(),
         ]
         .map(|kind| signal(kind).ok());
-        Self {
-            int,
-            term,
-            hup,
-            usr2,
-        }
+        Self { int, term, hup }
     }
 }
 

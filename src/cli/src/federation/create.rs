@@ -409,7 +409,7 @@ mod tests {
         );
         let unit = placed.unit().unwrap();
         assert!(
-            unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1\n"),
+            unit.contains("ExecStart=causeway agent -config-dir=/etc/causeway/dc1 -hcl=skip_leave_on_interrupt=true\n"),
             "{unit}"
         );
         assert_eq!(
