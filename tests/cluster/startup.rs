@@ -498,6 +498,7 @@ fn flags_work_with_one_dash_and_two_and_errors_help() {
         );
     }
     assert_eq!(run(&["help", "federation"]), run(&["federation", "-help"]));
+    assert_eq!(run(&["help", "exec", "uptime"]), run(&["exec", "-help"]));
     assert!(run(&["help", "kv", "get"]).1.contains("-recurse"));
     let (code, text) = run(&["agent", "-nonsense"]);
     assert!(

@@ -202,7 +202,7 @@ pub fn main(args: &[String]) -> ExitCode {
                 .get(1)
                 .is_some_and(|word| word != "help" && !word.starts_with('-')) =>
         {
-            return main(&[&args[1..], &["-help".to_owned()]].concat());
+            return main(&help_arguments(&args[1..]));
         }
         "" | "help" | "-h" | "-help" | "--help" => {
             print_out(&args::overview(COMMANDS));
@@ -293,6 +293,19 @@ pub fn main(args: &[String]) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The arguments that ask for the help of the command in `words`. Its operands are dropped, since
+/// `exec` and `lock` would run them with `-help` as an argument.
+fn help_arguments(words: &[String]) -> Vec<String> {
+    let is_command = |count: &usize| {
+        COMMANDS
+            .iter()
+            .any(|command| command.name == words[..*count].join(" "))
+    };
+    let most = words.len().min(3);
+    let count = (1..=most).rev().find(is_command).unwrap_or(most);
+    [&words[..count], &["-help".to_owned()]].concat()
 }
 
 /// The last line of the help after a word that is no command of a family, where it is seen.
