@@ -93,7 +93,8 @@ fn a_datacenter_is_restored_from_nothing_but_its_backups() {
     let metrics = || fs::read_to_string(backups.join("causeway.prom")).unwrap();
     let last_success = metrics();
     assert!(
-        last_success.contains("\ncauseway_backup_last_success_timestamp_seconds 1"),
+        last_success
+            .contains("\ncauseway_backup_last_success_timestamp_seconds{target=\"backups\"} 1"),
         "{last_success}"
     );
 

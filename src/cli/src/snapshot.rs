@@ -146,7 +146,7 @@ fn save(input: &Input) -> ExitCode {
             )));
         }
         if let Some(file) = input.value("metrics-file")
-            && let Err(error) = retention::write_metrics(Path::new(file), seconds, body.len())
+            && let Err(error) = retention::write_metrics(Path::new(file), path, seconds, body.len())
         {
             return Ok(fail(&format!(
                 "Error writing the metrics file {file}: {error}"

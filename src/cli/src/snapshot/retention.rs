@@ -46,10 +46,23 @@ pub(super) fn prune(directory: &Path, newest: &Path, count: usize) -> io::Result
     oldest.try_for_each(|(_, path)| std::fs::remove_file(path))
 }
 
-/// Writes the metrics of a saved snapshot in Prometheus's text format.
-pub(super) fn write_metrics(path: &Path, seconds: u64, bytes: usize) -> io::Result<()> {
+/// Writes the metrics of a saved snapshot in Prometheus's text format. The label `target` has the
+/// command's operand, so that one machine can report several backups.
+pub(super) fn write_metrics(
+    path: &Path,
+    target: &Path,
+    seconds: u64,
+    bytes: usize,
+) -> io::Result<()> {
+    let target = target
+        .to_string_lossy()
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('\n', "\\n");
     let gauge = |name: &str, help: &str, value: u64| {
-        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
+        format!(
+            "# HELP {name} {help}\n# TYPE {name} gauge\n{name}{{target=\"{target}\"}} {value}\n"
+        )
     };
     let text = gauge(
         "causeway_backup_last_success_timestamp_seconds",
