@@ -43,7 +43,7 @@ fn ask(container: &Space, address: &str) -> Result<String, String> {
 }
 
 fn dig(container: &Space, name: &str, kind: RecordType) -> Result<dns::Reply, String> {
-    let server = SocketAddr::from((Ipv4Addr::new(172, 17, 0, 1), 8600));
+    let server = SocketAddr::from((Ipv4Addr::new(172, 17, 0, 1), 53));
     container.within(|| dns::query_at(server, name, kind, TEST_TIMEOUT))
 }
 
@@ -94,7 +94,13 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     let blocks = code_blocks("containers.md", "## Offer a service");
     fs::write(host.config_dir.join("listeners.hcl"), &blocks[1]).unwrap();
     let tagged = json!({ "service": "primary.db.service.dc2", "address": "172.17.0.1:25432", "allow_from": ["172.17.0.0/24"] });
-    host.write_config("tagged.json", &json!({ "listeners": tagged }));
+    // Only the target of this name is exported for listeners.
+    let redirected = json!({ "service": "old.service.dc2", "address": "172.17.0.1:35432", "allow_from": ["172.17.0.0/24"] });
+    write_resolver(
+        &deployment,
+        json!({ "Name": "old", "Redirect": { "Service": "db" } }),
+    );
+    host.write_config("more.json", &json!({ "listeners": [tagged, redirected] }));
     host.terminate();
     host.start();
 
@@ -119,7 +125,13 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
             .ports(),
         [25432]
     );
-    assert!(host.resolve(NAME).unwrap().ip().is_loopback());
+    let local = host
+        .within(|| dns::query_at(host.local(53), NAME, RecordType::A, TEST_TIMEOUT))
+        .unwrap();
+    assert!(
+        format!("{:?}", local.answers).contains("127.79.46.247"),
+        "{local:?}"
+    );
 
     for expected in ["replica", "primary"] {
         wait(expected, TEST_TIMEOUT, || {
@@ -131,6 +143,9 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
         ask(&allowed, "172.17.0.1:25432")
     });
     (0..20).for_each(|_| assert_eq!(ask(&allowed, "172.17.0.1:25432").unwrap(), "primary"));
+    wait("the redirected listener", TEST_TIMEOUT, || {
+        ask(&allowed, "172.17.0.1:35432")
+    });
     assert!(ask(&stranger, LISTENER).is_err());
     await_refusal(host, &stranger, root, "172.18.0.2 is not in");
 

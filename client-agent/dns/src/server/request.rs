@@ -124,7 +124,13 @@ impl Handler<'_> {
             unix: self.unix,
             local: uses_virtual_addresses(self.setup, request.src())
                 && !is_for_another_machine(&header),
-            from: Some(header.client().unwrap_or(request.src().ip()).to_canonical()),
+            from: Some(
+                header
+                    .client()
+                    .filter(|ip| !ip.is_unspecified())
+                    .unwrap_or(request.src().ip())
+                    .to_canonical(),
+            ),
             dnssec: Dnssec {
                 ok: header.edns.as_ref().is_some_and(|edns| edns.dnssec_ok),
                 checking_disabled: metadata.checking_disabled,

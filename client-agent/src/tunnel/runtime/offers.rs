@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use arc_swap::ArcSwap;
 use causeway_util::network::Network;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
@@ -27,12 +28,15 @@ pub struct Offer {
     address: SocketAddrV4,
     allow_from: Vec<Network>,
     is_listening: AtomicBool,
+    /// The answer for DNS, which must not wait for the lock on the tunnel's state.
+    addressing: ArcSwap<Addressing>,
 }
 
 impl Offer {
     /// Offers a selection to the clients in these networks.
     pub fn new(host: Host, address: SocketAddrV4, allow_from: Vec<Network>) -> Self {
         Self {
+            addressing: ArcSwap::from_pointee(exports_unknown(&host.datacenter)),
             host,
             address,
             allow_from,
@@ -58,7 +62,7 @@ impl Tunnel {
     pub fn offered_addressing(&self, host: &Host, client: IpAddr) -> Option<Addressing> {
         let mut offers = self.0.parts.offers.iter();
         let offer = offers.find(|offer| offer.host == *host && offer.admits(client))?;
-        Some(self.0.addressing_of(offer))
+        Some(Addressing::clone(&offer.addressing.load()))
     }
 
     /// Serves the offers until the tunnel stops.
@@ -78,17 +82,26 @@ impl Tunnel {
         let mut worked_at = Instant::now();
         let mut is_logged = false;
         loop {
-            // The state of the virtual address does not matter here.
-            let reason = match self
-                .follow(&offer.host)
-                .await
-                .map(|_| self.0.addressing_of(offer))
-            {
-                Ok(Addressing::Unavailable(reason) | Addressing::Unknown(reason)) => {
+            let (inner, host) = (&self.0, &offer.host);
+            inner
+                .await_exports(
+                    &host.datacenter,
+                    (Instant::now() + INTERVAL).into_std(),
+                    true,
+                )
+                .await;
+            inner.detect_redirect_rule().await;
+            let followed = self.follow(host).await;
+            // The name is kept even while it leads nowhere, so that its refusals are counted.
+            inner.listen(host, None);
+
+            let addressing = inner.addressing_of(offer);
+            offer.addressing.store(Arc::new(addressing.clone()));
+            let reason = match addressing {
+                Addressing::Unavailable(reason) | Addressing::Unknown(reason) => {
                     Some((*reason).into())
                 }
-                Ok(_) => None,
-                Err(reason) => Some(reason),
+                _ => followed.err(),
             };
             match reason {
                 None => (worked_at, is_logged) = (Instant::now(), false),
@@ -113,16 +126,30 @@ impl Inner {
         else {
             return exports_unknown(&host.datacenter);
         };
+        let (selected, obstacle) = match self.state.lock().hosts.get(host) {
+            // Ports that merely have no listener at the virtual address do not matter here.
+            Some(remote) if remote.ports.is_empty() => (
+                remote.selected.clone(),
+                remote.failures(host).into_iter().next(),
+            ),
+            Some(remote) => (remote.selected.clone(), None),
+            None => (None, None),
+        };
         // A redirect may lead to another service than the name says.
-        let service = self
-            .selected(host)
-            .map(|selected| selected.meaning(&self.parts.failover).service.clone());
-        let service = service.as_deref().unwrap_or(&host.name);
+        let meaning = selected.map(|selected| selected.meaning(&self.parts.failover));
+        let Some(meaning) = meaning.filter(|meaning| !meaning.is_provisional) else {
+            return Addressing::Unknown(
+                format!("this agent does not know yet where {host} leads").into(),
+            );
+        };
+        let service = &*meaning.service;
         let reason = if !grants.allow_listeners(service) {
             format!(
                 "{} does not export {service} with \"connect\" and \"listeners = true\"",
                 host.datacenter
             )
+        } else if let Some((_, obstacle)) = obstacle {
+            obstacle
         } else if !offer.is_listening.load(Ordering::Relaxed) {
             format!(
                 "this agent cannot listen on {}; its log has the reason",
