@@ -2,8 +2,7 @@
 
 import { usePath } from './address.js';
 import { Now } from './pages/now.js';
-import { Frame } from './parts/frame.js';
-import { Settings } from './parts/settings.js';
+import { Frame, LazySettings } from './parts/frame.js';
 import { Link } from './parts/words.js';
 import { parse, to } from './route.js';
 import { html, render, useEffect, useErrorBoundary, useState } from './ui.js';
@@ -34,7 +33,7 @@ function App() {
   return html`<${Frame} route=${route}>
       <${Guarded} key=${place} page=${page} props=${{ dc, name, kind, path, make, why }} />
     <//>
-    <${Settings} changed=${() => draw((n) => n + 1)} />`;
+    <${LazySettings} changed=${() => draw((n) => n + 1)} />`;
 }
 
 /** A fault of one page leaves the menu and the others. @param {{page: string, props: any}} props */

@@ -7,14 +7,11 @@
 
 import { config } from '../config.js';
 import { useEffect, useState } from '../ui.js';
-import { useRead } from './live.js';
 import { Refusal, request } from './request.js';
 import { token } from './token.js';
 
 /** @typedef {{Resource: string, Access: string, Segment?: string}} Question */
 
-/** Tells a token about itself. Any valid token may ask. */
-export const OWN = '/v1/acl/token/self';
 /** Questions of one request at most. */
 const BATCH = 64;
 
@@ -51,22 +48,6 @@ export function may(question) {
   // Policies change.
   setTimeout(() => known.delete(key), 30_000);
   return answer;
-}
-
-/**
- * The token whose rights count: the one of this tab, or the agent's default token.
- * @returns {{answer?: import('./hub.js').Answer, state: 'known' | 'unknown' | 'missing'}} `unknown`: expired or deleted
- */
-export function useOwnToken() {
-  const answer = useRead(config.acls ? OWN : '', { every: 30_000 });
-  if (!config.acls || (answer && answer.status !== 403)) return { answer, state: 'known' };
-  return { answer, state: !token() ? 'missing' : answer ? 'unknown' : 'known' };
-}
-
-/** Whether the agent may leave something out without a word, as it does for clients without a token: others could find out what exists. */
-export function useGuest() {
-  const { answer, state } = useOwnToken();
-  return config.denies && answer !== undefined && state === 'missing';
 }
 
 /**

@@ -1,8 +1,9 @@
 /** Access control: tokens, policies, roles, auth methods, and what the token in use may do. */
 
 import { config } from '../config.js';
+import { useOwnToken } from '../data/identity.js';
 import { useRead } from '../data/live.js';
-import { may, useOwnToken } from '../data/rights.js';
+import { may } from '../data/rights.js';
 import { Answers, Denied } from '../parts/answers.js';
 import { Act, enter } from '../parts/dialog.js';
 import { Search, Table, useSearch } from '../parts/table.js';

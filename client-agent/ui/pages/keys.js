@@ -1,9 +1,10 @@
 /** Keys: a tree with search, and one value, which is read first and changed by compare-and-set. */
 
 import { go } from '../address.js';
+import { useGuest } from '../data/identity.js';
 import { useRead } from '../data/live.js';
 import { Refusal, request } from '../data/request.js';
-import { useGuest, useMayWrite } from '../data/rights.js';
+import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm, Dialog, quoted } from '../parts/dialog.js';
 import { Folder, isThere } from '../parts/folder.js';

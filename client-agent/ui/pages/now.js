@@ -5,7 +5,7 @@ import { useFailing } from '../data/failing.js';
 import { useFederation } from '../data/federation.js';
 import { toldBy, useJournal } from '../data/journal.js';
 import { useRead, useReads } from '../data/live.js';
-import { useGuest } from '../data/rights.js';
+import { useGuest } from '../data/identity.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChange } from '../parts/changes.js';
 import { FederationMap } from '../parts/map.js';

@@ -2,9 +2,10 @@
 
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
+import { useGuest } from '../data/identity.js';
 import { useRead, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
-import { useGuest, useMayWrite } from '../data/rights.js';
+import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm, Dialog, Elsewhere, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';

@@ -1,9 +1,9 @@
 /** What stands where answers are missing, old or cut: never an empty list without a word. */
 
-import { useGuest, useOwnToken } from '../data/rights.js';
+import { useGuest, useOwnToken } from '../data/identity.js';
 import { list } from '../model/federation.js';
 import { html } from '../ui.js';
-import { openSettings } from './settings.js';
+import { openSettings } from './frame.js';
 import { Since } from './words.js';
 
 /** @typedef {import('../data/hub.js').Answer} Answer */

@@ -3,10 +3,9 @@
 import { go, open } from '../address.js';
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
-import { useOwnToken } from '../data/rights.js';
+import { useOwnToken } from '../data/identity.js';
 import { to } from '../route.js';
-import { html, useEffect } from '../ui.js';
-import { openSettings } from './settings.js';
+import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
 
 /** @typedef {import('../route.js').Route} Route */
@@ -23,6 +22,21 @@ const MENU = /** @type {const} */ ([
 
 /** Pages that show one datacenter at a time, and can show another. */
 const LISTS = { services: to.services, nodes: to.nodes, keys: to.keys, access: to.access, service: to.services, node: to.nodes };
+
+/** @type {() => void} */
+let opener = () => {};
+export const openSettings = () => opener();
+
+/** Loads the settings dialog when it is first opened. @param {{changed: () => void}} props */
+export function LazySettings({ changed }) {
+  const [dialog, show] = useState(/** @type {any} */ (null));
+  opener = () =>
+    import('./settings.js').then(
+      ({ Settings }) => show(html`<${Settings} changed=${changed} close=${() => show(null)} />`),
+      () => alert('The settings could not be loaded from the agent. Reload the page.'),
+    );
+  return dialog;
+}
 
 /** @param {{route: Route, children?: any}} props */
 export function Frame({ route, children }) {

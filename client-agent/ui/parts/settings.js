@@ -2,14 +2,10 @@
 
 import { config } from '../config.js';
 import { Refusal, request } from '../data/request.js';
-import { OWN } from '../data/rights.js';
+import { OWN } from '../data/identity.js';
 import { setToken, token } from '../data/token.js';
 import { html, useState } from '../ui.js';
 import { Act, Dialog } from './dialog.js';
-
-/** @type {() => void} */
-let opener = () => {};
-export const openSettings = () => opener();
 
 const KEYS = [
   ['/', 'search this page'],
@@ -30,16 +26,10 @@ function setTheme(theme) {
   }
 }
 
-/** @param {{changed: () => void}} props called when another token is used */
-export function Settings({ changed }) {
-  const [open, set] = useState(false);
-  const [value, setValue] = useState('');
+/** @param {{changed: () => void, close: () => void}} props `changed` is called when another token is used */
+export function Settings({ changed, close }) {
+  const [value, setValue] = useState(token());
   const [remember, setRemember] = useState(false);
-  opener = () => {
-    setValue(token());
-    set(true);
-  };
-  if (!open) return null;
   const use = async (/** @type {string} */ secret) => {
     if (secret) {
       try {
@@ -50,11 +40,11 @@ export function Settings({ changed }) {
       }
     }
     setToken(secret, remember);
-    set(false);
+    close();
     changed();
   };
   const theme = document.documentElement.dataset.theme ?? '';
-  return html`<${Dialog} title="Settings" close=${() => set(false)}>
+  return html`<${Dialog} title="Settings" close=${close}>
     ${config.acls ? html`<form>
       <label>Token (its SecretID)<input type="password" autocomplete="off" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
       <label class="choice"><input type="checkbox" checked=${remember} onChange=${(/** @type {any} */ event) => setRemember(event.target.checked)} />Keep it in this browser; otherwise it goes with this tab</label>

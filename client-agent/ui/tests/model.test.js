@@ -10,8 +10,9 @@ import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll
 import { byName, matcher, sortKey } from '../model/filter.js';
 import { causes, remover } from '../model/health.js';
 import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
-import { before, criticalAt, links } from '../model/history.js';
+import { links } from '../model/history.js';
 import { heightFor, layout, LINE } from '../model/layout.js';
+import { before, criticalAt } from '../model/past.js';
 import { span, trip } from '../model/time.js';
 import { parse, to } from '../route.js';
 

@@ -1,0 +1,59 @@
+/** Datacenters as they were at an earlier time. Pure. */
+
+import { pathOf } from './federation.js';
+
+/** @typedef {import('./federation.js').Datacenter} Datacenter */
+/** @typedef {import('./history.js').History} History */
+
+/**
+ * All datacenters as they were at a time. Those that nobody knew then are left out.
+ * @param {Datacenter[]} all as they are now
+ * @param {History} history
+ * @param {number} at
+ * @param {(dc: string) => number | undefined} critical checks that failed then; `undefined`: not known
+ * @returns {Datacenter[]}
+ */
+export function before(all, history, at, critical) {
+  const start = Date.parse(history.Since ?? '') || at;
+  return all.flatMap((dc) => {
+    const failing = critical(dc.name);
+    const catalog = failing === undefined ? undefined : { services: 0, instances: 0, passing: 0, warning: 0, critical: failing, version: '' };
+    const then = { ...dc, catalog, rtt: 0, loss: 0, worseFor: undefined, fallback: '' };
+    if (dc.local) return [then];
+    const own = history.Changes.filter((change) => change.Datacenter === dc.name);
+    const next = own.find((change) => Date.parse(change.Time) > at);
+    const last = own.findLast((change) => Date.parse(change.Time) <= at);
+    const now = dc.left ? 'left' : dc.reachable ? 'linked' : 'unreachable';
+    const [state, path] = next ? [next.Was, next.WasPath] : [now, last?.Path ?? dc.path];
+    if (!state) return [];
+    const since = at - (last ? Date.parse(last.Time) : start);
+    const fell = state === 'linked' && last?.Was === 'linked' && pathOf(path) !== 'quic';
+    return [
+      {
+        ...then, since, reachable: state === 'linked', left: state === 'left', path: pathOf(path), via: path.split(' via ')[1] ?? '', why: last?.Reason ?? '',
+        error: state === 'unreachable' ? (last?.Reason ?? '') : '', worseFor: fell ? since : undefined, fallback: fell ? last.Reason : '',
+      },
+    ];
+  });
+}
+
+/**
+ * How many checks were critical at a time: those of now, with all undone that the journal tells of since then.
+ * @param {{Node: string, CheckID: string}[]} now
+ * @param {import('./changes.js').Change[]} journal changes of health, the last one last
+ * @param {boolean} whole whether it begins before that time
+ * @param {number} at
+ * @returns {number | undefined} `undefined`: the journal does not reach back so far
+ */
+export function criticalAt(now, journal, whole, at) {
+  const time = (/** @type {import('./changes.js').Change} */ change) => Date.parse(change.Time ?? '');
+  if (!whole && !(time(journal[0] ?? {}) <= at)) return undefined;
+  const failing = new Set(now.map(({ Node, CheckID }) => `${Node}\n${CheckID}`));
+  for (const change of [...journal].reverse()) {
+    if (time(change) <= at) break;
+    const id = `${change.Node}\n${change.CheckID}`;
+    if (change.Was === 'critical') failing.add(id);
+    else failing.delete(id);
+  }
+  return failing.size;
+}
