@@ -161,6 +161,7 @@ export class Hub {
   async #read(key, read, wait) {
     const stop = new AbortController();
     read.busy = stop;
+    const { version } = read.want;
     read.waits = wait > 0;
     read.due = Date.now() + wait * 1000;
     const late = setTimeout(() => stop.abort('late'), (wait + 20) * 1000);
@@ -179,6 +180,8 @@ export class Hub {
     } finally {
       clearTimeout(late);
       read.busy = undefined;
+      // The answer may be older than the change that the new version stands for.
+      if (read.want.version !== version) read.due = Math.min(read.due, read.rests);
       this.#go();
     }
   }

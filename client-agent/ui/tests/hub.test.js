@@ -123,3 +123,14 @@ test('what was known stays while nobody answers', async () => {
   assert.ok(told.get('/v1/list').asOf <= Date.now());
   want([]);
 });
+
+test('a version that changes during a read is read again', async () => {
+  let state = 1;
+  agent(() => [`${state}`, {}]);
+  const wanted = [{ path: '/v1/list', every: 600_000 }];
+  const { told, want } = tab(wanted, 'one');
+  state = 2;
+  want(wanted, 'two');
+  await until(() => told.get('/v1/list')?.data === 2);
+  want([]);
+});
