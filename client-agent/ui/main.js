@@ -49,14 +49,14 @@ function Guarded({ page, props }) {
     }, miss);
   }, []);
   const error = fault ?? missing;
-  if (error) return html`<h1 tabindex="-1">This page failed</h1><p class="note bad" role="alert">${String(error)}</p><p>Load it again, or go <${Link} to=${to.now()}>home<//>.</p>`;
+  if (error) return html`<h1 tabindex="-1">This page failed</h1><p class="note bad" role="alert">${String(error)}</p><p>Reload the page, or go to the <${Link} to=${to.now()}>start page<//>.</p>`;
   const Page = loaded.get(page);
   return Page && html`<${Page} ...${props} />`;
 }
 
 /** @param {{why: string}} props */
 function Missing({ why }) {
-  return html`<h1 tabindex="-1">Not here</h1><p class="note">${why} <${Link} to=${to.now()}>Now<//> shows how everything is.</p>`;
+  return html`<h1 tabindex="-1">Page not found</h1><p class="note">${why} Go to the <${Link} to=${to.now()}>start page<//>.</p>`;
 }
 
 // The frame of index.html gives way to the one that works.

@@ -5,17 +5,6 @@
  * which no datacenter's name does.
  */
 
-/**
- * @typedef {object} Route
- * @property {'now' | 'datacenters' | 'datacenter' | 'services' | 'service' | 'nodes' | 'node' | 'keys' | 'access' | 'missing'} page
- * @property {string} [dc] datacenter; of services also `any`
- * @property {string} [name] of a service, node, or item of access control
- * @property {string} [kind] of items of access control
- * @property {string} [key] a key, or (at its end a slash, or nothing at all) the folder that is open
- * @property {boolean} [make] whether a key is to be made in that folder
- * @property {string} [why] there is no such page
- */
-
 /** Kinds of items of access control, as addresses name them. */
 export const KINDS = ['tokens', 'policies', 'roles', 'auth-methods'];
 

@@ -94,7 +94,7 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
         &json!({"ID": "store-1", "Name": "store", "Check": check}),
     );
     browser.go(&address(agent, "dc1/services/store"));
-    browser.press("Run it now");
+    browser.press("Run now");
     browser.read("the disk is nearly full");
     let checks = || agent.get("/v1/agent/checks").json().unwrap();
     assert_eq!(checks()["disk"]["Status"], "warning");
@@ -112,7 +112,7 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
     browser.press("Cancel");
     browser.see("window.reported && document.querySelector('dialog')");
     browser.write("dialog input", "new disk");
-    browser.press("Begin");
+    browser.press("Start maintenance");
     browser.see("!document.querySelector('dialog')");
     browser.press("End maintenance");
     assert_eq!(
@@ -120,7 +120,7 @@ fn checks_run_and_maintenance_begins(browser: &Browser, agent: &Node) {
         "new disk"
     );
 
-    browser.press("End it");
+    browser.press("Return to service");
     browser.see("!document.querySelector('dialog')");
     assert_eq!(checks()["_service_maintenance:store-1"], Value::Null);
 
@@ -263,7 +263,7 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
 
     browser.press("Import");
     browser.choose("dialog input", &file);
-    browser.read("None of them is there yet");
+    browser.read("None of them exists yet");
     browser.press("Write");
     browser.see("!document.querySelector('dialog')");
     let entry = &list(agent, "/v1/kv/moved/69")[0];
@@ -273,13 +273,47 @@ fn folders_are_moved_and_brought_back(browser: &Browser, agent: &Node, dir: &Pat
     );
 }
 
+/// The browser must use a management token, and the key `app/config` must exist.
+pub fn policies_and_tokens_are_created(browser: &Browser, agent: &Node) {
+    browser.go(&address(agent, "dc1/acls/policies"));
+    browser.press("New policy");
+    browser.write("dialog [name=name]", "app-reader");
+    browser.write("dialog [name=rules]", "key_prefix \"app/\" {");
+    browser.press("Create policy");
+    browser.read("Failed to parse ACL rules");
+    let rules = r#"key_prefix "app/" { policy = "read" }"#;
+    browser.write("dialog [name=rules]", rules);
+    browser.press("Create policy");
+    browser.see("!document.querySelector('dialog')");
+    browser.read(rules);
+
+    browser.press("Tokens");
+    browser.press("New token");
+    browser.write("dialog [name=description]", "Report job");
+    browser.write("dialog [name=service]", "report");
+    browser.run("const list = document.querySelector('[name=expiry]'); list.value = '1h'; list.dispatchEvent(new Event('change'))");
+    browser.click("[...document.querySelectorAll('dialog label')].find(e => e.innerText === 'app-reader')?.control");
+    browser.press("Create token");
+    browser.read("The token was created");
+    let secret = browser.run("return document.querySelector('dialog code').textContent");
+    let ask = |method, path| agent.request(method, path, secret.as_str().unwrap(), "");
+    assert_eq!(ask("GET", "/v1/kv/app/config").code, 200);
+    assert_eq!(ask("PUT", "/v1/kv/app/config").code, 403);
+    let token = ask("GET", "/v1/acl/token/self").json().unwrap();
+    assert_eq!(token["ServiceIdentities"][0]["ServiceName"], "report");
+    assert!(token["ExpirationTime"].is_string(), "{token}");
+
+    browser.press("Close");
+    browser.see("document.querySelector('.rows')?.innerText.includes('Report job')");
+}
+
 fn datacenters_are_added_and_removed(browser: &Browser, federation: &Federation) {
     let one = federation.node("dc1-gateway");
     let two = federation.node("dc2-gateway");
     browser.go(&address(one, "~datacenters"));
     browser.press("Add a datacenter");
     browser.write("dialog input", "dc3");
-    browser.press("Make a join token");
+    browser.press("Create a join token");
     browser.read("causeway federation join causeway1.");
 
     let remove = |gateway: &Node, name: &str| {

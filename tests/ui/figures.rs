@@ -483,7 +483,7 @@ fn figures_of_broken_links() {
     ));
     browser.go(&services);
     browser.see("document.querySelector('.rows')");
-    let aged = "document.body.innerText.includes('As it was')";
+    let aged = "document.body.innerText.includes('This data is')";
     table.push((
         "gateway killed, until its services have an age",
         shows(&browser, aged, || kill(&mut federation)),

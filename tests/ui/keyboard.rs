@@ -41,7 +41,7 @@ pub fn tab_reaches_everything(browser: &Browser, agent: &Node) {
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ui/outline.txt");
 
 /// Names of parts whose content depends on what happened.
-const VOLATILE_SECTIONS: [&str; 2] = ["Map of datacenters", "What changed"];
+const VOLATILE_SECTIONS: [&str; 2] = ["Map of datacenters", "Link changes"];
 
 /// Roles that are kept.
 const ROLES: [&str; 18] = [

@@ -8,6 +8,7 @@ mod browser;
 mod buttons;
 mod figures;
 mod keyboard;
+mod states;
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -100,6 +101,7 @@ fn pages_show_a_federation_and_change_it() {
         keys_alone_are_enough(&browser, agent);
         nobody_writes_over_another(&browser, agent);
         texts_stay_texts(&browser, agent);
+        states::red_is_for_outages(&browser, agent);
     }
     what_was_known_of_a_datacenter_is_shown_while_it_is_cut_off(&browser, &mut federation);
 }
@@ -116,9 +118,9 @@ const OLD_LINKS: [(&str, &str); 16] = [
     ("dc1/services/web/topology", "web"),
     ("dc1/nodes/dc1-agent/health-checks", "dc1-agent"),
     ("dc1/nodes/dc1-agent/round-trip-time", "dc1-agent"),
-    ("dc1/kv", "Keys"),
-    ("dc1/kv/app/", "Keys"),
-    ("dc1/intentions", "Not here"),
+    ("dc1/kv", "KV entries"),
+    ("dc1/kv/app/", "KV entries"),
+    ("dc1/intentions", "Page not found"),
     ("dc1/acls/policies", "Access"),
     ("dc1/acls/auth-methods", "Access"),
     ("dc1/overview/server-status", "dc1"),
@@ -170,6 +172,7 @@ fn looking_only_reads(browser: &Browser, agent: &Node) {
 fn the_first_page_is_small_and_asks_nobody_else(browser: &Browser, agent: &Node) {
     browser.go(&format!("http://127.0.0.1:{}/", agent.http));
     browser.read("All is well: 2 datacenters are linked");
+    browser.read("dc1 tolerates no server failure");
     let files = "performance.getEntriesByType('resource')";
     let strangers = browser.run(&format!(
         "return {files}.filter(e => !e.name.startsWith(location.origin)).map(e => e.name)"
@@ -276,7 +279,7 @@ fn a_change_is_seen_in_every_tab(browser: &Browser, agent: &Node) {
     browser.switch(&first);
     browser.go(&address(agent, "dc1/services/web"));
     browser.press("End maintenance");
-    browser.press("End it");
+    browser.press("Return to service");
     browser.read("1 passing");
 }
 
@@ -318,7 +321,7 @@ fn nobody_writes_over_another(browser: &Browser, agent: &Node) {
     browser.go(&address(agent, "dc1/kv/app/config/edit"));
     browser.press("Edit");
     browser.write("textarea", "colour = blue");
-    browser.press("Look at the change");
+    browser.press("Review the change");
     browser.read("- colour = red");
     browser.press("Save");
     browser.see("document.querySelector('pre.value:not(.diff)')?.textContent === 'colour = blue'");
@@ -326,10 +329,10 @@ fn nobody_writes_over_another(browser: &Browser, agent: &Node) {
     browser.press("Edit");
     browser.write("textarea", "colour = green");
     assert_eq!(agent.put("/v1/kv/app/config", "colour = white").code, 200);
-    browser.read("Somebody else changed it meanwhile");
+    browser.read("Somebody else changed the value");
     browser.read("- colour = white");
     assert_eq!(value(), "colour = white");
-    browser.press("Mine is right");
+    browser.press("Keep my version");
     browser.press("Save");
     browser.see("document.querySelector('pre.value:not(.diff)')?.textContent === 'colour = green'");
     assert_eq!(value(), "colour = green");
@@ -408,7 +411,7 @@ fn what_was_known_of_a_datacenter_is_shown_while_it_is_cut_off(
     browser.go(&services);
     browser.see("document.querySelector('.rows')?.innerText.includes('web')");
     federation.node_mut("dc2-gateway").kill();
-    browser.read("As it was");
+    browser.read("This data is");
     browser.see("document.querySelector('.rows')?.innerText.includes('web')");
     browser.go(&now);
     browser.read("dc2 is unreachable");
@@ -416,7 +419,7 @@ fn what_was_known_of_a_datacenter_is_shown_while_it_is_cut_off(
         "document.querySelector('.map .spot:not(.here)')?.getAttribute('aria-label').startsWith('dc2, unreachable ')",
     );
     browser.read("check “alive” is critical");
-    browser.read("as it was");
+    browser.read("as of");
     federation.node_mut("dc2-gateway").start();
     assert_eq!(
         federation
@@ -432,16 +435,18 @@ fn what_was_known_of_a_datacenter_is_shown_while_it_is_cut_off(
 fn an_outage_is_still_to_be_read_when_it_is_over(browser: &Browser, agent: &Node) {
     for page in ["", "~datacenters/dc2", "~datacenters"] {
         browser.go(&address(agent, page));
-        browser.read("was linked again by");
+        browser.read("reconnected over");
         browser.read("became unreachable");
+        browser.see("document.querySelector('.timeline rect.unreachable') && document.querySelector('.timeline rect.quic')");
+        browser.see("/^M[\\d. ]+h/.test(document.querySelector('.trips path')?.getAttribute('d'))");
     }
     // The map as it was then; and as it is seen from the other end, which has no outage of its own
     // in it.
     let cut = "[...document.querySelectorAll('.causes li')].find(e => e.innerText.includes('became unreachable'))";
     browser.run(&format!("{cut}.querySelector('button').click()"));
-    browser.read("As it was at");
+    browser.read("This is the state at");
     browser.see("document.querySelector('.map .away')?.getAttribute('aria-label').startsWith('dc2, unreachable')");
-    browser.press("Show it as it is");
+    browser.press("Show the current state");
     browser.see("document.querySelector('.map') && !document.querySelector('.map .away')");
     browser.go(&address(agent, "~datacenters?from=dc2"));
     browser.see("document.querySelector('.map .here')?.getAttribute('aria-label') === 'dc2, seen from here'");
@@ -598,7 +603,7 @@ fn another_web_interface_is_served_and_answered() {
 
 /// Buttons that change something.
 const WRITE_BUTTONS: &str = "[...document.querySelectorAll('main button, main .button')].map(e => e.innerText.trim())\
-    .filter(name => /Edit|Delete|rename|New key|Maintenance|Deregister|Add|Remove|Import|Run/.test(name))";
+    .filter(name => /Edit|Delete|rename|New (key|token|policy)|[Dd]rain|Maintenance|Deregister|Add|Remove|Import|Run/.test(name))";
 
 #[test]
 #[ignore = "needs a browser"]
@@ -653,7 +658,7 @@ fn buttons_are_there_for_who_may_use_them() {
 
     // Nobody is shown an empty list without a word, or a way to a token, nor told that all is well.
     browser.go(&address(server, ""));
-    browser.read("Nothing that you may see fails");
+    browser.read("No failure is visible with your permissions");
     for path in ["dc1/services", "dc1/kv", "~datacenters"] {
         browser.go(&address(server, path));
         browser.see("[...document.querySelectorAll('main button')].some(e => e.innerText === 'Enter a token')");
@@ -677,14 +682,18 @@ fn buttons_are_there_for_who_may_use_them() {
     );
     browser.keys(&ENTER.to_string());
     browser.read("The agent does not know this token");
-    browser.press("Use none");
+    browser.press("Use no token");
     browser.see("document.activeElement.innerText === 'Enter a token'");
     let pages = [
         ("dc1/kv/app/config/edit", "colour"),
         ("dc1/kv/app/", "config"),
         ("dc1/services/web", "web-1"),
         ("~datacenters", "this datacenter"),
+        ("~datacenters/dc1", "dc1 is drained"),
+        ("dc1/acls/tokens", "Your token"),
     ];
+    let drain = json!({"Datacenter": "dc1", "Duration": "1h"});
+    put("/v1/operator/drain", &drain.to_string()).unwrap();
 
     for (token, name, writes) in [
         (guest.as_str(), "Guest", false),
@@ -692,7 +701,7 @@ fn buttons_are_there_for_who_may_use_them() {
     ] {
         browser.press("Enter a token");
         browser.write("dialog input[type=password]", token);
-        browser.press("Use it");
+        browser.press("Use token");
         browser.see(&format!(
             "document.querySelector('.who').innerText.includes({})",
             json!(name)
@@ -721,16 +730,25 @@ fn buttons_are_there_for_who_may_use_them() {
             browser.go(&address(server, "dc1/acls/policies"));
             browser.read(mark);
             assert_eq!(browser.run(INJECTED_ELEMENTS), json!([0, 0]));
+            buttons::policies_and_tokens_are_created(&browser, server);
         }
         browser.go(&address(server, "dc1/kv"));
         browser.read("app/");
         browser.run("document.querySelector('.who').click()");
-        browser.press("Use none");
+        browser.press("Use no token");
     }
 }
 
 /// Two datacenters, and a network between them that can block UDP; the runtime carries it.
 fn behind_a_network(name: &str) -> (tokio::runtime::Runtime, Wan, Federation) {
+    behind_a_network_where(name, |_| {})
+}
+
+/// The same; `prepare` changes the network before anything is linked.
+fn behind_a_network_where(
+    name: &str,
+    prepare: impl FnOnce(&Wan),
+) -> (tokio::runtime::Runtime, Wan, Federation) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -741,6 +759,7 @@ fn behind_a_network(name: &str) -> (tokio::runtime::Runtime, Wan, Federation) {
         [127, 0, 0, 1],
         federation.node("dc1-gateway").wan,
     ))));
+    prepare(&wan);
     let between = wan.addr.to_string();
     federation.configure(|node| match node.name.as_str() {
         "dc1-gateway" => {
@@ -786,12 +805,12 @@ fn a_link_on_its_fallback_says_why_and_that_is_remembered() {
     browser.see(&reached("tcp"));
     browser.see("document.querySelector('.map line.own.warn.tcp')");
     let reason = "[...document.querySelectorAll('.causes li')]\
-               .some(e => e.innerText.includes('went from quic to tcp') && e.querySelector('.output')?.innerText)";
+               .some(e => e.innerText.includes('switched from quic to tcp') && e.querySelector('.output')?.innerText)";
     browser.see(reason);
     browser.go(&address(federation.agent("dc2"), ""));
     browser.read("The link to dc1 is worse than usual");
     wan.block_udp(false);
-    browser.read("went back from tcp to quic");
+    browser.read("returned from tcp to quic");
 
     let gateway = federation.node_mut("dc2-gateway");
     gateway.terminate();

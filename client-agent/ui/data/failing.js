@@ -4,11 +4,7 @@ import { FAILING, failingIn, seesAll } from '../model/federation.js';
 import { causes, worse } from '../model/health.js';
 import { checkKey, checksAfter, maintained, since } from '../model/journal.js';
 import { useEffect, useMemo, useState } from '../ui.js';
-import { toldBy, useJournal } from './journal.js';
-import { useReads } from './live.js';
-
-/** @typedef {import('../model/federation.js').Datacenter} Datacenter */
-/** @typedef {import('../model/health.js').Check} Check */
+import { toldBy, useJournal, useReads } from './live.js';
 
 /** Milliseconds after which our own lists are read again: while a check goes on failing, the journal does not tell what it says. */
 const WHOLE = 60_000;
@@ -35,6 +31,8 @@ export function useFailing(all) {
   const silent = new Set(reads.filter((_, i) => others[i]?.status !== 403 && others[i]?.error && !others[i]?.data).map(({ dc }) => dc));
   return {
     own: own.answers,
+    /** The failing checks of each datacenter. */
+    checks,
     /** Datacenters where something fails, and what it is cannot be read. */
     silent: all.filter(({ name }) => silent.has(name)),
     known: [...own.answers, ...others].every((answer) => answer),

@@ -1,19 +1,22 @@
 /** Datacenters and links as a gateway sees them, which every page needs. */
 
 import { config } from '../config.js';
-import { aged, datacenters, hasAges, memory } from '../model/federation.js';
+import { aged, asUsual, datacenters, hasAges, memory } from '../model/federation.js';
 import { useEffect, useState } from '../ui.js';
 import { LINKS } from './hub.js';
 import { useRead } from './live.js';
 
-/** @typedef {import('../model/federation.js').Datacenter} Datacenter */
-
 /** Seconds after which round trips and losses are told anew, though nothing changed. */
 const MEASURED = 10;
+/** Changes of links that count as the recent past. */
+export const RECENT = 100;
+
+/** The links of a datacenter with their last changes. @param {number} most changes @param {string} from empty: our own */
+export const historyPath = (most, from) => `${LINKS}?changes=${most}${from && `&dc=${encodeURIComponent(from)}`}`;
 
 /**
  * What a datacenter said last, and what is remembered of it. `''` is our own.
- * @type {Map<string, {answer?: import('./hub.js').Answer, at: number, all: Datacenter[], memory: import('../model/federation.js').Memory}>}
+ * @type {Map<string, {answer?: Answer, at: number, all: Datacenter[], memory: import('../model/federation.js').Memory}>}
  */
 const seen = new Map();
 
@@ -27,7 +30,7 @@ const ALONE = [
 
 /**
  * @param {string} [from] datacenter that is asked; our own if it is not said
- * @returns {{all: Datacenter[], answer: import('./hub.js').Answer | undefined}} the one that was asked first. A datacenter without a gateway, or a
+ * @returns {{all: Datacenter[], answer: Answer | undefined}} the one that was asked first. A datacenter without a gateway, or a
  *   token that may not see the others, has `all` of one.
  */
 export function useFederation(from = '') {
@@ -39,15 +42,19 @@ export function useFederation(from = '') {
     last.all = datacenters(answer?.data?.Sites ?? [], last.memory, last.at).map((dc) => (from && dc.local ? { ...dc, other: true } : dc));
   }
   seen.set(from, last);
+  // Only the history tells a link that fell back from one that never had QUIC.
+  const fallen = last.all.filter((dc) => dc.worseFor !== undefined).map((dc) => `${dc.name} ${dc.path}`).join();
+  const past = useRead(fallen && historyPath(RECENT, from), { version: fallen, every: 60_000 });
+  const known = fallen ? last.all.map((dc) => asUsual(dc, past && (past.data?.History ?? { Changes: [] }))) : last.all;
   // Times go on while nothing is told.
   const [, draw] = useState(0);
-  const ages = hasAges(last.all);
+  const ages = hasAges(known);
   useEffect(() => {
     if (!ages) return;
     const timer = setInterval(() => draw((n) => n + 1), 1000);
     return () => clearInterval(timer);
   }, [ages]);
-  const all = ages ? aged(last.all, Date.now() - last.at) : last.all;
+  const all = ages ? aged(known, Date.now() - last.at) : known;
   return { all: all.length ? all : ALONE, answer };
 }
 
@@ -55,11 +62,10 @@ export function useFederation(from = '') {
  * How other datacenters were reached before, the last change last, as our gateway saw it.
  * @param {number} most changes
  * @param {string} [from] datacenter whose gateway is asked
- * @returns {import('../model/history.js').History}
+ * @returns {LinkHistory}
  */
 export function useHistory(most, from = '') {
   const { answer } = useFederation(from);
-  const path = `${LINKS}?changes=${most}${from && `&dc=${encodeURIComponent(from)}`}`;
-  const told = useRead(path, { version: String(answer?.id) });
+  const told = useRead(historyPath(most, from), { version: String(answer?.index) });
   return told?.data?.History ?? { Changes: [] };
 }

@@ -27,32 +27,6 @@ const UNWANTED = 20_000;
 /** Tells how each datacenter is reached; every page follows it. */
 export const LINKS = '/v1/internal/federation';
 
-/**
- * What a tab wants to be told of.
- * @typedef {object} Want
- * @property {string} path of the API
- * @property {string} token
- * @property {number} [every] milliseconds between reads, instead of waiting for a change
- * @property {number} [wait] seconds that a read waits at most, where an answer also has what is measured
- * @property {number} [grows] of a journal, whose answers to a wait have what is new alone: changes of it that are kept
- * @property {string} [version] where it is given, the path is read again when this is another, instead of waiting
- * @property {number} [have] ID of the answer that the tab has
- */
-
-/**
- * What the agent says, or said last.
- * @typedef {object} Answer
- * @property {number} id
- * @property {number} status 0: nothing; the agent does not answer
- * @property {any} [data] the last that was told
- * @property {number} [index] of what it tells
- * @property {string} [error] why it is not of now, or why there is none
- * @property {number} [asOf] when `data` was current, milliseconds by this browser's clock; missing: now
- * @property {boolean} [filtered] whether the token sees only a part
- * @property {string} [from] datacenter that answered, where it may be another than was asked
- * @property {number} skew milliseconds that the agent's clock is ahead of this browser's
- */
-
 /** @param {Want} want */
 export const keyOf = (want) => `${want.token}\n${want.path}`;
 
@@ -214,7 +188,7 @@ export class Hub {
     read.said = said;
     const date = Date.parse(headers.get('Date') ?? '');
     /** @type {Answer} */
-    const answer = { id: 0, status, filtered, from, index, skew: date ? date - now : 0 };
+    const answer = { id: 0, at: now, status, filtered, from, index, skew: date ? date - now : 0 };
     if (!response.ok) answer.error = text.trim() || `${status} ${response.statusText}`;
     else answer.data = headers.get('Content-Type')?.includes('json') ? JSON.parse(text) : text;
     const { grows } = read.want;
@@ -255,7 +229,7 @@ export class Hub {
     if (said === read.said) return;
     read.said = said;
     const last = read.answer;
-    this.#tell(key, read, { id: 0, status, error, data: last?.data, asOf: last?.asOf ?? (read.good || undefined), skew: last?.skew ?? 0 });
+    this.#tell(key, read, { id: 0, status, error, data: last?.data, at: last?.at, asOf: last?.asOf ?? (read.good || undefined), skew: last?.skew ?? 0 });
   }
 
   /** @param {string} key @param {Read} read @param {Answer} answer */

@@ -9,7 +9,7 @@ export const OWN = '/v1/acl/token/self';
 
 /**
  * The token whose rights count: the one of this tab, or the agent's default token.
- * @returns {{answer?: import('./hub.js').Answer, state: 'known' | 'unknown' | 'missing'}} `unknown`: expired or deleted
+ * @returns {{answer?: Answer, state: 'known' | 'unknown' | 'missing'}} `unknown`: expired or deleted
  */
 export function useOwnToken() {
   const answer = useRead(config.acls ? OWN : '', { every: 30_000 });

@@ -4,9 +4,6 @@ import { useEffect, useState } from '../ui.js';
 import { Hub, keyOf } from './hub.js';
 import { token } from './token.js';
 
-/** @typedef {import('./hub.js').Want} Want */
-/** @typedef {import('./hub.js').Answer} Answer */
-
 /** Answers that are kept for pages to which somebody goes back. */
 const KEPT = 200;
 /** Milliseconds between messages that say this tab is still there, and until a hidden one wants nothing. */
@@ -87,15 +84,6 @@ addEventListener('pagehide', () => hub.postMessage([]));
 addEventListener('pageshow', say);
 
 /**
- * @typedef {object} Follow
- * @property {string} path of the API
- * @property {number} [every]
- * @property {number} [wait]
- * @property {number} [grows]
- * @property {string} [version]
- */
-
-/**
  * Answers to reads of the API, in their order; missing ones are `undefined` until they come. The component is drawn again when one
  * changes.
  * @param {Follow[]} follows
@@ -130,3 +118,32 @@ export function useReads(follows) {
 export function useRead(path, how) {
   return useReads(path ? [{ path, ...how }] : [])[0];
 }
+
+let writes = '';
+/** @type {Set<(writes: string) => void>} */
+const writeReaders = new Set();
+
+/** Reports that this tab changed something that is polled, so that it is read again at once. */
+export function wrote() {
+  writes = String(Math.random());
+  writeReaders.forEach((reader) => reader(writes));
+}
+
+/** A `version` that changes with each call of `wrote`. */
+export function useWrites() {
+  const [, draw] = useState(writes);
+  useEffect(() => {
+    writeReaders.add(draw);
+    return () => writeReaders.delete(draw);
+  }, []);
+  return writes;
+}
+
+/** Changes of a journal that are remembered. */
+const CHANGES = 500;
+
+/** A datacenter's journal, which sends what changed and no list again. @param {string} kinds separated by commas; empty: nothing is read @param {string} [query] more of the request */
+export const useJournal = (kinds, query = '') => useRead(kinds && `/v1/changes?kind=${kinds}${query}`, { grows: CHANGES });
+
+/** What a journal has told; `undefined`: there is none, or not yet. @param {Answer | undefined} answer @returns {Journal | undefined} */
+export const toldBy = (answer) => (answer?.error === undefined ? answer?.data : undefined);

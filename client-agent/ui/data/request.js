@@ -30,7 +30,7 @@ export async function request(method, path, body, secret = token()) {
       cache: 'no-store',
     });
   } catch {
-    const unknown = method === 'GET' ? '' : ' Whether the change was made is not known: look before you repeat it.';
+    const unknown = method === 'GET' ? '' : ' The change may have been made, so check before you repeat it.';
     throw new Refusal(0, `The agent does not answer.${unknown}`);
   }
   const text = await response.text();

@@ -2,15 +2,14 @@
 
 import { changedSince, updated } from '../model/services.js';
 import { useEffect, useMemo, useState } from '../ui.js';
-import { toldBy, useJournal } from './journal.js';
-import { useRead, useReads } from './live.js';
+import { toldBy, useJournal, useRead, useReads } from './live.js';
 
 /** Milliseconds after which the whole list is read again in any case. */
 const WHOLE = 60_000;
 
 /**
  * @param {string} dc empty: nothing is read
- * @returns {{answer?: import('./hub.js').Answer, list: import('../model/services.js').Summary[]}}
+ * @returns {{answer?: Answer, list: Summary[]}}
  */
 export function useServices(dc) {
   const query = `dc=${encodeURIComponent(dc)}`;

@@ -2,26 +2,6 @@
 
 import { toneOf } from './health.js';
 
-/** @typedef {import('./health.js').Tone} Tone */
-
-/**
- * A change as the API gives it; which fields there are depends on its kind.
- * @typedef {object} Change
- * @property {number} Index
- * @property {'health' | 'registration' | 'key' | 'leader'} Kind
- * @property {string} [Time]
- * @property {string} [Node]
- * @property {string} [CheckID]
- * @property {string} [CheckName]
- * @property {string} [ServiceID]
- * @property {string} [ServiceName]
- * @property {string} [Was] empty: the check is new
- * @property {string} [Status] empty: the check was removed
- * @property {string} [Output]
- * @property {string} [Key]
- * @property {'added' | 'changed' | 'removed'} [Action]
- */
-
 /** @type {{[status: string]: Tone}} */
 const TONES = { passing: 'good', warning: 'warn', critical: 'bad' };
 
@@ -42,7 +22,7 @@ export function describe(change) {
     const was = change.Was ? `, was ${change.Was}` : '';
     return { ...said, output, tone: TONES[status] ?? 'none', text: `${status || 'check removed'}${was}` };
   }
-  if (kind === 'leader') return { ...said, tone: 'good', text: 'leads the servers' };
+  if (kind === 'leader') return { ...said, tone: 'good', text: 'became the leader' };
   const action = { added: 'registered', changed: 'registration changed', removed: 'deregistered' }[change.Action ?? 'changed'];
   return { ...said, tone: change.Action === 'removed' ? 'off' : 'none', text: action };
 }

@@ -1,31 +1,14 @@
 /** Datacenters and the links to them, from what the API says of both. Pure. */
 
-import { byName } from './filter.js';
+import { subject } from './drains.js';
+import { byName } from './order.js';
 import { span, trip } from './time.js';
 
-/** @typedef {import('./health.js').Tone} Tone */
+/** Up to so many datacenters, pages ask each of them; of more, only our own. */
+export const FEW = 8;
 
-/**
- * @typedef {object} Datacenter
- * @property {string} name
- * @property {boolean} local whether it is the one that was asked
- * @property {boolean} [other] whether that is another than our own
- * @property {boolean} reachable
- * @property {boolean} [hidden] whether the token may not see how it is, or no gateway tells
- * @property {boolean} left it left the federation
- * @property {number} since milliseconds in this state
- * @property {'quic' | 'tcp' | 'proxy' | 'relay' | ''} path transport of the way to it
- * @property {string} via datacenter that relays
- * @property {string} why this way
- * @property {number} rtt microseconds; 0: not known
- * @property {number} [worseFor] milliseconds since it fell back to a worse way
- * @property {string} fallback reason of that
- * @property {number} loss share of packets that were lost in the last minute
- * @property {string[]} neighbours datacenters that it has links to, or had when it was reached last
- * @property {{services: number, instances: number, passing: number, warning: number, critical: number, version: string}} [catalog]
- * @property {string} error
- * @property {any} raw as the API has it
- */
+/** Milliseconds for which round trips are remembered. */
+const TRIPS = 900_000;
 
 /** A way that it has been on for so long is the usual one. */
 const USUAL = 3_600_000;
@@ -34,11 +17,11 @@ const USUAL = 3_600_000;
 
 /**
  * What is remembered between answers.
- * @typedef {{neighbours: Map<string, string[]>, packets: Map<string, Samples>}} Memory
+ * @typedef {{neighbours: Map<string, string[]>, packets: Map<string, Samples>, trips: Map<string, Trip[]>}} Memory
  */
 
 /** @returns {Memory} */
-export const memory = () => ({ neighbours: new Map(), packets: new Map() });
+export const memory = () => ({ neighbours: new Map(), packets: new Map(), trips: new Map() });
 
 /**
  * @param {any[]} sites of `/v1/internal/federation`
@@ -64,6 +47,9 @@ function one(site, memory, now) {
   const way = (site.Candidates ?? []).find((/** @type {any} */ way) => way.Chosen);
   const catalog = site.Catalogue;
   const worse = chosen && chosen.Transport !== 'quic' && chosen.FallbackMs < USUAL;
+  const rtt = reachable ? site.RttUs : 0;
+  const trips = [...(memory.trips.get(name) ?? []).filter(({ at }) => now - at < TRIPS), { at: now, us: rtt }].slice(-200);
+  memory.trips.set(name, trips);
   return {
     name,
     local: site.Local,
@@ -74,7 +60,8 @@ function one(site, memory, now) {
     // A relay that is dialled when it is asked for is not chosen yet.
     via: way?.Via ?? /^relay via ([^,]+)/.exec(site.Path)?.[1] ?? '',
     why: way?.Reason ?? '',
-    rtt: reachable ? site.RttUs : 0,
+    rtt,
+    trips,
     worseFor: worse ? chosen.FallbackMs : undefined,
     fallback: worse ? chosen.FallbackReason : '',
     loss: chosen ? loss(`${name} ${chosen.Gateway} ${chosen.ID}`, chosen, memory, now) : 0,
@@ -94,6 +81,35 @@ function one(site, memory, now) {
 
 /** `relay` is told with the neighbour that relays. @param {string} path @returns {Datacenter['path']} */
 export const pathOf = (path) => /** @type {Datacenter['path']} */ (path.split(' ')[0]);
+
+/** Paths from the best to the worst. */
+const PATHS = ['quic', 'tcp', 'proxy', 'relay'];
+
+/**
+ * A gateway also reports a fallback for a link that never had QUIC. Such a link is not worse than usual.
+ * @param {Datacenter} dc
+ * @param {LinkHistory | undefined} history `undefined`: it has not arrived yet
+ * @returns {Datacenter}
+ */
+export function asUsual(dc, history) {
+  if (dc.worseFor === undefined) return dc;
+  const own = history?.Changes.filter((change) => change.Datacenter === dc.name);
+  const isBetter = (/** @type {string} */ path) => path && PATHS.indexOf(pathOf(path)) < PATHS.indexOf(dc.path);
+  const fell = own && (!own.length || own.some((change) => isBetter(change.WasPath) || isBetter(change.Path)));
+  return fell ? dc : { ...dc, worseFor: undefined, fallback: '' };
+}
+
+/**
+ * Adds the drains of each datacenter, and counts its instances in maintenance apart from the critical ones.
+ * @param {Datacenter[]} all @param {Drain[]} drains @param {Map<string, number>} maintenance instances by datacenter
+ * @returns {Datacenter[]}
+ */
+export function described(all, drains, maintenance) {
+  return all.map(({ catalog, ...dc }) => {
+    const off = Math.min(catalog?.critical ?? 0, maintenance.get(dc.name) ?? 0);
+    return { ...dc, drains: drains.filter((drain) => drain.dc === dc.name), catalog: catalog && { ...catalog, critical: catalog.critical - off, maintenance: off } };
+  });
+}
 
 /** Whether times are told that go on. @param {Datacenter[]} all */
 export const hasAges = (all) => all.some((dc) => !dc.reachable || dc.worseFor !== undefined);
@@ -125,13 +141,6 @@ export const failingIn = ({ catalog, reachable }) => FAILING.filter((status) => 
 /** Whether the token sees all that was asked for. @param {({status: number, filtered?: boolean} | undefined)[]} answers */
 export const seesAll = (answers) => !answers.some((answer) => answer?.filtered || answer?.status === 403);
 
-/**
- * Whether the page itself may admit and remove datacenters. Only a gateway can. With access control it takes the command line, which also
- * creates and deletes the ACL tokens of the datacenter.
- * @param {string | undefined} gateway that answers for the links @param {{node: string, acls: boolean}} agent of this page
- */
-export const admitsHere = (gateway, { node, acls }) => gateway === node && !acls;
-
 /** How its link is, apart from its services. @param {Datacenter} dc @returns {Tone} */
 export function linkTone(dc) {
   if (dc.local) return 'good';
@@ -140,14 +149,18 @@ export function linkTone(dc) {
   return dc.worseFor !== undefined || dc.loss >= 0.01 ? 'warn' : 'good';
 }
 
-/** The worst of its link and its services. @param {Datacenter} dc @returns {Tone} */
+/** Red only if it is unreachable. A drain goes before what fails there, since that is the time for repairs. @param {Datacenter} dc @returns {Tone} */
 export function tone(dc) {
   if (dc.hidden) return 'none';
   const link = linkTone(dc);
   if (link === 'bad' || link === 'none') return link;
-  if (dc.catalog?.critical) return 'bad';
-  return dc.catalog?.warning ? 'warn' : link;
+  if (dc.drains?.some((drain) => !drain.service)) return 'off';
+  if (dc.catalog?.critical || dc.catalog?.warning || link === 'warn') return 'warn';
+  return dc.drains?.length ? 'off' : 'good';
 }
+
+/** The word for a datacenter's `tone`. */
+export const STATES = { bad: 'unreachable', warn: 'degraded', off: 'drained', good: 'healthy', none: 'unknown' };
 
 /** How it is linked, in a few words. @param {Datacenter} dc */
 export function linkLine(dc) {
@@ -167,10 +180,16 @@ export function list(names) {
   return names.length > 1 ? `${names.slice(0, -1).join(', ')} and ${names.at(-1)}` : names[0];
 }
 
+/** @param {string} text */
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
 /** @param {number} n @param {string} thing */
 export const count = (n, thing) => `${n} ${thing}${n === 1 ? '' : 's'}`;
 
-/** @typedef {Pick<import('../data/hub.js').Answer, 'status' | 'error' | 'data'>} Report */
+/** @param {number} spare servers that can fail without a loss of the quorum */
+export const tolerance = (spare) => `tolerates ${spare > 0 ? count(spare, 'server failure') : 'no server failure'}`;
+
+/** @typedef {Pick<Answer, 'status' | 'error' | 'data'>} Report */
 
 /** Milliseconds for which the copy of the ACLs may lag before that counts as a failure. */
 const MAX_ACL_LAG = 10_000;
@@ -199,7 +218,7 @@ export function outages(links, servers, replication) {
 /**
  * All of it in one sentence: the worst first.
  * @param {Datacenter[]} all
- * @param {import('./health.js').Cause[]} causes
+ * @param {Cause[]} causes
  * @param {string[]} leaderless datacenters whose servers have no leader
  * @param {boolean} [whole] whether the token sees all of it
  * @param {string[]} [silent] datacenters that do not say what fails
@@ -212,27 +231,37 @@ export function sentence(all, causes, leaderless, whole = true, silent = [], fai
   const cut = all.filter((dc) => !dc.reachable && !dc.left).map((dc) => dc.name);
   if (cut.length) parts.push(`${list(cut)} ${cut.length > 1 ? 'are' : 'is'} unreachable`);
   if (leaderless.length) parts.push(`${list(leaderless)} ${leaderless.length > 1 ? 'have' : 'has'} no leader`);
-  parts.push(...failures.map((part, i) => (parts.length + i ? part : `${part[0].toUpperCase()}${part.slice(1)}`)));
-  const bad = causes.filter((cause) => cause.tone === 'bad');
-  const hit = all.map(({ name }) => name).filter((name) => bad.some((cause) => cause.dc === name));
-  if (hit.length) {
-    const services = new Set(bad.map((cause) => cause.service).filter(Boolean)).size;
-    const dead = bad.filter((cause) => !cause.service).length;
-    const said = [services && count(services, 'service'), dead && count(dead, 'node')].filter(Boolean).join(' and ');
-    parts.push(`${said} ${services + dead === 1 ? 'fails' : 'fail'} in ${hit.length > 3 ? `${hit.length} datacenters` : list(hit)}`);
-  }
+  parts.push(...failures.map((part, i) => (parts.length + i ? part : capital(part))));
+  const down = causes.filter((cause) => cause.down?.length);
+  const names = [...new Set(down.flatMap((cause) => cause.down ?? []))].sort(byName);
+  if (names.length) parts.push(`${names.length > 2 ? count(names.length, 'service') : list(names)} ${names.length > 1 ? 'are' : 'is'} down in ${where(down)}`);
+  parts.push(...affected(causes.filter((cause) => cause.tone === 'bad' && !cause.down?.length), 'fails', 'fail'));
   if (parts.length) return { tone: 'bad', text: `${parts.join(', ')}.` };
   const slow = all.filter((dc) => linkTone(dc) === 'warn').map((dc) => dc.name);
-  const warnings = causes.filter((cause) => cause.tone === 'warn').length;
   if (slow.length) parts.push(`the link to ${list(slow)} is worse than usual`);
-  if (warnings) parts.push(`${count(warnings, 'warning')}`);
-  if (silent.length) parts.push(`what fails in ${list(silent)} is not known`);
-  const [first = '', ...rest] = parts;
-  if (first) return { tone: 'warn', text: `${first[0].toUpperCase()}${first.slice(1)}${rest.map((part) => `, ${part}`).join('')}.` };
-  if (!whole) return { tone: 'none', text: 'Nothing that you may see fails.' };
+  parts.push(...affected(causes.filter((cause) => cause.tone === 'warn'), 'is degraded', 'are degraded'));
+  if (silent.length) parts.push(`the health of ${list(silent)} is not known`);
+  if (parts.length) return { tone: 'warn', text: `${capital(parts.join(', '))}.` };
+  if (!whole) return { tone: 'none', text: 'No failure is visible with your permissions.' };
+  const drained = all.flatMap((dc) => dc.drains ?? []).map(subject);
+  if (drained.length) return { tone: 'off', text: `Nothing is failing. ${list(drained)} ${drained.length > 1 ? 'are' : 'is'} drained as planned.` };
   // Without a gateway, nobody counts them.
   if (!all.some((dc) => dc.catalog)) return { tone: 'good', text: `All is well${all.length > 1 ? `: ${all.length} datacenters are linked` : ''}.` };
-  const services = all.reduce((sum, dc) => sum + (dc.catalog?.instances ?? 0), 0);
+  const passing = all.reduce((sum, dc) => sum + (dc.catalog?.passing ?? 0), 0);
   const linked = all.length > 1 ? `${all.length} datacenters are linked, ` : '';
-  return { tone: 'good', text: `All is well: ${linked}${count(services, 'instance')} of services ${services === 1 ? 'passes' : 'pass'}.` };
+  return { tone: 'good', text: `All is well: ${linked}${count(passing, 'instance')} ${passing === 1 ? 'is' : 'are'} healthy.` };
+}
+
+/** The datacenters of some causes. @param {Cause[]} causes */
+function where(causes) {
+  const names = [...new Set(causes.map((cause) => cause.dc))].sort(byName);
+  return names.length > 3 ? `${names.length} datacenters` : list(names);
+}
+
+/** The services and nodes of some causes as a part of a sentence, if there are any. @param {Cause[]} causes @param {string} one @param {string} many verbs */
+function affected(causes, one, many) {
+  const services = new Set(causes.map((cause) => cause.service).filter(Boolean)).size;
+  const nodes = new Set(causes.filter((cause) => !cause.service).map((cause) => `${cause.dc} ${cause.node}`)).size;
+  const said = [services && count(services, 'service'), nodes && count(nodes, 'node')].filter(Boolean).join(' and ');
+  return said ? [`${said} ${services + nodes === 1 ? one : many} in ${where(causes)}`] : [];
 }

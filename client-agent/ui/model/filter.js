@@ -14,8 +14,5 @@ export function matcher(search) {
   };
 }
 
-/** Names in the order that people expect: `web-2` before `web-10`. */
-export const byName = new Intl.Collator('en', { numeric: true }).compare;
-
-/** A text that `<` orders much like {@link byName}; for thousands of names, where that is slow. @param {string} name */
+/** A text that `<` orders much like `byName`; for thousands of names, where that is slow. @param {string} name */
 export const sortKey = (name) => name.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(20, '0'));

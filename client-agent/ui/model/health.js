@@ -1,23 +1,6 @@
 /** Health: from checks to what is wrong. Pure. */
 
-import { byName } from './filter.js';
-
-/** @typedef {'bad' | 'warn' | 'off' | 'good' | 'none'} Tone `off`: in maintenance; `none`: nothing is known */
-
-/**
- * A check as the API gives it.
- * @typedef {object} Check
- * @property {string} Node
- * @property {string} CheckID
- * @property {string} Name
- * @property {string} Status
- * @property {string} Notes
- * @property {string} Output
- * @property {string} ServiceID
- * @property {string} ServiceName
- * @property {string} [Type] how it is checked
- * @property {string} [StatusTime] when its status changed last
- */
+import { byName } from './order.js';
 
 const ORDER = /** @type {const} */ (['bad', 'warn', 'off', 'none', 'good']);
 /** The worse first. @param {Tone} a @param {Tone} b */
@@ -37,6 +20,57 @@ export function worst(checks) {
   return checks.map(toneOf).sort(byTone)[0] ?? 'good';
 }
 
+/** An instance in maintenance is out of service by plan, whatever its other checks say. @param {Check[]} checks @returns {Tone} */
+export const instanceTone = (checks) => (checks.some((check) => toneOf(check) === 'off') ? 'off' : worst(checks));
+
+/** A service in one datacenter is red only if an instance fails and no healthy one is left. @param {Tone[]} instances @returns {Tone} */
+export function serviceTone(instances) {
+  const tone = [...instances].sort(byTone)[0] ?? 'good';
+  return tone === 'bad' && instances.some((one) => one === 'good' || one === 'warn') ? 'warn' : tone;
+}
+
+/** The word for a `serviceTone`. */
+export const SERVICE_WORDS = { bad: 'down', warn: 'degraded', off: 'maintenance', good: 'passing', none: 'unknown' };
+
+/**
+ * What the critical checks of a datacenter take out of service.
+ * @param {Check[]} checks
+ * @returns {{nodes: Map<string, Check[]>, services: Map<string, Check[]>}} the checks of each node itself, and those of each service
+ */
+export function outOfService(checks) {
+  const critical = checks.filter((check) => check.Status === 'critical');
+  return { nodes: grouped(critical.filter((check) => !check.ServiceID), (check) => check.Node), services: grouped(critical.filter((check) => check.ServiceID), (check) => check.ServiceName) };
+}
+
+/** @param {Check[]} checks @param {(check: Check) => string} by */
+export function grouped(checks, by) {
+  /** @type {Map<string, Check[]>} */
+  const groups = new Map();
+  for (const check of checks) groups.get(by(check))?.push(check) ?? groups.set(by(check), [check]);
+  return groups;
+}
+
+/** @typedef {ReturnType<typeof outOfService>} Out */
+
+/** A service by its entries in the catalog. @param {{Node: string, ServiceID: string}[]} instances @param {string} name @param {Out} out */
+export function toneInCatalog(instances, name, out) {
+  const own = grouped(out.services.get(name) ?? [], (check) => `${check.Node} ${check.ServiceID}`);
+  return serviceTone(instances.map(({ Node, ServiceID }) => instanceTone([...(out.nodes.get(Node) ?? []), ...(own.get(`${Node} ${ServiceID}`) ?? [])])));
+}
+
+/**
+ * A critical check is an outage only if it leaves a service without a healthy instance. Where that cannot be found out, it stays red.
+ * @param {Cause} cause
+ * @param {string[] | undefined} services that it affects; `undefined`: not known
+ * @param {(service: string) => Tone} toneOfService `none`: not known
+ * @returns {Cause}
+ */
+export function judged(cause, services, toneOfService) {
+  if (cause.tone !== 'bad' || !services) return cause;
+  const down = [...new Set(services)].filter((name) => toneOfService(name) === 'bad');
+  return { ...cause, down, tone: down.length || services.some((name) => toneOfService(name) === 'none') ? 'bad' : 'warn' };
+}
+
 export const WORDS = { bad: 'critical', warn: 'warning', off: 'maintenance', good: 'passing', none: 'unknown' };
 
 /** When its status changed last, in milliseconds; `undefined`: not told. @param {Check} check */
@@ -44,21 +78,6 @@ export function changedAt({ StatusTime }) {
   const at = Date.parse(StatusTime ?? '');
   return Number.isNaN(at) ? undefined : at;
 }
-
-/**
- * One thing that is wrong, however many checks say so.
- * @typedef {object} Cause
- * @property {string} id
- * @property {Tone} tone
- * @property {string} dc
- * @property {string} [node] the one node that it is about
- * @property {string} [service]
- * @property {string} what
- * @property {number} instances that it concerns
- * @property {string} output of the first check
- * @property {number} [since]
- * @property {number} [asOf] when it was so, where its datacenter cannot be reached, in milliseconds by this browser's clock
- */
 
 /**
  * Groups failing checks by their cause: a node that does not answer is one line, whatever runs on it.
@@ -77,7 +96,7 @@ export function causes(dc, checks) {
     const id = `${dc} ${ofNode ? `node ${check.Node}` : `service ${check.ServiceName}`} ${kind}`;
     let group = groups.get(id);
     if (!group) {
-      const what = kind === 'dead' ? 'does not answer' : tone === 'off' ? 'in maintenance' : `check “${check.Name}” ${check.Status === 'warning' ? 'warns' : `is ${check.Status}`}`;
+      const what = kind === 'dead' ? 'does not answer' : tone === 'off' ? 'is in maintenance' : `check “${check.Name}” ${check.Status === 'warning' ? 'reports a warning' : `is ${check.Status}`}`;
       const cause = { id, dc, what, tone: kind === 'dead' ? /** @type {const} */ ('bad') : tone, instances: 0, output: '' };
       group = { cause, instances: new Set(), nodes: new Set() };
       groups.set(id, group);
@@ -104,16 +123,4 @@ export function causes(dc, checks) {
 /** The worse first, then what concerns more. @param {Cause} a @param {Cause} b */
 export function worse(a, b) {
   return byTone(a.tone, b.tone) || b.instances - a.instances || byName(a.dc, b.dc) || byName(a.id, b.id);
-}
-
-/**
- * How an instance of a service can be taken out of the catalog so that it stays out.
- *
- * An agent registers what it knows of again and again, so only it can do that for its own; the catalog can for nodes without one.
- * @param {{Node: string, Address: string}} node @param {Check[]} checks of the instance and its node @param {string} here node of our agent
- * @returns {'agent' | 'catalog' | 'elsewhere'}
- */
-export function remover(node, checks, here) {
-  if (node.Node === here) return 'agent';
-  return checks.some((check) => check.CheckID === 'serfHealth' && check.Status === 'passing') ? 'elsewhere' : 'catalog';
 }

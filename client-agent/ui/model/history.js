@@ -2,27 +2,9 @@
 
 import { span } from './time.js';
 
-/** @typedef {import('./health.js').Tone} Tone */
-
-/**
- * How a datacenter was reached until then, and how since then.
- * @typedef {object} LinkChange
- * @property {string} Time
- * @property {string} Datacenter
- * @property {'' | 'linked' | 'unreachable' | 'left'} Was empty: the gateway did not know it
- * @property {string} WasPath
- * @property {'linked' | 'unreachable' | 'left'} State
- * @property {string} Path
- * @property {string} Reason
- */
-
-/** The last change last; none is missing since then. @typedef {{Since?: string, Changes: LinkChange[]}} History */
-
-/** @typedef {{dc: string, tone: Tone, text: string, output: string, at: number}} Told */
-
 /**
  * What changed, for people, the last first. That a gateway which was started found the others is left out.
- * @param {History} history
+ * @param {LinkHistory} history
  * @returns {Told[]}
  */
 export function links({ Changes: changes }) {
@@ -38,10 +20,33 @@ export function links({ Changes: changes }) {
     if (!was) continue;
     const one = { dc, at, output: reason };
     if (state === 'unreachable') told.push({ ...one, tone: 'bad', text: 'became unreachable' });
-    else if (state === 'left') told.push({ ...one, tone: 'none', text: 'left' });
-    else if (was !== 'linked') told.push({ ...one, tone: 'good', output: '', text: `was linked again by ${path}${since === undefined || at - since < 1000 ? '' : ` after ${span(at - since)}`}` });
-    else if (path === 'quic') told.push({ ...one, tone: 'good', output: '', text: `went back from ${wasPath} to ${path}` });
-    else told.push({ ...one, tone: 'warn', text: `went from ${wasPath} to ${path}` });
+    else if (state === 'left') told.push({ ...one, tone: 'none', text: 'left the federation' });
+    else if (was !== 'linked') told.push({ ...one, tone: 'good', output: '', text: `reconnected over ${path}${since === undefined || at - since < 1000 ? '' : ` after ${span(at - since)}`}` });
+    else if (path === 'quic') told.push({ ...one, tone: 'good', output: '', text: `returned from ${wasPath} to ${path}` });
+    else told.push({ ...one, tone: 'warn', text: `switched from ${wasPath} to ${path}` });
   }
   return told.reverse();
+}
+
+/**
+ * How a datacenter was reached between two times, as consecutive periods.
+ * @param {Pick<Datacenter, 'name' | 'reachable' | 'left' | 'path'>} dc as it is now
+ * @param {LinkHistory} history
+ * @param {number} from
+ * @param {number} to
+ * @returns {{from: number, to: number, state: string}[]} `state`: a transport, `relay`, `unreachable`, `left` or `unknown`
+ */
+export function periods(dc, history, from, to) {
+  const stateOf = (/** @type {string} */ state, /** @type {string} */ path) => (state === 'linked' ? path.split(' ')[0] : state) || 'unknown';
+  const ends = [
+    { at: history.Since ? Date.parse(history.Since) : to, state: 'unknown' },
+    ...history.Changes.filter((change) => change.Datacenter === dc.name).map((change) => ({ at: Date.parse(change.Time), state: stateOf(change.Was, change.WasPath) })),
+    { at: to, state: stateOf(dc.left ? 'left' : dc.reachable ? 'linked' : 'unreachable', dc.path) },
+  ];
+  let start = from;
+  return ends.flatMap(({ at, state }) => {
+    const period = { from: start, to: Math.min(at, to), state };
+    start = Math.max(start, period.to);
+    return period.to > period.from ? [period] : [];
+  });
 }

@@ -2,11 +2,6 @@
 
 import { toneOf } from './health.js';
 
-/** @typedef {import('./changes.js').Change} Change */
-/** @typedef {import('./health.js').Check} Check */
-
-/** Changes up to an index may be missing; the last one comes last. @typedef {{CompleteAfter: number, Changes: Change[]}} Journal */
-
 /**
  * What is known of a journal once it has told more.
  * @param {Journal | undefined} before what was known; `undefined`: it was asked from its beginning

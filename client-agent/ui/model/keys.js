@@ -76,9 +76,6 @@ export function hex(value) {
   return lines.join('\n');
 }
 
-/** A key as the API has it. @typedef {{Key: string, Value: string | null, Flags: number, ModifyIndex: number}} Entry */
-/** Of a transaction. @typedef {{KV: {Verb: string, Key: string, Value?: string | null, Flags?: number, Index?: number}}} Operation */
-
 /** Operations that a transaction takes, and most bytes of it. */
 const MOST = 64;
 const BYTES = 500_000;
@@ -119,7 +116,7 @@ export function copying(from, there, name, next) {
     if (!other) return [{ KV: { Verb: 'cas', Key, Value, Flags, Index: 0 } }];
     // A source is nobody's copy: renaming deletes it.
     if (!own.has(Key) && (other.Value ?? '') === (Value ?? '') && other.Flags === Flags) return [];
-    throw new Error(`There is a key ${Key} already, which is no copy of ${source}. Nothing was changed.`);
+    throw new Error(`The key ${Key} already exists, and is not a copy of ${source}. Nothing was changed.`);
   });
   return { sources, writes };
 }
@@ -134,7 +131,7 @@ export function imported(text) {
   try {
     all = JSON.parse(text);
   } catch (error) {
-    throw new Error(`The file is no JSON: ${error instanceof Error ? error.message : error}`);
+    throw new Error(`The file is not valid JSON: ${error instanceof Error ? error.message : error}`);
   }
   if (!Array.isArray(all) || !all.length) throw new Error('The file has no list of keys.');
   return all.map((one, i) => {

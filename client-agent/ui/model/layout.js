@@ -5,9 +5,8 @@
  * rim they are spaced evenly from top to bottom, not by angle: then no two labels touch, however many there are.
  */
 
-import { byName } from './filter.js';
+import { byName } from './order.js';
 
-/** @typedef {{x: number, y: number, label: 'left' | 'right' | 'above' | 'below', room: number}} Place `room`: width for its label */
 /** @typedef {{name: string, neighbours: string[]}} Linked */
 
 /** Lines of text at the rim need so much height each, in pixels. */

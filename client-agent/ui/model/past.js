@@ -1,14 +1,12 @@
 /** Datacenters as they were at an earlier time. Pure. */
 
 import { pathOf } from './federation.js';
-
-/** @typedef {import('./federation.js').Datacenter} Datacenter */
-/** @typedef {import('./history.js').History} History */
+import { toneOf } from './health.js';
 
 /**
  * All datacenters as they were at a time. Those that nobody knew then are left out.
  * @param {Datacenter[]} all as they are now
- * @param {History} history
+ * @param {LinkHistory} history
  * @param {number} at
  * @param {(dc: string) => number | undefined} critical checks that failed then; `undefined`: not known
  * @returns {Datacenter[]}
@@ -18,7 +16,7 @@ export function before(all, history, at, critical) {
   return all.flatMap((dc) => {
     const failing = critical(dc.name);
     const catalog = failing === undefined ? undefined : { services: 0, instances: 0, passing: 0, warning: 0, critical: failing, version: '' };
-    const then = { ...dc, catalog, rtt: 0, loss: 0, worseFor: undefined, fallback: '' };
+    const then = { ...dc, catalog, rtt: 0, trips: [], loss: 0, worseFor: undefined, fallback: '' };
     if (dc.local) return [then];
     const own = history.Changes.filter((change) => change.Datacenter === dc.name);
     const next = own.find((change) => Date.parse(change.Time) > at);
@@ -38,15 +36,15 @@ export function before(all, history, at, critical) {
 }
 
 /**
- * How many checks were critical at a time: those of now, with all undone that the journal tells of since then.
+ * How many checks were critical at a time, apart from maintenance: those of now, with all undone that the journal tells of since then.
  * @param {{Node: string, CheckID: string}[]} now
- * @param {import('./changes.js').Change[]} journal changes of health, the last one last
+ * @param {Change[]} journal changes of health, the last one last
  * @param {boolean} whole whether it begins before that time
  * @param {number} at
  * @returns {number | undefined} `undefined`: the journal does not reach back so far
  */
 export function criticalAt(now, journal, whole, at) {
-  const time = (/** @type {import('./changes.js').Change} */ change) => Date.parse(change.Time ?? '');
+  const time = (/** @type {Change} */ change) => Date.parse(change.Time ?? '');
   if (!whole && !(time(journal[0] ?? {}) <= at)) return undefined;
   const failing = new Set(now.map(({ Node, CheckID }) => `${Node}\n${CheckID}`));
   for (const change of [...journal].reverse()) {
@@ -55,5 +53,5 @@ export function criticalAt(now, journal, whole, at) {
     if (change.Was === 'critical') failing.add(id);
     else failing.delete(id);
   }
-  return failing.size;
+  return [...failing].filter((id) => toneOf({ CheckID: id.split('\n')[1], Status: 'critical' }) === 'bad').length;
 }

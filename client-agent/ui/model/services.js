@@ -1,25 +1,14 @@
 /** Lists of services, kept current by what changed. Pure. */
 
+import { grouped, instanceTone, serviceTone } from './health.js';
 import { since } from './journal.js';
-
-/**
- * A service as `/v1/internal/ui/services` counts it.
- * @typedef {object} Summary
- * @property {string} Name
- * @property {string[] | null} Tags
- * @property {string[]} Nodes
- * @property {number} InstanceCount
- * @property {number} ChecksPassing
- * @property {number} ChecksWarning
- * @property {number} ChecksCritical
- */
 
 /** Services that are looked at one by one; where more changed, the whole list is read again. */
 const MOST = 40;
 
 /**
  * Services that changed since a list was made, each with the index of its last change.
- * @param {import('./journal.js').Journal} journal
+ * @param {Journal} journal
  * @param {number} index of the list
  * @returns {Map<string, number> | undefined} `undefined`: that cannot be said
  */
@@ -57,4 +46,25 @@ function summary(Name, instances) {
     Name, Tags: [...new Set(instances.flatMap(({ Service }) => Service.Tags ?? []))], Nodes: [...new Set(instances.map(({ Node }) => Node.Node))],
     InstanceCount: instances.length, ChecksPassing, ChecksWarning, ChecksCritical: checks.length - ChecksPassing - ChecksWarning,
   };
+}
+
+/**
+ * The state of a service in a list. A summary counts checks, so the critical checks of its datacenter tell how many instances are out.
+ * @param {Summary} summary
+ * @param {import('./health.js').Out} out
+ * @returns {{tone: Tone, off: number}} `off`: instances in maintenance
+ */
+export function standing({ Name, Nodes, InstanceCount, ChecksCritical, ChecksWarning }, out) {
+  if (!ChecksCritical) return { tone: ChecksWarning ? 'warn' : 'good', off: 0 };
+  const own = out.services.get(Name) ?? [];
+  const nodes = (Nodes ?? []).flatMap((node) => (out.nodes.has(node) ? [out.nodes.get(node) ?? []] : []));
+  const instances = [...grouped(own.filter((check) => !out.nodes.has(check.Node)), (check) => `${check.Node} ${check.ServiceID}`).values()];
+  const tones = [...nodes, ...instances].map(instanceTone);
+  // Other critical checks are those of further instances on these nodes, or are not known yet. Each may stand for an instance.
+  const others = ChecksCritical - own.length - nodes.flat().length;
+  const further = Math.max(0, Math.min(InstanceCount - tones.length, Math.floor(others / (nodes[0]?.length ?? 1))));
+  tones.push(...Array(further).fill(nodes.length ? tones[0] : 'bad'));
+  const off = tones.filter((tone) => tone === 'off').length;
+  if (tones.length < InstanceCount) tones.push(ChecksWarning ? 'warn' : 'good');
+  return { tone: serviceTone(tones), off };
 }

@@ -2,23 +2,31 @@
 
 import { config } from '../config.js';
 import { useFederation, useHistory } from '../data/federation.js';
+import { useImpact } from '../data/impact.js';
 import { useRead } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChanges } from '../parts/changes.js';
 import { Act, Confirm, Elsewhere, quoted } from '../parts/dialog.js';
-import { Copy, Counts, Link, Sign, useFirst } from '../parts/words.js';
+import { Drains } from '../parts/drains.js';
+import { HOUR, Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
+import { EndDrain, StartDrain } from '../parts/steer.js';
+import { Copy, Instances } from '../parts/values.js';
+import { Link, Sign, useFirst } from '../parts/words.js';
 import { go } from '../address.js';
-import { admitsHere, linkLine, linkTone, tone } from '../model/federation.js';
+import { capital, linkLine, linkTone, STATES, tolerance, tone } from '../model/federation.js';
 import { links } from '../model/history.js';
+import { admitsHere } from '../model/nodes.js';
 import { span, spanOf, trip } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
 
 /** @param {{dc: string}} props */
 export function Datacenter({ dc: name }) {
-  const { all, answer } = useFederation();
+  const { all: linked, answer } = useFederation();
+  const { all, drains } = useImpact(linked, { everywhere: true });
+  const [steering, steer] = useState(/** @type {Drain | 'start' | undefined} */ (undefined));
   const writes = useMayWrite('operator');
   const [removing, remove] = useState(false);
   const [removedHere, setRemovedHere] = useState(false);
@@ -26,53 +34,64 @@ export function Datacenter({ dc: name }) {
   const servers = useRead(`/v1/operator/autopilot/state${query}`, { every: 3000 });
   const exports = useRead(`/v1/internal/exports${query}`, { every: 30_000 });
   const copies = useRead(`/v1/internal/replication${query}`, { every: 5000 });
-  const changes = links(useHistory(1000)).filter((change) => change.dc === name);
+  const history = useHistory(1000);
+  const changes = links(history).filter((change) => change.dc === name);
   const dc = all.find((one) => one.name === name);
+  const end = (/** @type {Drain} */ drain) => writes && html`<button type="button" onClick=${() => steer(drain)}>End drain</button>`;
+  // A datacenter that was removed may still be drained.
+  const drained = html`<${Drains} ...${drains} drains=${drains.drains.filter((drain) => drain.dc === name)} button=${end} />
+    ${steering && html`<${steering === 'start' ? StartDrain : EndDrain} dc=${name} drain=${steering} all=${all} close=${() => steer(undefined)} />`}`;
   if (!dc) {
     return html`<h1 tabindex="-1">${name}</h1>
       ${removedHere
-        ? html`<p class="note warn" role="alert">Only this gateway, ${config.node}, refuses ${name} now: it lacks the authority’s key, so the others do not follow it.
+        ? html`<p class="note warn" role="alert">Only this gateway, ${config.node}, refuses ${name} now: it does not have the CA key, so the other gateways ignore the removal.
             Run this on a gateway that has <code>gateway.ca_key_file</code>: <${Copy} text=${`causeway federation remove ${quoted(name)}`} /></p>`
-        : html`<${Answers} of=${[answer]} what="datacenters" empty none=${`No datacenter ${name} is known here.`} />`}`;
+        : html`<${Answers} of=${[answer]} what="datacenters" empty none=${`This agent knows no datacenter named ${name}.`} />`}
+      ${drained}`;
   }
   const { raw } = dc;
   const told = dc.reachable || servers?.data;
   const gateway = answer?.data?.Gateway;
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone(dc)} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone(dc)} word=${STATES[tone(dc)]} /> ${name}</h1>
       <p class=${linkTone(dc)}>${linkLine(dc)}</p>
-      ${!dc.local && writes && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</header>
+      ${writes && all.length > 1 && html`<p class="acts"><button type="button" onClick=${() => steer('start')}>Drain</button>
+        ${!dc.local && html`<button type="button" class="danger" onClick=${() => remove(true)}>Remove</button>`}</p>`}</header>
     <nav class="tiles" aria-label=${`Lists of ${name}`}>
       <${Link} to=${to.services(name)}>${dc.catalog ? html`<b>${dc.catalog.services}</b> services` : 'Services'}<//>
-      ${dc.catalog && html`<${Link} to=${to.services(name)}><span class=${dc.reachable ? '' : 'past'}><${Counts} bad=${dc.catalog.critical} warn=${dc.catalog.warning} good=${dc.catalog.passing} /></span> instances<//>`}
+      ${dc.catalog && html`<${Link} to=${to.services(name)}>Instances: <span class=${dc.reachable ? '' : 'past'}><${Instances} catalog=${dc.catalog} /></span><//>`}
       <${Link} to=${to.nodes(name)}>Nodes<//>
-      <${Link} to=${to.keys(name)}>Keys<//>
+      <${Link} to=${to.keys(name)}>KV<//>
     </nav>
-    ${!dc.local && html`<${Ways} dc=${dc} gateway=${gateway} />`}
+    ${drained}
+    ${!dc.local && html`<${Ways} dc=${dc} gateway=${gateway} />
+      <h2>History</h2><dl class="pairs graphs"><dt>Round trip</dt><dd><${Trips} dc=${dc} /></dd>
+        ${Object.entries({ 'Last hour': HOUR, 'Last day': 24 * HOUR }).map(([text, length]) => html`<dt key=${text}>${text}</dt><dd><${Timeline} dc=${dc} history=${history} length=${length} skew=${answer?.skew} /></dd>`)}
+      </dl><${TimelineLegend} />`}
     <${LinkChanges} all=${changes.slice(0, 50)} first=${6} />
     <${Doctor} name=${name} />
     ${told && html`<section><h2>Servers</h2><${Answers} of=${[servers]} what="the servers"><${Servers} state=${servers?.data} dc=${name} /><//></section>`}
     <div class="halves">
       <section><h2>Gateways</h2>
-        ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> ${gateway.Addresses.length ? html`<code>${gateway.Addresses.join(', ')}</code>` : html`<span class="dim">only dials out</span>`}</li>`)}</ul>` : html`<p class="note">None is known.</p>`}
+        ${raw.Gateways?.length ? html`<ul class="plain">${raw.Gateways.map((/** @type {any} */ gateway) => html`<li key=${gateway.Name}><b>${gateway.Name}</b> ${gateway.Addresses.length ? html`<code>${gateway.Addresses.join(', ')}</code>` : html`<span class="dim">only dials out</span>`}</li>`)}</ul>` : html`<p class="note">No gateway is known.</p>`}
       </section>
       <section><h2>Linked with</h2>
         ${dc.neighbours.length ? html`<ul class="names">${dc.neighbours.map((other) => html`<li key=${other}><${Link} to=${to.datacenter(other)}>${other}<//></li>`)}</ul>` : html`<p class="note">No other datacenter.</p>`}
       </section>
-      ${told && html`<section><h2>${dc.local ? 'What others may ask' : `What ${config.datacenter} may ask`}</h2>
+      ${told && html`<section><h2>${dc.local ? 'Exports' : `Exports to ${config.datacenter}`}</h2>
         <${Answers} of=${[exports]} what="exports"><${Exports} exports=${exports?.data} /><//></section>
-      <section><h2>Copied keys</h2>
-        <${Answers} of=${[copies]} what="copied keys" empty=${!copies?.data?.length} none=${html`None: <code>kv_replication</code> of its servers names keys to copy from elsewhere.`}>
+      <section><h2>KV replication</h2>
+        <${Answers} of=${[copies]} what="the status of KV replication" empty=${!copies?.data?.length} none=${html`No prefix is replicated. To copy KV entries from another datacenter, set <code>kv_replication</code> on the servers.`}>
           <ul class="plain">${copies?.data?.map((/** @type {any} */ copy) => html`<li key=${`${copy.From} ${copy.Prefix}`}>
-            <code>${copy.Prefix || '*'}</code> of ${copy.From}: ${copy.State}${copy.LagMs ? `, ${span(copy.LagMs)} behind` : ''}${copy.Error && `: ${copy.Error}`}</li>`)}</ul>
+            <code>${copy.Prefix || '*'}</code> from ${copy.From}: ${copy.State}${copy.LagMs ? `, ${span(copy.LagMs)} behind` : ''}${copy.Error && `: ${copy.Error}`}</li>`)}</ul>
         <//></section>`}
     </div>
-    ${!told && html`<p class="note">Its servers, what they may be asked and the keys they copy are shown once it can be reached.</p>`}
-    ${removing && !admitsHere(gateway, config) && html`<${Elsewhere} title=${`Remove ${name}`} why=${config.acls ? 'The command also deletes the ACL tokens that were made for it.' : 'A gateway has to tell the others.'} on=${gateway || 'a gateway'} command=${`causeway federation remove ${quoted(name)}`} close=${() => remove(false)} />`}
+    ${!told && html`<p class="note">Servers, exports and KV replication are shown when ${name} is reachable again.</p>`}
+    ${removing && !admitsHere(gateway, config) && html`<${Elsewhere} title=${`Remove ${name}`} why=${config.acls ? 'The command also deletes the ACL tokens that were created for the datacenter.' : 'Only a gateway can remove a datacenter.'} on=${gateway || 'a gateway'} command=${`causeway federation remove ${quoted(name)}`} close=${() => remove(false)} />`}
     ${removing &&
     admitsHere(gateway, config) &&
-    html`<${Confirm} title=${`Remove ${name}`} button="Remove it" type=${name} close=${() => remove(false)}
-      text=${`No gateway of any datacenter will talk to ${name} any more. Its own catalog goes on there.`}
+    html`<${Confirm} title=${`Remove ${name}`} button="Remove datacenter" type=${name} close=${() => remove(false)}
+      text=${`All gateways of the federation will refuse links with ${name}. The datacenter keeps running on its own.`}
       act=${async () => {
         const { Everywhere: everywhere } = await request('PUT', `/v1/federation/remove/${encodeURIComponent(name)}`);
         if (everywhere) go(to.datacenters());
@@ -80,16 +99,16 @@ export function Datacenter({ dc: name }) {
       }} />`}`;
 }
 
-/** The links to it, and other ways that were considered. @param {{dc: import('../data/federation.js').Datacenter, gateway?: string}} props */
+/** The links to it, and other ways that were considered. @param {{dc: Datacenter, gateway?: string}} props */
 function Ways({ dc, gateway }) {
   const { Links: links = [], Candidates: ways = [] } = dc.raw;
   const [relays, more] = useFirst(ways.filter((/** @type {any} */ way) => way.Via), 4);
-  return html`<section><h2>Ways to it${gateway && html` <small>from gateway ${gateway}</small>`}</h2>
+  return html`<section><h2>Links${gateway && html` <small>from gateway ${gateway}</small>`}</h2>
     ${dc.error && html`<p class="note bad">${dc.error}</p>`}
-    ${!links.length && !ways.length && html`<p class="note">There is none now.</p>`}
+    ${!links.length && !ways.length && html`<p class="note">There is no link at the moment.</p>`}
     ${links.length > 0 &&
     html`<div class="scroll"><table class="facts wraps" aria-label="Links">
-      <thead><tr><th scope="col">Transport</th><th scope="col">State</th><th scope="col">Round trip</th><th scope="col">Loss</th><th scope="col">Why</th></tr></thead>
+      <thead><tr><th scope="col">Transport</th><th scope="col">State</th><th scope="col">Round trip</th><th scope="col">Loss</th><th scope="col">Reason</th></tr></thead>
       <tbody>${links.map((/** @type {any} */ link) => html`<tr key=${link.ID} class=${link.Chosen ? 'chosen' : ''}>
         <td><b>${link.Transport}</b>${link.Via && ` via ${link.Via}`}<br /><small>${link.Gateway} ${link.Remote}</small></td>
         <td>${link.Chosen ? 'in use' : link.State === 'up' ? 'standby' : link.State}<br /><small>for ${span(link.SinceMs)}</small></td>
@@ -98,7 +117,7 @@ function Ways({ dc, gateway }) {
         <td>${link.Standing}<br /><small>${link.Reason}${link.FallbackReason && `; fell back ${span(link.FallbackMs)} ago: ${link.FallbackReason}`}${link.LastError && `; ${link.LastError}`}</small></td>
       </tr>`)}</tbody></table></div>`}
     ${relays.length > 0 &&
-    html`<h3>By other datacenters</h3><ul class="plain">${relays
+    html`<h3>Relays</h3><ul class="plain">${relays
       .map((/** @type {any} */ way) => html`<li key=${way.Via}>${way.Chosen ? html`<b>via ${way.Via}</b>` : `via ${way.Via}`}${way.RttUs > 0 && `, ${trip(way.RttUs)}`}: ${way.Reason}</li>`)}</ul>${more}`}
   </section>`;
 }
@@ -111,12 +130,12 @@ function Doctor({ name }) {
   const wrong = findings?.filter((finding) => finding.Verdict === 'FAIL') ?? [];
   const report = wrong.map((finding) => `${finding.At}: ${finding.Check} ${finding.Subject}: ${finding.Found}. ${finding.Advice}`).join('\n');
   return html`<section><h2>Doctor</h2>
-    <p>Checks names, ports, certificates and clocks at each end, and says what to ask for where something is in the way.${' '}
+    <p>Doctor checks DNS names, ports, certificates and clocks at both ends of a link, and suggests a fix for each failure.${' '}
       <${Act} act=${async () => set(await request('GET', path))}>${findings ? 'Check again' : 'Check'}<//></p>
-    ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy for those who can mend it" /></p>` : findings.some((finding) => finding.Verdict === 'WARN') ? html`<p class="note warn">No check failed, but there are warnings.</p>` : html`<p class="note good">All is as links need it.</p>`)}
+    ${findings && (wrong.length ? html`<p class="note bad">${wrong.length} of ${findings.length} checks failed. <${Copy} text=${report} label="copy the report" /></p>` : findings.some((finding) => finding.Verdict === 'WARN') ? html`<p class="note warn">No check failed, but there are warnings.</p>` : html`<p class="note good">No check failed.</p>`)}
     ${findings && html`<ul class="causes">${findings.map(
       (finding, i) => html`<li key=${i}><${Sign} tone=${/** @type {any} */ (words)[finding.Verdict]} word=${finding.Verdict} />
-        <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${finding.Advice}</p>`}</div></li>`,
+        <div><p><b>${finding.Check}</b>${finding.Subject !== '-' && ` ${finding.Subject}`}: ${finding.Found} <span class="dim">· seen from ${finding.At}</span></p>${finding.Advice && html`<p class="advice">${capital(finding.Advice)}</p>`}</div></li>`,
     )}</ul>`}
   </section>`;
 }
@@ -124,11 +143,11 @@ function Doctor({ name }) {
 /** @param {{state: any, dc: string}} props */
 function Servers({ state, dc }) {
   const servers = Object.values(state?.Servers ?? {}).sort((a, b) => (a.Name < b.Name ? -1 : 1));
-  return html`<p>${state?.Leader ? '' : html`<b class="bad">There is no leader. </b>`}${state?.FailureTolerance > 0 ? `${state.FailureTolerance} of them may fail.` : 'None of them may fail.'}</p>
+  return html`<p>${state?.Leader ? '' : html`<b class="bad">There is no leader. </b>`}${dc} ${tolerance(state?.FailureTolerance)}.</p>
     <div class="scroll"><table class="facts wraps" aria-label="Servers">
       <thead><tr><th scope="col">Server</th><th scope="col">Role</th><th scope="col">Address</th><th scope="col">Last contact</th><th scope="col">Log index</th></tr></thead>
       <tbody>${servers.map((server) => html`<tr key=${server.ID}>
-        <td><${Sign} tone=${server.Healthy ? 'good' : 'bad'} word=${server.Healthy ? 'healthy' : 'not healthy'} /> <${Link} to=${to.node(dc, server.Name)}>${server.Name}<//></td>
+        <td class=${state.Leader && 'degraded'}><${Sign} tone=${server.Healthy ? 'good' : 'bad'} word=${server.Healthy ? 'healthy' : 'not healthy'} /> <${Link} to=${to.node(dc, server.Name)}>${server.Name}<//></td>
         <td>${server.Status}</td><td><code>${server.Address}</code></td><td class="wide">${server.Status === 'leader' ? '–' : `${spanOf(server.LastContact)} ago`}</td><td class="wide">${server.LastIndex}</td>
       </tr>`)}</tbody></table></div>`;
 }
@@ -136,14 +155,14 @@ function Servers({ state, dc }) {
 /** @param {{exports: any}} props */
 function Exports({ exports }) {
   if (!exports) return null;
-  if (exports.Open) return html`<p>Everything: nothing is configured in <code>exports</code>.</p>`;
+  if (exports.Open) return html`<p>Other datacenters may read and write all data: no <code>exports</code> block limits them.</p>`;
   return html`<ul class="plain">${exports.Rules.map((/** @type {any} */ rule) => {
     const parts = [
       rule.Services?.length && `services ${rule.Services.join(', ')}`,
-      rule.KV?.length && `keys ${rule.KV.join(', ')}`,
+      rule.KV?.length && `KV ${rule.KV.join(', ')}`,
       rule.Sessions && 'sessions',
       rule.Operations?.length && `operations ${rule.Operations.join(', ')}`,
-      rule.Rate > 0 && `${rule.Rate} calls a second`,
+      rule.Rate > 0 && `${rule.Rate} requests per second`,
     ];
     return html`<li key=${rule.To}><b>${rule.To}</b>: ${parts.filter(Boolean).join('; ') || 'nothing'}</li>`;
   })}</ul>`;

@@ -3,35 +3,38 @@
 import { useParameter } from '../address.js';
 import { config } from '../config.js';
 import { useFederation, useHistory } from '../data/federation.js';
+import { useImpact } from '../data/impact.js';
 import { useReads } from '../data/live.js';
 import { useMayWrite } from '../data/rights.js';
 import { request } from '../data/request.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Dialog, quoted } from '../parts/dialog.js';
+import { Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { FederationMap } from '../parts/map.js';
 import { Matrix } from '../parts/matrix.js';
 import { Table } from '../parts/table.js';
 import { LinkChanges } from '../parts/changes.js';
-import { Copy, Counts, Link, Sign } from '../parts/words.js';
-import { admitsHere, linkLine, linkTone, tone } from '../model/federation.js';
+import { Copy, Instances } from '../parts/values.js';
+import { Link, Sign } from '../parts/words.js';
+import { drainLine } from '../model/drains.js';
+import { FEW, linkLine, linkTone, STATES, tone } from '../model/federation.js';
 import { byTone } from '../model/health.js';
 import { links } from '../model/history.js';
+import { admitsHere } from '../model/nodes.js';
 import { before, criticalAt } from '../model/past.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useEffect, useRef, useState } from '../ui.js';
 
-/** @typedef {import('../model/federation.js').Datacenter} Datacenter */
-
-/** @type {import('../parts/table.js').Column<Datacenter>[]} */
+/** @type {Column<Datacenter>[]} */
 const COLUMNS = [
-  { name: '', class: 'state', cell: (dc) => html`<${Sign} tone=${tone(dc)} />` },
+  { name: '', class: 'state', cell: (dc) => html`<${Sign} tone=${tone(dc)} word=${STATES[tone(dc)]} />` },
   { name: 'Name', class: 'main', cell: (dc) => html`<${Link} to=${to.datacenter(dc.name)}>${dc.name}<//>`, sort: (dc) => dc.name },
   { name: 'Link', class: 'line', cell: (dc) => html`<span class=${linkTone(dc)}>${linkLine(dc)}</span>`, sort: (dc) => dc.rtt },
-  { name: 'Why', class: 'wide', cell: (dc) => html`<span class="dim" title=${dc.fallback || dc.error || dc.why}>${dc.fallback || dc.error || dc.why}</span>` },
+  { name: 'Details', class: 'wide', cell: (dc) => dc.drains?.length ? html`<span class="off">${drainLine(dc.drains, Date.now())}</span>` : html`<span class="dim" title=${dc.fallback || dc.error || dc.why}>${dc.fallback || dc.error || dc.why}</span>` },
   {
     name: 'Instances', class: 'counted', sort: (dc) => -(dc.catalog?.critical ?? 0),
-    cell: (dc) => dc.catalog && html`<${Link} to=${to.services(dc.name)} class=${dc.reachable ? '' : 'past'} title=${dc.reachable ? undefined : 'as it was told last'}><${Counts} bad=${dc.catalog.critical} warn=${dc.catalog.warning} good=${dc.catalog.passing} /><//>`,
+    cell: (dc) => !dc.catalog ? html`<span class="dim">unknown</span>` : html`<${Link} to=${to.services(dc.name)} class=${dc.reachable ? '' : 'past'} title=${dc.reachable ? undefined : 'as of the last contact'}><${Instances} catalog=${dc.catalog} /><//>`,
   },
 ];
 
@@ -46,8 +49,6 @@ const CHANGES = 1000;
 const LISTED = 50;
 /** Minutes that the slider goes back. The list of changes goes further. */
 const BACK = 60;
-/** Up to so many datacenters, each is asked how it reaches the others, and its failing checks are worked out as they were. */
-const FEW = 8;
 
 /**
  * All datacenters, or, where the address has a time, as they were then.
@@ -77,8 +78,17 @@ export function Datacenters() {
   const [time, setTime] = useParameter('at');
   const [from, setFrom] = useParameter('from');
   const at = Date.parse(time);
-  const { all, answer, history } = useThen(from === config.datacenter ? '' : from, at);
-  const own = useFederation().all;
+  const { all: seen, answer, history } = useThen(from === config.datacenter ? '' : from, at);
+  const own = useImpact(useFederation().all).all;
+  // Drains and maintenance have no history, and are the same from wherever they are seen.
+  const all = !Number.isNaN(at) ? seen : seen.map((dc) => {
+    const known = own.find(({ name }) => name === dc.name);
+    return { ...dc, drains: known?.drains, catalog: known?.catalog ?? dc.catalog };
+  });
+  const graphs = !Number.isNaN(at) ? [] : [
+    { name: 'Round trip', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Trips} dc=${dc} />` },
+    { name: 'Last hour', class: 'wide plot', cell: (/** @type {Datacenter} */ dc) => !dc.local && html`<${Timeline} dc=${dc} history=${history} skew=${answer?.skew} />` },
+  ];
   const admits = [useMayWrite('operator'), useMayWrite('acl')].every(Boolean);
   const [adding, add] = useState(false);
   const gateway = from ? '' : answer?.data?.Gateway;
@@ -97,19 +107,20 @@ export function Datacenters() {
         <input type="range" min=${-BACK} max="0" value=${-minutes} aria-valuetext=${minutes ? `${minutes} minutes ago` : 'now'} onInput=${(/** @type {any} */ event) => back(-event.target.value)} />
         <output>${minutes ? `${minutes} min ago` : 'now'}</output></label>`}
       ${admits && !from && html`<button type="button" onClick=${() => add(true)}>Add a datacenter</button>`}</header>
-    ${!Number.isNaN(at) && html`<p class="note warn">As it was at ${new Date(at).toLocaleString()}. <button type="button" onClick=${() => back(0)}>Show it as it is</button></p>`}
+    ${!Number.isNaN(at) && html`<p class="note warn">This is the state at ${new Date(at).toLocaleString()}. <button type="button" onClick=${() => back(0)}>Show the current state</button></p>`}
     ${from && answer && !answer.data
-      ? html`<p class="note" role="alert">${from} does not tell how it sees the others: ${answer.error}</p>`
+      ? html`<p class="note" role="alert">${from} did not report its links: ${answer.error}</p>`
       : html`${!answer?.data && answer?.error === NO_PATH
-      ? html`<p class="note">No gateway runs in ${config.datacenter}, so it has no links. An agent with a <code>gateway</code> block in its configuration is one.</p>`
-      : html`<${Answers} of=${[answer]} what="links of this datacenter">
+      ? html`<p class="note">No gateway runs in ${config.datacenter}, so it has no links. To run a gateway, add a <code>gateway</code> block to an agent’s configuration.</p>`
+      : html`<${Answers} of=${[answer]} what="the links of this datacenter">
       <${FederationMap} all=${all} height=${all.length > 1 ? height : 200} />
       <p class="legend" aria-hidden="true">
-        <span><i class="quic"></i>QUIC</span><span><i class="tcp"></i>TCP or a proxy</span><span><i class="theirs"></i>links of others</span><span><i class="cut"></i>unreachable</span>
+        <span><i class="quic"></i>QUIC</span><span><i class="tcp"></i>TCP or a proxy</span><span><i class="theirs"></i>links between other datacenters</span><span><i class="cut"></i>unreachable</span>
       </p>
     <//>`}
-    ${elsewhere.length > 0 && html`<p class="acts">Elsewhere: ${elsewhere.map(([name, url]) => html`<a key=${name} href=${url} target="_blank" rel="noreferrer">${name}</a>`)}</p>`}
-    <${Table} label="Datacenters" columns=${COLUMNS} rows=${rows} id=${(/** @type {Datacenter} */ dc) => dc.name} />
+    ${elsewhere.length > 0 && html`<p class="acts">See also: ${elsewhere.map(([name, url]) => html`<a key=${name} href=${url} target="_blank" rel="noreferrer">${name}</a>`)}</p>`}
+    <${Table} label="Datacenters" columns=${[...COLUMNS, ...graphs]} rows=${rows} id=${(/** @type {Datacenter} */ dc) => dc.name} />
+    ${all.length > 1 && graphs.length > 0 && html`<div class="wide"><${TimelineLegend} /></div>`}
     ${!from && Number.isNaN(at) && all.length > 2 && all.length <= FEW && html`<${Matrix} all=${all} />`}
     <${LinkChanges} all=${links(history).slice(0, LISTED)} first=${12} look=${(/** @type {number} */ at) => setTime(new Date(at).toISOString())} />`}
     ${adding && html`<${Join} gateway=${gateway || 'a gateway'} close=${() => add(false)} />`}`;
@@ -123,13 +134,13 @@ function Join({ gateway, close }) {
   useEffect(() => command.current?.querySelector('button')?.focus(), [made]);
   return html`<${Dialog} title="Add a datacenter" close=${close}>
     ${made
-      ? html`<p>On a machine of ${name}, within ${span(made.Expires * 1000 - Date.now())}:</p>
+      ? html`<p>Run this command on a machine in ${name} within ${span(made.Expires * 1000 - Date.now())}:</p>
           <p ref=${command}><${Copy} text=${`causeway federation join ${made.Token} -out fed`} /></p>
-          <p class="dim">The token is a secret and serves once.</p>`
+          <p class="dim">Keep the token secret. It can be used once.</p>`
       : html`<label>Name of the new datacenter<input value=${name} onInput=${(/** @type {any} */ event) => setName(event.target.value.trim())} /></label>
           ${admitsHere(gateway, config)
-            ? html`<footer><${Act} class="first" disabled=${!name} act=${async () => set(await request('PUT', '/v1/federation/token', { Datacenter: name }))}>Make a join token<//><button type="button" onClick=${close}>Cancel</button></footer>`
-            : html`<p>A gateway makes the token with which it joins. Run on <b>${gateway}</b>:</p>
+            ? html`<footer><${Act} class="first" disabled=${!name} act=${async () => set(await request('PUT', '/v1/federation/token', { Datacenter: name }))}>Create a join token<//><button type="button" onClick=${close}>Cancel</button></footer>`
+            : html`<p>Only a gateway can create the join token. Run this command on <b>${gateway}</b>:</p>
                 <p><${Copy} text=${`causeway federation token create -datacenter ${quoted(name || 'NAME')}`} /></p>`}`}
   <//>`;
 }

@@ -6,10 +6,11 @@ import { useRead } from '../data/live.js';
 import { Refusal, request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
-import { Act, Confirm, Dialog, quoted } from '../parts/dialog.js';
+import { Act, Confirm, Dialog, Field, quoted } from '../parts/dialog.js';
 import { Folder, isThere } from '../parts/folder.js';
 import { Search, useSearch, useSeen } from '../parts/table.js';
-import { Copy, Link, Since } from '../parts/words.js';
+import { Copy } from '../parts/values.js';
+import { Link, Since } from '../parts/words.js';
 import { diff } from '../model/diff.js';
 import { bytes, hex, isUnreachable, textOf, tree } from '../model/keys.js';
 import { escape, to } from '../route.js';
@@ -46,12 +47,12 @@ export function Keys({ dc, path = '', make }) {
       : html`<${Link} to=${to.keys(dc, key)} current=${key === path}>${name}<//>`}
   </li>`;
   return html`
-    <header class="head"><h1 tabindex="-1">Keys <small>of ${dc}</small></h1>
-      <${Search} label="Any part of a key" shown=${found.length} all=${keys.length} units=${['key', 'keys']} />
+    <header class="head"><h1 tabindex="-1">KV entries <small>in ${dc}</small></h1>
+      <${Search} label="Search keys" shown=${found.length} all=${keys.length} units=${['key', 'keys']} />
       ${writes && html`<${Link} to=${to.newKey(dc, folder)} class="button">New key<//>`}</header>
     <div class=${`split ${path || make ? 'chosen' : ''}`}>
       <nav aria-label="Keys">
-        <${Answers} of=${none ? [] : [answer]} what="keys" empty=${!keys.length} none=${html`There are no keys. “New key” makes one, and so does <code>causeway kv put</code>.`}>
+        <${Answers} of=${none ? [] : [answer]} what="keys" empty=${!keys.length} none=${html`There are no entries. Create one with “New key” or <code>causeway kv put</code>.`}>
           <ul class="tree" data-stay ref=${list} style=${{ paddingTop: `${from * ROW}px`, paddingBottom: `${Math.max(0, rows.length - end) * ROW}px` }}>${rows.slice(from, end).map(row)}</ul>
         <//>
       </nav>
@@ -75,7 +76,7 @@ function Value({ dc, name }) {
     set('');
     requestAnimationFrame(() => /** @type {HTMLElement | null | undefined} */ (panel.current?.querySelector('button.first'))?.focus());
   };
-  if (lost) return html`<section class="panel"><h2>${name}</h2><p class="note">Browsers take <code>.</code> and <code>..</code> in an address for folders. Read it with <${Copy} text=${`causeway kv get -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
+  if (lost) return html`<section class="panel"><h2>${name}</h2><p class="note">A browser cannot request a key whose path contains <code>.</code> or <code>..</code> as a part. Use <${Copy} text=${`causeway kv get -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
   const entry = answer?.status === 200 ? answer.data?.[0] : undefined;
   if (!entry) {
     return html`<section class="panel"><h2>${name}</h2>
@@ -89,7 +90,7 @@ function Value({ dc, name }) {
       ? html`<${Edit} path=${path} entry=${entry} text=${text} close=${edited} />`
       : html`
           <${Answers} of=${[answer]} what="this key">
-            ${text === undefined && html`<p class="note">It is no text. These are its first bytes.</p>`}
+            ${text === undefined && html`<p class="note">The value is binary. These are its first bytes.</p>`}
             <pre class="value" tabindex="0">${text ?? hex(value)}</pre>
           <//>
           <p class="acts">
@@ -101,7 +102,7 @@ function Value({ dc, name }) {
             ${entry.Flags > 0 && html`<dt>Flags</dt><dd>${entry.Flags}</dd>`}
             ${entry.Session && html`<dt>Locked by</dt><dd><${Holder} dc=${dc} session=${entry.Session} /></dd>`}</dl>`}
     ${state === 'delete' &&
-    html`<${Confirm} title="Delete a key" text=${html`<code>${name}</code> of ${dc} is deleted, if nobody changes it before.`} button="Delete" close=${() => set('')}
+    html`<${Confirm} title="Delete a key" text=${html`<code>${name}</code> will be deleted from ${dc}, unless somebody changes it first.`} button="Delete" close=${() => set('')}
       act=${async () => {
         await swapped(request('DELETE', `${path}&cas=${entry.ModifyIndex}`));
         go(to.keys(dc, name.slice(0, name.lastIndexOf('/') + 1)));
@@ -112,7 +113,7 @@ function Value({ dc, name }) {
 
 /** The API answers `false` where somebody else was there before. @param {Promise<any>} done */
 async function swapped(done) {
-  if ((await done) !== true) throw new Error('It was changed by somebody else meanwhile, so nothing was done. Look at it again.');
+  if ((await done) !== true) throw new Error('Somebody else changed the entry in the meantime, so nothing was written. Review it and try again.');
 }
 
 /** Who holds the lock. @param {{dc: string, session: string}} props */
@@ -141,17 +142,17 @@ function Edit({ path, entry, text, close }) {
     close();
   };
   return html`
-    ${others && html`<p class="note warn" role="alert">Somebody else changed it meanwhile. Below is what saving would change now.</p>`}
+    ${others && html`<p class="note warn" role="alert">Somebody else changed the value while you were editing. Saving would now make the changes below.</p>`}
     ${looking || others
       ? html`<pre ref=${change} class="value diff" tabindex="0" aria-label="Change">${lines.map((line, i) => html`<span key=${i} class=${line.kind}>${{ same: '  ', old: '- ', new: '+ ' }[line.kind]}${line.text}${'\n'}</span>`)}</pre>`
       : html`<textarea ref=${field} class="value" spellcheck=${false} aria-label="Value" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)}></textarea>`}
     <p class="acts">
       ${others
-        ? html`<button type="button" class="first" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), look(true))}>Mine is right</button>
-            <button type="button" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), setValue(text), look(false))}>Begin with theirs</button>`
+        ? html`<button type="button" class="first" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), look(true))}>Keep my version</button>
+            <button type="button" onClick=${() => (setBase({ text, index: entry.ModifyIndex }), setValue(text), look(false))}>Start from their version</button>`
         : looking
-          ? html`<${Act} class="first" act=${save}>Save<//> <button type="button" onClick=${() => look(false)}>Go on editing</button>`
-          : html`<button type="button" class="first" disabled=${value === base.text} onClick=${() => look(true)}>Look at the change</button>`}
+          ? html`<${Act} class="first" act=${save}>Save<//> <button type="button" onClick=${() => look(false)}>Continue editing</button>`
+          : html`<button type="button" class="first" disabled=${value === base.text} onClick=${() => look(true)}>Review the change</button>`}
       <button type="button" onClick=${close}>Cancel</button>
     </p>`;
 }
@@ -169,13 +170,13 @@ function Move({ dc, entry, close }) {
       if (!(refusal instanceof Refusal) || refusal.status !== 409) throw refusal;
       // Each error says which of the operations it is of.
       const [{ OpIndex: of, What: what }] = JSON.parse(refusal.message).Errors;
-      throw new Error(of === 0 && (await isThere(dc, name)) ? `There is a key ${name} already.` : `Nothing was changed: ${what}`);
+      throw new Error(of === 0 && (await isThere(dc, name)) ? `The key ${name} already exists.` : `Nothing was changed: ${what}`);
     }
     go(to.keys(dc, name));
   };
   return html`<${Dialog} title="Copy or rename" close=${close}>
-    <label>New name<input value=${name} onInput=${(/** @type {any} */ event) => set(event.target.value)} /></label>
-    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${entry.Key}</code>, too</label>
+    <${Field} label="New name" value=${name} set=${set} />
+    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${entry.Key}</code> as well</label>
     <footer><${Act} class="first" act=${act} disabled=${!name || name === entry.Key || name.endsWith('/')}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }
@@ -188,7 +189,7 @@ function New({ dc, folder }) {
   useEffect(() => field.current?.focus(), []);
   const act = async () => {
     const done = await request('PUT', `/v1/kv/${escape(name)}?dc=${encodeURIComponent(dc)}&cas=0`, value);
-    if (done !== true) throw new Error(`There is a key ${name} already.`);
+    if (done !== true) throw new Error(`The key ${name} already exists.`);
     go(to.keys(dc, name));
   };
   return html`<section class="panel"><h2>New key</h2>

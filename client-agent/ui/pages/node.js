@@ -8,11 +8,13 @@ import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
 import { Act, Confirm } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
-import { Copy, endpoint, Link, Sign, Tags, useFirst } from '../parts/words.js';
+import { Copy, endpoint, Tags } from '../parts/values.js';
+import { Link, Sign, useFirst } from '../parts/words.js';
 import { roundTrip } from '../model/coordinates.js';
 import { count } from '../model/federation.js';
-import { byName } from '../model/filter.js';
-import { byTone, NODE_MAINTENANCE, remover, worst } from '../model/health.js';
+import { byName } from '../model/order.js';
+import { byTone, instanceTone, NODE_MAINTENANCE } from '../model/health.js';
+import { nodeTone, remover } from '../model/nodes.js';
 import { trip } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
@@ -34,40 +36,40 @@ export function Node({ dc, name }) {
   const [removing, remove] = useState(false);
   if (!node) {
     const gone = answer?.status === 404;
-    return html`<h1 tabindex="-1">${name}</h1>${gone ? html`<p class="note">There is no node ${name} in ${dc}${config.acls && ', or this token may not see it'}.</p>` : html`<${Answers} of=${[answer]} what="this node" />`}`;
+    return html`<h1 tabindex="-1">${name}</h1>${gone ? html`<p class="note">There is no node ${name} in ${dc}${config.acls && ', or the token lacks permission to read it'}.</p>` : html`<${Answers} of=${[answer]} what="this node" />`}`;
   }
-  /** @type {import('../model/health.js').Check[]} */
+  /** @type {Check[]} */
   const checks = node.Checks ?? [];
   const bears = (/** @type {any} */ service) => checks.filter((check) => !check.ServiceID || check.ServiceID === service.ID);
   const services = (node.Services ?? [])
-    .map((/** @type {any} */ service) => ({ ...service, tone: worst(bears(service)) }))
+    .map((/** @type {any} */ service) => ({ ...service, tone: instanceTone(bears(service)) }))
     .sort((/** @type {any} */ a, /** @type {any} */ b) => byTone(a.tone, b.tone) || byName(a.ID, b.ID));
   const here = dc === config.datacenter && name === config.node;
   const off = checks.some((check) => check.CheckID === NODE_MAINTENANCE);
   const meta = Object.entries({ ID: node.ID, ...node.TaggedAddresses, ...node.Meta }).filter(([, value]) => value);
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${worst(checks)} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${nodeTone(checks)} /> ${name}</h1>
       <p><${Copy} text=${node.Address} /></p>
       ${writes && here && html`<${Act} act=${() => request('PUT', `/v1/agent/maintenance?enable=${!off}&reason=${off ? '' : 'by%20the%20web%20interface'}`)}>${off ? 'End maintenance' : 'Maintenance'}<//>`}
       ${writes && remover({ Node: name, Address: '' }, checks, '') === 'catalog' && html`<button type="button" class="danger" onClick=${() => remove(true)}>Deregister</button>`}
     </header>
     <${Answers} of=${[answer]} what="this node">
-      <div class="halves">
+      <div class="halves ${nodeTone(checks) === 'bad' ? '' : 'degraded'}">
         <section><h2>Services</h2>
           <${Services} dc=${dc} address=${node.Address} all=${services} />
-          ${!services.length && html`<p class="note">None is registered.</p>`}
+          ${!services.length && html`<p class="note">No service is registered.</p>`}
         </section>
-        <section><h2>Checks</h2><${Checks} all=${checks} mixed dc=${dc} may=${(/** @type {any} */ check) => writes && !check.ServiceID} skew=${answer?.skew} />${!checks.length && html`<p class="note">There is none.</p>`}</section>
-        <section><h2>Sessions</h2><${Answers} of=${[sessions]} what="sessions" empty=${!sessions?.data?.length} none="None: nobody holds a lock from here.">
-          <ul class="plain">${sessions?.data?.map((/** @type {any} */ session) => html`<li key=${session.ID}><b>${session.Name || 'without a name'}</b> <code>${session.ID}</code> ${session.TTL && `TTL ${session.TTL}, `}${session.Behavior} keys at its end</li>`)}</ul>
+        <section><h2>Checks</h2><${Checks} all=${checks} mixed dc=${dc} may=${(/** @type {any} */ check) => writes && !check.ServiceID} skew=${answer?.skew} />${!checks.length && html`<p class="note">No check is registered.</p>`}</section>
+        <section><h2>Sessions</h2><${Answers} of=${[sessions]} what="sessions" empty=${!sessions?.data?.length} none="The node has no sessions.">
+          <ul class="plain">${sessions?.data?.map((/** @type {any} */ session) => html`<li key=${session.ID}><b>${session.Name || 'unnamed'}</b> <code>${session.ID}</code> ${session.TTL && `TTL ${session.TTL}, `}${session.Behavior}s its locked entries when it ends</li>`)}</ul>
         <//></section>
         <section><h2>Round trips</h2><${Answers} of=${[coordinates]} what="network coordinates"><${RoundTrips} dc=${dc} name=${name} all=${coordinates?.data ?? []} /><//></section>
-        <section><h2>Metadata</h2><dl class="pairs">${meta.map(([key, value]) => html`<dt key=${key}>${key}</dt><dd><code>${value}</code></dd>`)}</dl>${!meta.length && html`<p class="note">There is none.</p>`}</section>
+        <section><h2>Metadata</h2><dl class="pairs">${meta.map(([key, value]) => html`<dt key=${key}>${key}</dt><dd><code>${value}</code></dd>`)}</dl>${!meta.length && html`<p class="note">The node has no metadata.</p>`}</section>
       </div>
     <//>
     ${removing &&
     html`<${Confirm} title=${`Deregister ${name}`} button="Deregister" type=${services.length ? name : undefined} close=${() => remove(false)}
-      text=${`No agent answers there: the node is taken out of the catalog of ${dc}, with ${count(services.length, 'service')}.`}
+      text=${`No agent is running on the node. It will be removed from the catalog of ${dc}, with ${count(services.length, 'service')}.`}
       act=${async () => {
         await request('PUT', `/v1/catalog/deregister?dc=${encodeURIComponent(dc)}`, { Node: name });
         go(to.nodes(dc));
@@ -87,7 +89,7 @@ function Services({ dc, address, all }) {
 /** @param {{dc: string, name: string, all: any[]}} props */
 function RoundTrips({ dc, name, all }) {
   const own = all.find((one) => one.Node === name);
-  if (!own) return html`<p class="note">They are estimated some minutes after the start of its agent.</p>`;
+  if (!own) return html`<p class="note">Round trips are estimated a few minutes after the node’s agent starts.</p>`;
   const others = all
     .filter((one) => one.Node !== name && one.Segment === own.Segment)
     .map((one) => ({ name: one.Node, us: roundTrip(own.Coord, one.Coord) }))

@@ -3,9 +3,11 @@
 import { useReads } from '../data/live.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
-import { Link, Sign, Since, Tags } from '../parts/words.js';
-import { byName } from '../model/filter.js';
-import { byTone, changedAt, worst } from '../model/health.js';
+import { Tags } from '../parts/values.js';
+import { Link, Sign, Since } from '../parts/words.js';
+import { byName } from '../model/order.js';
+import { byTone, changedAt, toneOf } from '../model/health.js';
+import { nodeTone } from '../model/nodes.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
 
@@ -31,10 +33,10 @@ export function Nodes({ dc }) {
     { name: 'Meta', class: 'wide', cell: (/** @type {Row} */ row) => html`<${Tags} all=${row.meta} />` },
   ];
   return html`
-    <header class="head"><h1 tabindex="-1">Nodes <small>of ${dc}</small></h1><${Search} label="Name, address or metadata" shown=${found.length} all=${rows.length} units=${['node', 'nodes']} /></header>
+    <header class="head"><h1 tabindex="-1">Nodes <small>in ${dc}</small></h1><${Search} label="Name, address or metadata" shown=${found.length} all=${rows.length} units=${['node', 'nodes']} /></header>
     <${Answers} of=${answers} what="nodes" empty=${!rows.length}>
       <${Table} label="Nodes" columns=${columns} rows=${found} id=${(/** @type {Row} */ row) => row.name} />
-      ${!found.length && html`<p class="note">No node is like that.</p>`}
+      ${!found.length && html`<p class="note">No node matches.</p>`}
     <//>`;
 }
 
@@ -43,26 +45,26 @@ export function Nodes({ dc }) {
  * @property {string} name
  * @property {string} address
  * @property {string[]} meta
- * @property {import('../model/health.js').Tone} tone
- * @property {import('../model/health.js').Check[]} failing
+ * @property {Tone} tone
+ * @property {Check[]} failing
  * @property {string} said
  * @property {number} [since]
  * @property {string} text that is searched
  */
 
-/** @param {any[]} nodes @param {import('../model/health.js').Check[]} checks @returns {Row[]} the worst first */
+/** @param {any[]} nodes @param {Check[]} checks @returns {Row[]} the worst first */
 function together(nodes, checks) {
-  /** @type {Map<string, import('../model/health.js').Check[]>} */
+  /** @type {Map<string, Check[]>} */
   const failing = new Map();
   for (const check of checks) failing.set(check.Node, [...(failing.get(check.Node) ?? []), check]);
   const rows = nodes.map((node) => {
     const own = failing.get(node.Node) ?? [];
     const meta = Object.entries(node.Meta ?? {}).filter(([, value]) => value).map(([key, value]) => `${key}=${value}`);
     const dead = own.find((check) => check.CheckID === 'serfHealth');
-    const said = dead ? 'does not answer' : own.length > 1 ? `${own.length} checks fail` : own.length ? `${own[0].ServiceName || own[0].Name}: ${own[0].Status}` : 'passing';
+    const said = dead ? 'does not answer' : own.length > 1 ? `${own.length} checks are not passing` : own.length ? `${own[0].ServiceName || own[0].Name}: ${toneOf(own[0]) === 'off' ? 'maintenance' : own[0].Status}` : 'passing';
     const times = (dead ? [dead] : own).map(changedAt).filter((at) => at !== undefined);
     return {
-      name: node.Node, address: node.Address, meta, tone: worst(own), failing: own, said,
+      name: node.Node, address: node.Address, meta, tone: nodeTone(own), failing: own, said,
       since: times.length ? Math.min(...times) : undefined, text: `${node.Node} ${node.Address} ${meta.join(' ')}`,
     };
   });

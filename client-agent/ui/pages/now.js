@@ -1,35 +1,33 @@
 /** What is broken, anywhere, and since when. */
 
 import { config } from '../config.js';
-import { useFailing } from '../data/failing.js';
-import { useFederation } from '../data/federation.js';
-import { toldBy, useJournal } from '../data/journal.js';
-import { useRead, useReads } from '../data/live.js';
+import { RECENT, useFederation, useHistory } from '../data/federation.js';
+import { toldBy, useJournal, useRead, useReads } from '../data/live.js';
+import { useImpact } from '../data/impact.js';
 import { useGuest } from '../data/identity.js';
 import { Answers } from '../parts/answers.js';
 import { LinkChange } from '../parts/changes.js';
+import { Drains } from '../parts/drains.js';
+import { Timeline, TimelineLegend, Trips } from '../parts/graphs.js';
 import { FederationMap } from '../parts/map.js';
+import { Risks } from '../parts/risks.js';
 import { Link, Sign, Since, useFirst } from '../parts/words.js';
 import { latest } from '../model/changes.js';
-import { count, hasFailed, linkLine, linkTone, outages, seesAll, sentence } from '../model/federation.js';
+import { count, FEW, hasFailed, linkLine, linkTone, list, outages, seesAll, sentence, tolerance } from '../model/federation.js';
 import { links as linkChanges } from '../model/history.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
-
-/** @typedef {import('../model/health.js').Cause} Cause */
 
 /** Causes that are listed at first, so that what is below them is seen, and when all are wanted. */
 const LISTED = 12;
 const MOST = 500;
 /** The same of links, and of datacenters that say nothing. */
 const LINKS = 4;
-/** Up to so many datacenters, the servers of each are asked how they are; of more, only our own. */
-const FEW = 8;
 
 export function Now() {
-  const { all, answer } = useFederation();
-  const failing = useFailing(all);
+  const { all: linked, answer } = useFederation();
+  const { all, drains, failing } = useImpact(linked, { outages: true });
   const asked = all.length <= FEW ? all.filter((dc) => dc.reachable) : all.slice(0, 1);
   const states = useReads(
     asked.map((dc) => ({ path: `/v1/operator/autopilot/state?dc=${encodeURIComponent(dc.name)}`, every: dc.local ? 3000 : 15_000 })),
@@ -44,7 +42,7 @@ export function Now() {
   const [links, moreLinks] = useFirst(['bad', 'warn'].flatMap((tone) => all.filter((dc) => linkTone(dc) === tone)), LINKS);
   const [silent, moreSilent] = useFirst(failing.silent, LINKS);
   return html`
-    <h1 class="sentence" tabindex="-1" role="status">${answer && failing.known ? html`<${Sign} tone=${tone} /><span>${text}</span>` : 'Looking …'}</h1>
+    <h1 class="sentence" tabindex="-1" role="status">${answer && failing.known ? html`<${Sign} tone=${tone} /><span>${text}</span>` : 'Loading …'}</h1>
     <div class="halves">
       <section>
         ${links.length > 0 &&
@@ -54,54 +52,68 @@ export function Now() {
               <div><p><${Link} to=${to.datacenter(dc.name)} class="name">${dc.name}<//> ${linkLine(dc)}</p>
               ${(dc.fallback || dc.error) && html`<p class="output">${dc.fallback || dc.error}</p>`}</div></li>`,
           )}</ul>${moreLinks}`}
-        <h2 id="failing">Failing</h2>
-        <${Answers} of=${failing.own} what="checks" selected empty=${!failing.causes.length && !failing.silent.length} none=${partly ? 'No failing check that you may see.' : 'No check fails.'}>
+        <${Drains} ...${drains} />
+        <h2 id="failing">Health checks</h2>
+        <${Answers} of=${failing.own} what="checks" selected empty=${!failing.causes.length && !failing.silent.length} none=${partly ? 'No failing check is visible with your permissions.' : 'All checks are passing.'}>
           <ul class="causes">${silent.map((dc) => html`<${Silent} key=${dc.name} dc=${dc} />`)}${moreSilent && html`<li>${moreSilent}</li>`}
             ${causes.slice(0, MOST).map((cause) => html`<${One} key=${cause.id} cause=${cause} skew=${answer?.skew} />`)}</ul>
           ${moreCauses}
-          ${causes.length > MOST && html`<p class="note">${causes.length - MOST} more: <${Link} to=${to.services('any', 'critical')}>all services that fail<//></p>`}
+          ${causes.length > MOST && html`<p class="note">${causes.length - MOST} more: <${Link} to=${to.services('any', 'critical')}>all critical services<//></p>`}
         <//>
-        <${Away} version=${failing.version} />
+        <${Away} version=${failing.version} drains=${all[0].drains?.filter((drain) => drain.by.includes(all[0].name))} />
+        ${all.length > 1 && html`<${Risks} all=${all} />`}
         <${Lately} dc=${all[0].name} />
       </section>
       <section>
         ${all.length > 1 && html`<h2>Datacenters</h2><${FederationMap} all=${all} height=${all.length > 2 ? 330 : 170} />`}
+        ${all.length > 1 && all.length <= FEW && html`<${Graphs} all=${all} skew=${answer?.skew} />`}
         <h2>Servers</h2>
         <ul class="causes">${asked.map((dc, i) => html`<${Servers} key=${dc.name} dc=${dc.name} answer=${states[i]} />`)}</ul>
       </section>
     </div>`;
 }
 
-/** Services that another datacenter answers for now. @param {{version: string}} props */
-function Away({ version }) {
+/** The link to each other datacenter. @param {{all: Datacenter[], skew?: number}} props */
+function Graphs({ all, skew }) {
+  const history = useHistory(RECENT);
+  return html`<table class="facts graphs" aria-label="Recent links">
+    <thead><tr><th scope="col" class="short">Link to</th><th scope="col">Round trip</th><th scope="col">Last hour</th></tr></thead>
+    <tbody>${all.slice(1).map((dc) => html`<tr key=${dc.name}><td><${Link} to=${to.datacenter(dc.name)} class="name">${dc.name}<//></td>
+      <td><${Trips} dc=${dc} /></td><td><${Timeline} dc=${dc} history=${history} skew=${skew} /></td></tr>`)}</tbody></table><${TimelineLegend} />`;
+}
+
+/** Services that another datacenter answers for now. @param {{version: string, drains?: Drain[]}} props `drains`: of our own datacenter */
+function Away({ version, drains = [] }) {
+  const isPlanned = (/** @type {string} */ name) => drains.some(({ service }) => !service || service === name.toLowerCase());
   /** @type {{Service: string, Datacenter: string}[]} */
   const away = useRead('/v1/internal/elsewhere', { version, every: 5000 })?.data ?? [];
   if (!away.length) return null;
-  return html`<h2>Answered from elsewhere</h2>
+  return html`<h2>Answered by another datacenter</h2>
     <ul class="causes">${away.slice(0, MOST).map(
-      ({ Service: name, Datacenter: dc }) => html`<li key=${name}><${Sign} tone="warn" word="failed over" />
+      ({ Service: name, Datacenter: dc }) => html`<li key=${name}><${Sign} tone=${isPlanned(name) ? 'off' : 'warn'} word=${isPlanned(name) ? 'drained' : 'failed over'} />
         <p><${Link} to=${to.service(config.datacenter, name)} class="name">${name}<//> is answered by <${Link} to=${to.datacenter(dc)}>${dc}<//></p></li>`,
     )}</ul>`;
 }
 
-/** A datacenter that does not say what fails there: all that is known is how many. @param {{dc: import('../data/federation.js').Datacenter}} props */
+/** A datacenter that does not say what fails there: all that is known is how many. @param {{dc: Datacenter}} props */
 function Silent({ dc: { name, catalog } }) {
   const failing = catalog && catalog.critical + catalog.warning;
-  return html`<li><${Sign} tone="none" /><p><${Link} to=${to.datacenter(name)} class="name">${name}<//> does not say what fails there${failing ? `; ${count(failing, 'instance')} did when it was reached last` : ''}</p></li>`;
+  return html`<li><${Sign} tone="none" /><p><${Link} to=${to.datacenter(name)} class="name">${name}<//> does not report its checks${failing ? `; ${count(failing, 'instance')} failed at the last contact` : ''}</p></li>`;
 }
 
 /** @param {{cause: Cause, skew?: number}} props */
 function One({ cause, skew }) {
-  const { tone, dc, node, service, what, instances, output, since, asOf } = cause;
+  const { tone, dc, node, service, what, instances, output, since, asOf, down } = cause;
   const place = [html`<${Link} to=${to.datacenter(dc)}>${dc}<//>`];
   if (service && node) place.push(html`<${Link} to=${to.node(dc, node)}>${node}<//>`);
   if (instances > 1 || (instances && !service)) place.push(count(instances, 'instance'));
   // Of a datacenter that is cut off, nobody knows whether it went on.
   if (since !== undefined) place.push(asOf === undefined ? html`for <${Since} at=${since} skew=${skew} />` : `for ${span(Math.max(0, asOf + (skew ?? 0) - since))}`);
-  if (asOf !== undefined) place.push(html`as it was <${Since} at=${asOf} /> ago`);
-  return html`<li><${Sign} tone=${tone} />
+  if (asOf !== undefined) place.push(html`as of <${Since} at=${asOf} /> ago`);
+  return html`<li><${Sign} tone=${tone} word=${{ bad: 'outage', warn: 'degraded' }[String(tone)]} />
     <div>
       <p>${service ? html`<${Link} to=${to.service(dc, service)} class="name">${service}<//>` : html`node <${Link} to=${to.node(dc, node ?? '')} class="name">${node}<//>`} ${what}</p>
+      ${down && down.length > 0 && html`<p class="bad">${list(down)} ${down.length > 1 ? 'have' : 'has'} no healthy instance in ${dc}</p>`}
       <p class="dim">${place.map((part, i) => html`${i > 0 && ' · '}${part}`)}</p>
       ${output && html`<p class="output" title=${output}>${output}</p>`}
     </div></li>`;
@@ -120,25 +132,24 @@ function Lately({ dc }) {
   const links = linkChanges({ Changes: /** @type {any[]} */ (toldBy(useJournal('link'))?.Changes ?? []) }).map((link) => ({ link, at: link.at }));
   const all = [...told, ...links].sort((a, b) => (b.at ?? 0) - (a.at ?? 0)).slice(0, LAST);
   if (!all.length) return null;
-  return html`<h2>Last changes in ${dc}</h2>
+  return html`<h2>Recent changes in ${dc}</h2>
     <ul class="causes">${all.map((one, i) => {
       if ('link' in one) return html`<${LinkChange} key=${`${one.link.dc} ${one.at}`} change=${one.link} />`;
       const { change, tone, node, service, text, output, at, times } = one;
       const place = html`<${Link} to=${to.node(dc, node)} class=${service ? '' : 'name'}>${node}<//>`;
-      return html`<li key=${`${change.Index} ${i}`}><${Sign} tone=${tone} word=${change.Status || change.Kind} event=${change.Kind !== 'health'} />
+      return html`<li key=${`${change.Index} ${i}`} class="degraded"><${Sign} tone=${tone} word=${change.Status || change.Kind} event=${change.Kind !== 'health'} />
         <div><p>${service ? html`<${Link} to=${to.service(dc, service)} class="name">${service}<//> on ${place}` : place} ${text}${times > 1 && html` <span class="dim">× ${times}</span>`}</p>
         ${output && html`<p class="output" title=${output}>${output}</p>`}</div>
         ${at !== undefined && html`<span class="when"><${Since} at=${at} skew=${journals[0]?.skew} /> ago</span>`}</li>`;
     })}</ul>`;
 }
 
-/** @param {{dc: string, answer?: import('../data/hub.js').Answer}} props */
+/** @param {{dc: string, answer?: Answer}} props */
 function Servers({ dc, answer }) {
   if (hasFailed(answer)) return html`<li><${Sign} tone="bad" /><p><span class="name">${dc}</span> ${answer?.error}</p></li>`;
-  if (!answer?.data) return answer && html`<li><${Sign} tone="none" /><p><span class="name">${dc}</span> ${answer.status === 403 ? 'not shown to you' : answer.error}</p></li>`;
+  if (!answer?.data) return answer && html`<li><${Sign} tone="none" /><p><span class="name">${dc}</span> ${answer.status === 403 ? 'is hidden by your permissions' : answer.error}</p></li>`;
   const { Servers: servers, Leader: leader, FailureTolerance: spare, Voters: voters } = answer.data;
   const tone = !leader ? 'bad' : spare < 1 && voters?.length > 1 ? 'warn' : 'good';
-  const bears = spare > 0 ? `${count(spare, 'server')} may fail` : 'no server may fail';
   return html`<li><${Sign} tone=${tone} /><p><${Link} to=${to.datacenter(dc)} class="name">${dc}<//>${' '}
-    ${leader ? `led by ${servers[leader]?.Name ?? leader}` : 'no leader'}, ${count(voters?.length ?? 0, 'voter')}, ${bears}</p></li>`;
+    ${leader ? tolerance(spare) : 'has no leader'} <span class="dim">· ${count(voters?.length ?? 0, 'voter')}${leader && `, leader ${servers[leader]?.Name ?? leader}`}</span></p></li>`;
 }

@@ -7,13 +7,15 @@ import { useRead, useReads } from '../data/live.js';
 import { request } from '../data/request.js';
 import { useMayWrite } from '../data/rights.js';
 import { Answers } from '../parts/answers.js';
-import { Act, Confirm, Dialog, Elsewhere, quoted } from '../parts/dialog.js';
+import { Act, Confirm, Dialog, Elsewhere, Field, quoted } from '../parts/dialog.js';
 import { Checks } from '../parts/checks.js';
 import { Resolution } from '../parts/resolution.js';
-import { Copy, endpoint, Link, Sign, Since, Tags, useFirst } from '../parts/words.js';
+import { Copy, endpoint, Tags } from '../parts/values.js';
+import { Link, Sign, Since, useFirst } from '../parts/words.js';
 import { count, linkLine, linkTone, list } from '../model/federation.js';
-import { byName } from '../model/filter.js';
-import { byTone, changedAt, remover, toneOf, worst } from '../model/health.js';
+import { byName } from '../model/order.js';
+import { byTone, changedAt, instanceTone, SERVICE_WORDS, serviceTone, toneOf } from '../model/health.js';
+import { remover } from '../model/nodes.js';
 import { span } from '../model/time.js';
 import { to } from '../route.js';
 import { html, useState } from '../ui.js';
@@ -48,19 +50,18 @@ export function Service({ dc, name }) {
   const dashboard = config.dashboard
     .replaceAll('{{Service.Name}}', encodeURIComponent(name))
     .replaceAll('{{Datacenter}}', encodeURIComponent(first));
-  const instances = answers.flatMap((answer) => answer?.data ?? []);
-  const tone = instances.length ? worst(instances.flatMap((instance) => instance.Checks)) : 'none';
+  const tone = answers.filter((answer) => answer?.data?.length).map(toneIn).sort(byTone)[0] ?? 'none';
   const from = now?.from ?? config.datacenter;
   return html`
-    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone} /> ${name}</h1>
+    <header class="head"><h1 tabindex="-1"><${Sign} tone=${tone} word=${SERVICE_WORDS[tone]} /> ${name}</h1>
       ${dashboard && html`<a href=${dashboard} target="_blank" rel="noreferrer">Dashboard</a>`}</header>
     <dl class="pairs">
       <dt>Answered by</dt>
-      <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'not shown to you' : 'nobody: no instance passes'}</dd>
+      <dd>${now?.data?.length ? html`<${Link} to=${to.datacenter(from)}>${from}<//>, ${now.data.length} passing` : !now ? '…' : now.filtered || guest || !now.data ? 'hidden by your permissions' : 'no datacenter: no instance is healthy'}</dd>
       ${resolver?.Redirect && html`<dt>Redirected to</dt><dd>${targetName(resolver.Redirect)}</dd>`}
-      ${resolver?.Failover && (resolver.Redirect?.Service ?? name) === name && html`<dt>If none passes</dt><dd>${failover(resolver)}</dd>`}
+      ${resolver?.Failover && (resolver.Redirect?.Service ?? name) === name && html`<dt>Fails over to</dt><dd>${failover(resolver)}</dd>`}
       ${readers?.data && html`<dt>Read by</dt><dd>${reading.length ? html`${reading.map(reader)} ${moreReading}` : 'no other datacenter'}</dd>`}
-      <dt>Names</dt>
+      <dt>DNS names</dt>
       <dd><${Copy} text=${`${name}.service.${config.domain}`} /> <${Copy} text=${`${name}.service.${first}.${config.domain}`} /></dd>
       <dt>HTTP</dt>
       <dd><${Copy} text=${`curl ${quoted(`${location.origin}${path}?passing&dc=${encodeURIComponent(first)}`)}`} /></dd>
@@ -69,18 +70,18 @@ export function Service({ dc, name }) {
       <summary>How the name resolves</summary>
       ${explains && html`<${Resolution} name=${name} dc=${first === config.datacenter ? undefined : first} />`}
     </details>
-    ${silent.length > FEW && html`<p class="note warn">Not known: instances in ${list(silent.map(({ place }) => place.name))}.</p>`}
+    ${silent.length > FEW && html`<p class="note warn">The instances in ${list(silent.map(({ place }) => place.name))} could not be read.</p>`}
     <div class="places">${shown.map(({ place, answer }) => html`<${Place} key=${place.name} place=${place} name=${name} answer=${answer} />`)}</div>
     ${more}
     ${awaited > 0 && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
-    ${without.length > 0 && html`<p class="dim">Not in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
+    ${without.length > 0 && html`<p class="dim">No instances in ${without.length > 8 ? `${without.length} other datacenters` : without.join(', ')}.</p>`}`;
 }
 
 /** Up to so many datacenters that do not answer have a panel each. */
 const FEW = 3;
 
-/** The worst of a datacenter's instances. @param {import('../data/hub.js').Answer | undefined} answer */
-const toneIn = (answer) => (answer?.data ? worst(answer.data.flatMap((/** @type {any} */ instance) => instance.Checks)) : 'none');
+/** The state of the service in a datacenter. @param {Answer | undefined} answer */
+const toneIn = (answer) => (answer?.data ? serviceTone(answer.data.map((/** @type {any} */ instance) => instanceTone(instance.Checks))) : 'none');
 
 /** A datacenter that reads the service. @param {{Datacenter: string, Follows: boolean, AgoMs: number}} reader @param {number} i */
 const reader = ({ Datacenter: dc, Follows: follows, AgoMs: ago }, i) =>
@@ -96,21 +97,21 @@ function failover(resolver) {
     return (listed.length ? listed : [{}]).map((to) => targetName(to.Service ? to : { ...rule, ...to })).filter(Boolean).join(', then ');
   };
   const all = Object.values(resolver.Failover).map(targets).filter(Boolean);
-  return all.length ? `that of ${all.join('; ')}` : 'the nearest datacenter that has one';
+  return all.length ? all.join('; ') : 'the nearest datacenter with a healthy instance';
 }
 
-/** @param {{place: import('../data/federation.js').Datacenter, name: string, answer?: import('../data/hub.js').Answer}} props */
+/** @param {{place: Datacenter, name: string, answer?: Answer}} props */
 function Place({ place, name, answer }) {
   const instances = [...(answer?.data ?? [])]
-    .map((instance) => ({ ...instance, tone: worst(instance.Checks) }))
+    .map((instance) => ({ ...instance, tone: instanceTone(instance.Checks) }))
     .sort((a, b) => byTone(a.tone, b.tone) || byName(a.Service.ID, b.Service.ID) || byName(a.Node.Node, b.Node.Node));
   const [shown, more] = useFirst(instances, 12);
   return html`<section class="panel">
     <h2><${Link} to=${to.datacenter(place.name)}>${place.name}<//> <small class=${linkTone(place)}>${linkLine(place)}</small></h2>
     <${Answers} of=${[answer]} what=${`instances in ${place.name}`} empty=${!instances.length} none=${`${name} has no instance here.`}>
-      <ul class="instances">${shown.slice(0, SHOWN).map((one) => html`<${Instance} key=${`${one.Node.Node} ${one.Service.ID}`} of=${one} dc=${place.name} skew=${answer?.skew} />`)}</ul>
+      <ul class="instances ${toneIn(answer) === 'bad' ? '' : 'degraded'}">${shown.slice(0, SHOWN).map((one) => html`<${Instance} key=${`${one.Node.Node} ${one.Service.ID}`} of=${one} dc=${place.name} skew=${answer?.skew} />`)}</ul>
       ${more}
-      ${shown.length > SHOWN && html`<p class="note">${instances.length - SHOWN} more instances pass or are alike.</p>`}
+      ${shown.length > SHOWN && html`<p class="note">${instances.length - SHOWN} more instances are not listed. None is in a worse state.</p>`}
     <//>
   </section>`;
 }
@@ -142,7 +143,7 @@ function Instance({ of: { Node: node, Service: service, Checks: checks, tone }, 
 }
 
 /** An agent registers what it knows of again and again, so only it can change that. @param {any} node */
-const owner = (node) => ({ why: `The agent on ${node.Node} keeps this instance registered, so only that agent can do this.`, on: node.Node });
+const owner = (node) => ({ why: `The agent on ${node.Node} keeps this instance registered, so only that agent can make this change.`, on: node.Node });
 
 /** @param {any} props */
 function Remove({ node, service, checks, dc, close }) {
@@ -155,7 +156,7 @@ function Remove({ node, service, checks, dc, close }) {
     by === 'agent'
       ? request('PUT', `/v1/agent/service/deregister/${encodeURIComponent(service.ID)}`)
       : request('PUT', `/v1/catalog/deregister?dc=${encodeURIComponent(dc)}`, { Node: node.Node, ServiceID: service.ID });
-  const text = by === 'agent' ? `This agent, ${node.Node}, forgets the instance.` : `No agent answers on ${node.Node}: the instance is taken out of the catalog of ${dc}.`;
+  const text = by === 'agent' ? `This agent, ${node.Node}, will deregister the instance.` : `No agent is running on ${node.Node}, so the instance will be removed from the catalog of ${dc}.`;
   return html`<${Confirm} title=${title} text=${text} button="Deregister" act=${act} close=${close} />`;
 }
 
@@ -172,8 +173,8 @@ function Maintain({ node, service, dc, off, close }) {
     close();
   };
   return html`<${Dialog} title=${title} close=${close}>
-    <p>${off ? 'It is answered again once its checks pass.' : 'It is left out of answers until maintenance ends.'}</p>
-    ${!off && html`<label>Reason, for others to read<input value=${reason} onInput=${(/** @type {any} */ event) => set(event.target.value)} /></label>`}
-    <footer><${Act} class="first" act=${act}>${off ? 'End it' : 'Begin'}<//><button type="button" onClick=${close}>Cancel</button></footer>
+    <p>${off ? 'Lookups return the instance again once its checks pass.' : 'Lookups leave out the instance until maintenance ends.'}</p>
+    ${!off && html`<${Field} label="Reason" value=${reason} set=${set} />`}
+    <footer><${Act} class="first" act=${act}>${off ? 'Return to service' : 'Start maintenance'}<//><button type="button" onClick=${close}>Cancel</button></footer>
   <//>`;
 }

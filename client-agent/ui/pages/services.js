@@ -1,19 +1,20 @@
 /** Services of one datacenter or of all, the worst first. */
 
 import { useParameter } from '../address.js';
+import { useFailing } from '../data/failing.js';
 import { useFederation } from '../data/federation.js';
 import { useReads } from '../data/live.js';
 import { useServices } from '../data/services.js';
 import { Answers } from '../parts/answers.js';
 import { Search, Table, useSearch } from '../parts/table.js';
-import { Counts, Link, Sign, Tags } from '../parts/words.js';
+import { Counts, Tags } from '../parts/values.js';
+import { Link, Sign } from '../parts/words.js';
 import { count, list } from '../model/federation.js';
 import { sortKey } from '../model/filter.js';
-import { byTone } from '../model/health.js';
+import { byTone, outOfService, SERVICE_WORDS } from '../model/health.js';
+import { standing } from '../model/services.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
-
-/** @typedef {import('../model/health.js').Tone} Tone */
 
 /**
  * @typedef {object} Service
@@ -21,15 +22,17 @@ import { html, useMemo } from '../ui.js';
  * @property {Tone} tone
  * @property {string[]} tags
  * @property {number} instances
- * @property {{bad: number, warn: number, good: number}} checks
+ * @property {{bad: number, warn: number, off: number, good: number}} checks
  * @property {string[]} nodes
  * @property {{dc: string, tone: Tone}[]} places
  * @property {string} text that is searched
  * @property {string} key by which names are sorted
  */
 
-/** What the address names, in Consul's words, too. @type {{[status: string]: Tone}} */
-const STATUS = { critical: 'bad', warning: 'warn', passing: 'good' };
+/** Filters by the worst check of a service, with the names that Consul's addresses have. @type {{[status: string]: Tone}} */
+const STATUS = { critical: 'bad', warning: 'warn', maintenance: 'off', passing: 'good' };
+/** @param {Service} service @returns {Tone} */
+const worstCheck = ({ checks }) => (checks.bad ? 'bad' : checks.warn ? 'warn' : checks.off ? 'off' : 'good');
 
 /** @param {{dc: string}} props */
 export function Services({ dc }) {
@@ -44,48 +47,49 @@ export function Services({ dc }) {
   );
   const answers = any ? reads : [of.answer];
   const names = any ? places.map((one) => one.name) : [single];
-  const services = useMemo(() => together(names, any ? reads.map((answer) => answer?.data ?? []) : [of.list]), [of.list, ...reads.map((answer) => answer?.id)]);
+  const failing = useFailing(all.filter((one) => one.local || names.includes(one.name)));
+  const services = useMemo(() => together(names, any ? reads.map((answer) => answer?.data ?? []) : [of.list], failing.checks), [of.list, failing.version, ...reads.map((answer) => answer?.id)]);
   const [status, setStatus] = useParameter('status');
-  const chosen = useMemo(() => (STATUS[status] ? services.filter((service) => service.tone === STATUS[status]) : services), [services, status]);
+  const chosen = useMemo(() => (STATUS[status] ? services.filter((service) => worstCheck(service) === STATUS[status]) : services), [services, status]);
   const found = useSearch(chosen, (service) => service.text);
-  const having = (/** @type {Tone} */ tone) => services.filter((service) => service.tone === tone).length;
+  const having = (/** @type {Tone} */ tone) => services.filter((service) => worstCheck(service) === tone).length;
   // Those that answer are shown whatever the others do.
   const shown = any && answers.some((answer) => answer?.data) ? answers.filter((answer) => answer?.data) : answers;
   const silent = any && shown !== answers ? names.filter((_, i) => answers[i] && !answers[i]?.data) : [];
   const awaited = answers.filter((answer) => !answer).length;
   return html`
-    <header class="head"><h1 tabindex="-1">Services <small>${dc === 'any' ? 'of all datacenters' : `of ${dc}`}</small></h1>
+    <header class="head"><h1 tabindex="-1">Services <small>${dc === 'any' ? 'in all datacenters' : `in ${dc}`}</small></h1>
       <${Search} label="Name, tag or node" shown=${found.length} all=${services.length} units=${['service', 'services']} />
       <div class="choices" role="group" aria-label="Status">
         ${[['', 'All'], ...Object.keys(STATUS).map((key) => [key, key])].map(
           ([key, name]) => html`<button key=${key} type="button" aria-pressed=${status === key} onClick=${() => setStatus(key)}>${name}${key && ` ${having(STATUS[key])}`}</button>`,
         )}
       </div></header>
-    ${silent.length > 0 && html`<p class="note warn">Not known: services of ${list(silent)}.</p>`}
+    ${silent.length > 0 && html`<p class="note warn">The services of ${list(silent)} could not be read.</p>`}
     ${awaited > 0 && shown !== answers && html`<p class="note waiting">Reading ${count(awaited, 'more datacenter')} …</p>`}
     <${Answers} of=${shown} whose=${any ? shown.map((answer) => names[answers.indexOf(answer)]) : []} what="services" empty=${!services.length}>
       <${Table} label="Services" columns=${[...COLUMNS, any ? PLACES : NODES]} rows=${found} id=${(/** @type {Service} */ service) => service.name} />
-      ${!found.length && html`<p class="note">No service is like that.</p>`}
+      ${!found.length && html`<p class="note">No service matches.</p>`}
     <//>`;
 }
 
-/** @type {import('../parts/table.js').Column<Service>[]} */
+/** @type {Column<Service>[]} */
 const COLUMNS = [
-  { name: '', class: 'state', cell: (service) => html`<${Sign} tone=${service.tone} />` },
+  { name: '', class: 'state', cell: (service) => html`<${Sign} tone=${service.tone} word=${SERVICE_WORDS[service.tone]} />` },
   { name: 'Name', class: 'main', sort: (service) => service.name, cell: (service) => html`<${Link} to=${to.service(service.places[0].dc, service.name)} title=${service.name}>${service.name}<//>` },
   { name: 'Instances', class: 'number', sort: (service) => -service.instances, cell: (service) => service.instances },
-  { name: 'Checks', class: 'counted', sort: (service) => -service.checks.bad, cell: (service) => html`<${Counts} ...${service.checks} />` },
+  { name: 'Checks', class: 'counted', sort: (service) => -service.checks.bad, cell: (service) => html`<${Counts} ...${service.checks} outage=${service.tone === 'bad'} />` },
   { name: 'Tags', class: 'wide', cell: (service) => html`<${Tags} all=${service.tags} />` },
 ];
 
-/** @type {import('../parts/table.js').Column<Service>} */
+/** @type {Column<Service>} */
 const NODES = {
   name: 'Nodes',
   class: 'wide',
   cell: (service) => html`<span class="dim" title=${service.nodes.slice(0, 30).join(', ')}>${service.nodes.slice(0, service.nodes.length > 3 ? 2 : 3).join(', ')}${service.nodes.length > 3 ? ` and ${service.nodes.length - 2} more` : ''}</span>`,
 };
 
-/** @type {import('../parts/table.js').Column<Service>} */
+/** @type {Column<Service>} */
 const PLACES = {
   name: 'Datacenters',
   class: 'many',
@@ -102,15 +106,18 @@ const PLACES = {
  * One row for each name, whatever datacenters have it.
  * @param {string[]} datacenters
  * @param {any[][]} lists their services
+ * @param {Map<string, Check[]>} failing the failing checks of each datacenter
  * @returns {Service[]} the worst first
  */
-export function together(datacenters, lists) {
+export function together(datacenters, lists, failing) {
   /** @type {Map<string, Service>} */
   const all = new Map();
   lists.forEach((list, i) => {
+    const out = outOfService(failing.get(datacenters[i]) ?? []);
     for (const one of list) {
-      /** @type {Tone} */
-      const tone = one.ChecksCritical ? 'bad' : one.ChecksWarning ? 'warn' : 'good';
+      const { tone, off } = standing(one, out);
+      // The API counts maintenance as a critical check.
+      const bad = Math.max(0, one.ChecksCritical - off);
       const place = { dc: datacenters[i], tone };
       const tags = one.Tags ?? [];
       const nodes = one.Nodes ?? [];
@@ -121,7 +128,8 @@ export function together(datacenters, lists) {
         known.nodes = [...known.nodes, ...nodes];
         known.instances += one.InstanceCount;
         known.checks = {
-          bad: known.checks.bad + one.ChecksCritical,
+          bad: known.checks.bad + bad,
+          off: known.checks.off + off,
           warn: known.checks.warn + one.ChecksWarning,
           good: known.checks.good + one.ChecksPassing,
         };
@@ -130,7 +138,7 @@ export function together(datacenters, lists) {
       } else {
         all.set(one.Name, {
           name: one.Name, key: sortKey(one.Name), tone, tags, nodes, instances: one.InstanceCount, places: [place],
-          checks: { bad: one.ChecksCritical, warn: one.ChecksWarning, good: one.ChecksPassing },
+          checks: { bad, off, warn: one.ChecksWarning, good: one.ChecksPassing },
           text: `${one.Name} ${datacenters[i]} ${tags.join(' ')} ${nodes.join(' ')}`,
         });
       }

@@ -6,15 +6,13 @@ import { html } from '../ui.js';
 import { openSettings } from './frame.js';
 import { Since } from './words.js';
 
-/** @typedef {import('../data/hub.js').Answer} Answer */
-
 /** Says that the token may not read something, or only a part of it, and leads to another one. @param {{what: string, part?: boolean}} props */
 export function Denied({ what, part }) {
   const { state } = useOwnToken();
   const texts = {
-    known: part ? `This token sees only a part of ${what}.` : `This token may not read ${what}.`,
-    unknown: 'The agent does not know this token: it has expired or was deleted.',
-    missing: part ? `Without a token, you see only a part of ${what}.` : `You need a token to read ${what}.`,
+    known: part ? 'Some results are hidden from this token.' : `This token lacks permission to read ${what}.`,
+    unknown: 'The agent does not know this token: it may have expired or been deleted.',
+    missing: part ? 'Some results are hidden because you use no token.' : `You need a token to read ${what}.`,
   };
   return html`<p class="note">${texts[state]} <button type="button" onClick=${openSettings}>${state === 'missing' ? 'Enter a token' : 'Use another token'}</button></p>`;
 }
@@ -38,8 +36,8 @@ export function Answers({ of, whose = [], what, empty, none, selected, children 
   const hidden = filtered && empty && !selected;
   return html`
     ${old.length > 2 && whose.length
-      ? html`<p class="note warn">${list(old.map(({ name }) => name))}: as they were up to <${Since} at=${Math.min(...old.map(({ asOf = 0 }) => asOf))} /> ago.</p>`
-      : old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `${name}: as` : 'As'} it was <${Since} at=${asOf} /> ago${error ? `: ${error}` : ', when it could be reached last'}.</p>`)}
+      ? html`<p class="note warn">The data of ${list(old.map(({ name }) => name))} is up to <${Since} at=${Math.min(...old.map(({ asOf = 0 }) => asOf))} /> old.</p>`
+      : old.map(({ name, asOf, error }) => html`<p key=${name} class="note warn">${name ? `The data of ${name}` : 'This data'} is <${Since} at=${asOf} /> old: ${error ?? 'the datacenter is unreachable'}.</p>`)}
     ${filtered && html`<${Denied} what=${what} part=${!hidden} />`}
     ${hidden ? '' : empty ? html`<p class="note">${none ?? `There are no ${what}.`}</p>` : children}
   `;

@@ -1,7 +1,7 @@
 /** Dialogs, and buttons that ask the agent to do something. */
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from '../ui.js';
-import { Copy } from './words.js';
+import { Copy } from './values.js';
 
 /** Enter in a field presses the first button of its dialog or form. @param {KeyboardEvent} event */
 export function enter(event) {
@@ -52,10 +52,22 @@ export function Act({ act, children, class: className, disabled }) {
     ${typeof state === 'object' && html`<p class="note bad" role="alert">${state.error}</p>`}`;
 }
 
+/**
+ * A labelled field: a list to choose from if it has `options`, several lines if it has `rows`, and otherwise one line.
+ * @param {{label: string, set: (value: string) => void, options?: string[][], rows?: number, name?: string, value: string, placeholder?: string}} props
+ *   `options`: pairs of a value and its text
+ */
+export function Field({ label, set, options, ...more }) {
+  const tag = options ? 'select' : more.rows ? 'textarea' : 'input';
+  const changed = (/** @type {any} */ event) => set(event.target.value);
+  return html`<label>${label}<${tag} ...${more} onInput=${changed} onChange=${changed}>
+    ${options?.map(([value, text]) => html`<option key=${value} value=${value}>${text}</option>`)}<//></label>`;
+}
+
 /** What only another process can do, as a command to run there. @param {{title: string, why: any, on: string, command: string, close: () => void}} props */
 export function Elsewhere({ title, why, on, command, close }) {
   return html`<${Dialog} title=${title} close=${close}>
-    <p>${why} Run on <b>${on}</b>:</p>
+    <p>${why} Run this command on <b>${on}</b>:</p>
     <p><${Copy} text=${command} /></p>
   <//>`;
 }

@@ -1,14 +1,15 @@
 /** A folder of keys as a whole: what changed in it, and how to copy, rename, export, import and delete it. */
 
 import { go } from '../address.js';
-import { toldBy, useJournal } from '../data/journal.js';
+import { toldBy, useJournal } from '../data/live.js';
 import { Refusal, request } from '../data/request.js';
 import { count } from '../model/federation.js';
 import { batches, copying, exported, imported, isUnreachable } from '../model/keys.js';
 import { escape, to } from '../route.js';
 import { html, useState } from '../ui.js';
-import { Act, Confirm, Dialog, quoted } from './dialog.js';
-import { Copy, Link, Sign, Since } from './words.js';
+import { Act, Confirm, Dialog, Field, quoted } from './dialog.js';
+import { Copy } from './values.js';
+import { Link, Sign, Since } from './words.js';
 
 /** Changes that are listed, the last one first. */
 const LAST = 15;
@@ -22,7 +23,7 @@ export function Folder({ dc, name, keys, writes }) {
   const inside = keys.filter((key) => key.startsWith(name));
   const whole = count(inside.length, 'key');
   const save = async () => download(exported(await read(dc, name)), `${name.replaceAll('/', '-') || `${dc}-`}keys.json`);
-  if (isUnreachable(name)) return html`<section class="panel"><h2>${name}</h2><p class="note">Browsers take <code>.</code> and <code>..</code> in an address for folders. Read it with <${Copy} text=${`causeway kv export -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
+  if (isUnreachable(name)) return html`<section class="panel"><h2>${name}</h2><p class="note">A browser cannot request a key whose path contains <code>.</code> or <code>..</code> as a part. Use <${Copy} text=${`causeway kv export -datacenter ${quoted(dc)} ${quoted(name)}`} /></p></section>`;
   return html`<section class="panel">
     <h2>${name || 'All keys'} <small>${whole}</small></h2>
     <p class="acts">
@@ -35,7 +36,7 @@ export function Folder({ dc, name, keys, writes }) {
     ${doing === 'move' && html`<${Move} dc=${dc} name=${name} whole=${whole} close=${close} />`}
     ${doing === 'import' && html`<${Import} dc=${dc} name=${name} keys=${keys} close=${close} />`}
     ${doing === 'delete' &&
-    html`<${Confirm} title="Delete a folder" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> of ${dc} is deleted with all that is in it: ${whole}.`}
+    html`<${Confirm} title="Delete a folder" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> will be deleted from ${dc} with its ${whole}.`}
       act=${async () => {
         await request('DELETE', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
         go(to.keys(dc, name.slice(0, name.lastIndexOf('/', name.length - 2) + 1)));
@@ -48,16 +49,16 @@ function Changes({ dc, folder }) {
   const journal = useJournal('key', `&stale&dc=${encodeURIComponent(dc)}`);
   const all = (toldBy(journal)?.Changes ?? []).filter(({ Key: key = '' }) => key.startsWith(folder)).slice(-LAST).reverse();
   if (!all.length) return null;
-  return html`<h3>Last changes</h3>
+  return html`<h3>Recent changes</h3>
     <ul class="causes">${all.map(({ Index: index, Key: key = '', Action: action, Time: time }, i) => html`<li key=${`${index} ${i}`}><${Sign} tone=${action === 'removed' ? 'off' : 'none'} word=${action} event />
       <div><p>${action === 'removed' ? key : html`<${Link} to=${to.keys(dc, key)}>${key}<//>`} ${action}</p></div>
       ${time && html`<span class="when"><${Since} at=${Date.parse(time)} skew=${journal?.skew} /> ago</span>`}</li>`)}</ul>`;
 }
 
-/** Its entries, as the API has them. @param {string} dc @param {string} name @returns {Promise<import('../model/keys.js').Entry[]>} */
+/** Its entries, as the API has them. @param {string} dc @param {string} name @returns {Promise<Entry[]>} */
 const read = (dc, name) => request('GET', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
 
-/** No entries, for a folder that is missing or that the token may not list. @param {unknown} refusal @returns {import('../model/keys.js').Entry[]} */
+/** No entries, for a folder that is missing or that the token may not list. @param {unknown} refusal @returns {Entry[]} */
 function none(refusal) {
   if (refusal instanceof Refusal && [403, 404].includes(refusal.status)) return [];
   throw refusal;
@@ -79,7 +80,7 @@ function download(text, name) {
 /**
  * Does all operations, as many at a time as a transaction takes.
  * @param {string} dc
- * @param {import('../model/keys.js').Operation[]} all
+ * @param {Operation[]} all
  * @param {string} done what was done to a key, for who reads how far it came
  */
 async function apply(dc, all, done) {
@@ -88,11 +89,11 @@ async function apply(dc, all, done) {
     try {
       await request('PUT', `/v1/txn?dc=${encodeURIComponent(dc)}`, some);
     } catch (refusal) {
-      const far = `${before} of ${all.length} keys were ${done} before.`;
+      const far = `${before} of ${all.length} keys were ${done} before the failure.`;
       if (!(refusal instanceof Refusal) || refusal.status !== 409) throw new Error(`${refusal instanceof Error ? refusal.message : refusal} ${far}`);
       const [{ OpIndex: of, What: what }] = JSON.parse(refusal.message).Errors;
       const { Key: key = '', Index: index } = some[of]?.KV ?? {};
-      throw new Error(`${index === 0 && (await isThere(dc, key)) ? `There is a key ${key} already` : `${key}: ${what}`}. ${far}`);
+      throw new Error(`${index === 0 && (await isThere(dc, key)) ? `The key ${key} already exists` : `${key}: ${what}`}. ${far}`);
     }
     before += some.length;
   }
@@ -113,16 +114,16 @@ function Move({ dc, name, whole, close }) {
     close();
   };
   return html`<${Dialog} title="Copy or rename a folder" close=${close}>
-    <label>New name<input value=${given} onInput=${(/** @type {any} */ event) => setName(event.target.value)} /></label>
-    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${name}</code>, too</label>
-    <p class="dim">${whole}. No key is replaced. If it breaks off, another try goes on from there.</p>
+    <${Field} label="New name" value=${given} set=${setName} />
+    <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${name}</code> as well</label>
+    <p class="dim">${whole}. Existing keys are never replaced. If the operation is interrupted, repeat it to continue.</p>
     <footer><${Act} class="first" act=${act} disabled=${!next || next === name || isUnreachable(next)}>${keep ? 'Copy' : 'Rename'}<//></footer>
   <//>`;
 }
 
 /** Writes keys of a file, as `causeway kv export` and “Export” make it. @param {{dc: string, name: string, keys: string[], close: () => void}} props */
 function Import({ dc, name, keys, close }) {
-  const [file, set] = useState(/** @type {{found: import('../model/keys.js').Entry[], error: string}} */ ({ found: [], error: '' }));
+  const [file, set] = useState(/** @type {{found: Entry[], error: string}} */ ({ found: [], error: '' }));
   const look = async (/** @type {any} */ event) => {
     try {
       // There is none if the choice was cancelled.
@@ -140,9 +141,9 @@ function Import({ dc, name, keys, close }) {
     close();
   };
   return html`<${Dialog} title="Import keys" close=${close}>
-    <label>File of <code>causeway kv export</code> or “Export”<input type="file" accept=".json,application/json" onChange=${look} /></label>
+    <label>File from <code>causeway kv export</code> or “Export”<input type="file" accept=".json,application/json" onChange=${look} /></label>
     ${file.error && html`<p class="note bad" role="alert">${file.error}</p>`}
-    ${file.found.length > 0 && html`<p role="status">${count(file.found.length, 'key')}, by the names that they have in the file. ${replaced ? html`<b class="warn">${count(replaced, 'key')} of ${dc} will be replaced.</b>` : 'None of them is there yet.'}</p>`}
+    ${file.found.length > 0 && html`<p role="status">${count(file.found.length, 'key')}, with the names that they have in the file. ${replaced ? html`<b class="warn">${count(replaced, 'key')} in ${dc} will be replaced.</b>` : 'None of them exists yet.'}</p>`}
     <footer><${Act} class=${replaced ? 'danger' : 'first'} act=${act} disabled=${!file.found.length}>${replaced ? 'Replace and write' : 'Write'}<//></footer>
   <//>`;
 }

@@ -8,15 +8,13 @@ import { to } from '../route.js';
 import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
 
-/** @typedef {import('../route.js').Route} Route */
-
 /** Pages of the menu; `of`: the pages that belong to it. */
 const MENU = /** @type {const} */ ([
   { name: 'Now', of: ['now'], to: () => to.now() },
   { name: 'Datacenters', of: ['datacenters', 'datacenter'], to: () => to.datacenters() },
   { name: 'Services', of: ['services', 'service'], to: (/** @type {string} */ dc) => to.services(dc) },
   { name: 'Nodes', of: ['nodes', 'node'], to: (/** @type {string} */ dc) => to.nodes(dc) },
-  { name: 'Keys', of: ['keys'], to: (/** @type {string} */ dc) => to.keys(dc) },
+  { name: 'KV', of: ['keys'], to: (/** @type {string} */ dc) => to.keys(dc) },
   { name: 'Access', of: ['access'], to: (/** @type {string} */ dc) => to.access(dc) },
 ]);
 
@@ -47,7 +45,7 @@ export function Frame({ route, children }) {
   const names = all.map((one) => one.name);
   if (dc !== 'any' && !names.includes(dc)) names.push(dc);
   return html`
-    <a class="skip" href="#page">To the page</a>
+    <a class="skip" href="#page">Skip to the content</a>
     <header class="bar">
       <${Link} to=${to.now()} class="brand"><svg viewBox="0 0 32 20" aria-hidden="true"><path d="M6 14a10 10 0 0 1 20 0M1 14h30" /><circle cx="6" cy="14" r="3.5" /><circle cx="26" cy="14" r="3.5" /></svg>Causeway<//>
       <nav aria-label="Pages">${MENU.map((item) => html`<${Link} key=${item.name} to=${item.to(dc === 'any' && item.name !== 'Services' ? config.datacenter : dc)} current=${/** @type {readonly string[]} */ (item.of).includes(route.page)}>${item.name}<//>`)}</nav>
@@ -58,7 +56,7 @@ export function Frame({ route, children }) {
       </select>`}
       <button type="button" class="who" onClick=${openSettings}><${Who} /></button>
     </header>
-    ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. What is shown is <${Since} at=${answer.asOf} /> old`}.</p>`}
+    ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. The data on this page is <${Since} at=${answer.asOf} /> old`}.</p>`}
     <main id="page" tabindex="-1">${children}</main>`;
 }
 

@@ -1,23 +1,22 @@
 /** How each datacenter reaches each other one, as each of them sees it: a partition stands out. */
 
+import { historyPath, RECENT } from '../data/federation.js';
 import { useReads } from '../data/live.js';
-import { datacenters, linkLine, linkTone, memory } from '../model/federation.js';
+import { asUsual, datacenters, linkLine, linkTone, memory } from '../model/federation.js';
 import { to } from '../route.js';
 import { html } from '../ui.js';
 import { Link } from './words.js';
 
-/** @typedef {import('../data/federation.js').Datacenter} Datacenter */
-
 /** @param {{all: Datacenter[]}} props our own first */
 export function Matrix({ all }) {
   const others = all.slice(1);
-  const answers = useReads(others.map(({ name }) => ({ path: `/v1/internal/federation?dc=${encodeURIComponent(name)}`, every: 10_000 })));
-  const seen = [all, ...answers.map((answer) => datacenters(answer?.data?.Sites ?? [], memory(), Date.now()))];
+  const answers = useReads(others.map(({ name }) => ({ path: historyPath(RECENT, name), every: 10_000 })));
+  const seen = [all, ...answers.map((answer) => datacenters(answer?.data?.Sites ?? [], memory(), Date.now()).map((dc) => asUsual(dc, answer?.data.History)))];
   const cell = (/** @type {number} */ from, /** @type {string} */ name) => {
     if (all[from].name === name) return html`<span class="dim">–</span>`;
     const dc = seen[from].find((one) => one.name === name);
     const answer = from ? answers[from - 1] : undefined;
-    if (!dc || answer?.asOf !== undefined) return html`<span class="dim" title=${answer?.error ?? ''}>${answer ? 'not told' : '…'}</span>`;
+    if (!dc || answer?.asOf !== undefined) return html`<span class="dim" title=${answer?.error ?? ''}>${answer ? 'unknown' : '…'}</span>`;
     return html`<span class=${linkTone(dc)}>${linkLine(dc)}</span>`;
   };
   return html`<section><h2>Links of each datacenter</h2>

@@ -17,10 +17,10 @@ export function Resolution({ name, dc }) {
   const answer = useRead(`/v1/internal/resolve/${encodeURIComponent(name)}${query}`, { every: 2000 });
   if (!answer) return html`<p class="note waiting">Resolving …</p>`;
   const decision = /** @type {Decision | undefined} */ (answer.data);
-  if (!decision) return html`<p class="note warn">The agent does not explain it: ${answer.error}</p>`;
+  if (!decision) return html`<p class="note warn">The agent could not explain the lookup: ${answer.error}</p>`;
 
   const through = decision.IsVirtual ? ', which leads through the gateways' : '';
-  const addresses = decision.Addresses.join(', ') || 'the addresses of instances that are not shown to you';
+  const addresses = decision.Addresses.join(', ') || 'the addresses of instances that your permissions hide';
   return html`
     <p>${decision.Rules.join(' ')}</p>
     <ul>
@@ -40,6 +40,6 @@ function ConsideredTarget({ target }) {
     <ul>${shown.map((one) => html`<li key=${`${one.Node} ${one.ID}`} class=${one.LeftOut && 'dim'}>
       ${one.ID} on ${one.Node}, <code>${one.Address}</code>: ${one.LeftOut ? `left out, because ${one.LeftOut}` : `weight ${one.Weight}`}</li>`)}</ul>
     ${more}
-    ${target.Hidden > 0 && html`<p class="dim">${target.Hidden} more instances are not shown to you.</p>`}
+    ${target.Hidden > 0 && html`<p class="dim">${target.Hidden} more instances are hidden by your permissions.</p>`}
   </li>`;
 }

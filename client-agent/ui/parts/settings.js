@@ -9,8 +9,8 @@ import { Act, Dialog } from './dialog.js';
 
 const KEYS = [
   ['/', 'search this page'],
-  ['1 … 6', 'pages, in the order of the menu'],
-  ['t', 'this dialog'],
+  ['1 … 6', 'open a page of the menu'],
+  ['t', 'open the settings'],
   ['Esc', 'close a dialog, clear a search'],
 ];
 
@@ -36,7 +36,7 @@ export function Settings({ changed, close }) {
         await request('GET', OWN, undefined, secret);
       } catch (refusal) {
         // An agent that cannot ask its servers does not say whether the token is valid.
-        if (refusal instanceof Refusal && refusal.status === 403) throw new Error('The agent does not know this token. It may have expired, or lack a character.');
+        if (refusal instanceof Refusal && refusal.status === 403) throw new Error('The agent does not know this token. Check that it is complete and has not expired.');
       }
     }
     setToken(secret, remember);
@@ -46,18 +46,18 @@ export function Settings({ changed, close }) {
   const theme = document.documentElement.dataset.theme ?? '';
   return html`<${Dialog} title="Settings" close=${close}>
     ${config.acls ? html`<form>
-      <label>Token (its SecretID)<input type="password" autocomplete="off" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
-      <label class="choice"><input type="checkbox" checked=${remember} onChange=${(/** @type {any} */ event) => setRemember(event.target.checked)} />Keep it in this browser; otherwise it goes with this tab</label>
-      <footer><${Act} class="first" disabled=${!value.trim()} act=${() => use(value.trim())}>Use it<//><button type="button" onClick=${() => use('')}>Use none</button></footer>
+      <label>Token (SecretID)<input type="password" autocomplete="off" value=${value} onInput=${(/** @type {any} */ event) => setValue(event.target.value)} /></label>
+      <label class="choice"><input type="checkbox" checked=${remember} onChange=${(/** @type {any} */ event) => setRemember(event.target.checked)} />Remember the token after this tab is closed</label>
+      <footer><${Act} class="first" disabled=${!value.trim()} act=${() => use(value.trim())}>Use token<//><button type="button" onClick=${() => use('')}>Use no token</button></footer>
       <p class="dim">Without a token, the agent’s default token is used, if it has one.</p>
     </form>` : html`<p class="dim">Access control is off: no token is needed.</p>`}
     <fieldset>
       <legend>Theme</legend>
-      ${[['', 'As the system'], ['light', 'Light'], ['dark', 'Dark']].map(
+      ${[['', 'System'], ['light', 'Light'], ['dark', 'Dark']].map(
         ([id, name]) => html`<label class="choice" key=${id}><input type="radio" name="theme" checked=${theme === id} onChange=${() => setTheme(id)} />${name}</label>`,
       )}
     </fieldset>
-    <h3>Keys</h3>
+    <h3>Keyboard shortcuts</h3>
     <dl class="pairs">${KEYS.map(([key, what]) => html`<dt key=${key}><kbd>${key}</kbd></dt><dd>${what}</dd>`)}</dl>
   <//>`;
 }

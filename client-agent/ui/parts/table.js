@@ -1,17 +1,9 @@
 /** Tables of any length: only rows that are seen are drawn. */
 
 import { useParameter } from '../address.js';
-import { byName, matcher } from '../model/filter.js';
+import { matcher } from '../model/filter.js';
+import { byName } from '../model/order.js';
 import { html, useEffect, useMemo, useRef, useState } from '../ui.js';
-
-/**
- * @template T
- * @typedef {object} Column
- * @property {string} name
- * @property {(row: T) => any} cell
- * @property {(row: T) => string | number} [sort] by what it can be sorted
- * @property {string} [class] `wide`: left out on narrow screens; `number`, `counted`, `state`, `main`
- */
 
 /** Height of a row in pixels, as the style sheet has it. */
 export const ROW = 34;

@@ -3,9 +3,7 @@
 import { config } from '../config.js';
 import { WORDS } from '../model/health.js';
 import { span } from '../model/time.js';
-import { html, useEffect, useRef, useState } from '../ui.js';
-
-/** @typedef {import('../model/health.js').Tone} Tone */
+import { html, useEffect, useState } from '../ui.js';
 
 /** A shape for each state, since not everybody sees colours. */
 export const SHAPES = {
@@ -49,33 +47,6 @@ export function Link({ to, children, class: className, title, current }) {
   return html`<a href=${config.root + to} class=${className} title=${title} aria-current=${current ? 'page' : undefined}>${children}</a>`;
 }
 
-/** Puts a text on the clipboard. Without TLS, browsers give pages no clipboard: then the text is selected and copied as by hand. */
-async function copy(/** @type {string} */ text) {
-  if (navigator.clipboard) return navigator.clipboard.writeText(text);
-  const field = document.createElement('textarea');
-  field.value = text;
-  document.body.append(field);
-  field.select();
-  document.execCommand('copy');
-  field.remove();
-}
-
-/** A text to take along. @param {{text: string, label?: string}} props */
-export function Copy({ text, label }) {
-  const [done, setDone] = useState(false);
-  const timer = useRef(0);
-  const take = async () => {
-    await copy(text);
-    setDone(true);
-    clearTimeout(timer.current);
-    timer.current = setTimeout(() => setDone(false), 1500);
-  };
-  return html`<span class="copy">
-    ${label === undefined && html`<code>${text.split(' ').map((word, i) => html`${i > 0 && ' '}<span>${word}</span>`)}</code>`}
-    <button type="button" class="quiet" onClick=${take} aria-label=${label === undefined ? `Copy ${text}` : undefined}>${done ? 'copied' : (label ?? 'copy')}</button>
-  </span>`;
-}
-
 /**
  * The first items of a list, so that what is below it is seen, and a button for the others.
  * @template T @param {T[]} all @param {number} most
@@ -85,18 +56,4 @@ export function useFirst(all, most) {
   const [whole, show] = useState(false);
   if (whole || all.length <= most + 1) return [all, null];
   return [all.slice(0, most), html`<button type="button" class="more" onClick=${() => show(true)}>Show ${all.length - most} more</button>`];
-}
-
-/** Where an instance listens. @param {string} address @param {number} port 0: none */
-export const endpoint = (address, port) => (port ? `${address.includes(':') ? `[${address}]` : address}:${port}` : address);
-
-/** Tags or other short texts. @param {{all: string[] | null | undefined}} props */
-export const Tags = ({ all }) => (all ?? []).map((tag) => html`<span class="tag" key=${tag}>${tag}</span>`);
-
-/** Counts by state, those that are none left out. @param {{good?: number, warn?: number, bad?: number, off?: number}} props */
-export function Counts(props) {
-  const shown = /** @type {const} */ (['bad', 'warn', 'off', 'good']).filter((tone) => props[tone]);
-  return html`<span class="counts">
-    ${shown.map((tone) => html`<span key=${tone} class=${tone} title=${WORDS[tone]}>${props[tone]}<span class="heard"> ${WORDS[tone]} </span></span>`)}
-  </span>`;
 }

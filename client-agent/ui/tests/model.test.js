@@ -6,12 +6,14 @@ import { test } from 'node:test';
 import { roundTrip } from '../model/coordinates.js';
 import { describe } from '../model/changes.js';
 import { diff } from '../model/diff.js';
-import { admitsHere, datacenters, failingIn, linkLine, linkTone, memory, seesAll, outages, sentence, tone } from '../model/federation.js';
-import { byName, matcher, sortKey } from '../model/filter.js';
-import { causes, remover } from '../model/health.js';
+import { datacenters, failingIn, linkLine, linkTone, memory, seesAll, outages, sentence, tone } from '../model/federation.js';
+import { matcher, sortKey } from '../model/filter.js';
+import { byName } from '../model/order.js';
+import { causes } from '../model/health.js';
 import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
 import { links } from '../model/history.js';
 import { heightFor, layout, LINE } from '../model/layout.js';
+import { admitsHere, remover } from '../model/nodes.js';
 import { before, criticalAt } from '../model/past.js';
 import { span, trip } from '../model/time.js';
 import { parse, to } from '../route.js';
@@ -92,7 +94,7 @@ test('a change is said with what was before', () => {
 
 test('maintenance is no failure', () => {
   const [cause] = causes('dc1', [check({ CheckID: '_service_maintenance:web-1', Notes: 'new disk', Output: '' })]);
-  assert.deepEqual([cause.tone, cause.what, cause.output], ['off', 'in maintenance', 'new disk']);
+  assert.deepEqual([cause.tone, cause.what, cause.output], ['off', 'is in maintenance', 'new disk']);
 });
 
 test('an instance is removed where it stays removed', () => {
@@ -113,10 +115,10 @@ test('a relay is named before it is dialled', () => {
 test('nothing is said to be well that the token may not see', () => {
   const [dc] = datacenters([site('dc1')], memory(), 0);
   assert.deepEqual(sentence([dc], [], []), { tone: 'good', text: 'All is well.' });
-  assert.deepEqual(sentence([dc], [], [], false), { tone: 'none', text: 'Nothing that you may see fails.' });
+  assert.deepEqual(sentence([dc], [], [], false), { tone: 'none', text: 'No failure is visible with your permissions.' });
   assert.equal(sentence([dc], causes('dc1', [check({})]), [], false).tone, 'bad');
   assert.equal(tone({ ...dc, hidden: true }), 'none');
-  assert.deepEqual(sentence([dc], [], [], true, ['dc2']), { tone: 'warn', text: 'What fails in dc2 is not known.' });
+  assert.deepEqual(sentence([dc], [], [], true, ['dc2']), { tone: 'warn', text: 'The health of dc2 is not known.' });
 });
 
 test('a datacenter without a summary is asked what fails, and one that refuses is not taken for well', () => {
@@ -163,9 +165,9 @@ const outage = {
 
 test('an outage is still told when it is over', () => {
   assert.deepEqual(links(outage).map(({ tone, text, output }) => [tone, text, output]), [
-    ['good', 'was linked again by relay via dc3 after 22 s', ''],
+    ['good', 'reconnected over relay via dc3 after 22 s', ''],
     ['bad', 'became unreachable', 'refused'],
-    ['warn', 'went from quic to tcp', 'no answer to probes'],
+    ['warn', 'switched from quic to tcp', 'no answer to probes'],
   ]);
 });
 
@@ -286,7 +288,7 @@ test('copying a folder goes on where it broke off, and replaces nothing', () => 
 test('a file of keys is read as it was written, and says what is wrong with it', () => {
   const entries = [{ Key: 'a/b', Value: 'eA==', Flags: 7, ModifyIndex: 9 }, { Key: 'empty', Value: null, Flags: 0, ModifyIndex: 3 }];
   assert.deepEqual(imported(exported(entries)), [{ Key: 'a/b', Value: 'eA==', Flags: 7, ModifyIndex: 0 }, { Key: 'empty', Value: '', Flags: 0, ModifyIndex: 0 }]);
-  for (const [text, why] of [['{', /no JSON/], ['{}', /no list/], ['[{"value":""}]', /Entry 1 .* no "key"/], ['[{"key":"a","value":"?"}]', /base64/], ['[{"key":"a","value":"","flags":-1}]', /flags/]]) {
+  for (const [text, why] of [['{', /not valid JSON/], ['{}', /no list/], ['[{"value":""}]', /Entry 1 .* no "key"/], ['[{"key":"a","value":"?"}]', /base64/], ['[{"key":"a","value":"","flags":-1}]', /flags/]]) {
     assert.throws(() => imported(text), why);
   }
 });

@@ -1,0 +1,27 @@
+/** The drains of the federation. Each datacenter keeps its own list, so each is asked. */
+
+import { merged } from '../model/drains.js';
+import { FEW } from '../model/federation.js';
+import { useRead, useReads, useWrites } from './live.js';
+
+export const DRAINS = '/v1/operator/drain';
+
+/**
+ * The API cannot wait for a change of this list, so it is polled. The other datacenters are read again as soon as our own list changes.
+ * @param {Datacenter[]} all our own first
+ * @param {boolean} [everywhere] whether all are asked in a large federation, too
+ * @returns {{drains: Drain[], unread: string[], error?: string}} `unread`: datacenters whose list is not known;
+ *   `error`: why our own is not
+ */
+export function useDrains(all, everywhere) {
+  const writes = useWrites();
+  const own = useRead(DRAINS, { every: 5000, version: writes });
+  const members = all.filter((dc) => !dc.left);
+  const others = everywhere || all.length <= FEW ? members.slice(1).filter((dc) => dc.reachable) : [];
+  const version = `${writes} ${own?.data?.map((/** @type {any} */ drain) => `${drain.Datacenter} ${drain.Service}`)}`;
+  const answers = useReads(others.map(({ name }) => ({ path: `${DRAINS}?dc=${encodeURIComponent(name)}`, every: 15_000, version })));
+  const lists = new Map([[all[0].name, own]]);
+  others.forEach(({ name }, i) => lists.set(name, answers[i]));
+  const unread = members.map(({ name }) => name).filter((name) => !lists.has(name) || lists.get(name)?.error);
+  return { drains: merged([...lists], Date.now()), unread, error: own?.status === 403 ? 'the token lacks operator:read' : own?.error };
+}

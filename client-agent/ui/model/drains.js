@@ -1,0 +1,36 @@
+/** Drains, from the list that each datacenter keeps. Pure. */
+
+import { byName } from './order.js';
+import { span } from './time.js';
+
+/**
+ * One entry for each datacenter and service. Where lists differ, the first one that has the drain gives the details.
+ * @param {[string, Pick<Answer, 'data' | 'at'> | undefined][]} lists each datacenter with its answer
+ * @param {number} now
+ * @returns {Drain[]}
+ */
+export function merged(lists, now) {
+  /** @type {Map<string, Drain>} */
+  const all = new Map();
+  const answered = lists.filter(([, answer]) => answer?.data).map(([name]) => name);
+  for (const [name, answer] of lists) {
+    for (const { Datacenter: dc, Service: service, Reason: reason, KeepPercent: keep, RemainingMs: left } of answer?.data ?? []) {
+      const ends = (answer?.at ?? now) + left;
+      if (ends <= now) continue;
+      const drain = all.get(`${dc} ${service}`) ?? { dc, service, reason, keep, ends, by: /** @type {string[]} */ ([]), missing: answered };
+      all.set(`${dc} ${service}`, { ...drain, by: [...drain.by, name], missing: drain.missing.filter((other) => other !== name) });
+    }
+  }
+  return [...all.values()].sort((a, b) => byName(a.dc, b.dc) || byName(a.service, b.service));
+}
+
+/** What is drained: `dc2`, or `web in dc2`. @param {Pick<Drain, 'dc' | 'service'>} drain */
+export const subject = ({ dc, service }) => (service ? `${service} in ${dc}` : dc);
+
+/** The drains of one datacenter in a few words; empty if it has none. @param {Drain[]} drains a drain of all services first @param {number} now */
+export function drainLine(drains = [], now) {
+  const [first] = drains;
+  if (!first) return '';
+  const ends = first.service ? Math.max(...drains.map((drain) => drain.ends)) : first.ends;
+  return `${first.service ? 'partly drained' : 'drained'}, ${span(ends - now)} left`;
+}

@@ -1,0 +1,77 @@
+/** Dialogs that create ACL tokens and policies. */
+
+import { go } from '../address.js';
+import { useRead, useWrites, wrote } from '../data/live.js';
+import { request } from '../data/request.js';
+import { byName } from '../model/order.js';
+import { to } from '../route.js';
+import { html, useState } from '../ui.js';
+import { Answers } from './answers.js';
+import { Act, Dialog, Field } from './dialog.js';
+import { Copy } from './values.js';
+
+/** @typedef {{dc: string, close: () => void}} Props */
+
+const EXAMPLE = 'service "web" { policy = "write" }\nnode_prefix "" { policy = "read" }';
+const EXPIRY = [['', 'never'], ['1h', 'after 1 hour'], ['8h', 'after 8 hours'], ['24h', 'after 24 hours']];
+
+/** @param {Props} props */
+export function NewPolicy({ dc, close }) {
+  const [name, setName] = useState('');
+  const [description, setDescription] = useState('');
+  const [rules, setRules] = useState('');
+  const act = async () => {
+    const policy = await request('PUT', `/v1/acl/policy?dc=${encodeURIComponent(dc)}`, { Name: name.trim(), Description: description, Rules: rules });
+    wrote();
+    close();
+    go(to.access(dc, 'policies', policy.ID));
+  };
+  return html`<${Dialog} title="New policy" close=${close}>
+    <${Field} label="Name" name="name" value=${name} set=${setName} />
+    <${Field} label="Description" name="description" value=${description} set=${setDescription} />
+    <${Field} label="Rules, in HCL or JSON" name="rules" rows=${8} placeholder=${EXAMPLE} value=${rules} set=${setRules} />
+    <footer><${Act} class="first" act=${act} disabled=${!name.trim() || !rules.trim()}>Create policy<//><button type="button" onClick=${close}>Cancel</button></footer>
+  <//>`;
+}
+
+/** @param {Props} props */
+export function NewToken({ dc, close }) {
+  const query = `?dc=${encodeURIComponent(dc)}`;
+  const [description, setDescription] = useState('');
+  const [service, setService] = useState('');
+  const [expiry, setExpiry] = useState('');
+  const [policies, setPolicies] = useState(/** @type {string[]} */ ([]));
+  const [roles, setRoles] = useState(/** @type {string[]} */ ([]));
+  const [secret, setSecret] = useState('');
+  const act = async () => {
+    const token = await request('PUT', `/v1/acl/token${query}`, {
+      Description: description, Policies: policies.map((ID) => ({ ID })), Roles: roles.map((ID) => ({ ID })),
+      ServiceIdentities: service.trim() ? [{ ServiceName: service.trim() }] : [], ExpirationTTL: expiry || undefined,
+    });
+    setSecret(token.SecretID);
+    wrote();
+  };
+  return html`<${Dialog} title="New token" close=${close}>
+    ${secret
+      ? html`<p role="status">The token was created. Keep its secret as you would keep a password:</p><p><${Copy} text=${secret} /></p>`
+      : html`<${Field} label="Description" name="description" value=${description} set=${setDescription} />
+        <${Choices} title="Policies" query=${query} chosen=${policies} set=${setPolicies} />
+        <${Choices} title="Roles" query=${query} chosen=${roles} set=${setRoles} />
+        <div class="pair"><${Field} label="Service identity" name="service" placeholder="none" value=${service} set=${setService} />
+          <${Field} label="Expires" name="expiry" options=${EXPIRY} value=${expiry} set=${setExpiry} /></div>`}
+    <footer>${!secret && html`<${Act} class="first" act=${act} disabled=${!policies.length && !roles.length && !service.trim()}>Create token<//>`}
+      <button type="button" onClick=${close}>${secret ? 'Close' : 'Cancel'}</button></footer>
+  <//>`;
+}
+
+/** A checkbox for each policy or role. @param {{title: string, query: string, chosen: string[], set: (ids: string[]) => void}} props */
+function Choices({ title, query, chosen, set }) {
+  const kind = title.toLowerCase();
+  const answer = useRead(`/v1/acl/${kind}${query}`, { every: 10_000, version: useWrites() });
+  /** @type {{ID: string, Name: string}[]} */
+  const all = [...(answer?.data ?? [])].sort((a, b) => byName(a.Name, b.Name));
+  const toggle = (/** @type {string} */ id) => set(chosen.includes(id) ? chosen.filter((other) => other !== id) : [...chosen, id]);
+  return html`<fieldset class="options"><legend>${title}</legend><${Answers} of=${[answer]} what=${kind} empty=${!all.length}>
+    ${all.map(({ ID: id, Name: name }) => html`<label class="choice" key=${id}><input type="checkbox" checked=${chosen.includes(id)} onChange=${() => toggle(id)} />${name}</label>`)}
+  <//></fieldset>`;
+}

@@ -1,0 +1,107 @@
+/** What is planned, what is degraded and what is an outage. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import { drainLine, merged } from '../model/drains.js';
+import { asUsual, datacenters, described, linkTone, memory, sentence, tolerance, tone } from '../model/federation.js';
+import { causes, judged, outOfService, toneInCatalog } from '../model/health.js';
+import { periods } from '../model/history.js';
+import { nodeTone } from '../model/nodes.js';
+import { criticalAt } from '../model/past.js';
+import { standing } from '../model/services.js';
+
+const site = (name, more) => ({ Datacenter: name, Local: name === 'dc1', State: 'linked', SinceMs: 0, RttUs: 2300, Path: 'quic', Links: [], ...more });
+const one = (more) => datacenters([site('dc2', more)], memory(), 0)[0];
+const failing = (Node, ServiceID, CheckID = `check ${ServiceID}`) => ({ Node, ServiceID, CheckID, ServiceName: ServiceID && 'web', Name: 'HTTP', Status: 'critical' });
+const dead = (node) => failing(node, '', 'serfHealth');
+const off = (node, id) => failing(node, id, id ? `_service_maintenance:${id}` : '_node_maintenance');
+const drain = (Datacenter, RemainingMs, Service = '') => ({ Datacenter, Service, Reason: '', KeepPercent: 0, RemainingMs });
+
+test('the lists of drains are merged, and a list that was not read is not taken for empty', () => {
+  const lists = [
+    ['dc1', { at: 1000, data: [drain('dc2', 120_000, 'web'), drain('dc3', 500)] }],
+    ['dc2', { at: 2000, data: [drain('dc2', 119_000, 'web'), drain('dc2', 7_200_000)] }],
+    ['dc3', { error: 'Permission denied' }],
+    ['dc4', undefined],
+  ];
+  const all = merged(lists, 2000);
+  assert.deepEqual(all.map(({ service, ends, by, missing }) => [service, ends, by, missing]), [['', 7_202_000, ['dc2'], ['dc1']], ['web', 121_000, ['dc1', 'dc2'], []]]);
+  assert.deepEqual([all, all.slice(1), []].map((some) => drainLine(some, 2000)), ['drained, 2 h left', 'partly drained, 1 min left', '']);
+});
+
+test('a datacenter is red only if it is unreachable, and a drain does not hide that', () => {
+  const Catalogue = { Critical: 2, Warning: 0, Passing: 5 };
+  const drains = merged([['dc1', { data: [drain('dc2', 1000)] }]], 0);
+  const of = (more, drained, maintenance) => described([one({ Catalogue, ...more })], drained, new Map([['dc2', maintenance]]));
+  const cases = [of({}, [], 0), of({}, [], 1), of({}, [], 2), of({}, drains, 0), of({ State: 'unreachable' }, drains, 0)];
+  assert.deepEqual(cases.map(([dc]) => tone(dc)), ['warn', 'warn', 'good', 'off', 'bad']);
+  assert.deepEqual(sentence(cases[3], [], []), { tone: 'off', text: 'Nothing is failing. dc2 is drained as planned.' });
+  assert.equal(sentence(cases[4], [], []).text, 'dc2 is unreachable.');
+});
+
+test('a service is red only if an instance fails and none is healthy, on every page', () => {
+  // Two instances on n1, and one on n2.
+  const instances = [['n1', 'a'], ['n1', 'b'], ['n2', 'c']].map(([Node, ServiceID]) => ({ Node, ServiceID }));
+  for (const [expected, ...checks] of [
+    ['good'],
+    ['warn', failing('n1', 'a')],
+    ['warn', failing('n1', 'a'), failing('n1', 'a', 'second'), failing('n1', 'b')],
+    ['warn', dead('n1')],
+    ['warn', dead('n1'), failing('n1', 'a'), failing('n1', '', 'disk')],
+    ['bad', dead('n1'), failing('n2', 'c')],
+    ['bad', off('n1', ''), failing('n2', 'c')],
+    ['off', off('n2', 'c'), failing('n2', 'c')],
+    ['off', off('n1', ''), off('n2', 'c')],
+  ]) {
+    const out = outOfService(checks);
+    const ChecksCritical = instances.flatMap(({ Node, ServiceID }) => checks.filter((check) => check.Node === Node && ['', ServiceID].includes(check.ServiceID))).length;
+    const summary = { Name: 'web', Nodes: ['n1', 'n2'], InstanceCount: 3, ChecksCritical, ChecksWarning: 0 };
+    assert.deepEqual([toneInCatalog(instances, 'web', out), standing(summary, out).tone], [expected, expected], JSON.stringify(checks));
+  }
+  const unexplained = (ChecksCritical) => standing({ Name: 'web', Nodes: ['n1'], InstanceCount: 2, ChecksCritical, ChecksWarning: 0 }, outOfService([])).tone;
+  assert.deepEqual([1, 2].map(unexplained), ['warn', 'bad']);
+});
+
+test('a failure stays red unless every service that it affects is known to be up', () => {
+  const [cause] = causes('dc1', [dead('n1')]);
+  const said = (services) => sentence([], [judged(cause, services, (name) => ({ up: 'warn', gone: 'bad', hidden: 'none' })[name])], []);
+  assert.deepEqual([['up'], ['up', 'gone'], ['up', 'hidden'], undefined].map(said), [
+    { tone: 'warn', text: '1 node is degraded in dc1.' },
+    { tone: 'bad', text: 'gone is down in dc1.' },
+    { tone: 'bad', text: '1 node fails in dc1.' },
+    { tone: 'bad', text: '1 node fails in dc1.' },
+  ]);
+});
+
+test('a node is red only if it does not answer, and maintenance is no failure of the past', () => {
+  assert.deepEqual([[failing('n1', 'a')], [dead('n1')], [dead('n1'), off('n1', '')]].map(nodeTone), ['warn', 'bad', 'off']);
+  assert.equal(criticalAt([failing('n1', 'a'), off('n1', 'b')], [], true, 0), 1);
+  assert.deepEqual([0, 1, 2].map(tolerance), ['tolerates no server failure', 'tolerates 1 server failure', 'tolerates 2 server failures']);
+});
+
+const time = (second) => new Date(second * 1000).toISOString();
+const change = (second, Was, WasPath, Path) => ({ Time: time(second), Datacenter: 'dc2', Was, WasPath, Path });
+
+test('a link is worse than usual only if it was better before', () => {
+  const dc = one({ Path: 'tcp', Links: [{ Chosen: true, Transport: 'tcp', FallbackMs: 1000 }] });
+  const after = (...Changes) => linkTone(asUsual(dc, { Changes }));
+  assert.equal(after(change(1, '', '', 'tcp')), 'good');
+  assert.equal(after(change(1, 'linked', 'relay via dc3', 'tcp')), 'good');
+  assert.equal(after(change(1, 'linked', 'quic', ''), change(2, 'unreachable', '', 'tcp')), 'warn');
+  assert.equal(after(), 'warn', 'without a history, the gateway is believed');
+});
+
+test('the history of a link covers the whole time, and says where nothing is known', () => {
+  const Changes = [change(20, '', '', 'quic'), change(30, 'linked', 'quic', ''), { ...change(35, 'linked', 'quic', ''), Datacenter: 'dc3' }, change(40, 'unreachable', '', 'relay via dc3')];
+  const of = (history, from) => periods(one({ Path: 'relay via dc3' }), history, from * 1000, 60_000).map(({ from, to, state }) => `${from / 1000}-${to / 1000} ${state}`);
+  assert.deepEqual(of({ Since: time(10), Changes }, 0), ['0-10 unknown', '10-20 unknown', '20-30 quic', '30-40 unreachable', '40-60 relay']);
+  assert.deepEqual(of({ Since: time(10), Changes }, 35), ['35-40 unreachable', '40-60 relay']);
+  assert.deepEqual(of({ Changes: [] }, 0), ['0-60 unknown']);
+});
+
+test('round trips are remembered for a quarter of an hour, with a gap for an outage', () => {
+  const known = memory();
+  const at = (now, more) => datacenters([site('dc2', more)], known, now)[0].trips.map(({ us }) => us);
+  assert.deepEqual([at(0), at(10_000, { State: 'unreachable' }), at(905_000, { RttUs: 9 })], [[2300], [2300, 0], [0, 9]]);
+});
