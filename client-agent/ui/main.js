@@ -2,8 +2,7 @@
 
 import { usePath } from './address.js';
 import { Now } from './pages/now.js';
-import { Frame } from './parts/frame.js';
-import { Settings } from './parts/settings.js';
+import { Frame, LazySettings } from './parts/frame.js';
 import { Link } from './parts/words.js';
 import { parse, to } from './route.js';
 import { html, render, useEffect, useErrorBoundary, useState } from './ui.js';
@@ -34,7 +33,7 @@ function App() {
   return html`<${Frame} route=${route}>
       <${Guarded} key=${place} page=${page} props=${{ dc, name, kind, path, make, why }} />
     <//>
-    <${Settings} changed=${() => draw((n) => n + 1)} />`;
+    <${LazySettings} changed=${() => draw((n) => n + 1)} />`;
 }
 
 /** A fault of one page leaves the menu and the others. @param {{page: string, props: any}} props */
@@ -50,14 +49,14 @@ function Guarded({ page, props }) {
     }, miss);
   }, []);
   const error = fault ?? missing;
-  if (error) return html`<h1 tabindex="-1">This page failed</h1><p class="note bad" role="alert">${String(error)}</p><p>Load it again, or go <${Link} to=${to.now()}>home<//>.</p>`;
+  if (error) return html`<h1 tabindex="-1">This page failed</h1><p class="note bad" role="alert">${String(error)}</p><p>Reload the page, or go to the <${Link} to=${to.now()}>start page<//>.</p>`;
   const Page = loaded.get(page);
   return Page && html`<${Page} ...${props} />`;
 }
 
 /** @param {{why: string}} props */
 function Missing({ why }) {
-  return html`<h1 tabindex="-1">Not here</h1><p class="note">${why} <${Link} to=${to.now()}>Now<//> shows how everything is.</p>`;
+  return html`<h1 tabindex="-1">Page not found</h1><p class="note">${why} Go to the <${Link} to=${to.now()}>start page<//>.</p>`;
 }
 
 // The frame of index.html gives way to the one that works.

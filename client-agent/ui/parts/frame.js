@@ -3,13 +3,10 @@
 import { go, open } from '../address.js';
 import { config } from '../config.js';
 import { useFederation } from '../data/federation.js';
-import { useOwnToken } from '../data/rights.js';
+import { useOwnToken } from '../data/identity.js';
 import { to } from '../route.js';
-import { html, useEffect } from '../ui.js';
-import { openSettings } from './settings.js';
+import { html, useEffect, useState } from '../ui.js';
 import { Link, Since } from './words.js';
-
-/** @typedef {import('../route.js').Route} Route */
 
 /** Pages of the menu; `of`: the pages that belong to it. */
 const MENU = /** @type {const} */ ([
@@ -17,12 +14,27 @@ const MENU = /** @type {const} */ ([
   { name: 'Datacenters', of: ['datacenters', 'datacenter'], to: () => to.datacenters() },
   { name: 'Services', of: ['services', 'service'], to: (/** @type {string} */ dc) => to.services(dc) },
   { name: 'Nodes', of: ['nodes', 'node'], to: (/** @type {string} */ dc) => to.nodes(dc) },
-  { name: 'Keys', of: ['keys'], to: (/** @type {string} */ dc) => to.keys(dc) },
+  { name: 'KV', of: ['keys'], to: (/** @type {string} */ dc) => to.keys(dc) },
   { name: 'Access', of: ['access'], to: (/** @type {string} */ dc) => to.access(dc) },
 ]);
 
 /** Pages that show one datacenter at a time, and can show another. */
 const LISTS = { services: to.services, nodes: to.nodes, keys: to.keys, access: to.access, service: to.services, node: to.nodes };
+
+/** @type {() => void} */
+let opener = () => {};
+export const openSettings = () => opener();
+
+/** Loads the settings dialog when it is first opened. @param {{changed: () => void}} props */
+export function LazySettings({ changed }) {
+  const [dialog, show] = useState(/** @type {any} */ (null));
+  opener = () =>
+    import('./settings.js').then(
+      ({ Settings }) => show(html`<${Settings} changed=${changed} close=${() => show(null)} />`),
+      () => alert('The settings could not be loaded from the agent. Reload the page.'),
+    );
+  return dialog;
+}
 
 /** @param {{route: Route, children?: any}} props */
 export function Frame({ route, children }) {
@@ -33,7 +45,7 @@ export function Frame({ route, children }) {
   const names = all.map((one) => one.name);
   if (dc !== 'any' && !names.includes(dc)) names.push(dc);
   return html`
-    <a class="skip" href="#page">To the page</a>
+    <a class="skip" href="#page">Skip to the content</a>
     <header class="bar">
       <${Link} to=${to.now()} class="brand"><svg viewBox="0 0 32 20" aria-hidden="true"><path d="M6 14a10 10 0 0 1 20 0M1 14h30" /><circle cx="6" cy="14" r="3.5" /><circle cx="26" cy="14" r="3.5" /></svg>Causeway<//>
       <nav aria-label="Pages">${MENU.map((item) => html`<${Link} key=${item.name} to=${item.to(dc === 'any' && item.name !== 'Services' ? config.datacenter : dc)} current=${/** @type {readonly string[]} */ (item.of).includes(route.page)}>${item.name}<//>`)}</nav>
@@ -44,7 +56,7 @@ export function Frame({ route, children }) {
       </select>`}
       <button type="button" class="who" onClick=${openSettings}><${Who} /></button>
     </header>
-    ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. What is shown is <${Since} at=${answer.asOf} /> old`}.</p>`}
+    ${answer?.status === 0 && html`<p class="note bad" role="alert">The agent does not answer${answer.asOf !== undefined && html`. The data on this page is <${Since} at=${answer.asOf} /> old`}.</p>`}
     <main id="page" tabindex="-1">${children}</main>`;
 }
 
