@@ -44,7 +44,7 @@ fn a_zone_leads_to_a_remote_service_and_follows_reloads() {
             let zones = json!([{ "name": "corp.example", "file": file }]);
             machine.write_config(
                 "zones.json",
-                &json!({ "dns_config": { "zones": zones }, "log_level": "debug" }),
+                &json!({ "dns_config": { "zones": zones }, "log_level": "debug", "log_json": true }),
             );
         }
     };
