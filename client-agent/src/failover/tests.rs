@@ -177,6 +177,22 @@ async fn services_that_others_answer_for_are_listed() {
     );
 }
 
+#[tokio::test]
+async fn a_drained_service_is_listed_before_anybody_looks_it_up() {
+    let s = stage();
+    let drain = Drain {
+        datacenter: "dc1".into(),
+        ..Drain::default()
+    };
+    s.failover
+        .define_with(&[entry("web", &["dc2"], false, "0s")], vec![drain]);
+    let shown = s
+        .failover
+        .remote_services(Instant::now() + TEST_TIMEOUT)
+        .await;
+    assert_eq!(shown.found, [("web".to_owned(), Arc::from("dc2"))]);
+}
+
 /// However often the report is requested, it opens views of other datacenters only for a limited
 /// number of services.
 #[tokio::test]

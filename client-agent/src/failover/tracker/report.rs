@@ -86,13 +86,15 @@ impl Failover {
 
         let rules = self.rules();
         let is_away = async |name: String| {
-            let first = rules.plan(&Request::plain(&name)).ok()?.first;
+            let plan = rules.plan(&Request::plain(&name)).ok()?;
+            let first = &plan.first;
             // A service that cannot be read here is looked for elsewhere.
             let is_here = first.id.datacenter == inner.own
+                && plan.kept_percent(first).is_none()
                 && inner
-                    .live_view(&first, deadline)
+                    .live_view(first, deadline)
                     .await
-                    .is_ok_and(|live| super::has_instance(&first, &live));
+                    .is_ok_and(|live| super::has_instance(first, &live));
             (!is_here).then_some(name)
         };
         let defined: Vec<String> = rules
