@@ -470,7 +470,7 @@ impl Plan {
     }
 
     /// The number that `Shares` gives a target. Other services and subsets have none.
-    pub(super) fn share_of(&self, target: &Target) -> u32 {
+    pub fn share_of(&self, target: &Target) -> u32 {
         let (id, first) = (&target.id, &self.first.id);
         let is_same = id.service == first.service && id.subset == first.subset;
         self.shares

@@ -35,8 +35,25 @@ pub(super) struct Forecast {
     pub(super) separated: Vec<String>,
 }
 
-/// The targets of a name in one calling datacenter, in the order of preference.
-type Lookups<'a> = BTreeMap<String, Vec<(&'a str, Vec<Arc<Target>>)>>;
+/// A name as one datacenter looks it up.
+struct Lookup<'a> {
+    caller: &'a str,
+    /// In the order of preference.
+    targets: Vec<Arc<Target>>,
+    /// The targets that `Shares` names.
+    with_share: BTreeSet<TargetId>,
+}
+
+impl Lookup<'_> {
+    /// Those of some healthy targets that have a share. They get all lookups, if there are any.
+    fn sharing<'a>(&self, healthy: &[&'a TargetId]) -> Option<Vec<&'a TargetId>> {
+        let mut sharing = healthy.to_vec();
+        sharing.retain(|id| self.with_share.contains(id));
+        (!sharing.is_empty()).then_some(sharing)
+    }
+}
+
+type Lookups<'a> = BTreeMap<String, Vec<Lookup<'a>>>;
 
 fn joined<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.into_iter().collect::<Vec<_>>().join(", ")
@@ -76,13 +93,16 @@ impl Federation {
                     .0
                     .into_iter()
                     .map(|fallback| fallback.target);
-                let targets = std::iter::once(plan.first.clone())
+                let targets: Vec<_> = std::iter::once(plan.first.clone())
                     .chain(fallbacks)
                     .collect();
-                lookups
-                    .entry(name.clone())
-                    .or_default()
-                    .push((caller, targets));
+                let with_share = targets.iter().filter(|target| plan.share_of(target) > 0);
+                let with_share = with_share.map(|target| target.id.clone()).collect();
+                lookups.entry(name.clone()).or_default().push(Lookup {
+                    caller,
+                    targets,
+                    with_share,
+                });
             }
         }
         lookups
@@ -92,7 +112,7 @@ impl Federation {
     pub(super) fn targets_to_count(&self, lost: &str) -> BTreeMap<TargetId, bool> {
         let lookups = self.lookups(lost).into_values().flatten();
         lookups
-            .flat_map(|(_, targets)| targets)
+            .flat_map(|lookup| lookup.targets)
             .filter(|target| {
                 self.registered.contains(&(
                     target.id.datacenter.to_string(),
@@ -160,7 +180,10 @@ impl Federation {
             let mut unanswered = Vec::new();
             let mut takers = BTreeSet::new();
             let mut gone = BTreeSet::new();
-            for (caller, targets) in &lookups {
+            for lookup in &lookups {
+                let Lookup {
+                    caller, targets, ..
+                } = lookup;
                 let healthy: Vec<&TargetId> = targets
                     .iter()
                     .map(|target| &target.id)
@@ -173,9 +196,11 @@ impl Federation {
                     |id: &&TargetId| group.is_none_or(|group| group.contains(&*id.datacenter));
                 let left: Vec<&TargetId> = elsewhere.into_iter().filter(is_reachable).collect();
 
-                if healthy.is_empty() {
+                let Some(first) = healthy.first() else {
                     continue;
-                } else if left.is_empty() && *caller != lost {
+                };
+                let serving = lookup.sharing(&healthy).unwrap_or_else(|| vec![first]);
+                if left.is_empty() && *caller != lost {
                     unanswered.push(*caller);
                 } else if left.is_empty() {
                     let reason = if targets.len() == 1 {
@@ -184,9 +209,9 @@ impl Federation {
                         "its other targets have no healthy instance"
                     };
                     forecast.unmoved.push(format!("{name}: {reason}"));
-                } else if there.first() == healthy.first() {
+                } else if serving.iter().any(|id| there.contains(id)) {
                     gone.extend(there);
-                    takers.extend(left);
+                    takers.extend(lookup.sharing(&left).unwrap_or(left));
                 }
             }
 
