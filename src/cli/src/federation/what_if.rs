@@ -2,6 +2,8 @@
 //! datacenter would break.
 
 mod forecast;
+#[cfg(test)]
+mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
