@@ -165,6 +165,10 @@ const UNDETECTABLE: &[(&str, &[&str])] = &[
         &["names-in-the-way"],
     ),
     (
+        "promotions: the first datacenter stays the primary",
+        &["primary-by-its-own-word"],
+    ),
+    (
         "replicated keys",
         &["copies-without-end", "news-without-end"],
     ),

@@ -35,6 +35,7 @@ use tonic::Streaming;
 
 use super::*;
 
+mod promotion;
 mod query;
 mod reserved;
 mod views;
@@ -50,6 +51,20 @@ struct AtOnce {
     contact_ms: AtomicU64,
     /// Datacenters in which a prepared query was executed, with the presented tokens.
     shown: Mutex<Vec<(String, String)>>,
+}
+
+impl AtOnce {
+    fn over(store: &Arc<Store>) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::clone(store),
+            index: AtomicU64::new(0),
+            delayed: Mutex::default(),
+            renewed: Mutex::default(),
+            ends: AtomicBool::new(false),
+            contact_ms: AtomicU64::new(3),
+            shown: Mutex::default(),
+        })
+    }
 }
 
 impl Log for AtOnce {
@@ -126,15 +141,7 @@ struct Bench {
 
 fn bench() -> Bench {
     let store = Arc::new(Store::new());
-    let log = Arc::new(AtOnce {
-        store: Arc::clone(&store),
-        index: AtomicU64::new(0),
-        delayed: Mutex::default(),
-        renewed: Mutex::default(),
-        ends: AtomicBool::new(false),
-        contact_ms: AtomicU64::new(3),
-        shown: Mutex::default(),
-    });
+    let log = AtOnce::over(&store);
     let handlers = Handlers::new(
         store,
         Arc::clone(&log),
