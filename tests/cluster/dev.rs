@@ -81,6 +81,48 @@ impl Drop for Dev {
     }
 }
 
+/// Runs the README's example of a drain at the agent of dc1.
+fn drain_as_in_the_readme(http_port: u16, dns_port: u16) {
+    let block = include_str!("../../README.md")
+        .split("```")
+        .find(|block| block.contains("causeway federation drain"))
+        .unwrap();
+    let lines: Vec<&str> = block.lines().skip(1).collect();
+    let [drain, resolve, undo] = lines.as_slice() else {
+        panic!("no three lines: {lines:?}")
+    };
+    let run = |line: &str| {
+        let output = Command::new("/bin/sh")
+            .args(["-c", &line.replace("target/debug/causeway", "\"$0\"")])
+            .arg(causeway())
+            .env("CONSUL_HTTP_ADDR", format!("127.0.0.1:{http_port}"))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let await_answers_of = |datacenter: &str| {
+        wait(&format!("web of {datacenter}"), TEST_TIMEOUT, || {
+            let answers = dns::query(dns_port, "web.service.consul.", RecordType::TXT)?.answers;
+            let text: String = answers.iter().map(RData::to_string).collect();
+            text.contains(&format!("datacenter={datacenter}"))
+                .then_some(())
+                .ok_or(text)
+        });
+    };
+
+    await_answers_of("dc1");
+    run(drain);
+    await_answers_of("dc2");
+    let explained = run(resolve);
+    assert!(
+        explained.contains(resolve.split_once("# ").unwrap().1),
+        "{explained}"
+    );
+    run(undo);
+    await_answers_of("dc1");
+}
+
 #[test]
 fn dev_starts_answers_ends_and_finds_its_state_again() {
     let dir = Dir::new("dev");
@@ -198,6 +240,20 @@ fn dev_starts_answers_ends_and_finds_its_state_again() {
         http::request(http_port, "PUT", "/v1/kv/kept?dc=dc2", b"yes").text(),
         "true"
     );
+
+    // The exports that allow a drain leave everything else open.
+    for path in [
+        "status/leader",
+        "session/list",
+        "config/service-resolver",
+        "operator/raft/configuration",
+        "query",
+    ] {
+        let answer = http::request(http_port, "GET", &format!("/v1/{path}?dc=dc2"), b"");
+        assert_eq!(answer.code, 200, "{path}: {}", answer.text());
+    }
+    dev.expect(" federation drain ");
+    drain_as_in_the_readme(http_port, dns_port);
 
     http::request(
         http_port + 1,

@@ -7,6 +7,7 @@ use super::layout::Layout;
 /// What to try. `web`: the port of an instance of `web` in the last datacenter.
 pub fn examples(layout: &Layout, web: u16) -> String {
     let dcs = layout.names();
+    let own = &dcs[0];
     let other = dcs.get(1).unwrap_or(&dcs[0]);
     let last = dcs.last().unwrap_or(&dcs[0]);
     let first = layout.datacenters[0].agent();
@@ -29,6 +30,7 @@ Try:
   {causeway} members -http-addr 127.0.0.1:{http}; {causeway} members -wan -http-addr 127.0.0.1:{http}
   {causeway} kv put -http-addr 127.0.0.1:{http} -datacenter {other} greeting hello
   {causeway} maint -http-addr 127.0.0.1:{http} -service web-1 -enable    (and see the answers change)
+  {causeway} federation drain -http-addr 127.0.0.1:{http} {own}    (web.service.consul moves away; -undo ends it)
 
 "
     )

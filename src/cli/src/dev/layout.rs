@@ -73,6 +73,18 @@ pub struct Layout {
 /// Number of ports reserved for each datacenter.
 const PORTS_PER_DATACENTER: u16 = 40;
 
+/// The exports of every datacenter. Without access control, a drain needs a block with `operator`.
+/// That block limits other datacenters to what is listed, so the rest is listed, too.
+fn exports() -> Value {
+    let networks = ["0.0.0.0/0", "::/0", "127.0.0.0/8"];
+    json!([
+        {"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks},
+        {"to": "*", "services": ["*"], "kv": ["*"], "sessions": true, "operations": ["read", "write"]},
+        {"to": "*", "methods": ["operator"], "operations": ["read", "write"]},
+        {"to": "*", "methods": ["acl", "config", "status"], "operations": ["read"]},
+    ])
+}
+
 impl Layout {
     /// Assigns names and ports for this many datacenters.
     pub fn make(
@@ -244,8 +256,7 @@ impl Layout {
             Role::Server => {
                 config["server"] = json!(true);
                 config["bootstrap_expect"] = json!(3);
-                let networks = ["0.0.0.0/0", "::/0", "127.0.0.0/8"];
-                config["exports"] = json!([{"to": "*", "services": ["*"], "operations": ["connect"], "networks": networks}]);
+                config["exports"] = exports();
             }
             Role::Gateway => {
                 let peers: Vec<String> = self

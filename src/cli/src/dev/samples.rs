@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::agent_api::request;
-use super::layout::Layout;
+use super::layout::{Datacenter, Layout};
 
 /// The registered services.
 pub struct Samples {
@@ -24,7 +24,8 @@ const WEB_PORT_OFFSET: u16 = 200;
 /// Timeout of a registration. The agent itself waits up to 5 s for the catalog before it answers.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts the listeners, which run as long as the runtime, and registers them.
+/// Starts the listeners, which run as long as the runtime, and registers them. `web` gets a
+/// failover rule.
 pub async fn register(layout: &Layout) -> Result<Samples, String> {
     let mut count = 0;
     let mut web = 0;
@@ -54,26 +55,39 @@ pub async fn register(layout: &Layout) -> Result<Samples, String> {
             check["Status"] = json!("passing");
             let body = json!({"ID": id, "Name": name, "Tags": tags, "Address": "127.0.0.1", "Port": port, "Check": check});
             let path = "/v1/agent/service/register?replace-existing-checks=true";
-            let answer = request(
-                datacenter.agent().http,
-                "PUT",
-                path,
-                body.to_string(),
-                REGISTER_TIMEOUT,
-            )
-            .await?;
-            if answer.code != 200 {
-                return Err(format!(
-                    "sample {id} in {}: {}",
-                    datacenter.name,
-                    String::from_utf8_lossy(&answer.body)
-                ));
-            }
+            put(datacenter, &format!("sample {id}"), path, &body).await?;
             count += 1;
             web = if web == 0 { port } else { web };
         }
+
+        // Each datacenter has its own config entries. With `cas=0`, a user's changes survive a
+        // restart.
+        let rule = json!({"Kind": "service-resolver", "Name": "web", "Failover": {"*": {"Nearest": true}}, "Hysteresis": "1s"});
+        put(
+            datacenter,
+            "failover rule of web",
+            "/v1/config?cas=0",
+            &rule,
+        )
+        .await?;
     }
     Ok(Samples { count, web })
+}
+
+/// Writes through a datacenter's agent. `subject` names the body in an error.
+async fn put(
+    datacenter: &Datacenter,
+    subject: &str,
+    path: &str,
+    body: &Value,
+) -> Result<(), String> {
+    let port = datacenter.agent().http;
+    let answer = request(port, "PUT", path, body.to_string(), REGISTER_TIMEOUT).await?;
+    if answer.code == 200 {
+        return Ok(());
+    }
+    let reason = String::from_utf8_lossy(&answer.body);
+    Err(format!("{subject} in {}: {reason}", datacenter.name))
 }
 
 /// Listens on this port, or on any other, and answers every request with this text.
