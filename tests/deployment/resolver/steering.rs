@@ -1,5 +1,6 @@
 //! Drains, shares and the forecast of a loss, as `docs/steering.md` describes them.
 
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
@@ -8,7 +9,7 @@ use hickory_proto::rr::RecordType;
 use serde_json::json;
 
 use super::{register, set_status, write_resolver};
-use crate::fixture::{Deployment, Machine, code_blocks, printed};
+use crate::fixture::{Deployment, Machine, code_blocks, printed, succeeded};
 
 const NAME: &str = "web.service.consul";
 
@@ -202,6 +203,31 @@ fn a_drain_moves_every_way_of_asking_without_a_failed_request() {
     );
 }
 
+/// Calls `getaddrinfo` for [`NAME`] on a machine whose name server is its agent, and returns the
+/// first address of each call.
+fn getaddrinfo(machine: &Machine, calls: usize) -> Vec<IpAddr> {
+    machine.space.as_ref().unwrap().nft(
+        "add table ip dns
+         add chain ip dns out { type nat hook output priority -100; }
+         add rule ip dns out udp dport 53 redirect to :8600",
+    );
+    // The mounts exist only for this command. They also hide the socket of a cache of the host.
+    let script = format!(
+        "echo nameserver 127.0.0.1 >resolv.conf; echo hosts: dns >nsswitch.conf
+         for file in resolv.conf nsswitch.conf; do mount --bind $file /etc/$file; done
+         if [ -d /run/nscd ]; then mount -t tmpfs none /run/nscd; fi
+         getent ahosts $(yes {NAME} | head -n {calls})"
+    );
+    let mut command = machine.command("unshare");
+    command.args(["--mount", "sh", "-ec", &script]);
+    let output = succeeded(&machine.within(|| command.output()).unwrap()).unwrap();
+    // Only the first line of each result has the name.
+    let first_lines = output.lines().filter(|line| line.contains(NAME));
+    first_lines
+        .map(|line| line.split(' ').next().unwrap().parse().unwrap())
+        .collect()
+}
+
 #[test]
 #[ignore = "needs root"]
 fn shares_divide_the_answers_of_dns() {
@@ -231,6 +257,22 @@ fn shares_divide_the_answers_of_dns() {
         count(&second)
     );
     assert_eq!(count(&first) + count(&second), answers.len());
+
+    // The C library would prefer an address in the caller's own network, if an answer had both.
+    let program = deployment.agent("dc2");
+    let far = program.resolve("web.service.dc1.consul").unwrap().ip();
+    wait("the rule in dc2", TEST_TIMEOUT, || {
+        let found = program.resolve(NAME)?;
+        (found.ip() == far)
+            .then_some(())
+            .ok_or_else(|| found.to_string())
+    });
+    let chosen = getaddrinfo(program, 10_000);
+    let count = |expected: IpAddr| chosen.iter().filter(|found| **found == expected).count();
+    let near = count(program.address.into());
+    println!("getaddrinfo chose dc2 {near} times of {}", chosen.len());
+    assert!((1800..=2200).contains(&near), "{near}");
+    assert_eq!(count(far) + near, 10_000);
 
     register(
         &deployment,
