@@ -319,6 +319,11 @@ fn three_datacenters(name: &str, root: &str) -> Federation {
 }
 
 fn promote(node: &Node, root: &str, args: &[&str]) -> Result<String, String> {
+    promote_with_code(node, root, args, 0)
+}
+
+/// The output of the command; an error unless it exits with this code.
+fn promote_with_code(node: &Node, root: &str, args: &[&str], code: i32) -> Result<String, String> {
     let address = format!("127.0.0.1:{}", node.http);
     let done = Command::new(causeway())
         .args([
@@ -332,7 +337,7 @@ fn promote(node: &Node, root: &str, args: &[&str]) -> Result<String, String> {
         .args(args)
         .output()
         .unwrap();
-    if done.status.success() {
+    if done.status.code() == Some(code) {
         Ok(printed(&done))
     } else {
         Err(printed(&done))
@@ -484,7 +489,7 @@ fn servers_of_an_earlier_release_are_named_and_follow_after_their_upgrade() {
     assert_eq!(primary(two, ROOT).unwrap().0, "dc1");
     let report = wait("the promotion", TEST_TIMEOUT, || {
         // The copies of an earlier release cannot be compared.
-        promote(two, ROOT, &["-force", "-accept-loss", "dc2"])
+        promote_with_code(two, ROOT, &["-force", "-accept-loss", "dc2"], 2)
     });
     assert!(report.contains("servers of an earlier release"), "{report}");
 

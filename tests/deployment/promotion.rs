@@ -270,7 +270,17 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     // The operators of dc2 have all permissions there, and none elsewhere.
     let refused = succeeded(&two.cli(&["federation", "promote", "-force", "dc2"])).unwrap_err();
     assert!(refused.contains("cannot be compared"), "{refused}");
-    let promoted = printed(&two.cli(&["federation", "promote", "-force", "-accept-loss", "dc2"]));
+    let promote_in_part = |server: &Machine, flags: &[&str], lagging: &str| {
+        let output = server.cli(&[&["federation", "promote"], flags, &["dc2"]].concat());
+        let text = printed(&output);
+        assert_eq!(output.status.code(), Some(2), "{text}");
+        assert!(
+            text.contains(&format!("do not follow dc2: {lagging}. ")),
+            "{text}"
+        );
+        text
+    };
+    let promoted = promote_in_part(two, &["-force", "-accept-loss"], "dc1, dc3");
     for other in ["dc1", "dc3"] {
         assert!(
             promoted.contains(&format!(
@@ -286,13 +296,15 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
 
     // The operators of dc3 may follow it, and those of dc1 may take the role back.
-    three.run(&["federation", "promote", "-force", "dc2"]);
+    promote_in_part(three, &["-force"], "dc1");
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc2"]);
     one.run(&["federation", "promote", "-force", "-accept-loss", "dc1"]);
     assert_eq!([one, two, three].map(primary_of), ["dc1"; 3]);
 
     // A promotion that the others refuse is repeated with a token that they accept.
-    two.run(&["federation", "promote", "-force", "-accept-loss", "dc2"]);
+    promote_in_part(two, &["-force", "-accept-loss"], "dc1, dc3");
+    // The older name of the command keeps its exit code.
+    two.run(&["acl", "primary", "move", "-force", "-to", "dc2"]);
     assert_eq!([one, two, three].map(primary_of), ["dc1", "dc2", "dc1"]);
     succeeded(&two.cli_as(root, &["federation", "promote", "-force", "dc2"])).unwrap();
     wait("all to follow dc2", TEST_TIMEOUT, || {

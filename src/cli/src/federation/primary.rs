@@ -38,11 +38,12 @@ pub static PROMOTE: Command = Command {
            A datacenter whose copies cannot be read stops it, too. If DATACENTER is the primary already, this one follows it without a\n\
            comparison, and `federation primary` then lists the writes that it dropped.\n\
            The move overrides primary_datacenter and needs no restart. Unreachable datacenters follow when they return. With access\n\
-           control, use a token that has acl:write in all datacenters.",
+           control, use a token that has acl:write in all datacenters. Exit code 2 if the primary has moved, but a datacenter that\n\
+           answers does not follow it.",
     flags: &[FORCE, ACCEPT_LOSS],
     http: true,
     run: |input| match input.operands.as_slice() {
-        [to] => promote(input, PATH, to),
+        [to] => promote(input, PATH, to, ExitCode::from(2)),
         _ => fail("Usage: causeway federation promote [-force] DATACENTER"),
     },
 };
@@ -53,7 +54,7 @@ pub static MOVE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Make a datacenter the primary; another name for `federation promote`",
-    more: "",
+    more: "Unlike that command, it exits with 0 if a datacenter does not follow.",
     flags: &[
         flag("to", "datacenter", "New primary datacenter."),
         FORCE,
@@ -61,8 +62,8 @@ pub static MOVE: Command = Command {
     ],
     http: true,
     run: |input| match input.value("to").filter(|to| !to.is_empty()) {
-        // Agents of release 0.2.0 know only this path.
-        Some(to) => promote(input, "/v1/acl/primary", to),
+        // Agents of release 0.2.0 know only this path, and its scripts only the exit codes 0 and 1.
+        Some(to) => promote(input, "/v1/acl/primary", to, ExitCode::SUCCESS),
         None => fail("Must specify the -to parameter"),
     },
 };
@@ -136,7 +137,8 @@ fn show(input: &Input) -> ExitCode {
     })
 }
 
-fn promote(input: &Input, path: &str, to: &str) -> ExitCode {
+/// `if_partial`: the exit code if the primary has moved, but not for every datacenter that answers.
+fn promote(input: &Input, path: &str, to: &str, if_partial: ExitCode) -> ExitCode {
     let switches = match (input.bool("force"), input.bool("accept-loss")) {
         (true, true) => "&force&accept-loss",
         (true, false) => "&force",
@@ -190,11 +192,33 @@ fn promote(input: &Input, path: &str, to: &str) -> ExitCode {
                 writes(&moved.losses)
             ));
         }
-        match spread(api, *term) {
-            Ok(status) => print_out(&views(&status.datacenters)),
-            Err(error) => eprintln!("Cannot check which datacenters follow: {error}"),
+        let status = match spread(api, *term) {
+            Ok(status) => status,
+            Err(error) => {
+                eprintln!("Cannot check which datacenters follow: {error}");
+                return Ok(if_partial);
+            }
+        };
+        print_out(&views(&status.datacenters));
+
+        // A datacenter that does not answer is usually the lost one, and is told when it returns.
+        let lags = |view: &&PrimaryView| {
+            let follows = view.primary == *to && view.term >= *term && view.error.is_empty();
+            !follows && !view.primary.is_empty()
+        };
+        let lagging = status.datacenters.iter().filter(lags);
+        let lagging: Vec<&str> = lagging.map(|view| view.datacenter.as_str()).collect();
+        if lagging.is_empty() {
+            return Ok(ExitCode::SUCCESS);
         }
-        Ok(ExitCode::SUCCESS)
+        let lagging = lagging.join(", ");
+        eprintln!(
+            "{}",
+            printable(&format!(
+                "These datacenters do not follow {to}: {lagging}. Remove the problem that the table names, and repeat the command"
+            ))
+        );
+        Ok(if_partial)
     })
 }
 
