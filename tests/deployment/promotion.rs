@@ -2,17 +2,14 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::time::{Duration, SystemTime};
 
 use causeway_certs::certificates::Kind;
-use causeway_certs::material::Material;
 use causeway_testkit::harness::{TEST_TIMEOUT, wait};
 use serde_json::{Value, json};
 
-use crate::federation_state::{files, first_authority, issue};
-use crate::fixture::{
-    Deployment, Machine, Options, PUBLIC, Uplink, code_blocks, printed, succeeded,
-};
+use crate::disasters::{add_standby, await_renewal};
+use crate::federation_state::first_authority;
+use crate::fixture::{Deployment, Machine, Options, PUBLIC, Uplink, printed, runbook, succeeded};
 
 /// dc1, the primary, is behind a forwarded port. dc2 accepts links, too. dc3 only dials out.
 fn three_datacenters(name: &str, flags: &str) -> Deployment {
@@ -139,9 +136,10 @@ fn the_primary_is_lost_and_returns() {
 
     let handover = succeeded(&two.cli_as(root, &["federation", "promote", "dc2"])).unwrap_err();
     assert!(handover.contains("add -force"), "{handover}");
-    fs::write(two.home.join("dc1-token"), root).unwrap();
-    let runbook = &code_blocks("disasters.md", "## The primary datacenter is gone")[0];
-    let refused = two.shell(runbook).unwrap_err();
+    fs::write(two.home.join("admin-token"), root).unwrap();
+    // The tests in `disasters` run the other steps.
+    let [_, promote, _, _] = runbook("The primary datacenter is gone");
+    let refused = two.shell(&promote).unwrap_err();
     let has_row = |text: &str, row: &str| {
         text.lines()
             .any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
@@ -156,7 +154,7 @@ fn the_primary_is_lost_and_returns() {
     );
 
     let promoted = two
-        .shell(&runbook.replace("-force", "-force -accept-loss"))
+        .shell(&promote.replace("-force", "-force -accept-loss"))
         .unwrap();
     assert!(
         promoted.starts_with("dc2 is the primary datacenter now (move 1)"),
@@ -191,32 +189,16 @@ fn the_primary_is_lost_and_returns() {
             .ok_or_else(|| services.to_string())
     });
 
-    // A certificate that is due is renewed.
-    let day = Duration::from_secs(24 * 3600);
-    three.kill();
-    issue(
-        &first_authority(one),
-        Kind::Cli,
-        "dc3",
-        day * 300,
-        &files(three, "cli"),
-    );
-    three.start();
-    wait("the renewal through dc2", TEST_TIMEOUT, || {
-        let material =
-            Material::load(files(three, "cli"), "consul").map_err(|error| error.to_string())?;
-        (material.not_after() > SystemTime::now() + day * 360)
-            .then_some(())
-            .ok_or_else(|| three.log())
-    });
+    await_renewal(three, &first_authority(one), Kind::Cli);
 
     // dc1 returns, yields by itself, and names what only it had.
+    let [list, revoke, hand_back] = runbook("The old primary returns");
     deployment.heal("dc1");
     one.start();
     await_rules(one, root, &["after", "before"]);
     await_query(one, "7s", nobody);
     wait("one primary", TEST_TIMEOUT, || {
-        let shown = succeeded(&one.cli(&["federation", "primary"]))?;
+        let shown = one.shell(&list)?;
         let rows = [
             "dc1 dc2 1 -",
             "dc2 dc2 1 -",
@@ -240,6 +222,23 @@ fn the_primary_is_lost_and_returns() {
     one.get("/v1/acl/token/self", after).ok().unwrap();
     write_rule(one, root, "back");
     await_rules(two, root, &["after", "back", "before"]);
+
+    // The revocation is repeated, and dc1 gets its role back.
+    two.get("/v1/acl/token/self", &revoked.secret).ok().unwrap();
+    two.shell(&revoke.replace("ACCESSOR", &revoked.accessor))
+        .unwrap();
+    assert_eq!(two.get("/v1/acl/token/self", &revoked.secret).code, 403);
+    wait("the handover", TEST_TIMEOUT, || {
+        let moved = two.shell(&hand_back)?;
+        has_row(&moved, "dc4 dc1 2 -").then_some(()).ok_or(moved)
+    });
+    write_rule(four, root, "again");
+    for server in [one, two, three, four] {
+        await_rules(server, root, &["after", "again", "back", "before"]);
+        wait("a token of the time in between", TEST_TIMEOUT, || {
+            server.get("/v1/acl/token/self", after).ok()
+        });
+    }
 }
 
 #[test]
@@ -250,12 +249,8 @@ fn a_secondary_cannot_take_over_alone_and_a_standby_is_added() {
     let [one, two, three] = ["dc1", "dc2", "dc3"].map(|name| deployment.server(name));
     await_notes(three, root, &["single-ca-key dc1", "single-gateway dc3"]);
 
-    let key = "consul-agent-ca-key.pem";
-    fs::copy(one.config_dir.join(key), two.config_dir.join(key)).unwrap();
-    let settings = &code_blocks("disasters.md", "## Prepare")[1];
-    two.write_config("standby.json", &serde_json::from_str(settings).unwrap());
-    two.terminate();
-    two.start();
+    let key = fs::read(one.config_dir.join("consul-agent-ca-key.pem")).unwrap();
+    add_standby(&deployment, "dc2", "dc1", &key, root);
     wait("dc2 to admit datacenters", TEST_TIMEOUT, || {
         succeeded(&two.cli_as(
             root,
