@@ -1,6 +1,8 @@
 //! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of
 //! our servers stands in for Consul; if `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
 
+mod load;
+
 use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
@@ -20,7 +22,8 @@ fn srv(at: &Node, name: &str, answers: usize) {
     );
 }
 
-fn is_a_member(name: &str, consul: Option<&str>) {
+/// Starts dc1, and dc2 with a gateway in front of its only server.
+fn start(name: &str, consul: Option<&str>) -> Federation {
     let mut federation = Federation::prepare(name, 2, 1);
     federation.nodes.retain(|node| node.name != "dc2-agent");
     let api = federation.node("dc2-server-1").http;
@@ -54,7 +57,11 @@ fn is_a_member(name: &str, consul: Option<&str>) {
         .iter_mut()
         .filter(|node| node.child.is_none())
         .for_each(Node::start);
+    federation
+}
 
+fn is_a_member(name: &str, consul: Option<&str>) {
+    let federation = start(name, consul);
     let theirs = federation.node("dc2-server-1");
     let ours = federation.agent("dc1");
     let put = |at: &Node, path: &str, body: &str| {

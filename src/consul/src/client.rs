@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta, direct_caller};
 use causeway_proto::rejection::Reason;
-use causeway_util::percent::encode as escape;
 use causeway_util::quota::{QuotaGuard, RequestBytes};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -16,6 +15,8 @@ use hyper_util::rt::TokioExecutor;
 use serde::de::DeserializeOwned;
 use tonic::Status;
 
+use super::connections::{Connections, MAX_READS, Place};
+use super::read::Read;
 use super::{MAX_MESSAGE_BYTES, over_limit};
 
 /// Maximum bytes of responses in memory: for each datacenter that asks, and for all.
@@ -23,6 +24,9 @@ const MAX_RESPONSE_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE_BYTES;
 const MAX_RESPONSE_BYTES: usize = 16 * MAX_MESSAGE_BYTES;
 /// Timeout for a response, in addition to the wait of a blocking query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait of one blocking query. It bounds how long an abandoned query keeps its connection
+/// and, together with the timeout, how late an agent that hangs is detected.
+pub(super) const MAX_QUERY_WAIT: Duration = Duration::from_secs(10);
 const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
 /// Error in the address or token.
@@ -47,7 +51,8 @@ pub struct Consul {
     token: Option<HeaderValue>,
     client: Client<HttpConnector, Full<Bytes>>,
     /// Bytes of responses in memory, by the datacenter that asked.
-    pub(super) answers: RequestBytes<String>,
+    pub(super) answers: Arc<RequestBytes<String>>,
+    pub(super) connections: Connections,
 }
 
 /// Memory reserved for a response until the last clone is dropped.
@@ -81,35 +86,19 @@ impl<T> ConsulResponse<T> {
     }
 }
 
-/// Builder for a URL query.
-#[derive(Default)]
-pub(super) struct Query(String);
+/// The body of a response; `None`: not found.
+pub(super) type Found = ConsulResponse<Option<Bytes>>;
 
-impl Query {
-    pub(super) fn add(mut self, name: &str, value: &str) -> Self {
-        self.0
-            .push_str(&format!("&{name}={}", escape(value, false)));
-        self
-    }
+/// Makes a read a blocking query.
+pub(super) struct Blocking {
+    /// The index that the caller has.
+    pub(super) index: u64,
+    pub(super) wait: Duration,
+}
 
-    /// Adds a parameter, unless empty.
-    pub(super) fn add_nonempty(self, name: &str, value: &str) -> Self {
-        if value.is_empty() {
-            self
-        } else {
-            self.add(name, value)
-        }
-    }
-
-    pub(super) fn add_each<'a>(
-        self,
-        name: &str,
-        values: impl IntoIterator<Item = &'a str>,
-    ) -> Self {
-        values
-            .into_iter()
-            .fold(self, |query, value| query.add(name, value))
-    }
+/// The datacenter whose limits a call counts against; empty: this one.
+pub(super) fn caller(meta: &Meta) -> &str {
+    direct_caller(meta.from.as_deref().unwrap_or_default())
 }
 
 impl Consul {
@@ -129,41 +118,56 @@ impl Consul {
             datacenter: datacenter.to_owned(),
             base: base.to_owned(),
             token: token.map(secret).transpose()?,
-            client: Client::builder(TokioExecutor::new()).build_http(),
-            answers: RequestBytes::new(MAX_RESPONSE_BYTES_PER_DATACENTER, MAX_RESPONSE_BYTES),
+            client: Client::builder(TokioExecutor::new())
+                .pool_max_idle_per_host(MAX_READS)
+                .build_http(),
+            answers: Arc::new(RequestBytes::new(
+                MAX_RESPONSE_BYTES_PER_DATACENTER,
+                MAX_RESPONSE_BYTES,
+            )),
+            connections: Connections::default(),
         })
     }
 
-    /// Reads a path; `None`: not found.
-    pub(super) async fn bytes(
+    /// Reads without blocking, as soon as a connection is free.
+    pub(super) async fn read(&self, read: &Read, meta: &Meta) -> Result<Found, Status> {
+        let place = self.connections.for_read(caller(meta)).await?;
+        self.read_on(place, read, meta, None).await
+    }
+
+    /// Reads on the connection that `place` stands for.
+    pub(super) async fn read_on(
         &self,
-        path: &str,
-        query: Query,
+        place: Place,
+        read: &Read,
         meta: &Meta,
-    ) -> Result<Option<ConsulResponse<Bytes>>, Status> {
-        let mut uri = format!("{}{path}?", self.base);
+        blocking: Option<Blocking>,
+    ) -> Result<Found, Status> {
+        let mut uri = format!("{}{}", self.base, read.target());
         let mut timeout = RESPONSE_TIMEOUT;
         match meta.consistency {
             Consistency::Default => {}
             Consistency::Consistent => uri.push_str("&consistent"),
             Consistency::Stale => uri.push_str("&stale"),
         }
-        if meta.min_index > 0 {
-            let wait = meta.wait_time(0.0);
-            uri.push_str(&format!(
-                "&index={}&wait={}ms",
-                meta.min_index,
-                wait.as_millis()
-            ));
+        if let Some(Blocking { index, wait }) = blocking {
+            // Consul takes a wait of zero for its default of five minutes.
+            let wait = wait.clamp(Duration::from_millis(1), MAX_QUERY_WAIT);
+            uri.push_str(&format!("&index={index}&wait={}ms", wait.as_millis()));
             // Consul adds jitter of up to a sixteenth.
             timeout += wait + wait / 16;
         }
-        uri.push_str(&query.0);
 
-        let from = direct_caller(meta.from.as_deref().unwrap_or_default());
+        let request = http::Request::get(uri);
         let (head, body, reserved) = self
-            .exchange(http::Request::get(uri), Bytes::new(), timeout, from)
+            .exchange(place, request, Bytes::new(), timeout, caller(meta))
             .await?;
+        let content = match head.status {
+            StatusCode::OK => Some(body),
+            // It has an index, too, with which a caller waits for a missing key.
+            StatusCode::NOT_FOUND => None,
+            status => return Err(refusal(status, &body)),
+        };
 
         let number = |name: &str| {
             head.headers
@@ -171,33 +175,34 @@ impl Consul {
                 .and_then(|v| v.to_str().ok()?.parse().ok())
                 .unwrap_or(0)
         };
-        match head.status {
-            StatusCode::OK => {
-                let meta = ResponseMeta {
-                    index: number("x-consul-index"),
-                    known_leader: head
-                        .headers
-                        .get("x-consul-knownleader")
-                        .is_none_or(|known| known == "true"),
-                    last_contact: Duration::from_millis(number("x-consul-lastcontact")),
-                    filtered: false,
-                };
-                Ok(Some(ConsulResponse {
-                    content: body,
-                    meta,
-                    reserved,
-                }))
-            }
-            StatusCode::NOT_FOUND => Ok(None),
-            status => Err(refusal(status, &body)),
-        }
+        let meta = ResponseMeta {
+            index: number("x-consul-index"),
+            known_leader: head
+                .headers
+                .get("x-consul-knownleader")
+                .is_none_or(|known| known == "true"),
+            last_contact: Duration::from_millis(number("x-consul-lastcontact")),
+            filtered: false,
+        };
+        Ok(ConsulResponse {
+            content,
+            meta,
+            reserved,
+        })
     }
 
     /// Sends a `PUT` request.
     pub(super) async fn put(&self, path: &str, body: &serde_json::Value) -> Result<(), Status> {
+        let place = self.connections.for_read("").await?;
         let request = http::Request::put(format!("{}{path}", self.base));
         match self
-            .exchange(request, body.to_string().into(), RESPONSE_TIMEOUT, "")
+            .exchange(
+                place,
+                request,
+                body.to_string().into(),
+                RESPONSE_TIMEOUT,
+                "",
+            )
             .await?
         {
             (head, ..) if head.status == StatusCode::OK => Ok(()),
@@ -209,6 +214,7 @@ impl Consul {
     /// empty: this one.
     async fn exchange(
         &self,
+        place: Place,
         mut request: http::request::Builder,
         body: Bytes,
         timeout: Duration,
@@ -221,68 +227,58 @@ impl Consul {
             .body(Full::new(body))
             .map_err(|e| Reason::Invalid.status(e.to_string()))?;
 
-        let lost = |reason: String| {
-            Reason::Unreachable.status(format!(
-                "the Consul agent of {} at {}: {reason}",
-                self.datacenter, self.base
-            ))
-        };
-        let from = from.to_owned();
+        let agent = format!("the Consul agent of {} at {}", self.datacenter, self.base);
+        let lost = move |reason: String| Reason::Unreachable.status(format!("{agent}: {reason}"));
+        let response = self.client.request(request);
+        let (from, answers) = (from.to_owned(), Arc::clone(&self.answers));
 
-        let exchange = async {
-            let (head, body) = self
-                .client
-                .request(request)
-                .await
-                .map_err(|e| lost(e.to_string()))?
-                .into_parts();
-            let mut body = Limited::new(body, MAX_MESSAGE_BYTES);
-            let mut chunks = Vec::new();
-            let mut size = 0;
-            let mut reserved = None;
-            while let Some(frame) = body.frame().await {
-                let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else {
-                    continue;
-                };
-                size += data.len();
-                if !self.answers.grow(&from, size, &mut reserved) {
-                    return Err(over_limit(&from, "answer_bytes"));
+        let exchange = async move {
+            let receive = async {
+                let (head, body) = response
+                    .await
+                    .map_err(|e| lost(e.to_string()))?
+                    .into_parts();
+                let mut body = Limited::new(body, MAX_MESSAGE_BYTES);
+                let mut chunks = Vec::new();
+                let mut size = 0;
+                let mut reserved = None;
+                while let Some(frame) = body.frame().await {
+                    let Ok(data) = frame.map_err(|e| lost(e.to_string()))?.into_data() else {
+                        continue;
+                    };
+                    size += data.len();
+                    if !answers.grow(&from, size, &mut reserved) {
+                        return Err(over_limit(&from, "answer_bytes"));
+                    }
+                    chunks.push(data);
                 }
-                chunks.push(data);
-            }
-            // Most responses are a single chunk, which needs no copy.
-            let body = <[Bytes; 1]>::try_from(chunks)
-                .map_or_else(|chunks| chunks.concat().into(), |[one]| one);
-            Ok((head, body, Arc::new(reserved)))
+                // Most responses are a single chunk, which needs no copy.
+                let body = <[Bytes; 1]>::try_from(chunks)
+                    .map_or_else(|chunks| chunks.concat().into(), |[one]| one);
+                Ok((head, body, Arc::new(reserved)))
+            };
+            tokio::time::timeout(timeout, receive)
+                .await
+                .map_err(|_| lost("no answer in time".to_owned()))?
         };
-        tokio::time::timeout(timeout, exchange)
-            .await
-            .map_err(|_| lost("no answer in time".to_owned()))?
+        self.connections.complete(place, exchange).await
     }
 
-    /// Reads a path, and decodes its JSON.
+    /// Reads without blocking, and decodes the JSON.
     pub(super) async fn get<T: DeserializeOwned + Default>(
         &self,
-        path: &str,
-        query: Query,
-        meta: &Meta,
-    ) -> Result<ConsulResponse<T>, Status> {
-        let Some(answer) = self.bytes(path, query, meta).await? else {
-            let meta = ResponseMeta {
-                known_leader: true,
-                ..ResponseMeta::default()
-            };
-            return Ok(ConsulResponse {
-                content: T::default(),
-                meta,
-                reserved: Reserved::default(),
-            });
-        };
-        answer.decode(|body| self.parse(&body))
+        read: &Read,
+    ) -> Result<T, Status> {
+        self.parse(self.read(read, &Meta::default()).await?.content)
     }
 
-    pub(super) fn parse<T: DeserializeOwned + Default>(&self, body: &[u8]) -> Result<T, Status> {
-        let read: Result<Option<T>, _> = serde_json::from_slice(body);
+    /// Decodes a body. One that was not found, or is `null`, gives the default.
+    pub(super) fn parse<T: DeserializeOwned + Default>(
+        &self,
+        body: Option<Bytes>,
+    ) -> Result<T, Status> {
+        let read: Result<Option<T>, _> =
+            body.map_or(Ok(None), |body| serde_json::from_slice(&body));
         read.map(Option::unwrap_or_default).map_err(|e| {
             Reason::Internal.status(format!(
                 "the answer of the Consul agent of {} cannot be read: {e}",
@@ -338,14 +334,5 @@ mod tests {
             (Reason::from_status(&refusal), refusal.message()),
             (Reason::Denied, "Permission denied")
         );
-    }
-
-    #[test]
-    fn queries_are_escaped() {
-        let query = Query::default()
-            .add("tag", "a&b=c")
-            .add_nonempty("near", "")
-            .add_each("node-meta", ["k:v"]);
-        assert_eq!(query.0, "&tag=a%26b%3Dc&node-meta=k%3Av");
     }
 }

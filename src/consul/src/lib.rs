@@ -2,7 +2,8 @@
 //! Causeway's servers.
 //!
 //! Each call becomes a request to a Consul agent's HTTP API ([`client`]), and the JSON is converted
-//! back ([`causeway_api::documents`]). Views use blocking queries ([`view`]). Read-only: other
+//! back ([`causeway_api::documents`]). Views ([`view`]) and blocking calls wait for changes
+//! ([`watch`]) on a bounded number of connections ([`connections`]). Read-only: other
 //! datacenters can change nothing, and see at most what one configured token may read. Optionally,
 //! services of other datacenters are registered in its catalog ([`external`]).
 #![allow(clippy::disallowed_methods, reason = "it calls Consul under deadlines")]
@@ -11,11 +12,15 @@
     reason = "pub marks what a module offers to the others"
 )]
 
+mod changes;
 mod client;
+mod connections;
 pub mod external;
 mod health;
+mod read;
 mod service;
 mod view;
+mod watch;
 
 use std::sync::Arc;
 
@@ -40,11 +45,10 @@ use tonic::body::Body;
 /// Maximum message size, as for servers.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Maximum calls and views in flight: in total, and for each datacenter. Each uses a connection to
-/// Consul's agent, which allows 200 for each address (`http_max_conns_per_client`), shared with
-/// other programs on this machine.
-const MAX_CALLS: usize = 190;
-const MAX_CALLS_PER_DATACENTER: usize = 150;
+/// Maximum calls and views in flight: in total, and for each datacenter. They share the
+/// connections to Consul's agent.
+const MAX_CALLS: usize = 32_768;
+const MAX_CALLS_PER_DATACENTER: usize = 8192;
 
 /// Supported methods, by path prefix.
 const SUPPORTED_METHODS: [&str; 6] = [
@@ -77,7 +81,7 @@ fn over_limit(datacenter: &str, limit: &'static str) -> Status {
 /// the limits, which so cover the responses that it filters.
 pub fn channel(consul: Consul, guard: impl FnOnce(Channel) -> Channel) -> Channel {
     let consul = Arc::new(consul);
-    let service = service::Service(Arc::clone(&consul));
+    let service = service::Service(Arc::new(watch::Watches::new(Arc::clone(&consul))));
 
     macro_rules! limited {
         ($server:ident) => {
@@ -258,7 +262,7 @@ mod tests {
             .collect();
         let (address, _agent) = agent(format!("{{{}}}", names.join(","))).await;
         let mut consul = Consul::new("dc9", &address, None).unwrap();
-        consul.answers = RequestBytes::new(1 << 20, 8 << 20);
+        consul.answers = Arc::new(RequestBytes::new(1 << 20, 8 << 20));
         let channel = channel(consul);
         let list = async |from: &'static str| {
             let mut request = Request::new(Body::new(Full::new(Bytes::from_static(&[0; 5]))));
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_datacenter_leaves_connections_of_consul_to_others() {
+    async fn one_datacenter_leaves_calls_to_others() {
         // A fake Consul agent that never responds.
         let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", agent.local_addr().unwrap());

@@ -1,6 +1,6 @@
 //! Implements the gRPC services of a gateway that fronts Consul.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use causeway_api::documents::catalog::{
@@ -11,11 +11,7 @@ use causeway_api::documents::operator::{RaftConfiguration, RaftServer};
 use causeway_proto::catalog::catalog_server::Catalog;
 use causeway_proto::catalog::{self, StringList};
 use causeway_proto::health::health_server::Health;
-use causeway_proto::health::{
-    ChecksInStateRequest, ChecksReply, NodeChecksRequest, ServiceChecksRequest, ServiceHealthReply,
-    ServiceHealthRequest,
-};
-use causeway_proto::journal::{ChangesReply, ChangesRequest};
+use causeway_proto::health::{self, ChecksReply};
 use causeway_proto::kv::kv_server::Kv;
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::query::queries_server::Queries;
@@ -23,337 +19,293 @@ use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::Status as StatusMethods;
 use causeway_proto::view::views_server::Views;
 use causeway_proto::view::{SubscribeRequest, ViewEvent};
-use causeway_proto::{kv, query, status};
+use causeway_proto::{journal, kv, query, status};
 use causeway_util::percent::encode as escape;
+use futures::future::{Ready, ready};
 use futures::stream::BoxStream;
+use serde::de::DeserializeOwned;
 use tonic::{Request, Response, Status};
 
-use super::client::{Consul, ConsulResponse, Query};
+use super::client::ConsulResponse;
 use super::health::matches_query;
+use super::read::Read;
+use super::watch::Watches;
 use super::{refused, view};
 
 /// Implements the generated service traits.
 #[derive(Clone)]
-pub(super) struct Service(pub(super) Arc<Consul>);
+pub(super) struct Service(pub(super) Arc<Watches>);
 
-fn meta<Q>(request: &Request<Q>) -> Meta {
-    Meta::read(request.metadata().as_ref())
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Implements generated traits by the method of [`Call`] that each line names.
+macro_rules! implement {
+    ($($service:ident { $($method:ident($request:ty) -> $reply:ty = $answer:ident;)* })*) => {$(
+        #[tonic::async_trait]
+        impl $service for Service {$(
+            async fn $method(&self, request: Request<$request>) -> Reply<$reply> {
+                let call = Call {
+                    watches: &self.0,
+                    meta: Meta::read(request.metadata().as_ref()),
+                };
+                call.$answer(request.get_ref()).await
+            }
+        )*}
+    )*};
+}
+
+implement! {
+    Catalog {
+        list_nodes(catalog::ListNodesRequest) -> catalog::NodesReply = list_nodes;
+        list_services(catalog::ListServicesRequest) -> catalog::ServicesReply = list_services;
+        service_nodes(catalog::ServiceNodesRequest) -> catalog::ServiceNodesReply = service_nodes;
+        node_services(catalog::NodeServicesRequest) -> catalog::NodeServicesReply = node_services;
+        inventory(catalog::InventoryRequest) -> catalog::InventoryReply = inventory;
+        datacenters(catalog::DatacentersRequest) -> catalog::DatacentersReply = datacenters;
+        register(catalog::RegisterRequest) -> catalog::WriteReply = refuse;
+        deregister(catalog::DeregisterRequest) -> catalog::WriteReply = refuse;
+        changes(journal::ChangesRequest) -> journal::ChangesReply = refuse;
+        summary(catalog::SummaryRequest) -> catalog::SummaryReply = refuse;
+    }
+    Health {
+        service_health(health::ServiceHealthRequest) -> health::ServiceHealthReply = service_health;
+        node_checks(health::NodeChecksRequest) -> ChecksReply = node_checks;
+        service_checks(health::ServiceChecksRequest) -> ChecksReply = service_checks;
+        checks_in_state(health::ChecksInStateRequest) -> ChecksReply = checks_in_state;
+    }
+    Kv {
+        get(kv::GetRequest) -> kv::GetReply = get_key;
+        list(kv::ListRequest) -> kv::ListReply = list_entries;
+        keys(kv::KeysRequest) -> kv::KeysReply = list_keys;
+        apply(kv::ApplyRequest) -> kv::ApplyReply = refuse;
+    }
+    Queries {
+        execute(query::ExecuteRequest) -> query::ExecuteReply = execute;
+        execute_remote(query::ExecuteRemoteRequest) -> query::ExecuteReply = execute_remote;
+        apply(query::ApplyRequest) -> query::ApplyReply = refuse;
+        get(query::GetRequest) -> query::QueriesReply = refuse;
+        list(query::ListRequest) -> query::QueriesReply = refuse;
+        explain(query::ExecuteRequest) -> query::ExplainReply = refuse;
+    }
+    StatusMethods {
+        leader(status::LeaderRequest) -> status::LeaderReply = leader;
+        peers(status::PeersRequest) -> status::PeersReply = peers;
+        raft_configuration(status::RaftConfigurationRequest) -> status::RaftConfigurationReply = raft;
+        exports(status::ExportsRequest) -> status::ExportsReply = refuse;
+        replication(status::ReplicationRequest) -> status::ReplicationReply = replication;
+        stats(status::StatsRequest) -> status::StatsReply = stats;
+    }
+}
+
+#[tonic::async_trait]
+impl Views for Service {
+    type SubscribeStream = BoxStream<'static, Result<ViewEvent, Status>>;
+
+    async fn subscribe(&self, request: Request<SubscribeRequest>) -> Reply<Self::SubscribeStream> {
+        let from = Meta::read(request.metadata().as_ref()).from;
+        let stream = view::follow(Arc::clone(&self.0), request.get_ref(), from)?;
+        Ok(ResponseMeta {
+            known_leader: true,
+            ..ResponseMeta::default()
+        }
+        .response(stream))
+    }
 }
 
 fn all<T, U: From<T>>(list: Vec<T>) -> Vec<U> {
     list.into_iter().map(U::from).collect()
 }
 
-/// Adds `node-meta=key:value` for each pair.
-fn node_meta<'a>(
-    query: Query,
-    params: impl IntoIterator<Item = (&'a String, &'a String)>,
-) -> Query {
-    params.into_iter().fold(query, |query, (key, value)| {
-        query.add("node-meta", &format!("{key}:{value}"))
-    })
+/// One call that is being answered.
+struct Call<'a> {
+    watches: &'a Arc<Watches>,
+    meta: Meta,
 }
 
-fn path(of: &str, name: &str) -> String {
-    format!("{of}{}", escape(name, false))
-}
-
-impl Service {
-    fn refused<T>(&self) -> Result<Response<T>, Status> {
-        Err(refused(&self.0.datacenter))
+impl Call<'_> {
+    fn datacenter(&self) -> String {
+        self.watches.consul.datacenter.clone()
     }
 
-    async fn checks(
+    async fn document<T: DeserializeOwned + Default>(
         &self,
-        path: &str,
-        query: Query,
-        meta: &Meta,
-    ) -> Result<Response<ChecksReply>, Status> {
-        let answer: ConsulResponse<Vec<Check>> = self.0.get(path, query, meta).await?;
-        Ok(answer.response(|checks| ChecksReply {
-            checks: all(checks),
-        }))
+        read: Read,
+    ) -> Result<ConsulResponse<T>, Status> {
+        let found = self.watches.answer(read, &self.meta).await?;
+        found.decode(|body| self.watches.consul.parse(body))
     }
 
-    fn entries(&self, list: Vec<Entry>) -> Result<Vec<kv::Entry>, Status> {
-        let damaged =
-            |e| Reason::Internal.status(format!("a key's value is not as Consul encodes it: {e}"));
-        list.into_iter()
-            .map(|entry| entry.try_into().map_err(damaged))
-            .collect()
-    }
-}
-
-#[tonic::async_trait]
-impl Catalog for Service {
-    async fn list_nodes(
+    /// Reads a document, and converts it to the reply.
+    async fn reply<T: DeserializeOwned + Default, U>(
         &self,
-        request: Request<catalog::ListNodesRequest>,
-    ) -> Result<Response<catalog::NodesReply>, Status> {
-        let meta = meta(&request);
-        let params = request.get_ref();
-        let query = node_meta(
-            Query::default().add_nonempty("near", &params.near),
-            &params.node_meta,
-        );
-        let answer: ConsulResponse<Vec<Node>> =
-            self.0.get("/v1/catalog/nodes", query, &meta).await?;
-        Ok(answer.response(|nodes| catalog::NodesReply { nodes: all(nodes) }))
+        read: Read,
+        reply: impl FnOnce(T) -> U,
+    ) -> Reply<U> {
+        Ok(self.document(read).await?.response(reply))
+    }
+
+    fn refuse<T, U>(&self, _: &T) -> Ready<Reply<U>> {
+        ready(Err(refused(&self.datacenter())))
+    }
+
+    async fn list_nodes(&self, params: &catalog::ListNodesRequest) -> Reply<catalog::NodesReply> {
+        let read = Read::catalog("/v1/catalog/nodes").on_nodes(&params.near, &params.node_meta);
+        let reply = |nodes: Vec<Node>| catalog::NodesReply { nodes: all(nodes) };
+        self.reply(read, reply).await
     }
 
     async fn list_services(
         &self,
-        request: Request<catalog::ListServicesRequest>,
-    ) -> Result<Response<catalog::ServicesReply>, Status> {
-        let meta = meta(&request);
-        let params = request.get_ref();
-        let query = node_meta(Query::default(), &params.node_meta);
-        let answer: ConsulResponse<HashMap<String, Option<Vec<String>>>> =
-            self.0.get("/v1/catalog/services", query, &meta).await?;
-        Ok(answer.response(|services| {
-            let tags = |(name, tags): (String, Option<Vec<String>>)| {
-                let mut values = tags.unwrap_or_default();
-                values.sort();
-                (name, StringList { values })
-            };
-            catalog::ServicesReply {
-                services: services.into_iter().map(tags).collect(),
-            }
-        }))
+        params: &catalog::ListServicesRequest,
+    ) -> Reply<catalog::ServicesReply> {
+        let read = Read::catalog("/v1/catalog/services").on_nodes("", &params.node_meta);
+        let sorted = |(name, tags): (String, Option<Vec<String>>)| {
+            let mut values = tags.unwrap_or_default();
+            values.sort();
+            (name, StringList { values })
+        };
+        let reply = |services: HashMap<_, _>| catalog::ServicesReply {
+            services: services.into_iter().map(sorted).collect(),
+        };
+        self.reply(read, reply).await
     }
 
     async fn service_nodes(
         &self,
-        request: Request<catalog::ServiceNodesRequest>,
-    ) -> Result<Response<catalog::ServiceNodesReply>, Status> {
-        let meta = meta(&request);
-        let params = request.get_ref();
-        let query = Query::default()
-            .add_nonempty("near", &params.near)
-            .add_each("tag", params.tags.iter().map(String::as_str));
-        let query = node_meta(query, &params.node_meta);
-        let answer: ConsulResponse<Vec<ServiceNode>> = self
-            .0
-            .get(&path("/v1/catalog/service/", &params.service), query, &meta)
-            .await?;
-        Ok(answer.response(|rows| catalog::ServiceNodesReply {
+        params: &catalog::ServiceNodesRequest,
+    ) -> Reply<catalog::ServiceNodesReply> {
+        let read = Read::service("/v1/catalog/service/", &params.service);
+        let read = read
+            .tagged(&params.tags)
+            .on_nodes(&params.near, &params.node_meta);
+        let reply = |rows: Vec<ServiceNode>| catalog::ServiceNodesReply {
             instances: all(rows),
-        }))
+        };
+        self.reply(read, reply).await
     }
 
     async fn node_services(
         &self,
-        request: Request<catalog::NodeServicesRequest>,
-    ) -> Result<Response<catalog::NodeServicesReply>, Status> {
-        let path = path("/v1/catalog/node/", &request.get_ref().node);
-        let answer: ConsulResponse<NodeServices> =
-            self.0.get(&path, Query::default(), &meta(&request)).await?;
-        Ok(answer.response(|found| catalog::NodeServicesReply {
+        params: &catalog::NodeServicesRequest,
+    ) -> Reply<catalog::NodeServicesReply> {
+        let reply = |found: NodeServices| catalog::NodeServicesReply {
             node: found.node.map(Into::into),
             services: found.services.into_values().map(Into::into).collect(),
-        }))
+        };
+        self.reply(Read::node("/v1/catalog/node/", &params.node), reply)
+            .await
     }
 
     async fn inventory(
         &self,
-        request: Request<catalog::InventoryRequest>,
-    ) -> Result<Response<catalog::InventoryReply>, Status> {
-        let meta = meta(&request);
-        let reply = |nodes| catalog::InventoryReply {
-            nodes,
+        params: &catalog::InventoryRequest,
+    ) -> Reply<catalog::InventoryReply> {
+        let reply = |nodes: Vec<NodeInventory>| catalog::InventoryReply {
+            nodes: all(nodes),
             counts: None,
         };
-        if request.get_ref().node.is_empty() {
-            let answer: ConsulResponse<Vec<NodeInventory>> = self
-                .0
-                .get("/v1/internal/ui/nodes", Query::default(), &meta)
-                .await?;
-            return Ok(answer.response(|nodes| reply(all(nodes))));
+        if params.node.is_empty() {
+            return self
+                .reply(Read::catalog("/v1/internal/ui/nodes"), reply)
+                .await;
         }
-        let path = path("/v1/internal/ui/node/", &request.get_ref().node);
-        let answer: ConsulResponse<Option<NodeInventory>> =
-            self.0.get(&path, Query::default(), &meta).await?;
-        Ok(answer.response(|node| reply(node.into_iter().map(Into::into).collect())))
+        let read = Read::node("/v1/internal/ui/node/", &params.node);
+        self.reply(read, |node: Option<_>| reply(node.into_iter().collect()))
+            .await
     }
 
-    async fn datacenters(
+    fn datacenters(
         &self,
-        _: Request<catalog::DatacentersRequest>,
-    ) -> Result<Response<catalog::DatacentersReply>, Status> {
-        Ok(Response::new(catalog::DatacentersReply {
-            datacenters: vec![self.0.datacenter.clone()],
-        }))
+        _: &catalog::DatacentersRequest,
+    ) -> Ready<Reply<catalog::DatacentersReply>> {
+        let datacenters = vec![self.datacenter()];
+        ready(Ok(Response::new(catalog::DatacentersReply { datacenters })))
     }
 
-    async fn register(
-        &self,
-        _: Request<catalog::RegisterRequest>,
-    ) -> Result<Response<catalog::WriteReply>, Status> {
-        self.refused()
-    }
-
-    async fn deregister(
-        &self,
-        _: Request<catalog::DeregisterRequest>,
-    ) -> Result<Response<catalog::WriteReply>, Status> {
-        self.refused()
-    }
-
-    async fn changes(&self, _: Request<ChangesRequest>) -> Result<Response<ChangesReply>, Status> {
-        self.refused()
-    }
-
-    async fn summary(
-        &self,
-        _: Request<catalog::SummaryRequest>,
-    ) -> Result<Response<catalog::SummaryReply>, Status> {
-        self.refused()
-    }
-}
-
-#[tonic::async_trait]
-impl Health for Service {
     async fn service_health(
         &self,
-        request: Request<ServiceHealthRequest>,
-    ) -> Result<Response<ServiceHealthReply>, Status> {
-        let meta = meta(&request);
-        let params = request.get_ref();
-        let query = Query::default()
-            .add_nonempty("near", &params.near)
-            .add_each("tag", params.tags.iter().map(String::as_str));
-        let query = node_meta(query, &params.node_meta);
-        let answer: ConsulResponse<Vec<ServiceHealth>> = self
-            .0
-            .get(&path("/v1/health/service/", &params.service), query, &meta)
-            .await?;
-        Ok(answer.response(|instances| ServiceHealthReply {
-            instances: all(instances),
+        params: &health::ServiceHealthRequest,
+    ) -> Reply<health::ServiceHealthReply> {
+        let read = Read::service("/v1/health/service/", &params.service);
+        let read = read
+            .tagged(&params.tags)
+            .on_nodes(&params.near, &params.node_meta);
+        let found: ConsulResponse<Vec<ServiceHealth>> = self.document(read).await?;
+        Ok(found.response(|found| health::ServiceHealthReply {
+            instances: all(found),
         }))
     }
 
-    async fn node_checks(
-        &self,
-        request: Request<NodeChecksRequest>,
-    ) -> Result<Response<ChecksReply>, Status> {
-        self.checks(
-            &path("/v1/health/node/", &request.get_ref().node),
-            Query::default(),
-            &meta(&request),
-        )
-        .await
+    async fn checks(&self, read: Read) -> Reply<ChecksReply> {
+        let reply = |found: Vec<Check>| ChecksReply { checks: all(found) };
+        self.reply(read, reply).await
     }
 
-    async fn service_checks(
-        &self,
-        request: Request<ServiceChecksRequest>,
-    ) -> Result<Response<ChecksReply>, Status> {
-        let params = request.get_ref();
-        let query = node_meta(
-            Query::default().add_nonempty("near", &params.near),
-            &params.node_meta,
-        );
-        self.checks(
-            &path("/v1/health/checks/", &params.service),
-            query,
-            &meta(&request),
-        )
-        .await
+    async fn node_checks(&self, params: &health::NodeChecksRequest) -> Reply<ChecksReply> {
+        self.checks(Read::node("/v1/health/node/", &params.node))
+            .await
     }
 
-    async fn checks_in_state(
-        &self,
-        request: Request<ChecksInStateRequest>,
-    ) -> Result<Response<ChecksReply>, Status> {
-        let params = request.get_ref();
-        let query = node_meta(
-            Query::default().add_nonempty("near", &params.near),
-            &params.node_meta,
-        );
-        self.checks(
-            &path("/v1/health/state/", &params.state),
-            query,
-            &meta(&request),
-        )
-        .await
-    }
-}
-
-#[tonic::async_trait]
-impl Kv for Service {
-    async fn get(
-        &self,
-        request: Request<kv::GetRequest>,
-    ) -> Result<Response<kv::GetReply>, Status> {
-        let path = format!("/v1/kv/{}", escape(&request.get_ref().key, true));
-        let answer = self.0.get(&path, Query::default(), &meta(&request)).await?;
-        Ok(answer
-            .decode(|found| self.entries(found))?
-            .response(|mut found| kv::GetReply { entry: found.pop() }))
+    async fn service_checks(&self, params: &health::ServiceChecksRequest) -> Reply<ChecksReply> {
+        let read = Read::service("/v1/health/checks/", &params.service);
+        self.checks(read.on_nodes(&params.near, &params.node_meta))
+            .await
     }
 
-    async fn list(
-        &self,
-        request: Request<kv::ListRequest>,
-    ) -> Result<Response<kv::ListReply>, Status> {
-        let path = format!("/v1/kv/{}", escape(&request.get_ref().prefix, true));
-        let answer = self
-            .0
-            .get(&path, Query::default().add("recurse", ""), &meta(&request))
-            .await?;
-        Ok(answer
-            .decode(|found| self.entries(found))?
+    async fn checks_in_state(&self, params: &health::ChecksInStateRequest) -> Reply<ChecksReply> {
+        let read = Read::catalog(&format!(
+            "/v1/health/state/{}",
+            escape(&params.state, false)
+        ));
+        self.checks(read.on_nodes(&params.near, &params.node_meta))
+            .await
+    }
+
+    async fn entries(&self, read: Read) -> Result<ConsulResponse<Vec<kv::Entry>>, Status> {
+        let damaged =
+            |e| Reason::Internal.status(format!("a key's value is not as Consul encodes it: {e}"));
+        let found: ConsulResponse<Vec<Entry>> = self.document(read).await?;
+        found.decode(|list| {
+            list.into_iter()
+                .map(|entry| entry.try_into().map_err(damaged))
+                .collect()
+        })
+    }
+
+    async fn get_key(&self, params: &kv::GetRequest) -> Reply<kv::GetReply> {
+        let found = self.entries(Read::keys(&params.key)).await?;
+        Ok(found.response(|mut found| kv::GetReply { entry: found.pop() }))
+    }
+
+    async fn list_entries(&self, params: &kv::ListRequest) -> Reply<kv::ListReply> {
+        let read = Read::keys(&params.prefix).with("recurse", "");
+        Ok(self
+            .entries(read)
+            .await?
             .response(|entries| kv::ListReply { entries }))
     }
 
-    async fn keys(
-        &self,
-        request: Request<kv::KeysRequest>,
-    ) -> Result<Response<kv::KeysReply>, Status> {
-        let kv::KeysRequest { prefix, separator } = request.get_ref();
-        let path = format!("/v1/kv/{}", escape(prefix, true));
-        let query = Query::default()
-            .add("keys", "")
-            .add_nonempty("separator", separator);
-        let answer: ConsulResponse<Vec<String>> = self.0.get(&path, query, &meta(&request)).await?;
-        Ok(answer.response(|keys| kv::KeysReply { keys }))
+    async fn list_keys(&self, params: &kv::KeysRequest) -> Reply<kv::KeysReply> {
+        let read = Read::keys(&params.prefix)
+            .with("keys", "")
+            .with_nonempty("separator", &params.separator);
+        self.reply(read, |keys| kv::KeysReply { keys }).await
     }
 
-    async fn apply(
-        &self,
-        _: Request<kv::ApplyRequest>,
-    ) -> Result<Response<kv::ApplyReply>, Status> {
-        self.refused()
-    }
-}
-
-#[tonic::async_trait]
-impl Queries for Service {
-    async fn execute(
-        &self,
-        request: Request<query::ExecuteRequest>,
-    ) -> Result<Response<query::ExecuteReply>, Status> {
-        let params = request.get_ref();
-        let path = format!("{}/execute", path("/v1/query/", &params.id_or_name));
-        let limit = if params.limit > 0 {
-            params.limit.to_string()
-        } else {
-            String::new()
-        };
+    async fn execute(&self, params: &query::ExecuteRequest) -> Reply<query::ExecuteReply> {
+        let name = escape(&params.id_or_name, false);
+        let mut read = Read::immediate(&format!("/v1/query/{name}/execute"));
+        if params.limit > 0 {
+            read = read.with("limit", &params.limit.to_string());
+        }
         // Special values such as `_agent` refer to the client's agent, not to this one.
-        let near = if params.near.starts_with('_') {
-            ""
-        } else {
-            params.near.as_str()
-        };
-        let query = Query::default()
-            .add_nonempty("limit", &limit)
-            .add_nonempty("near", near);
-        let Some(answer) = self.0.bytes(&path, query, &meta(&request)).await? else {
-            return Err(Reason::NotFound.status("Query not found"));
-        };
-        let answer = answer.decode(|body| self.0.parse::<QueryResult>(&body))?;
-        Ok(answer.response(|found| query::ExecuteReply {
+        if !params.near.starts_with('_') {
+            read = read.with_nonempty("near", &params.near);
+        }
+        let found: ConsulResponse<Option<QueryResult>> = self.document(read).await?;
+        let found = found
+            .decode(|found| found.ok_or_else(|| Reason::NotFound.status("Query not found")))?;
+        Ok(found.response(|found| query::ExecuteReply {
             query: None,
             service: found.service,
             instances: all(found.nodes),
@@ -366,104 +318,45 @@ impl Queries for Service {
 
     async fn execute_remote(
         &self,
-        request: Request<query::ExecuteRemoteRequest>,
-    ) -> Result<Response<query::ExecuteReply>, Status> {
-        let meta = meta(&request);
-        let query::ExecuteRemoteRequest { query, limit } = request.into_inner();
-        let query = query.unwrap_or_default();
-        let params = query.service.unwrap_or_default();
-        let answer: ConsulResponse<Vec<ServiceHealth>> = self
-            .0
-            .get(
-                &path("/v1/health/service/", &params.service),
-                Query::default(),
-                &meta,
-            )
-            .await?;
-        let limit = usize::try_from(limit)
+        params: &query::ExecuteRemoteRequest,
+    ) -> Reply<query::ExecuteReply> {
+        let query = params.query.clone().unwrap_or_default();
+        let wanted = query.service.unwrap_or_default();
+        let limit = usize::try_from(params.limit)
             .ok()
             .filter(|limit| *limit > 0)
             .unwrap_or(usize::MAX);
-        Ok(answer.response(|found| {
-            let found = found.into_iter().map(catalog::ServiceHealth::from);
-            query::ExecuteReply {
-                instances: found
-                    .filter(|instance| matches_query(instance, &params))
-                    .take(limit)
-                    .collect(),
-                service: params.service.clone(),
-                dns_ttl: query.dns_ttl,
-                datacenter: self.0.datacenter.clone(),
-                ..query::ExecuteReply::default()
-            }
-        }))
+        let reply = |found: Vec<ServiceHealth>| query::ExecuteReply {
+            instances: found
+                .into_iter()
+                .map(catalog::ServiceHealth::from)
+                .filter(|instance| matches_query(instance, &wanted))
+                .take(limit)
+                .collect(),
+            service: wanted.service.clone(),
+            dns_ttl: query.dns_ttl,
+            datacenter: self.datacenter(),
+            ..query::ExecuteReply::default()
+        };
+        self.reply(Read::service("/v1/health/service/", &wanted.service), reply)
+            .await
     }
 
-    async fn apply(
-        &self,
-        _: Request<query::ApplyRequest>,
-    ) -> Result<Response<query::ApplyReply>, Status> {
-        self.refused()
+    async fn leader(&self, _: &status::LeaderRequest) -> Reply<status::LeaderReply> {
+        let read = Read::immediate("/v1/status/leader");
+        self.reply(read, |address| status::LeaderReply { address })
+            .await
     }
 
-    async fn get(
-        &self,
-        _: Request<query::GetRequest>,
-    ) -> Result<Response<query::QueriesReply>, Status> {
-        self.refused()
+    async fn peers(&self, _: &status::PeersRequest) -> Reply<status::PeersReply> {
+        let reply = |addresses| status::PeersReply { addresses };
+        self.reply(Read::immediate("/v1/status/peers"), reply).await
     }
 
-    async fn list(
+    async fn raft(
         &self,
-        _: Request<query::ListRequest>,
-    ) -> Result<Response<query::QueriesReply>, Status> {
-        self.refused()
-    }
-
-    async fn explain(
-        &self,
-        _: Request<query::ExecuteRequest>,
-    ) -> Result<Response<query::ExplainReply>, Status> {
-        self.refused()
-    }
-}
-
-#[tonic::async_trait]
-impl StatusMethods for Service {
-    async fn leader(
-        &self,
-        request: Request<status::LeaderRequest>,
-    ) -> Result<Response<status::LeaderReply>, Status> {
-        let answer: ConsulResponse<String> = self
-            .0
-            .get("/v1/status/leader", Query::default(), &meta(&request))
-            .await?;
-        Ok(answer.response(|address| status::LeaderReply { address }))
-    }
-
-    async fn peers(
-        &self,
-        request: Request<status::PeersRequest>,
-    ) -> Result<Response<status::PeersReply>, Status> {
-        let answer: ConsulResponse<Vec<String>> = self
-            .0
-            .get("/v1/status/peers", Query::default(), &meta(&request))
-            .await?;
-        Ok(answer.response(|addresses| status::PeersReply { addresses }))
-    }
-
-    async fn raft_configuration(
-        &self,
-        request: Request<status::RaftConfigurationRequest>,
-    ) -> Result<Response<status::RaftConfigurationReply>, Status> {
-        let answer: ConsulResponse<RaftConfiguration> = self
-            .0
-            .get(
-                "/v1/operator/raft/configuration",
-                Query::default(),
-                &meta(&request),
-            )
-            .await?;
+        _: &status::RaftConfigurationRequest,
+    ) -> Reply<status::RaftConfigurationReply> {
         let server = |s: RaftServer| status::RaftServer {
             id: s.id,
             node: s.node,
@@ -472,56 +365,27 @@ impl StatusMethods for Service {
             voter: s.voter,
             last_index: 0,
         };
-        Ok(answer.response(|found| status::RaftConfigurationReply {
+        let reply = |found: RaftConfiguration| status::RaftConfigurationReply {
             servers: found.servers.into_iter().map(server).collect(),
             index: found.index,
             ..status::RaftConfigurationReply::default()
-        }))
+        };
+        self.reply(Read::immediate("/v1/operator/raft/configuration"), reply)
+            .await
     }
 
-    async fn exports(
+    fn replication(
         &self,
-        _: Request<status::ExportsRequest>,
-    ) -> Result<Response<status::ExportsReply>, Status> {
-        self.refused()
-    }
-
-    async fn replication(
-        &self,
-        _: Request<status::ReplicationRequest>,
-    ) -> Result<Response<status::ReplicationReply>, Status> {
-        Ok(Response::new(status::ReplicationReply {
-            datacenter: self.0.datacenter.clone(),
+        _: &status::ReplicationRequest,
+    ) -> Ready<Reply<status::ReplicationReply>> {
+        ready(Ok(Response::new(status::ReplicationReply {
+            datacenter: self.datacenter(),
             copies: Vec::new(),
-        }))
+        })))
     }
 
-    async fn stats(
-        &self,
-        _: Request<status::StatsRequest>,
-    ) -> Result<Response<status::StatsReply>, Status> {
-        let raft: BTreeMap<String, String> = BTreeMap::new();
-        Ok(Response::new(status::StatsReply {
-            raft: raft.into_iter().collect(),
-            ..status::StatsReply::default()
-        }))
-    }
-}
-
-#[tonic::async_trait]
-impl Views for Service {
-    type SubscribeStream = BoxStream<'static, Result<ViewEvent, Status>>;
-
-    async fn subscribe(
-        &self,
-        request: Request<SubscribeRequest>,
-    ) -> Result<Response<Self::SubscribeStream>, Status> {
-        let from = meta(&request).from;
-        let stream = view::follow(Arc::clone(&self.0), request.into_inner(), from)?;
-        Ok(ResponseMeta {
-            known_leader: true,
-            ..ResponseMeta::default()
-        }
-        .response(stream))
+    #[allow(clippy::unused_self, reason = "every answer is a method")]
+    fn stats(&self, _: &status::StatsRequest) -> Ready<Reply<status::StatsReply>> {
+        ready(Ok(Response::new(status::StatsReply::default())))
     }
 }

@@ -1,4 +1,4 @@
-//! Views of a Consul datacenter: watches a topic by blocking queries, and sends its whole content
+//! Views of a Consul datacenter: watches a topic, and sends its whole content
 //! after each change.
 
 use std::collections::VecDeque;
@@ -9,13 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_api::documents::catalog as documents;
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
+use causeway_proto::meta::{Consistency, MAX_WAIT, Meta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
     Heartbeat, NamesChange, NodeChange, ServiceHealthChange, SubscribeRequest, TopicKind, ViewEvent,
 };
-use causeway_util::percent::encode as escape;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use prost::Message as _;
@@ -23,73 +22,54 @@ use serde::de::IgnoredAny;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
 
-use super::client::{Consul, ConsulResponse, Query, Reserved};
+use super::client::{Consul, ConsulResponse, Found, Reserved};
+use super::read::Read;
+use super::watch::{Watch, Watches};
 
-/// Maximum wait of a blocking query. Together with the client's timeout it bounds how late an
-/// unreachable agent is detected.
-const MAX_QUERY_WAIT: Duration = Duration::from_secs(10);
-/// Minimum interval of queries for a topic that changes constantly.
-const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval of heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of an event in bytes, unless a single instance is larger.
 const MAX_EVENT_BYTES: usize = 512 << 10;
 
-#[derive(Clone)]
-struct Topic {
-    kind: TopicKind,
-    path: String,
+/// The read that has the content of a topic.
+fn read_of(request: &SubscribeRequest) -> Result<Read, Status> {
+    let key = &request.key;
+    match request.kind() {
+        TopicKind::ServiceNames => Ok(Read::catalog("/v1/catalog/services")),
+        TopicKind::Unspecified => Err(Reason::Invalid
+            .status("this gateway does not know the kind of view; ask one of a newer version")),
+        _ if key.is_empty() => {
+            Err(Reason::Invalid.status("a view of a service or node needs its name in \"key\""))
+        }
+        TopicKind::ServiceHealth => Ok(Read::service("/v1/health/service/", key)),
+        TopicKind::Node => Ok(Read::node("/v1/catalog/node/", key)),
+    }
 }
 
-impl Topic {
-    fn of(request: &SubscribeRequest) -> Result<Self, Status> {
-        let key = escape(&request.key, false);
-        let path = match request.kind() {
-            TopicKind::ServiceNames => "/v1/catalog/services".to_owned(),
-            TopicKind::Unspecified => {
-                return Err(Reason::Invalid.status(
-                    "this gateway does not know the kind of view; ask one of a newer version",
-                ));
-            }
-            _ if key.is_empty() => {
-                return Err(
-                    Reason::Invalid.status("a view of a service or node needs its name in \"key\"")
-                );
-            }
-            TopicKind::ServiceHealth => format!("/v1/health/service/{key}"),
-            TopicKind::Node => format!("/v1/catalog/node/{key}"),
-        };
-        Ok(Self {
-            kind: request.kind(),
-            path,
-        })
-    }
-
-    /// Splits the content into chunks.
-    fn changes(&self, consul: &Consul, body: &[u8]) -> Result<Vec<Change>, Status> {
-        Ok(match self.kind {
-            TopicKind::ServiceHealth => health_chunks(
-                consul
-                    .parse::<Vec<documents::ServiceHealth>>(body)?
-                    .into_iter()
-                    .map(Into::into),
-            ),
-            TopicKind::Node => {
-                let node = consul
-                    .parse::<documents::NodeServices>(body)?
-                    .node
-                    .map(Into::into);
-                vec![Change::Node(NodeChange { node })]
-            }
-            _ => {
-                let names: std::collections::BTreeMap<String, IgnoredAny> = consul.parse(body)?;
-                vec![Change::Names(NamesChange {
-                    upsert: names.into_keys().collect(),
-                    remove: Vec::new(),
-                })]
-            }
-        })
-    }
+/// Splits the content of a topic into chunks.
+fn changes(kind: TopicKind, consul: &Consul, body: Option<Bytes>) -> Result<Vec<Change>, Status> {
+    Ok(match kind {
+        TopicKind::ServiceHealth => health_chunks(
+            consul
+                .parse::<Vec<documents::ServiceHealth>>(body)?
+                .into_iter()
+                .map(Into::into),
+        ),
+        TopicKind::Node => {
+            let node = consul
+                .parse::<documents::NodeServices>(body)?
+                .node
+                .map(Into::into);
+            vec![Change::Node(NodeChange { node })]
+        }
+        _ => {
+            let names: std::collections::BTreeMap<String, IgnoredAny> = consul.parse(body)?;
+            vec![Change::Names(NamesChange {
+                upsert: names.into_keys().collect(),
+                remove: Vec::new(),
+            })]
+        }
+    })
 }
 
 fn health_chunks(instances: impl Iterator<Item = ServiceHealth>) -> Vec<Change> {
@@ -121,16 +101,14 @@ fn events(index: u64, changes: Vec<Change>) -> VecDeque<ViewEvent> {
     changes.into_iter().enumerate().map(event).collect()
 }
 
-type PendingResponse = BoxFuture<'static, Result<ConsulResponse<Bytes>, Status>>;
+type PendingResponse = BoxFuture<'static, (Result<Found, Status>, Watch)>;
 
 struct Follower {
-    consul: Arc<Consul>,
-    topic: Topic,
+    watches: Arc<Watches>,
+    kind: TopicKind,
     /// The query in progress.
     pending: PendingResponse,
     heartbeat: Interval,
-    /// Datacenters that the subscription came from, as in [`Meta::from`].
-    from: Option<String>,
     /// Hash of the last response, in place of a copy for as long as the view is open.
     last_hash: Option<u64>,
     hasher: RandomState,
@@ -141,32 +119,8 @@ struct Follower {
     reserved: Reserved,
 }
 
-fn blocking_query(
-    consul: Arc<Consul>,
-    path: String,
-    index: u64,
-    from: Option<String>,
-) -> PendingResponse {
-    Box::pin(async move {
-        if index > 0 {
-            tokio::time::sleep(MIN_QUERY_INTERVAL).await;
-        }
-        // Stale reads state their age, and continue without a leader.
-        let meta = Meta {
-            min_index: index,
-            wait: Some(MAX_QUERY_WAIT),
-            consistency: Consistency::Stale,
-            from,
-            ..Meta::default()
-        };
-        let answer = consul.bytes(&path, Query::default(), &meta).await?;
-        let nothing = || ConsulResponse {
-            content: Bytes::from_static(b"null"),
-            meta: ResponseMeta::default(),
-            reserved: Reserved::default(),
-        };
-        Ok(answer.unwrap_or_else(nothing))
-    })
+fn next_response(mut watch: Watch, index: u64) -> PendingResponse {
+    Box::pin(async move { (watch.next(index, MAX_WAIT).await, watch) })
 }
 
 impl Follower {
@@ -179,21 +133,22 @@ impl Follower {
             self.reserved = Reserved::default();
             tokio::select! {
                 biased;
-                answer = &mut self.pending => {
+                (answer, watch) = &mut self.pending => {
                     let ConsulResponse { content, meta, reserved } = answer?;
                     // A lower index comes from another server or a restored state: start over, as
                     // Consul's clients do.
                     let next = if meta.index < self.index { 0 } else { meta.index.max(1) };
                     (self.index, self.last_contact) = (meta.index, meta.last_contact);
-                    self.pending = blocking_query(Arc::clone(&self.consul), self.topic.path.clone(), next, self.from.clone());
+                    self.pending = next_response(watch, next);
                     let hash = Some(self.hasher.hash_one(&content));
                     if self.last_hash != hash {
-                        self.due = events(self.index, self.topic.changes(&self.consul, &content)?);
+                        self.due = events(self.index, changes(self.kind, &self.watches.consul, content)?);
                         (self.last_hash, self.reserved) = (hash, reserved);
                     }
                 }
                 _ = self.heartbeat.tick() => {
-                    let last_contact_ms = u64::try_from(self.last_contact.as_millis()).unwrap_or(u64::MAX);
+                    let last_contact = self.last_contact.max(self.watches.last_contact());
+                    let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
                     let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms }));
                     return Ok(ViewEvent { index: self.index, reset: false, complete: false, change });
                 }
@@ -205,21 +160,26 @@ impl Follower {
 /// Streams the events of a view. Ends with an error if the agent is unreachable, so that readers
 /// know that their copy is stale.
 pub(super) fn follow(
-    consul: Arc<Consul>,
-    request: SubscribeRequest,
+    watches: Arc<Watches>,
+    request: &SubscribeRequest,
     from: Option<String>,
 ) -> Result<BoxStream<'static, Result<ViewEvent, Status>>, Status> {
-    let topic = Topic::of(&request)?;
+    // Stale reads state their age, and continue without a leader.
+    let meta = Meta {
+        consistency: Consistency::Stale,
+        from,
+        ..Meta::default()
+    };
+    let watch = watches.watch(read_of(request)?, meta);
     let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     heartbeat.reset();
 
     let follower = Follower {
-        pending: blocking_query(Arc::clone(&consul), topic.path.clone(), 0, from.clone()),
-        consul,
-        topic,
+        pending: next_response(watch, 0),
+        watches,
+        kind: request.kind(),
         heartbeat,
-        from,
         last_hash: None,
         hasher: RandomState::new(),
         index: 0,

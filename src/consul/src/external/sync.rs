@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 use causeway_agent::views::Views;
 use causeway_api::documents::catalog::{Node, NodeServices};
 use causeway_proto::catalog;
-use causeway_proto::meta::Meta;
-use causeway_util::percent::encode as escape;
 use tonic::Status;
 
 use super::{Entries, Remote, SOURCE, changes, entry, registered};
-use crate::client::{Consul, ConsulResponse, Query};
+use crate::client::Consul;
+use crate::read::Read;
 
 /// Interval of comparisons, which read local views and send no queries.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
@@ -104,22 +103,16 @@ async fn sync_once(
 
 /// Reads the entries registered earlier.
 async fn read(consul: &Consul) -> Result<Entries, Status> {
-    let ours = Query::default().add("node-meta", &format!("{}:{}", SOURCE.0, SOURCE.1));
-    let nodes: ConsulResponse<Vec<Node>> = consul
-        .get("/v1/catalog/nodes", ours, &Meta::default())
-        .await?;
+    let ours =
+        Read::catalog("/v1/catalog/nodes").with("node-meta", &format!("{}:{}", SOURCE.0, SOURCE.1));
+    let nodes: Vec<Node> = consul.get(&ours).await?;
     let mut current = Entries::new();
-    for node in nodes.content.into_iter().map(catalog::Node::from) {
-        let path = format!("/v1/catalog/node/{}", escape(&node.name, false));
-        let found: ConsulResponse<NodeServices> = consul
-            .get(&path, Query::default(), &Meta::default())
+    for node in nodes.into_iter().map(catalog::Node::from) {
+        let found: NodeServices = consul
+            .get(&Read::node("/v1/catalog/node/", &node.name))
             .await?;
-        let services: Vec<catalog::Service> = found
-            .content
-            .services
-            .into_values()
-            .map(Into::into)
-            .collect();
+        let services: Vec<catalog::Service> =
+            found.services.into_values().map(Into::into).collect();
         current.extend(registered(&node, &services));
     }
     Ok(current)

@@ -1,0 +1,146 @@
+//! Waits for a change of what a read returns, however many callers do so.
+//!
+//! A watch uses a blocking query while a connection is free for one. Otherwise it reads again when
+//! [`Changes`] names its subject or, for keys, when it is its turn.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use causeway_proto::meta::Meta;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::changes::{Change, Changes, MIN_QUERY_INTERVAL};
+use super::client::{Blocking, Consul, Found, caller};
+use super::read::{Read, Subject};
+
+/// Minimum interval at which a watch without a connection reads its keys.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between those reads of all watches together.
+const POLL_SPACING: Duration = Duration::from_millis(10);
+/// Maximum interval between the reads of a watch. The read after a change may have reached a server
+/// that did not have the change yet.
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(120);
+
+/// The state that all watches of one Consul agent share.
+pub(super) struct Watches {
+    pub(super) consul: Arc<Consul>,
+    changes: Changes,
+    /// The queue of the watches that poll.
+    poll_turn: tokio::sync::Mutex<()>,
+}
+
+impl Watches {
+    pub(super) fn new(consul: Arc<Consul>) -> Self {
+        Self {
+            consul,
+            changes: Changes::default(),
+            poll_turn: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Creates a watch, which reads with the consistency and for the datacenter of `meta`.
+    pub(super) fn watch(self: &Arc<Self>, read: Read, meta: Meta) -> Watch {
+        Watch {
+            watches: Arc::clone(self),
+            read,
+            meta,
+            last_start: None,
+            trigger: None,
+        }
+    }
+
+    /// Answers a call, which blocks if `meta` has an index.
+    pub(super) async fn answer(self: &Arc<Self>, read: Read, meta: &Meta) -> Result<Found, Status> {
+        if meta.min_index == 0 || read.subject.is_none() {
+            return self.consul.read(&read, meta).await;
+        }
+
+        let deadline = Instant::now() + meta.wait_time(0.0);
+        let mut watch = self.watch(read, meta.clone());
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let found = watch.next(meta.min_index, left).await?;
+            let index = found.meta.index;
+            let has_changed =
+                index > meta.min_index || (index < meta.min_index && !meta.await_higher);
+            if has_changed || Instant::now() >= deadline {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// The time by which the knowledge of changes may lag behind Consul's leader.
+    pub(super) fn last_contact(&self) -> Duration {
+        self.changes.last_contact()
+    }
+}
+
+/// The event at which a watch without a connection reads again.
+enum Trigger {
+    Change(Change),
+    PollTurn,
+}
+
+/// Repeats one read.
+pub(super) struct Watch {
+    watches: Arc<Watches>,
+    read: Read,
+    meta: Meta,
+    last_start: Option<Instant>,
+    /// `None`: no trigger covers the time since the last read.
+    trigger: Option<Trigger>,
+}
+
+impl Watch {
+    /// Reads when the data may have changed since `index`, and after `wait` at the latest. The
+    /// response may be the same as before. With the index 0 it does not wait.
+    pub(super) async fn next(&mut self, index: u64, wait: Duration) -> Result<Found, Status> {
+        if let Some(last) = self.last_start {
+            tokio::time::sleep_until(last + MIN_QUERY_INTERVAL).await;
+        }
+        self.last_start = Some(Instant::now());
+
+        let Watches {
+            consul,
+            changes,
+            poll_turn,
+        } = &*self.watches;
+        let mut trigger = self.trigger.take();
+        let Some(subject) = self.read.subject.as_ref().filter(|_| index > 0) else {
+            return consul.read(&self.read, &self.meta).await;
+        };
+        if let Some(place) = consul.connections.for_blocking(subject, caller(&self.meta)) {
+            drop(trigger);
+            let blocking = Some(Blocking { index, wait });
+            return consul
+                .read_on(place, &self.read, &self.meta, blocking)
+                .await;
+        }
+
+        let triggered = async {
+            match &mut trigger {
+                None => {}
+                Some(Trigger::Change(change)) => change.happened().await,
+                Some(Trigger::PollTurn) => {
+                    sleep(POLL_INTERVAL).await;
+                    let _turn = poll_turn.lock().await;
+                    sleep(POLL_SPACING).await;
+                }
+            }
+        };
+        // The watch reads in either case.
+        let _ = timeout(wait.min(MAX_READ_INTERVAL), triggered).await;
+
+        let mut next = match subject {
+            Subject::Keys => Trigger::PollTurn,
+            _ => Trigger::Change(changes.next_of(consul, subject)),
+        };
+        let found = consul.read(&self.read, &self.meta).await?;
+        if let Trigger::Change(change) = &mut next {
+            change.was_read(&found.meta);
+        }
+        self.trigger = Some(next);
+        Ok(found)
+    }
+}
