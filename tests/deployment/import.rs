@@ -1,5 +1,6 @@
 //! Moving from Consul never destroys data or widens permissions.
 
+mod check;
 mod member;
 mod mock_consul;
 mod takeover;

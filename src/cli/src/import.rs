@@ -8,11 +8,11 @@
 
 mod copy;
 mod decide;
-mod end;
-mod error;
-mod item;
-mod permissions;
-mod read;
+pub(super) mod end;
+pub(super) mod error;
+pub(super) mod item;
+pub(super) mod permissions;
+pub(super) mod read;
 mod record;
 mod report;
 mod write;

@@ -28,6 +28,7 @@ mod man;
 mod members;
 mod membership;
 mod monitor;
+mod move_check;
 mod operator;
 mod peering;
 mod reach;
@@ -135,6 +136,7 @@ pub static COMMANDS: &[&Command] = &[
     &services::MAINT,
     &members::COMMAND,
     &monitor::COMMAND,
+    &move_check::COMMAND,
     &operator::AUTOPILOT_GET,
     &operator::AUTOPILOT_SET,
     &operator::AUTOPILOT_STATE,

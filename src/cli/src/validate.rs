@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use causeway_config::options::ConfigError;
 use causeway_config::plan::sources::Sources;
 
 use super::agent::{CONFIG_FORMAT, config_format};
@@ -29,24 +30,7 @@ fn run(input: &Input) -> ExitCode {
         return ExitCode::FAILURE;
     }
 
-    let paths: Vec<PathBuf> = input.operands.iter().map(PathBuf::from).collect();
-    // `data_dir` is often set by a flag.
-    let outcome = config_format(input).and_then(|format| {
-        Sources {
-            paths,
-            format,
-            partial: true,
-            ..Sources::default()
-        }
-        .read()
-    });
-    let outcome = outcome.and_then(|mut plan| {
-        let mut warnings = causeway_node::check(&plan)?;
-        warnings.extend(causeway_node::check_machine(&mut plan)?);
-        Ok(warnings)
-    });
-
-    match outcome {
+    match warnings(input) {
         Ok(warnings) => {
             if !input.bool("quiet") {
                 for warning in warnings {
@@ -61,4 +45,19 @@ fn run(input: &Input) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Checks the files and directories that the operands name, as the configuration of one agent.
+pub(super) fn warnings(input: &Input) -> Result<Vec<String>, ConfigError> {
+    let mut plan = Sources {
+        paths: input.operands.iter().map(PathBuf::from).collect(),
+        format: config_format(input)?,
+        // `data_dir` is often set by a flag.
+        partial: true,
+        ..Sources::default()
+    }
+    .read()?;
+    let mut warnings = causeway_node::check(&plan)?;
+    warnings.extend(causeway_node::check_machine(&mut plan)?);
+    Ok(warnings)
 }

@@ -1,7 +1,7 @@
 //! A stand-in for the HTTP API of a recent Consul agent, with the shapes of Consul 1.22's
 //! responses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
@@ -23,6 +23,10 @@ struct State {
     responses: BTreeMap<String, Value>,
     /// The path whose response says that it was filtered.
     filtered: String,
+    /// The status and the text of errors, by path.
+    errors: BTreeMap<String, (&'static str, String)>,
+    /// The methods of all requests.
+    methods: BTreeSet<String>,
 }
 
 pub(super) struct MockConsul {
@@ -34,7 +38,12 @@ pub(super) struct MockConsul {
 impl MockConsul {
     /// Starts an empty datacenter on a machine. Every token has the policy `global-management`.
     pub(super) fn start(machine: &Machine, datacenter: &str) -> Self {
-        let listener = machine.within(|| TcpListener::bind("127.0.0.1:0")).unwrap();
+        machine.within(|| Self::start_here(datacenter))
+    }
+
+    /// As [`MockConsul::start`], in the network of the calling thread.
+    pub(super) fn start_here(datacenter: &str) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mock = Self {
             url: format!("http://{}", listener.local_addr().unwrap()),
             state: Arc::default(),
@@ -84,6 +93,16 @@ impl MockConsul {
         responses.insert(path.to_owned(), item);
     }
 
+    /// Answers a path with an error, such as `403 Forbidden`.
+    pub(super) fn refuse(&self, path: &str, status: &'static str, text: &str) {
+        let errors = &mut self.state.lock().unwrap().errors;
+        errors.insert(path.to_owned(), (status, text.to_owned()));
+    }
+
+    pub(super) fn methods(&self) -> Vec<String> {
+        self.state.lock().unwrap().methods.iter().cloned().collect()
+    }
+
     pub(super) fn filter(&self, path: &str) {
         path.clone_into(&mut self.state.lock().unwrap().filtered);
     }
@@ -114,8 +133,11 @@ fn respond(mut stream: &TcpStream, state: &Mutex<State>) -> std::io::Result<()> 
         let _ = stream.read(&mut [0]);
     }
 
-    let state = state.lock().unwrap();
+    let mut state = state.lock().unwrap();
+    let method = head.first().and_then(|line| line.split(' ').next());
+    state.methods.extend(method.map(str::to_owned));
     let (status, body) = match state.responses.get(path) {
+        _ if state.errors.contains_key(path) => state.errors[path].clone(),
         Some(response) => ("200 OK", response.to_string()),
         None if path.starts_with("/v1/kv/") => ("404 Not Found", String::new()),
         None => ("200 OK", "[]".to_owned()),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use causeway_api::documents::acl::Token;
-use causeway_proto::access::{ANONYMOUS, GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
+use causeway_proto::access::{ANONYMOUS, GLOBAL_READ_ONLY_ID};
 use causeway_util::uuid;
 
 use super::decide::{Conflict, Decision, decide, obstacle};
@@ -13,7 +13,7 @@ use super::end::End;
 use super::error::ImportError;
 use super::item::{Item, Items, Kind, digest};
 use super::permissions::{Scope, adapt, grants, merged_anonymous};
-use super::read::{config_kinds, read};
+use super::read::{NOT_A_UUID, config_kinds, read, secret};
 use super::record::Record;
 use super::report::{Report, progress};
 use super::write::{MAX_OPERATIONS, Write, delete, write, write_keys};
@@ -146,37 +146,19 @@ impl<'a> Import<'a> {
     /// under another accessor ID.
     fn prepare_tokens(&mut self, tokens: &mut Items) -> Result<(), ImportError> {
         let existing = &self.existing[&Kind::Token];
-        let policies = self
-            .source
-            .token
-            .as_ref()
-            .map_or(&[][..], |own| &own.policies);
-        let is_global_management = policies.iter().any(|link| link.id == GLOBAL_MANAGEMENT_ID);
 
         let mut twins = Vec::new();
         for (key, token) in tokens
             .iter()
             .filter(|(key, _)| !existing.contains_key(*key))
         {
-            if token.id.is_empty() {
-                self.refused_tokens.insert(
-                    key.clone(),
-                    "Consul has not given this legacy token an accessor ID yet".to_owned(),
-                );
-                continue;
-            }
-            let path = format!("/v1/acl/token/{}", token.id);
-            let secret = self.source.api.read::<Token>(&path)?.secret_id;
-            if secret.is_empty() || secret == HIDDEN {
-                if !is_global_management {
-                    return Err(self.source.hidden(&path));
+            let secret = match secret(self.source, token)? {
+                Ok(secret) => secret,
+                Err(reason) => {
+                    self.refused_tokens.insert(key.clone(), reason.to_owned());
+                    continue;
                 }
-                self.refused_tokens.insert(
-                    key.clone(),
-                    "the source does not have its secret".to_owned(),
-                );
-                continue;
-            }
+            };
 
             match self
                 .destination
@@ -193,8 +175,8 @@ impl<'a> Import<'a> {
                 Err(ApiError::Refused {
                     code: 403 | 404, ..
                 }) => {
-                    let reason = "its secret is not a UUID. Give its clients a new token, and delete this one at the source";
-                    self.refused_tokens.insert(key.clone(), reason.to_owned());
+                    self.refused_tokens
+                        .insert(key.clone(), NOT_A_UUID.to_owned());
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -13,21 +13,21 @@ use super::error::ImportError;
 use crate::client::{Api, ApiError, escape};
 
 /// The source or the destination.
-pub(super) struct End<'a> {
-    pub(super) api: &'a Api,
+pub(crate) struct End<'a> {
+    pub(crate) api: &'a Api,
     pub(super) is_source: bool,
     /// The flag that sets this end's token.
     flag: &'static str,
-    pub(super) datacenter: String,
-    pub(super) is_causeway: bool,
+    pub(crate) datacenter: String,
+    pub(crate) is_causeway: bool,
     /// The token of the requests; `None`: ACLs are disabled.
-    pub(super) token: Option<Token>,
+    pub(crate) token: Option<Token>,
 }
 
 impl<'a> End<'a> {
     /// Identifies the agent and proves that the token sees everything. `datacenter`: the one that
     /// `-datacenter` names for this end.
-    pub(super) fn open(
+    pub(crate) fn open(
         api: &'a Api,
         is_source: bool,
         flag: &'static str,
@@ -137,7 +137,7 @@ impl<'a> End<'a> {
     }
 
     /// Reads a list, and fails if the agent says that it omitted something.
-    pub(super) fn list(&self, path: &str) -> Result<Vec<Value>, ImportError> {
+    pub(crate) fn list(&self, path: &str) -> Result<Vec<Value>, ImportError> {
         let answer = self.api.request("GET", path, "")?;
         if answer.is_filtered {
             return Err(self.hidden(path));

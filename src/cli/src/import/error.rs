@@ -1,14 +1,14 @@
-//! Errors that end an import.
+//! Errors that end an import, or the reading of one end.
 
 use crate::client::ApiError;
 
 /// The reason why an import stopped.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ImportError {
+pub(crate) enum ImportError {
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error(
-        "the token for the {end} is not proven to see everything: {reason}. Lists omit what a token may not read, so the copy could be incomplete. Set {flag} to a token with the policy global-management. Nothing was written"
+        "the token for the {end} is not proven to see everything: {reason}. Lists omit what a token may not read, so the result could be incomplete. Set {flag} to a token with the policy global-management. Nothing was written"
     )]
     Unproven {
         end: &'static str,

@@ -11,7 +11,7 @@ use crate::client::text;
 
 /// A kind of item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Policy,
     Role,
     AuthMethod,
@@ -77,13 +77,13 @@ impl Kind {
 
 /// An item to copy, such as a policy, key or query.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Item {
+pub(crate) struct Item {
     /// The name, which is the same at both ends.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The ID at its own end.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// The contents to write, without the fields that each end generates.
-    pub(super) body: Value,
+    pub(crate) body: Value,
     /// The digest of the contents as they were read, before they were adapted to the destination.
     pub(super) version: String,
     /// The modify index of a key, for check-and-set.
@@ -134,7 +134,7 @@ impl Item {
 }
 
 /// The items of one kind at one end, by [`Kind::key`].
-pub(super) type Items = BTreeMap<String, Item>;
+pub(crate) type Items = BTreeMap<String, Item>;
 
 /// Indexes items by name. Binding rules and unnamed queries may share a name, and are then numbered
 /// in the order of their contents.
@@ -164,7 +164,7 @@ pub(super) fn digest(value: &Value) -> String {
 }
 
 /// The elements of an array; none for `null`.
-pub(super) fn list(value: &Value) -> &[Value] {
+pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 

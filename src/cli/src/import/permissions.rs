@@ -167,6 +167,13 @@ pub(super) fn adapt(all: &mut BTreeMap<Kind, Items>, scope: &Scope<'_>) -> Remar
     remarks
 }
 
+/// Translates the rules of a legacy token, or returns the reason why the token cannot be copied.
+pub(crate) fn translate_legacy(rules: &str) -> Result<String, String> {
+    legacy_rules(rules).map_err(|error| {
+        format!("the rules of this legacy token cannot be translated: {error}. Give it policies with `consul acl token update -upgrade-legacy`")
+    })
+}
+
 /// Replaces the rules of a legacy token, and links to built-in policies, with links to policies
 /// that are added to `policies`. Returns the reason if a legacy token cannot be copied.
 fn replace_links(item: &mut Item, policies: &mut Items, scope: &Scope<'_>) -> Result<(), String> {
@@ -189,9 +196,7 @@ fn replace_links(item: &mut Item, policies: &mut Items, scope: &Scope<'_>) -> Re
         .as_object_mut()
         .and_then(|fields| fields.remove("Rules"));
     if let Some(rules) = rules.as_ref().and_then(Value::as_str) {
-        let rules = legacy_rules(rules).map_err(|error| {
-            format!("the rules of this legacy token cannot be translated: {error}. Give it policies with `consul acl token update -upgrade-legacy`")
-        })?;
+        let rules = translate_legacy(rules)?;
         links.push(link_to(policy(
             format!("legacy-{}", item.id),
             "Rules of an imported legacy token",

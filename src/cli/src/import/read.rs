@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use causeway_api::documents::acl::Token;
 use causeway_consul::external::SOURCE;
 use causeway_proto::access::{GLOBAL_MANAGEMENT_ID, GLOBAL_READ_ONLY_ID, HIDDEN};
 use causeway_proto::kinds::{SERVICE_RESOLVER, WITHOUT_EFFECT};
@@ -16,7 +17,7 @@ use super::item::{Item, Items, Kind, by_name, digest, list, pick, without_unset}
 use crate::client::{ApiError, escape, text};
 
 /// Reads all items of a kind. Items that exist but are never copied are marked as protected.
-pub(super) fn read(at: &End<'_>, kind: Kind) -> Result<Items, ImportError> {
+pub(crate) fn read(at: &End<'_>, kind: Kind) -> Result<Items, ImportError> {
     let all = match kind {
         _ if kind.is_acl() && at.token.is_none() => Vec::new(),
         Kind::Policy => policies(at)?,
@@ -192,6 +193,34 @@ fn tokens(at: &End<'_>) -> Result<Vec<Item>, ImportError> {
         all.push(Item::new(id.clone(), id, body));
     }
     Ok(all)
+}
+
+/// The reason why a token is not copied to a destination that does not have its secret yet.
+pub(crate) const NOT_A_UUID: &str =
+    "its secret is not a UUID. Give its clients a new token, and delete this one at the source";
+
+/// Reads the secret of a token. The inner error is the reason why the token cannot be copied.
+pub(crate) fn secret(
+    at: &End<'_>,
+    token: &Item,
+) -> Result<Result<String, &'static str>, ImportError> {
+    if token.id.is_empty() {
+        return Ok(Err(
+            "Consul has not given this legacy token an accessor ID yet",
+        ));
+    }
+    let path = format!("/v1/acl/token/{}", token.id);
+    let secret = at.api.read::<Token>(&path)?.secret_id;
+    if !secret.is_empty() && secret != HIDDEN {
+        return Ok(Ok(secret));
+    }
+
+    let mut own_policies = at.token.iter().flat_map(|own| &own.policies);
+    if own_policies.any(|link| link.id == GLOBAL_MANAGEMENT_ID) {
+        Ok(Err("the source does not have its secret"))
+    } else {
+        Err(at.hidden(&path))
+    }
 }
 
 /// Omits Causeway's own keys, and at the source those that are deleted when their lock holder's

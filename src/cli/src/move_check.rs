@@ -1,0 +1,95 @@
+//! `move check`: reports what a move from Consul would not carry over. It only reads.
+//!
+//! It reads with the code of [`super::import`], which first proves that the token sees everything.
+//! [`data`] inspects what Consul's servers store, [`agents`] the machines, and [`findings`] prints
+//! the result.
+
+mod agents;
+mod data;
+mod findings;
+
+use std::process::ExitCode;
+
+use causeway_api::documents::agent::AgentSelf;
+
+use self::findings::{Findings, Topic};
+use super::agent::CONFIG_FORMAT;
+use super::args::printable::cell;
+use super::args::{Command, Input, Rest, flag, print_out};
+use super::client::{self, Api, ApiError};
+use super::import::end::End;
+use super::import::error::ImportError;
+use super::validate;
+
+/// The command.
+pub static COMMAND: Command = Command {
+    name: "move check",
+    operands: "[FILE_OR_DIRECTORY ...]",
+    rest: Rest::Flags,
+    about: "Report what a move from Consul would not carry over",
+    more: "Reads the datacenter of the Consul agent at -http-addr, and the configuration of one Consul agent in the given files and\n\
+           directories. It changes nothing. The token must be able to read everything and needs acl = \"write\".\n\
+           Exit code 1: an error. Exit code 2: something blocks the move.",
+    flags: &[
+        flag(
+            "agent",
+            "address",
+            "HTTP API of a further Consul agent to ask for its operating system, with the same token; repeatable.",
+        ),
+        CONFIG_FORMAT,
+    ],
+    http: true,
+    run,
+};
+
+const FAILED: &str = "Error checking Consul";
+
+fn run(input: &Input) -> ExitCode {
+    client::run(input, FAILED, |api| {
+        Ok(check(input, api).unwrap_or_else(|error| {
+            eprintln!("{FAILED}: {error}");
+            ExitCode::FAILURE
+        }))
+    })
+}
+
+fn check(input: &Input, api: &Api) -> Result<ExitCode, ImportError> {
+    let consul = End::open(api, true, "-token or -token-file", None)?;
+    let refuse = |reason: &str| Err(ApiError::Settings(reason.to_owned()).into());
+    if consul.is_causeway {
+        return refuse("the agent runs Causeway. Set -http-addr to an agent of Consul");
+    }
+    let is_other = |name: &str| !name.is_empty() && !name.eq_ignore_ascii_case(&consul.datacenter);
+    if input.value("datacenter").is_some_and(is_other) {
+        return refuse(
+            "an agent lists only the members of its own datacenter. Set -http-addr to an agent in the other one instead of using -datacenter",
+        );
+    }
+
+    let agent: AgentSelf = api.read("/v1/agent/self")?;
+    let heading = format!(
+        "Checking datacenter {} of Consul {}",
+        consul.datacenter, agent.config.version
+    );
+    print_out(&format!("{}\n", cell(&heading)));
+
+    let mut findings = Findings::default();
+    let nodes = consul.list("/v1/internal/ui/nodes")?;
+    data::inspect(&consul, &nodes, &mut findings)?;
+    agents::inspect(input, &consul, &agent, &nodes, &mut findings)?;
+    inspect_configuration(input, &mut findings);
+
+    print_out(&findings.to_string());
+    Ok(ExitCode::from(if findings.has_blockers() { 2 } else { 0 }))
+}
+
+fn inspect_configuration(input: &Input, findings: &mut Findings) {
+    if input.operands.is_empty() {
+        findings.add(Topic::NoConfiguration, "no file or directory was named");
+        return;
+    }
+    match validate::warnings(input) {
+        Ok(warnings) => findings.extend(Topic::ConfigurationWarnings, warnings),
+        Err(error) => findings.add(Topic::InvalidConfiguration, error.to_string()),
+    }
+}

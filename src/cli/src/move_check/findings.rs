@@ -1,0 +1,156 @@
+//! The findings of `move check`, with their severity and advice. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use crate::args::printable::cell;
+
+/// How a finding affects the move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Severity {
+    /// Something would stop working, or would be lost.
+    Blocker,
+    /// Something changes, which the operator has to know.
+    Note,
+    /// The command could not find out.
+    Unchecked,
+}
+
+/// A kind of finding, in the order of the output.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topic {
+    Mesh,
+    Tenancy,
+    Peerings,
+    Windows,
+    Refused,
+    InvalidConfiguration,
+    ConfigurationWarnings,
+    MeshSettings,
+    LegacyTokens,
+    Sessions,
+    Logins,
+    OtherDatacenters,
+    Unreadable,
+    UnknownSystem,
+    NoConfiguration,
+}
+
+impl Topic {
+    /// The severity, and a text that says what was found and what to do.
+    fn describe(self) -> (Severity, &'static str) {
+        use Severity::{Blocker, Note, Unchecked};
+        match self {
+            Self::Mesh => (
+                Blocker,
+                "These use the service mesh, which Causeway does not have. Connect them without it first.",
+            ),
+            Self::Tenancy => (
+                Blocker,
+                "Causeway has no namespaces, admin partitions or network segments, and their contents were not checked. Move those to the default one first.",
+            ),
+            Self::Peerings => (
+                Blocker,
+                "Cluster peerings end with the move. Make each peer a datacenter of the federation instead.",
+            ),
+            Self::Windows => (
+                Blocker,
+                "Causeway has no agent for Windows. Register the services of these machines as external services.",
+            ),
+            Self::Refused => (
+                Blocker,
+                "`causeway import` cannot copy these. Change or delete them in Consul.",
+            ),
+            Self::InvalidConfiguration => (
+                Blocker,
+                "Causeway does not start with this configuration. Correct it and check again, since further errors may follow.",
+            ),
+            Self::ConfigurationWarnings => (
+                Note,
+                "Causeway starts with this configuration, with these warnings.",
+            ),
+            Self::MeshSettings => (
+                Note,
+                "These settings of the service mesh have no effect in Causeway. In particular, it enforces no intentions.",
+            ),
+            Self::LegacyTokens => (
+                Note,
+                "These legacy tokens keep their secrets, and their rules become policies.",
+            ),
+            Self::Sessions => (
+                Note,
+                "Sessions and their locks are not copied, and both products would grant the same lock. Stop the programs that share a lock while their machines are switched.",
+            ),
+            Self::Logins => (
+                Note,
+                "The tokens of logins are not copied. The clients of these auth methods must log in again.",
+            ),
+            Self::OtherDatacenters => (
+                Note,
+                "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a gateway until it is moved, and a check of its own.",
+            ),
+            Self::Unreadable => (
+                Unchecked,
+                "The token may hide these. Check again with a token that has only the policy global-management.",
+            ),
+            Self::UnknownSystem => (
+                Unchecked,
+                "Consul does not publish the operating system of these agents, and Causeway does not run on Windows. Name their HTTP addresses with -agent.",
+            ),
+            Self::NoConfiguration => (
+                Unchecked,
+                "The configuration was not checked. Run this on each kind of machine with its files, such as /etc/consul.d.",
+            ),
+        }
+    }
+}
+
+/// The affected items by topic.
+#[derive(Default)]
+pub(super) struct Findings(BTreeMap<Topic, BTreeSet<String>>);
+
+impl Findings {
+    pub(super) fn add(&mut self, topic: Topic, item: impl Into<String>) {
+        self.0.entry(topic).or_default().insert(item.into());
+    }
+
+    pub(super) fn extend(&mut self, topic: Topic, items: impl IntoIterator<Item = String>) {
+        items.into_iter().for_each(|item| self.add(topic, item));
+    }
+
+    fn count(&self, severity: Severity) -> usize {
+        let found = self
+            .0
+            .iter()
+            .filter(|(topic, _)| topic.describe().0 == severity);
+        found.map(|(_, items)| items.len()).sum()
+    }
+
+    pub(super) fn has_blockers(&self) -> bool {
+        self.count(Severity::Blocker) > 0
+    }
+}
+
+impl fmt::Display for Findings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (topic, items) in &self.0 {
+            let (severity, text) = topic.describe();
+            let label = match severity {
+                Severity::Blocker => "BLOCKER",
+                Severity::Note => "NOTE",
+                Severity::Unchecked => "NOT CHECKED",
+            };
+            writeln!(f, "\n{label}: {text}")?;
+            for item in items {
+                writeln!(f, "  {}", cell(item))?;
+            }
+        }
+        writeln!(
+            f,
+            "\nBlockers: {}. Notes: {}. Not checked: {}. Nothing was changed.",
+            self.count(Severity::Blocker),
+            self.count(Severity::Note),
+            self.count(Severity::Unchecked)
+        )
+    }
+}
