@@ -172,3 +172,175 @@ fn the_files_of_a_real_consul_agent_are_read_and_kept() {
     node.kill();
     assert_eq!(files(&data), before);
 }
+
+/// Waits until the catalog of a server has just these services of the node "agent", each with the
+/// worst status of its checks.
+fn catalog_has(server: &Node, token: &str, expected: &Value) {
+    wait(
+        &format!("{expected} at {}", server.name),
+        TEST_TIMEOUT,
+        || {
+            let checks = server
+                .request("GET", "/v1/health/node/agent", token, "")
+                .json()?;
+            let mut found = json!({});
+            for check in checks.as_array().into_iter().flatten() {
+                let service = check["ServiceName"].as_str().unwrap_or_default();
+                if !service.is_empty() && (found[service].is_null() || check["Status"] != "passing")
+                {
+                    found[service] = check["Status"].clone();
+                }
+            }
+            if found == *expected {
+                Ok(())
+            } else {
+                Err(found.to_string())
+            }
+        },
+    );
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn a_machine_is_switched_back_and_forth_with_one_configuration() {
+    let consul = causeway_testkit::harness::consul();
+    let dir = Dir::new("switch");
+    let [management, of_node, of_services] = [1, 2, 3].map(super::secret);
+    let [mut old, mut new] =
+        ["old", "new"].map(|name| Node::new(name, "dc1", NodeKind::Server, &dir.0));
+    let mut agent = Node::new("agent", "dc1", NodeKind::Agent, &dir.0);
+    let configure = |node: &Node, mut config: Value| {
+        node.set_identity(&mut config);
+        config["bind_addr"] = json!("127.0.0.1");
+        config["ports"]["serf_wan"] = json!(-1);
+        config["encrypt"] = json!("pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=");
+        config["acl"]["enabled"] = json!(true);
+        config["acl"]["default_policy"] = json!("deny");
+        node.write_config(&config);
+    };
+    for server in [&old, &new] {
+        configure(
+            server,
+            json!({"server": true, "bootstrap_expect": 1, "acl": {"tokens": {"master": management}}}),
+        );
+    }
+    configure(
+        &agent,
+        json!({
+            "retry_join": [format!("127.0.0.1:{}", old.serf), format!("127.0.0.1:{}", new.serf)], "retry_interval": "1s",
+            "acl": {"enable_token_persistence": true},
+            "service": {"name": "filed", "token": of_services, "check": {"ttl": "1h"}},
+        }),
+    );
+    old.start_consul(&consul, "warn");
+    new.start();
+    agent.start_consul(&consul, "warn");
+
+    let put = |at: &Node, token: &str, path: &str, body: Value| {
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        wait(path, TEST_TIMEOUT, || {
+            at.request("PUT", path, token, &body).ok()
+        });
+    };
+    for (secret, name, rules) in [
+        (
+            &of_node,
+            "node",
+            r#"node "agent" { policy = "write" } service_prefix "" { policy = "read" }"#,
+        ),
+        (
+            &of_services,
+            "services",
+            r#"service_prefix "" { policy = "write" }"#,
+        ),
+    ] {
+        put(
+            &old,
+            &management,
+            "/v1/acl/policy",
+            json!({"Name": name, "Rules": rules}),
+        );
+        put(
+            &old,
+            &management,
+            "/v1/acl/token",
+            json!({"SecretID": secret, "Policies": [{"Name": name}]}),
+        );
+    }
+    put(
+        &agent,
+        &management,
+        "/v1/agent/token/agent",
+        json!({"Token": of_node}),
+    );
+    let register = |at: &Node, name: &str, check: Value| {
+        put(
+            at,
+            &of_services,
+            "/v1/agent/service/register",
+            json!({"Name": name, "Port": 81, "Check": check}),
+        );
+    };
+    let change =
+        |at: &Node, path: &str| put(at, &of_services, &format!("/v1/agent/{path}"), Value::Null);
+    for name in ["api", "paused", "slow"] {
+        register(&agent, name, json!({"TTL": "1h"}));
+    }
+    // Consul saves no status for this check, and runs it first at some time within the hour.
+    let probe =
+        json!({"TCP": format!("127.0.0.1:{}", new.http), "Interval": "1h", "Status": "passing"});
+    register(&agent, "probed", probe);
+    for path in [
+        "check/pass/service:api",
+        "check/pass/service:filed",
+        "check/pass/service:paused",
+        "check/warn/service:slow",
+        "service/maintenance/paused?enable=true",
+    ] {
+        change(&agent, path);
+    }
+    let health = json!({"api": "passing", "filed": "passing", "paused": "critical", "probed": "passing", "slow": "warning"});
+    catalog_has(&old, &management, &health);
+
+    new.wait_until_serving(&management);
+    let from = format!("http://127.0.0.1:{}", old.http);
+    let (code, output) = new.cli(&[
+        "import",
+        "-token",
+        &management,
+        "-from",
+        &from,
+        "-other-token",
+        &management,
+    ]);
+    assert_eq!(code, Some(0), "{output}");
+
+    agent.terminate();
+    let data = agent.dir.join("data");
+    let before = files(&data);
+    agent.start();
+    catalog_has(&new, &management, &health);
+    register(&agent, "interim", json!({"TTL": "1h"}));
+    agent.terminate();
+    assert_eq!(files(&data), before);
+
+    agent.start_consul(&consul, "warn");
+    for name in ["probed", "slow"] {
+        change(&agent, &format!("service/deregister/{name}"));
+    }
+    register(&agent, "later", json!({"TTL": "1h"}));
+    change(&agent, "check/pass/service:later");
+    // Consul 1.8 does not restore the status of a service in its configuration files.
+    change(&agent, "check/pass/service:filed");
+    let health =
+        json!({"api": "passing", "filed": "passing", "paused": "critical", "later": "passing"});
+    catalog_has(&old, &management, &health);
+
+    agent.terminate();
+    agent.start();
+    catalog_has(&new, &management, &health);
+}

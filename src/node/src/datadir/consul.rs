@@ -1,6 +1,7 @@
-//! Takes over the state of a Consul agent from its data directory, once, and without changing its
-//! files.
+//! Takes over the state of a Consul agent from its data directory, without changing its files. It
+//! does so again if Consul has run there since, as it does during a rollback.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
@@ -8,20 +9,103 @@ use std::{fs, io};
 use causeway_agent::registry::consul_registration::consul_registration;
 use causeway_agent::registry::{self, Subdirectory};
 use causeway_util::files;
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
 
 use super::DataDirError;
 
-/// The file that marks the takeover as complete. It keeps a service that is deregistered later from
-/// coming back.
+/// The file that marks the takeover as complete, and lists the digests of Consul's files at that
+/// time. It keeps a service that is deregistered later from coming back.
 const COMPLETION_FILE: &str = "taken-over";
+const COMPLETION_HEADING: &str =
+    "# The SHA-256 digests of Consul's files when they were taken over";
+/// The file to which every run of a Consul agent appends.
+const GOSSIP_LOG: &str = "serf/local.snapshot";
+/// The directory for this agent's registrations from before a rollback.
+const REPLACED_DIRECTORY: &str = "before-rollback";
 
 fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> DataDirError + use<> {
     let path = path.to_owned();
     move |source| DataDirError::Io { path, what, source }
 }
 
-/// Copies Consul's registrations and persisted tokens into `own`, unless that was done. `keyring`:
-/// also copy its gossip keys.
+/// The contents of a file; `None`: it does not exist.
+fn read(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        bytes => bytes.map(Some).map_err(failed(path, "cannot be read")),
+    }
+}
+
+/// Consul's registrations, and the evidence of its runs.
+struct ConsulFiles {
+    saved: Vec<(Subdirectory, PathBuf, Vec<u8>)>,
+    digests: BTreeSet<String>,
+}
+
+impl ConsulFiles {
+    fn read(consul: &Path) -> Result<Self, DataDirError> {
+        let mut saved = Vec::new();
+        for subdirectory in Subdirectory::ALL {
+            for file in saved_files(&consul.join(subdirectory.name()))? {
+                saved.extend(read(&file)?.map(|bytes| (subdirectory, file, bytes)));
+            }
+        }
+        let log = read(&consul.join(GOSSIP_LOG))?;
+        let contents = saved.iter().map(|(_, _, bytes)| bytes).chain(&log);
+        let hex = |bytes: &Vec<u8>| {
+            digest(&SHA256, bytes)
+                .as_ref()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect()
+        };
+        let digests = contents.map(hex).collect();
+        Ok(Self { saved, digests })
+    }
+
+    /// Whether Consul wrote anything after a takeover. Files that are gone do not count, since
+    /// operators delete them after the move.
+    fn is_newer_than(&self, completion: &[u8]) -> bool {
+        let completion = String::from_utf8_lossy(completion);
+        let known: BTreeSet<&str> = completion.lines().collect();
+        // An empty file lists nothing to compare with.
+        !known.is_empty()
+            && self
+                .digests
+                .iter()
+                .any(|digest| !known.contains(digest.as_str()))
+    }
+}
+
+/// The namespace of Consul Enterprise that a file belongs to, unless it is the default one.
+fn other_namespace(bytes: &[u8]) -> Option<String> {
+    let file: Value = serde_json::from_slice(bytes).ok()?;
+    let name = [&file["Service"], &file["Check"], &file]
+        .into_iter()
+        .find_map(|part| part["Namespace"].as_str())?;
+    (!["", "default"].contains(&name)).then(|| name.to_owned())
+}
+
+/// Moves this agent's registrations out of the way.
+fn set_aside(own: &Path) -> Result<PathBuf, DataDirError> {
+    let aside = own.join(REPLACED_DIRECTORY);
+    fs::create_dir_all(&aside).map_err(failed(&aside, "cannot be created"))?;
+    for name in [Subdirectory::Services, Subdirectory::Checks].map(Subdirectory::name) {
+        let (from, to) = (own.join(name), aside.join(name));
+        if !from.exists() {
+            continue;
+        }
+        if to.exists() {
+            fs::remove_dir_all(&to).map_err(failed(&to, "cannot be removed"))?;
+        }
+        fs::rename(&from, &to).map_err(failed(&from, "cannot be moved"))?;
+    }
+    Ok(aside)
+}
+
+/// Copies Consul's registrations and persisted tokens into `own`, unless that was done after Consul
+/// last ran. `keyring`: also copy its gossip keys, the first time.
 pub(super) fn take_over(
     consul: &Path,
     own: &Path,
@@ -29,25 +113,36 @@ pub(super) fn take_over(
     keyring: bool,
 ) -> Result<(), DataDirError> {
     let done = own.join(COMPLETION_FILE);
-    if done.exists() {
-        return Ok(());
-    }
+    let completion = read(&done)?;
+    let found = match (ConsulFiles::read(consul), &completion) {
+        (Ok(found), None) => found,
+        (Err(error), None) => return Err(error),
+        (Ok(found), Some(completion)) if found.is_newer_than(completion) => {
+            let aside = set_aside(own)?;
+            tracing::warn!(earlier = %aside.display(), "Consul has run in this data directory since the last start; its services and checks replace those that were registered with Causeway before");
+            found
+        }
+        (Ok(_), Some(_)) => return Ok(()),
+        (Err(error), Some(_)) => {
+            tracing::warn!(%error, "cannot tell whether Consul has run since the last start; keeping the services and checks of that start");
+            return Ok(());
+        }
+    };
 
     let unix = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
     let mut registrations = Vec::new();
-    for folder in Subdirectory::ALL {
-        for file in saved_files(&consul.join(folder.name()))? {
-            match consul_registration(
-                folder,
-                &fs::read(&file).map_err(failed(&file, "cannot be read"))?,
-                unix,
-            ) {
-                Ok(registration) => registrations.push(registration),
-                Err(error) => {
-                    tracing::warn!(file = %file.display(), %error, "cannot take over a registration of Consul; register it again");
-                }
+    for (subdirectory, file, bytes) in &found.saved {
+        // It would otherwise answer for a service of the same name in the default namespace.
+        if let Some(namespace) = other_namespace(bytes) {
+            tracing::warn!(file = %file.display(), namespace, "cannot take over a registration of Consul, since Causeway has no namespaces; register it again without one");
+            continue;
+        }
+        match consul_registration(*subdirectory, bytes, unix) {
+            Ok(registration) => registrations.push(registration),
+            Err(error) => {
+                tracing::warn!(file = %file.display(), %error, "cannot take over a registration of Consul; register it again");
             }
         }
     }
@@ -55,19 +150,21 @@ pub(super) fn take_over(
 
     for name in ["acl-tokens.json"]
         .into_iter()
-        .chain(keyring.then_some("serf/local.keyring"))
+        .chain((keyring && completion.is_none()).then_some("serf/local.keyring"))
     {
-        let from = consul.join(name);
         let to = own.join(name);
-        if from.exists() {
-            let bytes = fs::read(&from).map_err(failed(&from, "cannot be read"))?;
+        if let Some(bytes) = read(&consul.join(name))? {
             fs::create_dir_all(to.parent().unwrap_or(own))
                 .map_err(failed(&to, "cannot be created"))?;
             files::replace(&to, bytes, files::PRIVATE).map_err(failed(&to, "cannot be written"))?;
         }
     }
 
-    files::replace(&done, "", files::PUBLIC).map_err(failed(&done, "cannot be written"))?;
+    let list = format!(
+        "{COMPLETION_HEADING}\n{}\n",
+        Vec::from_iter(found.digests).join("\n")
+    );
+    files::replace(&done, list, files::PRIVATE).map_err(failed(&done, "cannot be written"))?;
     tracing::info!(from = %consul.display(), to = %own.display(), "took over the services and checks of Consul, whose files stay unchanged");
     Ok(())
 }
@@ -86,4 +183,84 @@ fn saved_files(directory: &Path) -> Result<Vec<PathBuf>, DataDirError> {
     Ok(paths
         .filter(|path| path.is_file() && path.extension().is_none())
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use causeway_agent::registry::{Policy, Registry};
+    use serde_json::json;
+
+    use super::*;
+
+    /// The data directory of a Consul agent.
+    struct Machine(tempfile::TempDir);
+
+    impl Machine {
+        fn write(&self, name: &str, contents: &str) {
+            let file = self.0.path().join(name);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, contents).unwrap();
+        }
+
+        fn register(&self, id: &str, namespace: &str) {
+            let service = json!({"Service": {"ID": id, "Service": id, "Namespace": namespace}});
+            self.write(&format!("services/{id}"), &service.to_string());
+        }
+
+        /// Starts Causeway, and asserts the IDs of its services.
+        #[track_caller]
+        fn start(&self, expected: &[&str]) -> Registry {
+            let own = self.0.path().join("causeway");
+            take_over(self.0.path(), &own, "node", true).unwrap();
+            let registry = Registry::open(Some(own), "node", Policy::default()).unwrap();
+            let mut ids: Vec<_> = registry
+                .snapshot()
+                .services
+                .values()
+                .map(|it| it.service.id.clone())
+                .collect();
+            ids.sort();
+            assert_eq!(ids, expected);
+            registry
+        }
+    }
+
+    #[tokio::test]
+    async fn the_program_that_ran_last_has_the_registrations() {
+        let machine = Machine(tempfile::tempdir().unwrap());
+        machine.register("db", "default");
+        machine.register("web", "");
+        machine.register("tenant", "shop");
+        machine.write(GOSSIP_LOG, "leave\n");
+        machine.write("serf/local.keyring", "of Consul");
+        machine
+            .start(&["db", "web"])
+            .remove_service("db")
+            .await
+            .unwrap();
+        machine.start(&["web"]);
+
+        // Consul runs again, and its service "web" is deregistered.
+        machine.write("causeway/serf/local.keyring", "rotated");
+        fs::remove_file(machine.0.path().join("services/web")).unwrap();
+        machine.write(GOSSIP_LOG, "leave\nleave\n");
+        machine.start(&["db"]);
+        let own = machine.0.path().join("causeway");
+        assert_eq!(
+            fs::read(own.join("serf/local.keyring")).unwrap(),
+            b"rotated"
+        );
+        assert_eq!(
+            saved_files(&own.join("before-rollback/services"))
+                .unwrap()
+                .len(),
+            1
+        );
+
+        // The operator deletes Consul's files.
+        for name in ["services", "serf"] {
+            fs::remove_dir_all(machine.0.path().join(name)).unwrap();
+            machine.start(&["db"]);
+        }
+    }
 }
