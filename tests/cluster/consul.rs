@@ -3,7 +3,7 @@
 
 mod load;
 
-use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, signal, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -171,4 +171,29 @@ fn datacenter_of_consul_is_a_member() {
         "consul-member-real",
         Some(&causeway_testkit::harness::consul()),
     );
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn views_of_a_consul_that_hangs_are_marked_stale() {
+    let federation = start("consul-hangs", Some(&causeway_testkit::harness::consul()));
+    let (theirs, ours) = (federation.node("dc2-server-1"), federation.agent("dc1"));
+    let view_is = |what: &str, is_expected: fn(u64) -> bool| {
+        wait(what, TEST_TIMEOUT, || {
+            let answer = ours.get("/v1/health/service/consul?dc=dc2&cached").ok()?;
+            let age = answer.header("x-causeway-view-age").ok_or("no view")?;
+            is_expected(age.parse().unwrap())
+                .then_some(())
+                .ok_or(format!("{age} ms old"))
+        });
+    };
+    srv(ours, "consul.service.dc2.consul", 1);
+    view_is("a current view", |age| age == 0);
+
+    let process = theirs.child.as_ref().unwrap();
+    signal(process, "STOP");
+    // The view must stay stale while the gateways try to open it again.
+    view_is("a stale view", |age| age > 8000);
+    signal(process, "CONT");
+    view_is("a current view again", |age| age == 0);
 }

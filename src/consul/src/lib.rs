@@ -289,21 +289,20 @@ mod tests {
             ViewsClient::new(channel.clone())
                 .subscribe(meta.request(request))
                 .await
-                .unwrap()
-                .into_inner()
+                .map(tonic::Response::into_inner)
         };
         let limit = "dc2 has reached the limit \"answer_bytes\"";
         let unread = list("dc2").await.unwrap();
         let refused = list("dc2").await.unwrap_err();
         assert!(refused.starts_with(limit), "{refused}");
-        let refused = follow().await.message().await.unwrap_err();
+        let refused = follow().await.unwrap_err();
         assert!(refused.message().starts_with(limit), "{refused}");
         assert!(list("dc3").await.is_ok(), "dc3 has a part of its own");
         drop(unread);
         // Views that were read keep no copy.
         let mut views = Vec::new();
         for _ in 0..2 {
-            let mut view = follow().await;
+            let mut view = follow().await.unwrap();
             assert!(view.message().await.unwrap().unwrap().complete);
             assert!(
                 !view.message().await.unwrap().unwrap().complete,
@@ -316,9 +315,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_datacenter_leaves_calls_to_others() {
-        // A fake Consul agent that never responds.
-        let agent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = format!("http://{}", agent.local_addr().unwrap());
+        let (address, _agent) = agent("{}".to_owned()).await;
         let channel = channel(Consul::new("dc9", &address, None).unwrap());
         let follow = async |from: &str| {
             let request = SubscribeRequest {

@@ -13,7 +13,7 @@ use causeway_proto::catalog::{self, StringList};
 use causeway_proto::health::health_server::Health;
 use causeway_proto::health::{self, ChecksReply};
 use causeway_proto::kv::kv_server::Kv;
-use causeway_proto::meta::{Meta, ResponseMeta};
+use causeway_proto::meta::Meta;
 use causeway_proto::query::queries_server::Queries;
 use causeway_proto::rejection::Reason;
 use causeway_proto::status::status_server::Status as StatusMethods;
@@ -103,12 +103,7 @@ impl Views for Service {
 
     async fn subscribe(&self, request: Request<SubscribeRequest>) -> Reply<Self::SubscribeStream> {
         let from = Meta::read(request.metadata().as_ref()).from;
-        let stream = view::follow(Arc::clone(&self.0), request.get_ref(), from)?;
-        Ok(ResponseMeta {
-            known_leader: true,
-            ..ResponseMeta::default()
-        }
-        .response(stream))
+        view::follow(Arc::clone(&self.0), request.get_ref(), from).await
     }
 }
 

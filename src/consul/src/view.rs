@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use causeway_api::documents::catalog as documents;
 use causeway_proto::catalog::ServiceHealth;
-use causeway_proto::meta::{Consistency, MAX_WAIT, Meta};
+use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
 use causeway_proto::view::view_event::Change;
 use causeway_proto::view::{
@@ -20,7 +20,7 @@ use futures::stream::BoxStream;
 use prost::Message as _;
 use serde::de::IgnoredAny;
 use tokio::time::{Interval, MissedTickBehavior};
-use tonic::Status;
+use tonic::{Response, Status};
 
 use super::client::{Consul, ConsulResponse, Found, Reserved};
 use super::read::Read;
@@ -124,6 +124,33 @@ fn next_response(mut watch: Watch, index: u64) -> PendingResponse {
 }
 
 impl Follower {
+    /// Queues the events of a response, and starts the next query.
+    fn accept(&mut self, found: Found, watch: Watch) -> Result<(), Status> {
+        let ConsulResponse {
+            content,
+            meta,
+            reserved,
+        } = found;
+        // A lower index comes from another server or a restored state: start over, as Consul's
+        // clients do.
+        let next = if meta.index < self.index {
+            0
+        } else {
+            meta.index.max(1)
+        };
+        (self.index, self.last_contact) = (meta.index, meta.last_contact);
+        self.pending = next_response(watch, next);
+        let hash = Some(self.hasher.hash_one(&content));
+        if self.last_hash != hash {
+            self.due = events(
+                self.index,
+                changes(self.kind, &self.watches.consul, content)?,
+            );
+            (self.last_hash, self.reserved) = (hash, reserved);
+        }
+        Ok(())
+    }
+
     async fn next(&mut self) -> Result<ViewEvent, Status> {
         loop {
             if let Some(event) = self.due.pop_front() {
@@ -133,19 +160,7 @@ impl Follower {
             self.reserved = Reserved::default();
             tokio::select! {
                 biased;
-                (answer, watch) = &mut self.pending => {
-                    let ConsulResponse { content, meta, reserved } = answer?;
-                    // A lower index comes from another server or a restored state: start over, as
-                    // Consul's clients do.
-                    let next = if meta.index < self.index { 0 } else { meta.index.max(1) };
-                    (self.index, self.last_contact) = (meta.index, meta.last_contact);
-                    self.pending = next_response(watch, next);
-                    let hash = Some(self.hasher.hash_one(&content));
-                    if self.last_hash != hash {
-                        self.due = events(self.index, changes(self.kind, &self.watches.consul, content)?);
-                        (self.last_hash, self.reserved) = (hash, reserved);
-                    }
-                }
+                (answer, watch) = &mut self.pending => self.accept(answer?, watch)?,
                 _ = self.heartbeat.tick() => {
                     let last_contact = self.last_contact.max(self.watches.last_contact());
                     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
@@ -159,24 +174,33 @@ impl Follower {
 
 /// Streams the events of a view. Ends with an error if the agent is unreachable, so that readers
 /// know that their copy is stale.
-pub(super) fn follow(
+///
+/// It returns only when it has the first snapshot, since callers take an open stream and its
+/// heartbeats for proof that their copy is current.
+pub(super) async fn follow(
     watches: Arc<Watches>,
     request: &SubscribeRequest,
     from: Option<String>,
-) -> Result<BoxStream<'static, Result<ViewEvent, Status>>, Status> {
+) -> Result<Response<BoxStream<'static, Result<ViewEvent, Status>>>, Status> {
     // Stale reads state their age, and continue without a leader.
     let meta = Meta {
         consistency: Consistency::Stale,
         from,
         ..Meta::default()
     };
-    let watch = watches.watch(read_of(request)?, meta);
+    let mut watch = watches.watch(read_of(request)?, meta);
+    let first = watch.next(0, MAX_WAIT).await?;
+    let head = ResponseMeta {
+        known_leader: true,
+        last_contact: first.meta.last_contact,
+        ..ResponseMeta::default()
+    };
     let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     heartbeat.reset();
 
-    let follower = Follower {
-        pending: next_response(watch, 0),
+    let mut follower = Follower {
+        pending: Box::pin(std::future::pending()),
         watches,
         kind: request.kind(),
         heartbeat,
@@ -187,7 +211,8 @@ pub(super) fn follow(
         due: VecDeque::new(),
         reserved: Reserved::default(),
     };
-    Ok(Box::pin(futures::stream::unfold(
+    follower.accept(first, watch)?;
+    let stream: BoxStream<'static, _> = Box::pin(futures::stream::unfold(
         Some(follower),
         |follower| async move {
             let mut follower = follower?;
@@ -196,7 +221,8 @@ pub(super) fn follow(
                 Err(status) => Some((Err(status), None)),
             }
         },
-    )))
+    ));
+    Ok(head.response(stream))
 }
 
 #[cfg(test)]
