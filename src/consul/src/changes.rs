@@ -11,9 +11,11 @@ use std::time::Duration;
 use causeway_api::documents::nullable;
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::client::{Blocking, Consul, MAX_QUERY_WAIT};
@@ -120,6 +122,8 @@ impl Digests {
 struct Shared {
     /// `None`: the catalog is not followed, or the last query failed.
     latest: watch::Sender<Option<Digests>>,
+    /// The start of the pause between two queries; `None`: a query is running.
+    paused_since: Mutex<Option<Instant>>,
     wanted: Notify,
 }
 
@@ -141,6 +145,12 @@ impl Changes {
             task
         });
         Change::after(&mut latest, subject)
+    }
+
+    /// The time up to which changes have been announced; `None`: there is no list.
+    pub(super) fn announced_until(&self, now: Instant) -> Option<Instant> {
+        let has_list = self.shared.latest.borrow().is_some();
+        has_list.then(|| self.shared.paused_since.lock().unwrap_or(now))
     }
 
     /// The time since the server that lists the catalog last heard from its leader.
@@ -228,7 +238,9 @@ async fn follow(consul: Arc<Consul>, shared: Arc<Shared>) {
                 pause
             }
         };
+        *shared.paused_since.lock() = Some(Instant::now());
         tokio::time::sleep(pause).await;
+        *shared.paused_since.lock() = None;
     }
 }
 

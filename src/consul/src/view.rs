@@ -17,14 +17,15 @@ use causeway_proto::view::{
 };
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use prost::Message as _;
 use serde::de::IgnoredAny;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::{Response, Status};
 
 use super::client::{Consul, ConsulResponse, Found, Reserved};
 use super::read::Read;
-use super::watch::{Watch, Watches};
+use super::watch::{Detector, Watch, Watches};
 
 /// Interval of heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,6 +115,9 @@ struct Follower {
     hasher: RandomState,
     index: u64,
     last_contact: Duration,
+    detector: Arc<Mutex<Detector>>,
+    /// The last time at which the content was known to be that of Consul's server.
+    confirmed_at: Instant,
     due: VecDeque<ViewEvent>,
     /// Memory reserved for `due`.
     reserved: Reserved,
@@ -139,6 +143,7 @@ impl Follower {
             meta.index.max(1)
         };
         (self.index, self.last_contact) = (meta.index, meta.last_contact);
+        self.confirmed_at = Instant::now();
         self.pending = next_response(watch, next);
         let hash = Some(self.hasher.hash_one(&content));
         if self.last_hash != hash {
@@ -149,6 +154,16 @@ impl Follower {
             (self.last_hash, self.reserved) = (hash, reserved);
         }
         Ok(())
+    }
+
+    /// The time by which the content may lag behind Consul's leader.
+    fn staleness(&mut self, now: Instant) -> Duration {
+        let detector = *self.detector.lock();
+        if let Some(until) = self.watches.noticed_until(detector, now) {
+            self.confirmed_at = self.confirmed_at.max(until);
+        }
+        let of_servers = self.last_contact.max(self.watches.last_contact());
+        of_servers.saturating_add(now.saturating_duration_since(self.confirmed_at))
     }
 
     async fn next(&mut self) -> Result<ViewEvent, Status> {
@@ -162,7 +177,7 @@ impl Follower {
                 biased;
                 (answer, watch) = &mut self.pending => self.accept(answer?, watch)?,
                 _ = self.heartbeat.tick() => {
-                    let last_contact = self.last_contact.max(self.watches.last_contact());
+                    let last_contact = self.staleness(Instant::now());
                     let last_contact_ms = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
                     let change = Some(Change::Heartbeat(Heartbeat { last_contact_ms }));
                     return Ok(ViewEvent { index: self.index, reset: false, complete: false, change });
@@ -208,6 +223,8 @@ pub(super) async fn follow(
         hasher: RandomState::new(),
         index: 0,
         last_contact: Duration::ZERO,
+        detector: Arc::clone(&watch.detector),
+        confirmed_at: Instant::now(),
         due: VecDeque::new(),
         reserved: Reserved::default(),
     };

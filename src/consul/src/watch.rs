@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use causeway_proto::meta::Meta;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -47,6 +48,7 @@ impl Watches {
             meta,
             last_start: None,
             trigger: None,
+            detector: Arc::default(),
         }
     }
 
@@ -70,6 +72,15 @@ impl Watches {
         }
     }
 
+    /// The time up to which a watch would have noticed a change; `None`: only its last read tells.
+    pub(super) fn noticed_until(&self, detector: Detector, now: Instant) -> Option<Instant> {
+        match detector {
+            Detector::Nothing => None,
+            Detector::Query => Some(now),
+            Detector::List => self.changes.announced_until(now),
+        }
+    }
+
     /// The time by which the knowledge of changes may lag behind Consul's leader.
     pub(super) fn last_contact(&self) -> Duration {
         self.changes.last_contact()
@@ -82,6 +93,18 @@ enum Trigger {
     PollTurn,
 }
 
+/// What tells a watch of a change at the moment.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Detector {
+    /// The watch polls, or its read is pending.
+    #[default]
+    Nothing,
+    /// Its own blocking query.
+    Query,
+    /// The list of the catalog.
+    List,
+}
+
 /// Repeats one read.
 pub(super) struct Watch {
     watches: Arc<Watches>,
@@ -90,12 +113,15 @@ pub(super) struct Watch {
     last_start: Option<Instant>,
     /// `None`: no trigger covers the time since the last read.
     trigger: Option<Trigger>,
+    /// It is shared, so that it can be read while [`Watch::next`] runs.
+    pub(super) detector: Arc<Mutex<Detector>>,
 }
 
 impl Watch {
     /// Reads when the data may have changed since `index`, and after `wait` at the latest. The
     /// response may be the same as before. With the index 0 it does not wait.
     pub(super) async fn next(&mut self, index: u64, wait: Duration) -> Result<Found, Status> {
+        *self.detector.lock() = Detector::Nothing;
         if let Some(last) = self.last_start {
             tokio::time::sleep_until(last + MIN_QUERY_INTERVAL).await;
         }
@@ -112,12 +138,16 @@ impl Watch {
         };
         if let Some(place) = consul.connections.for_blocking(subject, caller(&self.meta)) {
             drop(trigger);
+            *self.detector.lock() = Detector::Query;
             let blocking = Some(Blocking { index, wait });
             return consul
                 .read_on(place, &self.read, &self.meta, blocking)
                 .await;
         }
 
+        if matches!(trigger, Some(Trigger::Change(_))) {
+            *self.detector.lock() = Detector::List;
+        }
         let triggered = async {
             match &mut trigger {
                 None => {}
@@ -131,6 +161,7 @@ impl Watch {
         };
         // The watch reads in either case.
         let _ = timeout(wait.min(MAX_READ_INTERVAL), triggered).await;
+        *self.detector.lock() = Detector::Nothing;
 
         let mut next = match subject {
             Subject::Keys => Trigger::PollTurn,
@@ -144,3 +175,6 @@ impl Watch {
         Ok(found)
     }
 }
+
+#[cfg(test)]
+mod tests;

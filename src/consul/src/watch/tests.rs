@@ -1,0 +1,105 @@
+//! Watches against a mock of Consul that fails, lags or is restored.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use causeway_proto::view::view_event::Change as Event;
+use causeway_proto::view::{SubscribeRequest, TopicKind};
+use futures::StreamExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use super::*;
+use crate::connections::Place;
+use crate::view;
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+const LIST: &str = "/v1/internal/ui/nodes";
+
+/// The status, the index and the body of a response; `None`: the request is never answered.
+type Reply = Option<(u16, u64, String)>;
+type Script = Arc<dyn Fn(&str) -> Reply + Send + Sync>;
+
+async fn respond(mut client: TcpStream, script: Script) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if !client.read_buf(&mut head).await.is_ok_and(|read| read > 0) {
+            return;
+        }
+    }
+    let Some((status, index, body)) = script(&String::from_utf8_lossy(&head)) else {
+        return std::future::pending().await;
+    };
+    let reply = format!(
+        "HTTP/1.1 {status} X\r\nx-consul-index: {index}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    // This fails if the test has ended.
+    let _ = client.write_all(reply.as_bytes()).await;
+}
+
+/// Starts an agent that answers the head of each request by a script.
+async fn agent(
+    script: impl Fn(&str) -> Reply + Send + Sync + 'static,
+) -> (Arc<Watches>, JoinSet<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    let script: Script = Arc::new(script);
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let mut clients = JoinSet::new();
+        while let Ok((client, _)) = listener.accept().await {
+            clients.spawn(respond(client, Arc::clone(&script)));
+        }
+    });
+    let consul = Consul::new("dc9", &address, None).unwrap();
+    (Arc::new(Watches::new(Arc::new(consul))), task)
+}
+
+/// Takes the connections for blocking queries of the catalog, so that watches depend on the list.
+fn occupy(watches: &Watches) -> Vec<Place> {
+    let connections = &watches.consul.connections;
+    std::iter::from_fn(|| connections.for_blocking(&Subject::Catalog, "")).collect()
+}
+
+/// The highest staleness in the first five heartbeats of a view that has no connection.
+async fn staleness(script: impl Fn(&str) -> Reply + Send + Sync + 'static) -> Duration {
+    let (watches, _agent) = agent(script).await;
+    let _places = occupy(&watches);
+    let request = SubscribeRequest {
+        kind: TopicKind::ServiceHealth.into(),
+        key: "web".to_owned(),
+    };
+    let events = view::follow(watches, &request, None).await.unwrap();
+    let heartbeats = events
+        .into_inner()
+        .filter_map(async |event| match event.unwrap().change {
+            Some(Event::Heartbeat(beat)) => Some(beat.last_contact_ms),
+            _ => None,
+        });
+    let reported = timeout(TEST_TIMEOUT, heartbeats.take(5).collect::<Vec<_>>()).await;
+    Duration::from_millis(reported.unwrap().into_iter().max().unwrap())
+}
+
+#[tokio::test]
+async fn heartbeats_report_the_time_in_which_a_change_would_have_been_missed() {
+    let empty = || Some((200, 7, "[]".to_owned()));
+    let reads = AtomicU64::new(0);
+    let (listed, list_fails, read_hangs) = tokio::join!(
+        staleness(move |head| empty().filter(|_| !head.contains("&index="))),
+        staleness(move |head| if head.contains(LIST) {
+            Some((500, 0, String::new()))
+        } else {
+            empty()
+        }),
+        staleness(
+            move |head| empty().filter(|_| head.contains(LIST) || reads.fetch_add(1, Relaxed) == 0)
+        ),
+    );
+    // Agents mark a view as stale above this.
+    let threshold = Duration::from_secs(2);
+    assert!(listed < threshold, "{listed:?}");
+    assert!(list_fails > threshold, "{list_fails:?}");
+    assert!(read_hangs > threshold, "{read_hangs:?}");
+}
