@@ -60,13 +60,18 @@ impl Watches {
 
         let deadline = Instant::now() + meta.wait_time(0.0);
         let mut watch = self.watch(read, meta.clone());
+        // The caller's index may be above that of the data from the start, which is no change. An
+        // index that falls during the call is one: a snapshot was restored. The first read does not
+        // wait, so that there is an index to compare with.
+        let (mut seen, mut wait) = (0, Duration::ZERO);
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let found = watch.next(meta.min_index, left).await?;
+            let found = watch.next(meta.min_index, wait).await?;
             let index = found.meta.index;
-            let has_changed =
-                index > meta.min_index || (index < meta.min_index && !meta.await_higher);
-            if has_changed || Instant::now() >= deadline {
+            let has_changed = index > meta.min_index
+                || index < seen
+                || (index < meta.min_index && !meta.await_higher);
+            (seen, wait) = (index, deadline.saturating_duration_since(Instant::now()));
+            if has_changed || wait.is_zero() {
                 return Ok(found);
             }
         }

@@ -103,3 +103,34 @@ async fn heartbeats_report_the_time_in_which_a_change_would_have_been_missed() {
     assert!(list_fails > threshold, "{list_fails:?}");
     assert!(read_hangs > threshold, "{read_hangs:?}");
 }
+
+fn blocking(min_index: u64, wait: Duration) -> Meta {
+    Meta {
+        min_index,
+        await_higher: true,
+        wait: Some(wait),
+        ..Meta::default()
+    }
+}
+
+#[tokio::test]
+async fn an_index_that_falls_ends_a_blocking_query() {
+    // The snapshot is restored during the first query that waits.
+    let (watches, _agent) = agent(|head| {
+        let index = if head.contains("&wait=1ms") { 9 } else { 4 };
+        Some((200, index, "[]".to_owned()))
+    })
+    .await;
+    let meta = blocking(9, 2 * TEST_TIMEOUT);
+    let found = timeout(TEST_TIMEOUT, watches.answer(Read::keys("a"), &meta)).await;
+    assert_eq!(found.unwrap().unwrap().meta.index, 4);
+}
+
+#[tokio::test]
+async fn an_index_that_stays_below_that_of_the_caller_is_no_change() {
+    let (watches, _agent) = agent(|_| Some((404, 4, String::new()))).await;
+    let (began, wait) = (Instant::now(), Duration::from_millis(500));
+    let found = watches.answer(Read::keys("a"), &blocking(9, wait)).await;
+    assert_eq!(found.unwrap().meta.index, 4);
+    assert!(began.elapsed() >= wait);
+}
