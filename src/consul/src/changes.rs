@@ -191,8 +191,9 @@ impl Change {
         });
     }
 
-    /// Waits until the subject may differ from what was read.
-    pub(super) async fn happened(&mut self) {
+    /// Waits until the subject may differ from what was read. Returns whether its digest changed,
+    /// as opposed to being unknown.
+    pub(super) async fn happened(&mut self) -> bool {
         while self.latest.changed().await.is_ok() {
             let now = self
                 .latest
@@ -200,9 +201,10 @@ impl Change {
                 .as_ref()
                 .map(|digests| digests.of(&self.subject));
             if now.is_none() || now != self.known.map(|(_, digest)| digest) {
-                return;
+                return now.is_some() && self.known.is_some();
             }
         }
+        false
     }
 }
 

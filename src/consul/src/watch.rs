@@ -19,8 +19,10 @@ use super::read::{Read, Subject};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between those reads of all watches together.
 const POLL_SPACING: Duration = Duration::from_millis(10);
-/// Maximum interval between the reads of a watch. The read after a change may have reached a server
-/// that did not have the change yet.
+/// The delays of further reads if the read after a change shows none. It may have reached a server
+/// that did not have the change yet. They are few, since not every response shows every change.
+const REREAD_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
+/// Maximum interval between the reads of a watch, in case all of those reads missed a change.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(120);
 
 /// The state that all watches of one Consul agent share.
@@ -48,6 +50,7 @@ impl Watches {
             meta,
             last_start: None,
             trigger: None,
+            rereads: &[],
             detector: Arc::default(),
         }
     }
@@ -118,6 +121,8 @@ pub(super) struct Watch {
     last_start: Option<Instant>,
     /// `None`: no trigger covers the time since the last read.
     trigger: Option<Trigger>,
+    /// The part of [`REREAD_DELAYS`] that is left for the last change.
+    rereads: &'static [Duration],
     /// It is shared, so that it can be read while [`Watch::next`] runs.
     pub(super) detector: Arc<Mutex<Detector>>,
 }
@@ -138,6 +143,7 @@ impl Watch {
             poll_turn,
         } = &*self.watches;
         let mut trigger = self.trigger.take();
+        let rereads = std::mem::take(&mut self.rereads);
         let Some(subject) = self.read.subject.as_ref().filter(|_| index > 0) else {
             return consul.read(&self.read, &self.meta).await;
         };
@@ -155,17 +161,19 @@ impl Watch {
         }
         let triggered = async {
             match &mut trigger {
-                None => {}
+                None => false,
                 Some(Trigger::Change(change)) => change.happened().await,
                 Some(Trigger::PollTurn) => {
                     sleep(POLL_INTERVAL).await;
                     let _turn = poll_turn.lock().await;
                     sleep(POLL_SPACING).await;
+                    false
                 }
             }
         };
         // The watch reads in either case.
-        let _ = timeout(wait.min(MAX_READ_INTERVAL), triggered).await;
+        let (delay, later) = rereads.split_first().unwrap_or((&MAX_READ_INTERVAL, &[]));
+        let has_changed = timeout(wait.min(*delay), triggered).await == Ok(true);
         *self.detector.lock() = Detector::Nothing;
 
         let mut next = match subject {
@@ -177,6 +185,9 @@ impl Watch {
             change.was_read(&found.meta);
         }
         self.trigger = Some(next);
+        if found.meta.index <= index {
+            self.rereads = if has_changed { &REREAD_DELAYS } else { later };
+        }
         Ok(found)
     }
 }

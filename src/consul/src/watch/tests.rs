@@ -1,7 +1,7 @@
 //! Watches against a mock of Consul that fails, lags or is restored.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use causeway_proto::view::view_event::Change as Event;
 use causeway_proto::view::{SubscribeRequest, TopicKind};
@@ -133,4 +133,33 @@ async fn an_index_that_stays_below_that_of_the_caller_is_no_change() {
     let found = watches.answer(Read::keys("a"), &blocking(9, wait)).await;
     assert_eq!(found.unwrap().meta.index, 4);
     assert!(began.elapsed() >= wait);
+}
+
+#[tokio::test]
+async fn a_change_is_read_again_if_the_server_did_not_have_it_yet() {
+    let (reads, has_changed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let late_reads = AtomicU64::new(0);
+    let (watches, _agent) = agent(move |head| {
+        if !head.contains(LIST) {
+            reads.fetch_add(1, Relaxed);
+            // The first two reads after the change reach a server that lags.
+            let is_new = has_changed.load(Relaxed) && late_reads.fetch_add(1, Relaxed) >= 2;
+            return Some((200, if is_new { 8 } else { 7 }, "[]".to_owned()));
+        }
+        // The service changes when the watch has read it with the first list at hand.
+        let index = if reads.load(Relaxed) >= 2 { 8 } else { 7 };
+        has_changed.store(index == 8, Relaxed);
+        let service = format!(r#"{{"Service": "web", "ModifyIndex": {index}}}"#);
+        Some((
+            200,
+            index,
+            format!(r#"[{{"Node": "a", "Services": [{service}]}}]"#),
+        ))
+    })
+    .await;
+    let _places = occupy(&watches);
+    let read = Read::service("/v1/health/service/", "web");
+    let meta = blocking(7, 2 * TEST_TIMEOUT);
+    let found = timeout(TEST_TIMEOUT, watches.answer(read, &meta)).await;
+    assert_eq!(found.unwrap().unwrap().meta.index, 8);
 }
