@@ -74,6 +74,14 @@ struct ListedCheck {
 struct Digests {
     meta: ResponseMeta,
     by_subject: HashMap<Subject, u64>,
+    /// The digests of nodes by [`id_start`].
+    by_id_start: HashMap<String, u64>,
+}
+
+/// The shortest prefix of an ID by which Consul finds a node, if no node has that name.
+fn id_start(id: &str) -> String {
+    let digits = id.chars().filter(|c| *c != '-');
+    digits.take(2).collect::<String>().to_lowercase()
 }
 
 impl Digests {
@@ -84,10 +92,16 @@ impl Digests {
             let sum: &mut u64 = by_subject.entry(subject).or_default();
             *sum = sum.wrapping_add(digest);
         };
+        // The list omits the nodes that the token may not read, but the names of their services are
+        // visible elsewhere. Only the index shows that they changed.
+        add(Subject::Catalog, hasher.hash_one(meta.index));
+
+        let mut by_id_start: HashMap<String, u64> = HashMap::new();
         for node in nodes {
-            let mut checks: HashMap<&str, u64> = HashMap::new();
+            // Consul compares the IDs of services without regard to case.
+            let mut checks: HashMap<String, u64> = HashMap::new();
             for check in &node.checks {
-                let sum = checks.entry(&check.service_id).or_default();
+                let sum = checks.entry(check.service_id.to_lowercase()).or_default();
                 *sum = sum.wrapping_add(hasher.hash_one(check));
             }
             let fields = (
@@ -101,19 +115,31 @@ impl Digests {
 
             let mut with_services = of_node;
             for service in &node.services {
-                let instance = hasher.hash_one((of_node, service, checks.get(service.id.as_str())));
+                let of_checks = checks.get(&service.id.to_lowercase());
+                let instance = hasher.hash_one((of_node, service, of_checks));
                 add(Subject::Service(service.service.to_lowercase()), instance);
                 with_services = with_services.wrapping_add(instance);
             }
             add(Subject::Node(node.node.to_lowercase()), with_services);
             add(Subject::Catalog, with_services);
+            let sum = by_id_start.entry(id_start(&node.id)).or_default();
+            *sum = sum.wrapping_add(with_services);
         }
-        Self { meta, by_subject }
+        Self {
+            meta,
+            by_subject,
+            by_id_start,
+        }
     }
 
     /// The digest of a subject; 0 if the catalog does not have it.
     fn of(&self, subject: &Subject) -> u64 {
-        self.by_subject.get(subject).copied().unwrap_or_default()
+        let by_id = || match subject {
+            Subject::Node(name) => self.by_id_start.get(&id_start(name)),
+            _ => None,
+        };
+        let found = self.by_subject.get(subject).or_else(by_id);
+        found.copied().unwrap_or_default()
     }
 }
 
@@ -341,7 +367,7 @@ mod tests {
         ] {
             let mut changed = catalog();
             *changed.pointer_mut(field).unwrap() = value;
-            let after = digests(changed, 6, &hasher);
+            let after = digests(changed, 5, &hasher);
             let differs = |subject: &Subject| before.of(subject) != after.of(subject);
             let services = ["web", "db", "mail", "new"]
                 .into_iter()
@@ -356,6 +382,36 @@ mod tests {
             );
             assert!(differs(&Subject::Catalog), "{field}");
         }
+    }
+
+    #[test]
+    fn changes_are_found_by_node_id_in_any_case_and_on_hidden_nodes() {
+        let hasher = RandomState::new();
+        let id = "4f0c2a9e-0000-4000-8000-000000000001";
+        let with_check_at = |index: u64| {
+            let nodes = json!([{
+                "ID": id, "Node": "a",
+                "Services": [{"ID": "Web-1", "Service": "web"}],
+                "Checks": [{"CheckID": "up", "ServiceID": "wEB-1", "ModifyIndex": index}],
+            }]);
+            digests(nodes, index, &hasher)
+        };
+        let (before, after) = (with_check_at(5), with_check_at(6));
+        for (subject, differs) in [
+            (Subject::Service("web".to_owned()), true),
+            (Subject::Node(id.to_owned()), true),
+            (Subject::Node("4f0c".to_owned()), true),
+            (Subject::Node("5a".to_owned()), false),
+        ] {
+            assert_eq!(
+                before.of(&subject) != after.of(&subject),
+                differs,
+                "{subject:?}"
+            );
+        }
+
+        let all_hidden = |index| digests(json!([]), index, &hasher).of(&Subject::Catalog);
+        assert_ne!(all_hidden(5), all_hidden(6));
     }
 
     #[test]
