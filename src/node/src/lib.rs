@@ -58,6 +58,8 @@ use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
 use tokio::runtime::Runtime;
 
+pub use causeway_server::store::MAX_KEY_BYTES;
+
 pub use self::check::{check, check_machine};
 use self::error::StartError;
 pub use self::gateway::{ExamineError, examine_peers};

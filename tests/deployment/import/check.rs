@@ -168,6 +168,27 @@ fn the_features_of_a_recent_consul_are_reported() {
 }
 
 #[test]
+fn keys_and_values_above_the_limits_are_reported() {
+    let consul = agent("a", "linux");
+    // These are 524,286 bytes in Base64, two fewer than the default limit.
+    let most = "AAAA".repeat(174_762);
+    consul.set(
+        "/v1/kv/",
+        json!([
+            {"Key": "a".repeat(4096), "Value": format!("{most}AAA=")},
+            {"Key": "b".repeat(4097), "Value": null},
+            {"Key": "large", "Value": format!("{most}AAAA")},
+        ]),
+    );
+    let report = Report::of(&consul.url, "any", &[]);
+    report.has("BLOCKER", &["bbb...: its name has 4097 bytes"]);
+    report.has(
+        "NOT CHECKED",
+        &["key large: 524289 bytes", "no file or directory"],
+    );
+}
+
+#[test]
 fn only_a_feature_that_is_missing_or_disabled_counts_as_unused() {
     const ERROR: &str = "500 Internal Server Error";
     let dir = Dir::new("move-check");

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use causeway_api::config_entry::config_entry;
+use causeway_config::options::table::LIMITS_KV_MAX_VALUE_SIZE;
+use causeway_node::MAX_KEY_BYTES;
 use causeway_proto::access::{ANONYMOUS, GLOBAL_MANAGEMENT_ID, Ruleset};
 use causeway_proto::kinds::WITHOUT_EFFECT;
 use causeway_proto::name::{IMPORT_PREFIX, is_reserved_key};
@@ -201,7 +203,7 @@ fn tokens(consul: &End<'_>, findings: &mut Findings) -> Result<(), ImportError> 
     Ok(())
 }
 
-/// Keys and sessions. It reads no values.
+/// Keys and sessions.
 fn keys(consul: &End<'_>, findings: &mut Findings) -> Result<(), ImportError> {
     for key in consul
         .list("/v1/kv/causeway/?keys")?
@@ -213,6 +215,25 @@ fn keys(consul: &End<'_>, findings: &mut Findings) -> Result<(), ImportError> {
                 Topic::Refused,
                 format!("key {key}: Causeway uses this prefix itself"),
             );
+        }
+    }
+
+    let max_value: usize = LIMITS_KV_MAX_VALUE_SIZE.default.parse().unwrap_or(0);
+    for key in read(consul, Kind::Key)?.into_values() {
+        if key.id.len() > MAX_KEY_BYTES {
+            let start: String = key.id.chars().take(100).collect();
+            findings.add(
+                Topic::Refused,
+                format!(
+                    "key {start}...: its name has {} bytes, and the limit is {MAX_KEY_BYTES}",
+                    key.id.len()
+                ),
+            );
+        }
+        // The value is in Base64.
+        let size = text(&key.body, "Value").trim_end_matches('=').len() * 3 / 4;
+        if size > max_value {
+            findings.add(Topic::LargeValues, format!("key {}: {size} bytes", key.id));
         }
     }
 

@@ -31,6 +31,7 @@ pub(super) enum Topic {
     Sessions,
     Logins,
     OtherDatacenters,
+    LargeValues,
     Unreadable,
     UnknownSystem,
     NoConfiguration,
@@ -88,6 +89,10 @@ impl Topic {
             Self::OtherDatacenters => (
                 Note,
                 "Causeway does not join Consul's WAN gossip. Each of these datacenters needs a gateway until it is moved, and a check of its own.",
+            ),
+            Self::LargeValues => (
+                Unchecked,
+                "These values exceed the default of limits.kv_max_value_size, and the limit of the new datacenter is not known. `causeway import` cannot copy them unless you raise it on Causeway's servers and on the agent that it writes to.",
             ),
             Self::Unreadable => (
                 Unchecked,
