@@ -290,6 +290,11 @@ impl Api {
         })
     }
 
+    /// Whether the connection uses TLS.
+    pub fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
     /// Runs a future on this client's runtime.
     pub fn block_on<T>(&self, what: impl Future<Output = T>) -> T {
         self.runtime.block_on(what)

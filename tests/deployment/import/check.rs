@@ -244,6 +244,51 @@ fn only_a_feature_that_is_missing_or_disabled_counts_as_unused() {
 
 #[test]
 #[ignore = "needs Consul"]
+fn an_agent_without_a_scheme_is_asked_over_tls_like_the_first() {
+    let consul = causeway_testkit::harness::consul();
+    let dir = Dir::new("move-check-tls");
+    for args in [&["ca", "create"][..], &["cert", "create", "-server"]] {
+        let mut command = std::process::Command::new(&consul);
+        let made = command
+            .arg("tls")
+            .args(args)
+            .current_dir(&dir.0)
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{}", printed(&made));
+    }
+    let ca = dir.0.join("consul-agent-ca.pem");
+    let mut server = Node::new("server", "dc1", NodeKind::Server, &dir.0);
+    let mut config = json!({
+        "bind_addr": "127.0.0.1", "server": true, "bootstrap_expect": 1, "ca_file": ca,
+        "cert_file": dir.0.join("dc1-server-consul-0.pem"), "key_file": dir.0.join("dc1-server-consul-0-key.pem"),
+    });
+    server.set_identity(&mut config);
+    config["ports"]["serf_wan"] = json!(-1);
+    config["ports"]["https"] = json!(server.wan);
+    server.write_config(&config);
+    server.start_consul(&consul, "warn");
+    wait("a leader", TEST_TIMEOUT, || {
+        server.put("/v1/kv/a", "1").ok()
+    });
+
+    // The first address speaks only TLS, and the second one does not.
+    let secure = format!("127.0.0.1:{}", server.wan);
+    let plain = format!("http://127.0.0.1:{}", server.http);
+    let flags = [
+        "-ca-file",
+        ca.to_str().unwrap(),
+        "-agent",
+        &secure,
+        "-agent",
+        &plain,
+    ];
+    Report::of(&format!("https://{secure}"), "any", &flags)
+        .has("NOT CHECKED", &["no file or directory"]);
+}
+
+#[test]
+#[ignore = "needs Consul"]
 fn a_real_consul_is_checked() {
     let dir = Dir::new("move-check-real");
     let mut server = Node::new("server", "dc1", NodeKind::Server, &dir.0);

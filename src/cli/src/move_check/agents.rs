@@ -26,7 +26,10 @@ pub(super) fn inspect(
 ) -> Result<(), ImportError> {
     let mut systems = BTreeMap::from_iter(system(own));
     for address in input.values("agent") {
-        let api = Api::other(input, address, consul.api.token().map(str::to_owned))?;
+        // The token travels in plain text only if the operator asks for that.
+        let inherits_tls = consul.api.has_tls() && !address.contains("://");
+        let url = format!("{}{address}", if inherits_tls { "https://" } else { "" });
+        let api = Api::other(input, &url, consul.api.token().map(str::to_owned))?;
         match api.read::<AgentSelf>("/v1/agent/self") {
             Ok(other)
                 if other
