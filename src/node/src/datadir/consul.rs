@@ -19,10 +19,15 @@ use super::DataDirError;
 const COMPLETION_FILE: &str = "taken-over";
 const COMPLETION_HEADING: &str =
     "# The SHA-256 digests of Consul's files when they were taken over";
+/// The line that [`COMPLETION_FILE`] has from the backup to the end of a repeated takeover. While
+/// it is there, this agent's registrations are only partial copies of Consul's.
+const IN_PROGRESS: &str = "# A repeated takeover is in progress";
 /// The file to which every run of a Consul agent appends.
 const GOSSIP_LOG: &str = "serf/local.snapshot";
 /// The directory for this agent's registrations from before a rollback.
 const REPLACED_DIRECTORY: &str = "before-rollback";
+/// The directories that hold all registrations.
+const REGISTRATIONS: [Subdirectory; 2] = [Subdirectory::Services, Subdirectory::Checks];
 
 fn failed(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> DataDirError + use<> {
     let path = path.to_owned();
@@ -35,6 +40,23 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         bytes => bytes.map(Some).map_err(failed(path, "cannot be read")),
     }
+}
+
+fn write(path: &Path, contents: impl AsRef<[u8]>) -> Result<(), DataDirError> {
+    files::replace(path, contents.as_ref(), files::PRIVATE)
+        .map_err(failed(path, "cannot be written"))
+}
+
+/// Removes a directory, if it exists.
+fn remove(path: &Path) -> Result<(), DataDirError> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(failed(path, "cannot be removed")),
+    }
+}
+
+fn has_line(text: &str, line: &str) -> bool {
+    text.lines().any(|other| other == line)
 }
 
 /// Consul's registrations, and the evidence of its runs.
@@ -66,8 +88,7 @@ impl ConsulFiles {
 
     /// Whether Consul wrote anything after a takeover. Files that are gone do not count, since
     /// operators delete them after the move.
-    fn is_newer_than(&self, completion: &[u8]) -> bool {
-        let completion = String::from_utf8_lossy(completion);
+    fn is_newer_than(&self, completion: &str) -> bool {
         let known: BTreeSet<&str> = completion.lines().collect();
         // An empty file lists nothing to compare with.
         !known.is_empty()
@@ -91,14 +112,12 @@ fn other_namespace(bytes: &[u8]) -> Option<String> {
 fn set_aside(own: &Path) -> Result<PathBuf, DataDirError> {
     let aside = own.join(REPLACED_DIRECTORY);
     fs::create_dir_all(&aside).map_err(failed(&aside, "cannot be created"))?;
-    for name in [Subdirectory::Services, Subdirectory::Checks].map(Subdirectory::name) {
+    for name in REGISTRATIONS.map(Subdirectory::name) {
         let (from, to) = (own.join(name), aside.join(name));
         if !from.exists() {
             continue;
         }
-        if to.exists() {
-            fs::remove_dir_all(&to).map_err(failed(&to, "cannot be removed"))?;
-        }
+        remove(&to)?;
         fs::rename(&from, &to).map_err(failed(&from, "cannot be moved"))?;
     }
     Ok(aside)
@@ -113,12 +132,20 @@ pub(super) fn take_over(
     keyring: bool,
 ) -> Result<(), DataDirError> {
     let done = own.join(COMPLETION_FILE);
-    let completion = read(&done)?;
+    let completion = read(&done)?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let found = match (ConsulFiles::read(consul), &completion) {
         (Ok(found), None) => found,
         (Err(error), None) => return Err(error),
+        (found, Some(completion)) if has_line(completion, IN_PROGRESS) => {
+            let found = found?;
+            for name in REGISTRATIONS.map(Subdirectory::name) {
+                remove(&own.join(name))?;
+            }
+            found
+        }
         (Ok(found), Some(completion)) if found.is_newer_than(completion) => {
             let aside = set_aside(own)?;
+            write(&done, format!("{IN_PROGRESS}\n{completion}"))?;
             tracing::warn!(earlier = %aside.display(), "Consul has run in this data directory since the last start; its services and checks replace those that were registered with Causeway before");
             found
         }
@@ -156,7 +183,7 @@ pub(super) fn take_over(
         if let Some(bytes) = read(&consul.join(name))? {
             fs::create_dir_all(to.parent().unwrap_or(own))
                 .map_err(failed(&to, "cannot be created"))?;
-            files::replace(&to, bytes, files::PRIVATE).map_err(failed(&to, "cannot be written"))?;
+            write(&to, bytes)?;
         }
     }
 
@@ -164,7 +191,7 @@ pub(super) fn take_over(
         "{COMPLETION_HEADING}\n{}\n",
         Vec::from_iter(found.digests).join("\n")
     );
-    files::replace(&done, list, files::PRIVATE).map_err(failed(&done, "cannot be written"))?;
+    write(&done, list)?;
     tracing::info!(from = %consul.display(), to = %own.display(), "took over the services and checks of Consul, whose files stay unchanged");
     Ok(())
 }
@@ -262,5 +289,25 @@ mod tests {
             fs::remove_dir_all(machine.0.path().join(name)).unwrap();
             machine.start(&["db"]);
         }
+    }
+
+    #[test]
+    fn a_repeated_takeover_that_fails_keeps_its_backup() {
+        let machine = Machine(tempfile::tempdir().unwrap());
+        let (consul, own) = (machine.0.path(), machine.0.path().join("causeway"));
+        machine.register("db", "");
+        machine.start(&["db"]);
+        machine.write("causeway/services/mine", "of Causeway");
+
+        // The start fails after it has copied the registrations, since it cannot read the tokens.
+        machine.register("web", "");
+        fs::create_dir(consul.join("acl-tokens.json")).unwrap();
+        assert!(take_over(consul, &own, "node", true).is_err());
+        assert_eq!(saved_files(&own.join("services")).unwrap().len(), 2);
+
+        fs::remove_dir(consul.join("acl-tokens.json")).unwrap();
+        fs::remove_file(consul.join("services/db")).unwrap();
+        machine.start(&["web"]);
+        assert!(own.join("before-rollback/services/mine").exists());
     }
 }
