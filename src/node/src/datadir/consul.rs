@@ -24,7 +24,11 @@ const COMPLETION_HEADING: &str =
 const IN_PROGRESS: &str = "# A repeated takeover is in progress";
 /// The file to which every run of a Consul agent appends.
 const GOSSIP_LOG: &str = "serf/local.snapshot";
-/// The directory for this agent's registrations from before a rollback.
+/// The file with the persisted agent tokens, in both products.
+const TOKENS_FILE: &str = "acl-tokens.json";
+/// The file with the gossip keys, in both products.
+const KEYRING_FILE: &str = "serf/local.keyring";
+/// The directory for this agent's registrations and tokens from before a rollback.
 const REPLACED_DIRECTORY: &str = "before-rollback";
 /// The directories that hold all registrations.
 const REGISTRATIONS: [Subdirectory; 2] = [Subdirectory::Services, Subdirectory::Checks];
@@ -59,6 +63,15 @@ fn has_line(text: &str, line: &str) -> bool {
     text.lines().any(|other| other == line)
 }
 
+fn hex_digest(bytes: &[u8]) -> String {
+    let digest = digest(&SHA256, bytes);
+    digest
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
 /// Consul's registrations, and the evidence of its runs.
 struct ConsulFiles {
     saved: Vec<(Subdirectory, PathBuf, Vec<u8>)>,
@@ -75,15 +88,14 @@ impl ConsulFiles {
         }
         let log = read(&consul.join(GOSSIP_LOG))?;
         let contents = saved.iter().map(|(_, _, bytes)| bytes).chain(&log);
-        let hex = |bytes: &Vec<u8>| {
-            digest(&SHA256, bytes)
-                .as_ref()
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect()
-        };
-        let digests = contents.map(hex).collect();
+        let digests = contents.map(|bytes| hex_digest(bytes)).collect();
         Ok(Self { saved, digests })
+    }
+
+    /// The contents of [`COMPLETION_FILE`]. `tokens`: those of Consul's [`TOKENS_FILE`].
+    fn completion(self, tokens: Option<&[u8]>) -> String {
+        let lines = Vec::from_iter(self.digests.into_iter().chain(tokens.map(hex_digest)));
+        format!("{COMPLETION_HEADING}\n{}\n", lines.join("\n"))
     }
 
     /// Whether Consul wrote anything after a takeover. Files that are gone do not count, since
@@ -108,7 +120,7 @@ fn other_namespace(bytes: &[u8]) -> Option<String> {
     (!["", "default"].contains(&name)).then(|| name.to_owned())
 }
 
-/// Moves this agent's registrations out of the way.
+/// Moves this agent's registrations out of the way, and keeps a copy of its tokens with them.
 fn set_aside(own: &Path) -> Result<PathBuf, DataDirError> {
     let aside = own.join(REPLACED_DIRECTORY);
     fs::create_dir_all(&aside).map_err(failed(&aside, "cannot be created"))?;
@@ -119,6 +131,9 @@ fn set_aside(own: &Path) -> Result<PathBuf, DataDirError> {
         }
         remove(&to)?;
         fs::rename(&from, &to).map_err(failed(&from, "cannot be moved"))?;
+    }
+    if let Some(tokens) = read(&own.join(TOKENS_FILE))? {
+        write(&aside.join(TOKENS_FILE), tokens)?;
     }
     Ok(aside)
 }
@@ -175,23 +190,27 @@ pub(super) fn take_over(
     }
     registry::save_all(own, node, registrations).map_err(failed(own, "cannot be written"))?;
 
-    for name in ["acl-tokens.json"]
-        .into_iter()
-        .chain((keyring && completion.is_none()).then_some("serf/local.keyring"))
-    {
+    // Tokens that Consul has not changed since the last takeover may have been replaced here.
+    let tokens = read(&consul.join(TOKENS_FILE))?;
+    let known = completion.as_deref().unwrap_or_default();
+    let new_tokens = tokens
+        .clone()
+        .filter(|bytes| !has_line(known, &hex_digest(bytes)));
+    let keys = if keyring && completion.is_none() {
+        read(&consul.join(KEYRING_FILE))?
+    } else {
+        None
+    };
+    for (name, bytes) in [(TOKENS_FILE, new_tokens), (KEYRING_FILE, keys)] {
         let to = own.join(name);
-        if let Some(bytes) = read(&consul.join(name))? {
+        if let Some(bytes) = bytes {
             fs::create_dir_all(to.parent().unwrap_or(own))
                 .map_err(failed(&to, "cannot be created"))?;
             write(&to, bytes)?;
         }
     }
 
-    let list = format!(
-        "{COMPLETION_HEADING}\n{}\n",
-        Vec::from_iter(found.digests).join("\n")
-    );
-    write(&done, list)?;
+    write(&done, found.completion(tokens.as_deref()))?;
     tracing::info!(from = %consul.display(), to = %own.display(), "took over the services and checks of Consul, whose files stay unchanged");
     Ok(())
 }
@@ -309,5 +328,27 @@ mod tests {
         fs::remove_file(consul.join("services/db")).unwrap();
         machine.start(&["web"]);
         assert!(own.join("before-rollback/services/mine").exists());
+    }
+
+    #[test]
+    fn tokens_are_taken_over_again_only_if_consul_changed_them() {
+        let machine = Machine(tempfile::tempdir().unwrap());
+        let own = machine.0.path().join("causeway");
+        let tokens_in = |directory: &Path| fs::read_to_string(directory.join(TOKENS_FILE)).unwrap();
+        machine.register("db", "");
+        machine.write(TOKENS_FILE, "first");
+        machine.start(&["db"]);
+        assert_eq!(tokens_in(&own), "first");
+
+        machine.write("causeway/acl-tokens.json", "rotated");
+        machine.write(GOSSIP_LOG, "leave\n");
+        machine.start(&["db"]);
+        assert_eq!(tokens_in(&own), "rotated");
+
+        machine.write(TOKENS_FILE, "second");
+        machine.write(GOSSIP_LOG, "leave\nleave\n");
+        machine.start(&["db"]);
+        assert_eq!(tokens_in(&own), "second");
+        assert_eq!(tokens_in(&own.join(REPLACED_DIRECTORY)), "rotated");
     }
 }
