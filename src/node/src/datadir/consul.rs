@@ -102,12 +102,9 @@ impl ConsulFiles {
     /// operators delete them after the move.
     fn is_newer_than(&self, completion: &str) -> bool {
         let known: BTreeSet<&str> = completion.lines().collect();
-        // An empty file lists nothing to compare with.
-        !known.is_empty()
-            && self
-                .digests
-                .iter()
-                .any(|digest| !known.contains(digest.as_str()))
+        self.digests
+            .iter()
+            .any(|digest| !known.contains(digest.as_str()))
     }
 }
 
@@ -157,6 +154,15 @@ pub(super) fn take_over(
                 remove(&own.join(name))?;
             }
             found
+        }
+        // Earlier releases left the file empty. Consul's files as they are now count as taken over.
+        (Ok(found), Some(completion)) if completion.is_empty() => {
+            let recorded = read(&consul.join(TOKENS_FILE))
+                .and_then(|tokens| write(&done, found.completion(tokens.as_deref())));
+            if let Err(error) = recorded {
+                tracing::warn!(%error, "cannot record the state of Consul's files; a rollback to Consul before the next start will not be noticed");
+            }
+            return Ok(());
         }
         (Ok(found), Some(completion)) if found.is_newer_than(completion) => {
             let aside = set_aside(own)?;
@@ -350,5 +356,17 @@ mod tests {
         machine.start(&["db"]);
         assert_eq!(tokens_in(&own), "second");
         assert_eq!(tokens_in(&own.join(REPLACED_DIRECTORY)), "rotated");
+    }
+
+    #[test]
+    fn a_rollback_is_noticed_after_a_takeover_that_listed_no_digests() {
+        let machine = Machine(tempfile::tempdir().unwrap());
+        machine.register("db", "");
+        machine.write("causeway/taken-over", "");
+        machine.start(&[]);
+        machine.start(&[]);
+
+        machine.write(GOSSIP_LOG, "leave\n");
+        machine.start(&["db"]);
     }
 }
