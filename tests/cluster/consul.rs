@@ -1,7 +1,9 @@
 //! A datacenter that still runs Consul as a member of the federation, behind its gateway. One of
 //! our servers stands in for Consul; if `CONSUL_BIN` is set, Consul 1.8.7 is tested as well.
 
-use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, wait};
+mod load;
+
+use causeway_testkit::harness::{Federation, Node, TEST_TIMEOUT, http, signal, wait};
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -20,7 +22,8 @@ fn srv(at: &Node, name: &str, answers: usize) {
     );
 }
 
-fn is_a_member(name: &str, consul: Option<&str>) {
+/// Starts dc1, and dc2 with a gateway in front of its only server.
+fn start(name: &str, consul: Option<&str>) -> Federation {
     let mut federation = Federation::prepare(name, 2, 1);
     federation.nodes.retain(|node| node.name != "dc2-agent");
     let api = federation.node("dc2-server-1").http;
@@ -54,7 +57,11 @@ fn is_a_member(name: &str, consul: Option<&str>) {
         .iter_mut()
         .filter(|node| node.child.is_none())
         .for_each(Node::start);
+    federation
+}
 
+fn is_a_member(name: &str, consul: Option<&str>) {
+    let federation = start(name, consul);
     let theirs = federation.node("dc2-server-1");
     let ours = federation.agent("dc1");
     let put = |at: &Node, path: &str, body: &str| {
@@ -164,4 +171,29 @@ fn datacenter_of_consul_is_a_member() {
         "consul-member-real",
         Some(&causeway_testkit::harness::consul()),
     );
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn views_of_a_consul_that_hangs_are_marked_stale() {
+    let federation = start("consul-hangs", Some(&causeway_testkit::harness::consul()));
+    let (theirs, ours) = (federation.node("dc2-server-1"), federation.agent("dc1"));
+    let view_is = |what: &str, is_expected: fn(u64) -> bool| {
+        wait(what, TEST_TIMEOUT, || {
+            let answer = ours.get("/v1/health/service/consul?dc=dc2&cached").ok()?;
+            let age = answer.header("x-causeway-view-age").ok_or("no view")?;
+            is_expected(age.parse().unwrap())
+                .then_some(())
+                .ok_or(format!("{age} ms old"))
+        });
+    };
+    srv(ours, "consul.service.dc2.consul", 1);
+    view_is("a current view", |age| age == 0);
+
+    let process = theirs.child.as_ref().unwrap();
+    signal(process, "STOP");
+    // The view must stay stale while the gateways try to open it again.
+    view_is("a stale view", |age| age > 8000);
+    signal(process, "CONT");
+    view_is("a current view again", |age| age == 0);
 }
