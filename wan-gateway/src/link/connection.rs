@@ -166,20 +166,27 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
         let Ok(probe) = Probe::decode(bytes) else {
             continue;
         };
+        let our_ms = unix_ms(SystemTime::now());
         let event = if probe.reply {
             link.probe_answered();
-            LinkEvent::Answered(link.id)
+            LinkEvent::Answered {
+                conn: link.id,
+                skew_ms: probe.skew_ms(our_ms),
+            }
         } else {
             let reply = Probe {
                 reply: true,
+                unix_ms: our_ms,
+                echo_ms: probe.unix_ms,
                 ..Probe::default()
             };
             link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
             LinkEvent::Probed {
                 conn: link.id,
                 digest: probe.digest,
+                is_of_older_release: probe.revision == 0,
                 their_ms: probe.unix_ms,
-                our_ms: unix_ms(SystemTime::now()),
+                our_ms,
             }
         };
         // Dropped while the control loop is busy; the next probe repeats it.

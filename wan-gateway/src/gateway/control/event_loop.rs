@@ -522,7 +522,13 @@ impl ControlLoop {
                     &mut self.names,
                 );
             }
-            LinkEvent::Answered(id) => self.record_round_trip(now, id, None),
+            LinkEvent::Answered { conn: id, skew_ms } => {
+                if let Some(skew_ms) = skew_ms {
+                    self.gossip
+                        .record_clock_skew(now, id, skew_ms, &self.connections);
+                }
+                self.record_round_trip(now, id, None);
+            }
             LinkEvent::Doubted(id) => self
                 .connections
                 .links
@@ -530,11 +536,14 @@ impl ControlLoop {
             LinkEvent::Probed {
                 conn: id,
                 digest,
+                is_of_older_release,
                 their_ms,
                 our_ms,
             } => {
-                self.gossip
-                    .record_clock_skew(now, id, their_ms, our_ms, &self.connections);
+                if is_of_older_release {
+                    self.gossip
+                        .estimate_clock_skew(now, id, their_ms, our_ms, &self.connections);
+                }
                 self.records
                     .compare_digest(now, id, digest, &mut self.connections);
             }

@@ -14,7 +14,7 @@ use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::message::{Probe, Question, Report};
+use super::message::{Probe, Question, REVISION, Report};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
@@ -209,9 +209,10 @@ impl Link {
     /// Sends a probe.
     pub(crate) fn probe(&self, digest: u64) {
         let probe = Probe {
-            reply: false,
             digest,
             unix_ms: unix_ms(SystemTime::now()),
+            revision: REVISION,
+            ..Probe::default()
         };
         self.conn.probe_sent();
         self.probe_sent_us.store(self.age_us(), Ordering::Relaxed);
@@ -238,12 +239,18 @@ pub(crate) enum LinkEvent {
     /// A call needs a link to this datacenter.
     LinkRequested(String),
     Frame(ConnId, GossipFrame),
-    Answered(ConnId),
+    Answered {
+        conn: ConnId,
+        /// The peer's clock minus ours, if the answer shows it.
+        skew_ms: Option<i64>,
+    },
     /// A call on the link has waited for an answer longer than usual.
     Doubted(ConnId),
     Probed {
         conn: ConnId,
         digest: u64,
+        /// Whether the peer runs release 0.2.0 or an earlier one.
+        is_of_older_release: bool,
         their_ms: u64,
         our_ms: u64,
     },

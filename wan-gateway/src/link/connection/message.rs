@@ -17,6 +17,9 @@ pub(super) const REPORT: u8 = 5;
 /// First byte of a one-way stream: dial a connection for flows beside this link.
 pub(super) const FLOWS: u8 = 6;
 
+/// Revision of these messages. From 1 on, the answer to a probe holds both clocks.
+pub(super) const REVISION: u32 = 1;
+
 /// A datagram that asks for a sign of life, or answers.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct Probe {
@@ -28,6 +31,23 @@ pub(super) struct Probe {
     /// The sender's clock, to detect skew.
     #[prost(uint64, tag = "3")]
     pub(super) unix_ms: u64,
+    /// The sender's [`REVISION`]; 0 up to release 0.2.0.
+    #[prost(uint32, tag = "4")]
+    pub(super) revision: u32,
+    /// In an answer: `unix_ms` of the probe.
+    #[prost(uint64, tag = "5")]
+    pub(super) echo_ms: u64,
+}
+
+impl Probe {
+    /// The peer's clock minus ours in milliseconds, by this answer, which arrived at `our_ms`. The
+    /// peer read its clock at some time during the round trip. The result is the smallest skew
+    /// that agrees with that, so a delay in either direction never looks like a skew.
+    pub(super) fn skew_ms(&self, our_ms: u64) -> Option<i64> {
+        let ahead_of = |ms: u64| self.unix_ms.wrapping_sub(ms).cast_signed();
+        let (least, most) = (ahead_of(our_ms), ahead_of(self.echo_ms));
+        (self.echo_ms > 0 && least <= most).then(|| 0.clamp(least, most))
+    }
 }
 
 /// Requests a connectivity check of the way between the two gateways.
@@ -85,4 +105,30 @@ pub(super) fn tagged(tag: u8, message: &impl Message) -> Vec<u8> {
     // Growing a vector does not fail.
     let _ = message.encode(&mut bytes);
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delay_is_no_skew() {
+        // Our clock when the probe left, the peer's when it answered, and ours at the answer.
+        for (echo_ms, unix_ms, our_ms, expected) in [
+            (100_000, 119_000, 119_010, Some(0)),
+            (100_000, 100_010, 119_000, Some(0)),
+            (100_000, 160_010, 100_020, Some(59_990)),
+            (100_000, 40_010, 100_020, Some(-59_990)),
+            // An answer of release 0.2.0, and one after our clock was set back.
+            (0, 0, 100_020, None),
+            (100_000, 100_010, 50_000, None),
+        ] {
+            let answer = Probe {
+                echo_ms,
+                unix_ms,
+                ..Probe::default()
+            };
+            assert_eq!(answer.skew_ms(our_ms), expected, "{answer:?} at {our_ms}");
+        }
+    }
 }

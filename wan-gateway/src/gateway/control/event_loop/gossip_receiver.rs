@@ -263,9 +263,9 @@ impl GossipReceiver {
         }
     }
 
-    /// Derives the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived
-    /// at `our_ms`. Warns of a large skew.
-    pub(super) fn record_clock_skew(
+    /// Estimates the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived
+    /// at `our_ms`. It is for older releases, whose answers hold no clock.
+    pub(super) fn estimate_clock_skew(
         &mut self,
         now: Instant,
         id: ConnId,
@@ -281,6 +281,20 @@ impl GossipReceiver {
             .cast_signed()
             .wrapping_add(one_way_ms)
             .wrapping_sub(our_ms.cast_signed());
+        self.record_clock_skew(now, id, skew, connections);
+    }
+
+    /// Records a peer's clock minus ours, in milliseconds. Warns of a large skew.
+    pub(super) fn record_clock_skew(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        skew: i64,
+        connections: &Connections,
+    ) {
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
         active.link.set_skew_ms(skew);
 
         let datacenter = &active.link.datacenter;
