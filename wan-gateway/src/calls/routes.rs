@@ -229,6 +229,13 @@ impl Routes {
     /// Selects the next link for a relayed stream to `target`; never to a datacenter that it
     /// passed.
     pub(crate) fn next(&self, target: &str, passed: &[String]) -> Option<Arc<Link>> {
+        // A direct link precedes all other paths, and a hub nearly always has one.
+        if let Some(link) = self.neighbour(target)
+            && passed.iter().all(|datacenter| datacenter != target)
+        {
+            return Some(link);
+        }
+
         let direct: Vec<DirectLink<'_>> = self
             .direct
             .iter()
@@ -303,13 +310,15 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
     permits.retain(|name, _| names.contains_key(name.as_str()));
     let mut by_datacenter = HashMap::with_capacity(names.len());
 
+    let mut up = HashMap::<&str, Vec<Arc<Link>>>::new();
+    for link in from.up {
+        up.entry(&link.datacenter)
+            .or_default()
+            .push(Arc::clone(link));
+    }
+
     for (name, known) in names {
-        let links = from
-            .up
-            .iter()
-            .filter(|l| l.datacenter == name)
-            .cloned()
-            .collect();
+        let links = up.remove(name).unwrap_or_default();
         let permits = permits
             .entry(name.to_owned())
             .or_insert_with(|| Arc::new(Semaphore::new(from.calls)));

@@ -11,6 +11,9 @@ use std::time::Duration;
 
 /// Assumed cost of an edge between two other datacenters, if neither reports a round trip.
 pub const DEFAULT_EDGE_COST: Duration = Duration::from_millis(50);
+/// Most neighbours through which routes to one datacenter are kept: the cheapest ones. Without a
+/// limit, the table of a hub would grow with the square of the federation.
+pub const MAX_FIRST_HOPS: usize = 12;
 
 /// An established direct link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,8 +84,8 @@ struct Node {
     closed: bool,
 }
 
-/// Cost and number of edges of a path.
-type Found = Option<(Duration, u32)>;
+/// A path: its cost, its number of links, and the position of its first link in a list.
+type Found = (Duration, u32, usize);
 
 impl Topology {
     /// Builds the search form of a graph.
@@ -143,20 +146,22 @@ impl Topology {
             .chain([own])
             .filter_map(|name| self.number(name))
             .collect();
-        for (first, link) in &best {
-            let Some(from) = self.number(first) else {
-                continue;
-            };
-            for (target, found) in self.names.iter().zip(self.distances(from, &passed)) {
-                let Some((cost, hops)) = found.filter(|(_, hops)| *hops > 0) else {
-                    continue;
-                };
-                table.entry(target.clone()).or_default().push(Route {
-                    conn: link.conn,
-                    via: (*first).to_owned(),
-                    cost: link.rtt + cost,
-                    hops: hops + 1,
-                });
+        let first: Vec<DirectLink<'_>> = best.into_values().collect();
+        for (target, found) in self.names.iter().zip(self.search(&first, &passed)) {
+            let relayed = found.into_iter().filter(|(_, hops, _)| *hops > 1);
+            let routes: Vec<Route> = relayed
+                .filter_map(|(cost, hops, position)| {
+                    let link = first.get(position)?;
+                    Some(Route {
+                        conn: link.conn,
+                        via: link.datacenter.to_owned(),
+                        cost,
+                        hops,
+                    })
+                })
+                .collect();
+            if !routes.is_empty() {
+                table.entry(target.clone()).or_default().extend(routes);
             }
         }
 
@@ -166,30 +171,33 @@ impl Topology {
         table
     }
 
-    /// Cost and edges of the paths from one datacenter to all others, without passing `passed` or
-    /// datacenters that do not relay.
-    fn distances(&self, from: usize, passed: &BTreeSet<usize>) -> Vec<Found> {
-        let mut found: Vec<Found> = vec![None; self.nodes.len()];
-        let mut queue = BinaryHeap::from([Reverse((Duration::ZERO, 0_u32, from))]);
-        if let Some(start) = found.get_mut(from) {
-            *start = Some((Duration::ZERO, 0));
-        }
+    /// For each datacenter, the cheapest path over each of the `first` links, up to
+    /// [`MAX_FIRST_HOPS`]. No path passes `passed`, or a datacenter that does not relay. This is
+    /// Dijkstra's algorithm from all neighbours at once.
+    fn search(&self, first: &[DirectLink<'_>], passed: &BTreeSet<usize>) -> Vec<Vec<Found>> {
+        let mut found: Vec<Vec<Found>> = vec![Vec::new(); self.nodes.len()];
+        let start = |(position, link): (usize, &DirectLink<'_>)| {
+            let at = self.number(link.datacenter)?;
+            Some(Reverse(((link.rtt, 1, position), at)))
+        };
+        let mut queue: BinaryHeap<Reverse<(Found, usize)>> =
+            first.iter().enumerate().filter_map(start).collect();
 
-        while let Some(Reverse((cost, hops, at))) = queue.pop() {
-            // Superseded by a better path.
-            if found.get(at).is_none_or(|best| *best != Some((cost, hops))) {
+        while let Some(Reverse(((cost, hops, position), at))) = queue.pop() {
+            let has_room = |paths: &Vec<Found>| {
+                paths.len() < MAX_FIRST_HOPS && paths.iter().all(|path| path.2 != position)
+            };
+            let Some(paths) = found.get_mut(at).filter(|paths| has_room(paths)) else {
                 continue;
-            }
+            };
+            paths.push((cost, hops, position));
+
             let Some(node) = self.nodes.get(at).filter(|node| !node.closed) else {
                 continue;
             };
-            for (next, edge) in node.near.iter().filter(|(next, _)| !passed.contains(next)) {
-                let route = (cost + *edge, hops + 1);
-                if let Some(best) = found.get_mut(*next)
-                    && best.is_none_or(|best| route < best)
-                {
-                    *best = Some(route);
-                    queue.push(Reverse((route.0, route.1, *next)));
+            for (next, edge) in &node.near {
+                if !passed.contains(next) && found.get(*next).is_some_and(has_room) {
+                    queue.push(Reverse(((cost + *edge, hops + 1, position), *next)));
                 }
             }
         }
@@ -283,6 +291,29 @@ mod tests {
             .map(|route| (route.conn, route.hops))
             .collect();
         assert_eq!(b, [(2, 1), (1, 1), (3, 2)]);
+    }
+
+    #[test]
+    fn of_many_neighbours_the_cheapest_are_kept() {
+        let names: Vec<String> = (0..40).map(|n| format!("n{n:02}")).collect();
+        let edges: Vec<(&str, &str, u64)> = names.iter().map(|n| (n.as_str(), "far", 10)).collect();
+        let links: Vec<DirectLink<'_>> = (0..)
+            .zip(&names)
+            .map(|(conn, datacenter)| DirectLink {
+                conn,
+                datacenter,
+                rtt: ms(100 - conn),
+            })
+            .collect();
+
+        let table = paths("a", &links, &measured(&edges), &[]);
+        let first: Vec<u64> = table["far"].iter().map(|route| route.conn).collect();
+        assert_eq!(
+            first,
+            (0..40).rev().take(MAX_FIRST_HOPS).collect::<Vec<_>>()
+        );
+        assert_eq!(table["far"][0].cost, ms(71));
+        assert!(names.iter().all(|name| table[name][0].hops == 1));
     }
 
     #[test]

@@ -238,10 +238,9 @@ impl RecordSigner {
     pub(crate) fn chains(&self, of: &BTreeSet<Fingerprint>) -> Vec<CertificateChain> {
         let own = self.tls.material().chain();
         let own = own.first().map(|leaf| (fingerprint(leaf), &own));
-        let known = self
-            .authors
+        let known = of
             .iter()
-            .map(|(leaf, author)| (leaf.clone(), &author.chain));
+            .filter_map(|leaf| Some((leaf.clone(), &self.authors.get(leaf)?.chain)));
         let mut found: BTreeMap<Fingerprint, CertificateChain> = BTreeMap::new();
         for (leaf, chain) in known.chain(own).filter(|(leaf, _)| of.contains(leaf)) {
             let certificates = chain

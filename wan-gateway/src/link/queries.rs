@@ -24,6 +24,12 @@ impl Links {
             .filter_map(|(id, c)| Some((*id, c.datacenter.as_str(), c.gateway.as_deref()?, c.rtt)))
     }
 
+    /// Round trip of an established connection.
+    pub fn rtt(&self, conn: ConnId) -> Option<Duration> {
+        let conn = self.conns.get(&conn)?;
+        (conn.state == State::Up).then_some(conn.rtt)
+    }
+
     /// State of a connection.
     pub fn state(&self, conn: ConnId) -> State {
         self.conns.get(&conn).map_or(State::Closed, |c| c.state)

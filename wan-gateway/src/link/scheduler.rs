@@ -55,23 +55,35 @@ impl Links {
 
     /// Starts the dials that are due, within the limits.
     pub(super) fn schedule_dials(&mut self, now: Instant) {
+        // A hub has as many connections as targets, so they are looked up and not searched.
+        let mut dialled = BTreeMap::<&str, Vec<&Conn>>::new();
+        let mut established = BTreeSet::new();
+        for conn in self.conns.values().filter(|c| !c.relayed()) {
+            if let Some(key) = &conn.dialled
+                && matches!(conn.state, State::Up | State::Greeting)
+            {
+                dialled.entry(key).or_default().push(conn);
+            }
+            if let Some(gateway) = &conn.gateway
+                && conn.state == State::Up
+                && !conn.renew
+            {
+                established.insert((conn.datacenter.as_str(), gateway.as_str()));
+            }
+        }
+
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
-            let direct = || self.conns.values().filter(|c| !c.relayed());
-            let own = |c: &&Conn| {
-                c.dialled.as_ref() == Some(key) && matches!(c.state, State::Up | State::Greeting)
-            };
-            let same = |c: &Conn| {
-                let to =
-                    |(dc, gw): (&str, &str)| c.datacenter == dc && c.gateway.as_deref() == Some(gw);
-                c.state == State::Up && !c.renew && dialing.identity().is_some_and(to)
-            };
+            let own = dialled.get(key.as_str()).map_or(&[][..], Vec::as_slice);
             // A connection to be replaced is dialled anew even while another one to the gateway is
             // up.
-            let linked = direct().filter(own).any(|c| !c.renew)
-                || (direct().filter(own).count() == 0 && direct().any(same));
+            let linked = own.iter().any(|c| !c.renew)
+                || own.is_empty()
+                    && dialing
+                        .identity()
+                        .is_some_and(|to| established.contains(&to));
             if linked {
-                dialing.set_connected(direct().filter(own).all(|c| c.state == State::Up));
+                dialing.set_connected(own.iter().all(|c| c.state == State::Up));
                 continue;
             }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use causeway_proto::federation::v1::Candidate;
 
-use crate::directory::path::Route;
+use crate::directory::path::{MAX_FIRST_HOPS, Route};
 use crate::link::State;
 use crate::transport::TransportKind;
 
@@ -162,7 +162,12 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             ..Candidate::default()
         });
     }
-    for neighbour in &facts.neighbours {
+    // If the routes may have been cut to the cheapest, nothing is known about other neighbours.
+    let are_routes_complete = facts.routes.len() + 1 < MAX_FIRST_HOPS;
+    for neighbour in facts.neighbours.iter().filter(|_| are_routes_complete) {
+        if out.len() >= MAX_CANDIDATES {
+            break;
+        }
         let known = facts.routes.iter().any(|(r, _)| r.via == *neighbour)
             || facts
                 .links

@@ -732,9 +732,11 @@ impl ControlLoop {
         }
         self.telemetry.report_links(&up, &self.connections);
 
-        let is_linked = |datacenter: &str, gateway: &str| {
-            up.iter().any(|(_, d, g)| d == datacenter && g == gateway)
-        };
+        let gateways: BTreeSet<(&str, &str)> = up
+            .iter()
+            .map(|(_, datacenter, gateway)| (datacenter.as_str(), gateway.as_str()))
+            .collect();
+        let is_linked = |datacenter: &str, gateway: &str| gateways.contains(&(datacenter, gateway));
         self.context
             .anomalies
             .store(Arc::new(self.records.directory.anomalies(is_linked)));

@@ -590,11 +590,7 @@ impl Connections {
         let Some(rtt) = self.active.get(&id).map(|active| active.link.cost()) else {
             return false;
         };
-        let previous = self
-            .links
-            .up()
-            .find(|(up, ..)| *up == id)
-            .map(|(.., rtt)| rtt);
+        let previous = self.links.rtt(id);
         let event = match acknowledged_since {
             Some(since) => Event::Acknowledged {
                 conn: id,
