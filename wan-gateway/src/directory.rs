@@ -8,7 +8,8 @@
 //! control loop verifies signatures, calls [`Directory::merge`] or [`Directory::merge_signed`] for
 //! each gossip frame, and forwards the updates in the [`MergeResult`]. Updates may be lost. So
 //! probes carry the [`Directory::digest`], and peers whose digests keep differing exchange their
-//! whole directories (anti-entropy).
+//! whole directories (anti-entropy). In a large federation they exchange a
+//! [`Directory::inventory`] instead, and then only the records that the other lacks.
 //!
 //! # Merging a record
 //!
@@ -47,6 +48,7 @@
 //! - The cached digest is that of the current records.
 
 pub(crate) mod catalog_summary;
+mod inventory;
 mod merge;
 mod names;
 pub mod path;
@@ -73,6 +75,7 @@ use self::merge::{Entry, Origin, RecordChange, rank};
 pub use self::names::MAX_CLAIM_BYTES;
 pub use self::queries::{Anomalies, Dialable};
 use self::rtt_damping::RttDamping;
+pub use self::rtt_damping::is_significant_change;
 pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD_BYTES;

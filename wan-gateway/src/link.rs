@@ -54,6 +54,15 @@
 //! 300 ms, and a Suspected connection is probed every 200 ms. A connection can be Lost sooner if
 //! another one to the same gateway fell silent first, since its 3 s count from that moment.
 //!
+//! # Idle datacenters
+//!
+//! All of the above holds in a small federation, and for the datacenters that are in use in a large
+//! one. The module `demand` decides which those are, and which of the others are dialled at all. A
+//! link to an idle datacenter has no standby. The end that dialled it sends a probe every
+//! [`IDLE_PROBE_INTERVAL`] (900 ms), and the other end probes only when that one is overdue, so a
+//! silent link is Suspected after about 2 s. The end that dialled a link drains it when it is no
+//! longer wanted, provided that another path exists.
+//!
 //! # States of a target
 //!
 //! A [`Target`] is a configured address, or a gateway that is known from gossip.
@@ -67,7 +76,7 @@
 //! outage, so that a healed link is back within a second, and below 5 s afterwards. It is longer if
 //! the peer refused us, and for an *unproven* gateway: one that has never answered, and that gossip
 //! may have invented. Once only one of QUIC and TCP is Up to a gateway, the other is dialled as a
-//! standby.
+//! standby. A target that is not wanted is Dormant instead of in Backoff.
 //!
 //! # Failures
 //!
@@ -78,7 +87,7 @@
 //!   timeout, is Suspected after one missed probe, and can be Lost sooner. That does not apply
 //!   behind a shared address, where a load balancer may have closed TCP.
 //! - **This process is paused.** If timers fire a second late or more, the delay is not counted as
-//!   silence of the peers.
+//!   silence of the peers. A shorter delay lengthens the probe timeout of idle links.
 //! - **Two connections lead to one gateway.** A new one replaces an older one of the same transport
 //!   class that was dialled from the same end, and any of that class that is silent. The old one
 //!   drains if it still works, and is closed otherwise. If both ends dialled at once, both
@@ -95,6 +104,7 @@
 //! - No connection is kept that is Closed, or that leads to our own datacenter.
 //! - A connection knows the peer's gateway if it is Up, Suspected or Lost, and does not while it is
 //!   Greeting.
+//! - A visit never leaves Greeting, unless the peer drains it.
 //! - A connection that is Suspected or Lost has missed a probe since its last sign of life.
 //! - Only a connection that this end dialled expects a certain gateway, or is due for renewal.
 //! - Of the connections that this end dialled to a gateway in one transport class, at most one is
@@ -106,15 +116,19 @@
 //!
 //! `event` has the input and output, `lifecycle` opens, replaces and closes connections, and
 //! `liveness` probes them. `scheduler` starts dials, whose backoff is in `dial` and `standby`.
+//! `idle` applies the decisions of `demand`.
 
 pub(crate) mod connection;
+mod demand;
 mod dial;
 mod event;
+mod idle;
 mod lifecycle;
 mod liveness;
 pub(crate) mod peer_limits;
 mod queries;
 mod scheduler;
+mod size;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -125,14 +139,18 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 
+use self::demand::Demand;
+pub use self::demand::{ACTIVE_PERIOD, Distance, IDLE_TIMEOUT, Reach, Reachable, STANDING_LINKS};
 use self::dial::Dialing;
 pub use self::event::{Effect, Event, State, Target, discovered_key};
 pub use self::scheduler::{MAX_DIALS, MAX_DIALS_PER_DATACENTER, MAX_UNPROVEN_DIALS};
+pub use self::size::FederationSize;
 use self::standby::Standby;
 pub use self::timeouts::{
-    DRAIN_IDLE_TIMEOUT, GREETING_TIMEOUT, LOST_TIMEOUT, MAX_DRAIN_TIME, MISSES_TO_SUSPECT,
-    PROBE_INTERVAL, PROBE_TIMEOUT, REDIAL_TIMEOUT, RELAY_PROBE_INTERVAL, RELAY_PROBE_TIMEOUT,
-    STANDBY_PROBE_INTERVAL, SUSPECT_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_TIMEOUT,
+    DRAIN_IDLE_TIMEOUT, GREETING_TIMEOUT, IDLE_PROBE_INTERVAL, LOST_TIMEOUT, MAX_DRAIN_TIME,
+    MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT, REDIAL_TIMEOUT, RELAY_PROBE_INTERVAL,
+    RELAY_PROBE_TIMEOUT, STANDBY_PROBE_INTERVAL, SUSPECT_PROBE_INTERVAL, SUSPECT_TIMEOUT,
+    TCP_CLOSED_PROBE_TIMEOUT,
 };
 use crate::transport::{CloseCode, TransportKind};
 
@@ -176,6 +194,16 @@ struct Conn {
     peer_is_draining: bool,
     /// Last sign of a transfer.
     transferred: Option<Instant>,
+    /// Whether its datacenter is idle.
+    is_idle: bool,
+    /// Whether it only measures the round trip.
+    is_visit: bool,
+    /// When the peer's last probe arrived.
+    probed_at: Instant,
+    /// Extra time for the answer to the outstanding probe.
+    patience: Duration,
+    /// Until when it stays open even if it is not needed.
+    keep_until: Instant,
 }
 
 impl Conn {
@@ -183,8 +211,10 @@ impl Conn {
         match self.state {
             State::Up if self.tcp_closed_at.is_some() => TCP_CLOSED_PROBE_TIMEOUT.max(self.rtt * 2),
             State::Suspected | State::Lost => SUSPECT_PROBE_INTERVAL,
-            _ if self.kind == TransportKind::Relay => RELAY_PROBE_TIMEOUT.max(self.rtt * 3),
-            _ => PROBE_TIMEOUT.max(self.rtt * 3),
+            _ if self.kind == TransportKind::Relay => {
+                RELAY_PROBE_TIMEOUT.max(self.rtt * 3) + self.patience
+            }
+            _ => PROBE_TIMEOUT.max(self.rtt * 3) + self.patience,
         }
     }
 
@@ -231,6 +261,9 @@ pub struct Links {
     standbys: BTreeMap<(String, String), Standby>,
     /// Keys of targets that were linked before the last restart.
     remembered: BTreeSet<String>,
+    demand: Demand,
+    /// By how much timers have fired late recently, and when that was last updated.
+    lag: Option<(Duration, Instant)>,
     effects: Vec<Effect>,
     rng: StdRng,
     /// Number of the latest dial attempt.
@@ -248,6 +281,8 @@ impl Links {
             dialings: BTreeMap::new(),
             standbys: BTreeMap::new(),
             remembered: BTreeSet::new(),
+            demand: Demand::default(),
+            lag: None,
             effects: Vec::new(),
             rng,
             attempts: 0,
@@ -291,6 +326,7 @@ impl Links {
             event,
             Event::ProbeAnswered { .. }
                 | Event::Acknowledged { .. }
+                | Event::Probed { .. }
                 | Event::Doubted { .. }
                 | Event::Transferring { .. }
         ) || matches!(event, Event::Tick) && !self.dials_due(now);
@@ -321,7 +357,8 @@ impl Links {
                 gateway,
                 incarnation,
             } => self.on_greeting(now, conn, gateway, incarnation),
-            Event::ProbeAnswered { conn, rtt } => self.on_sign_of_life(now, conn, rtt, now),
+            Event::ProbeAnswered { conn, rtt } => self.on_probe_answered(now, conn, rtt),
+            Event::Probed { conn } => self.on_probed(now, conn),
             Event::Acknowledged { conn, rtt, since } => self.on_sign_of_life(now, conn, rtt, since),
             Event::Doubted { conn } => {
                 if let Some(conn) = self
@@ -405,6 +442,7 @@ impl Links {
     ///
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
+        self.demand.check_invariants();
         let mut dialled_links = BTreeSet::new();
         for (id, conn) in &self.conns {
             assert_ne!(
@@ -426,6 +464,10 @@ impl Links {
                     "the state contradicts the greeting: {conn:?}"
                 );
             }
+            assert!(
+                !(conn.is_visit && is_established),
+                "a visit became a link: {conn:?}"
+            );
             assert!(
                 !is_silent || conn.misses > 0,
                 "suspected without a missed probe: {conn:?}"

@@ -93,7 +93,7 @@ function one(site, memory, now) {
 }
 
 /** `relay` is told with the neighbour that relays. @param {string} path @returns {Datacenter['path']} */
-export const pathOf = (path) => /** @type {Datacenter['path']} */ (path.split(' ')[0]);
+export const pathOf = (path) => /** @type {Datacenter['path']} */ (path.split(/[ ,]/)[0]);
 
 /** Whether times are told that go on. @param {Datacenter[]} all */
 export const hasAges = (all) => all.some((dc) => !dc.reachable || dc.worseFor !== undefined);

@@ -7,10 +7,13 @@ use causeway_gateway::directory::path::{DirectLink, Table};
 use causeway_gateway::directory::{Directory, Source, path};
 use causeway_gateway::federation::membership::Membership;
 use causeway_gateway::gateway::control::gossip;
-use causeway_gateway::gateway::control::peer_sync::PeerSync;
-use causeway_gateway::link::{ConnId, Effect, Event, Links, State, Target};
+use causeway_gateway::gateway::control::link_announcer::LinkAnnouncer;
+use causeway_gateway::gateway::control::peer_sync::{PeerProbe, PeerSync, Resync};
+use causeway_gateway::link::{ConnId, Effect, Event, Links, Reachable, State, Target};
 use causeway_gateway::transport::{CloseCode, End};
-use causeway_proto::federation::v1::{Gateway, GatewayRecord, GossipFrame, Notice, Server};
+use causeway_proto::federation::v1::{
+    Gateway, GatewayRecord, GossipFrame, Notice, Server, SignedRecord,
+};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -46,6 +49,13 @@ pub struct OutgoingFrame {
     pub reliable: bool,
 }
 
+/// An inventory to send, with retransmissions.
+#[derive(Debug, Clone)]
+pub struct Inventory {
+    pub items: BTreeSet<u64>,
+    pub is_reply: bool,
+}
+
 #[derive(Debug)]
 pub struct SimGateway {
     pub plan: Plan,
@@ -63,6 +73,10 @@ pub struct SimGateway {
     pub forgotten: BTreeSet<(String, String)>,
     /// Frames to send.
     pub out: Vec<OutgoingFrame>,
+    pub inventories: Vec<(ConnId, Inventory)>,
+    /// Whether it takes every record as signed. Otherwise only its neighbours count for the size of
+    /// the federation, as with gateways of release 0.1.0.
+    pub signs: bool,
     /// Effects of the links, for the network to carry out.
     pub effects: Vec<Effect>,
     pub table: Table,
@@ -80,6 +94,9 @@ pub struct SimGateway {
     /// Whether targets and table must be recomputed.
     stale: bool,
     table_stale: bool,
+    /// What the link state machine needs of the table, unless it must be recomputed.
+    reachable: Option<Reachable>,
+    announcer: LinkAnnouncer,
 }
 
 impl SimGateway {
@@ -111,6 +128,8 @@ impl SimGateway {
             membership: Membership::default(),
             forgotten: BTreeSet::new(),
             out: Vec::new(),
+            inventories: Vec::new(),
+            signs: false,
             effects: Vec::new(),
             table: Table::new(),
             clock: 0,
@@ -123,6 +142,8 @@ impl SimGateway {
             digest: None,
             stale: true,
             table_stale: true,
+            reachable: None,
+            announcer: LinkAnnouncer::default(),
         }
     }
 
@@ -139,6 +160,25 @@ impl SimGateway {
         self.digest = None;
         self.stale = true;
         self.table_stale = true;
+        self.reachable = None;
+    }
+
+    /// Has the gateway sign its record, and take those of others as signed.
+    pub fn sign_records(&mut self) {
+        self.signs = true;
+        self.directory.renew(u64::MAX);
+        self.touched();
+    }
+
+    /// Whether updates are retransmitted.
+    fn sends_reliably(&self) -> bool {
+        !self.links.size().is_small()
+    }
+
+    /// When [`SimGateway::settle`] is due.
+    pub fn next_wakeup(&self) -> Option<Instant> {
+        let times = [self.links.next_wakeup(), self.announcer.due_at()];
+        times.into_iter().flatten().min()
     }
 
     pub fn frame_of(&self, records: Vec<GatewayRecord>) -> GossipFrame {
@@ -175,7 +215,48 @@ impl SimGateway {
         }
     }
 
+    fn synchronise(&mut self, now: Instant, conn: ConnId, resync: Resync) {
+        match resync {
+            Resync::Directory => self.send_whole(now, conn),
+            Resync::Inventory => self.send_inventory(now, conn, false),
+        }
+    }
+
+    fn send_inventory(&mut self, now: Instant, conn: ConnId, is_reply: bool) {
+        if let Some(link) = self.connections.get_mut(&conn) {
+            link.sync.record_inventory(now);
+            let items = self.directory.inventory();
+            self.inventories.push((conn, Inventory { items, is_reply }));
+        }
+    }
+
+    /// Receives an inventory.
+    pub fn inventory(&mut self, now: Instant, conn: ConnId, theirs: &Inventory) {
+        let is_up = self.links.state(conn) == State::Up;
+        let Some(link) = self.connections.get_mut(&conn).filter(|_| is_up) else {
+            return;
+        };
+        if !link.sync.take_answer(now) {
+            return;
+        }
+        let records = self.directory.missing_from(&theirs.items);
+        if !records.is_empty() || !self.membership.notices.is_empty() {
+            self.out.push(OutgoingFrame {
+                conn,
+                records,
+                reliable: true,
+            });
+        }
+        if !theirs.is_reply
+            && !link.sync.has_just_sent_inventory(now)
+            && !theirs.items.is_subset(&self.directory.inventory())
+        {
+            self.send_inventory(now, conn, true);
+        }
+    }
+
     fn announce_own_record(&mut self) {
+        let reliable = self.sends_reliably();
         let own = self.directory.own();
         for id in self
             .connections
@@ -185,7 +266,7 @@ impl SimGateway {
             self.out.push(OutgoingFrame {
                 conn: *id,
                 records: vec![own.clone()],
-                reliable: false,
+                reliable,
             });
         }
     }
@@ -268,7 +349,7 @@ impl SimGateway {
             // If another gateway answered than was dialled, and has a link already, the connection
             // is dropped without sending anything.
             if greeting && self.links.state(conn) == State::Up {
-                self.send_whole(now, conn);
+                self.synchronise(now, conn, Resync::at_greeting(self.links.size()));
             }
         }
 
@@ -278,7 +359,13 @@ impl SimGateway {
         let mut records = frame.records.clone();
         records.retain(|record| !record.told_by.iter().any(|dc| removed.contains(dc)));
         let source = self.source(now, &frame.from_datacenter);
-        let merged = self.directory.merge(now, source, records);
+        let merged = if self.signs {
+            let signed = records.into_iter().map(|r| (r, SignedRecord::default()));
+            self.directory
+                .merge_signed(now, source.unix_ms, signed.collect())
+        } else {
+            self.directory.merge(now, source, records)
+        };
         self.directory
             .linked(now, &frame.from_datacenter, &frame.from_gateway);
         self.directory.check_invariants();
@@ -288,6 +375,7 @@ impl SimGateway {
             self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         if !merged.updates.is_empty() {
+            let reliable = self.sends_reliably();
             for (id, link) in self
                 .connections
                 .iter()
@@ -298,7 +386,7 @@ impl SimGateway {
                     self.out.push(OutgoingFrame {
                         conn: *id,
                         records,
-                        reliable: false,
+                        reliable,
                     });
                 }
             }
@@ -324,14 +412,20 @@ impl SimGateway {
     }
 
     pub fn probed(&mut self, now: Instant, conn: ConnId, theirs: u64) {
-        let same = theirs == self.digest();
-        let changed = self.directory_changed;
-        let Some(link) = self.connections.get_mut(&conn) else {
+        self.links.handle(now, Event::Probed { conn });
+        let is_same = theirs == self.digest();
+        let size = self.links.size();
+        let is_due = size.is_small() || self.links.state(conn) == State::Up;
+        let Some(link) = self.connections.get_mut(&conn).filter(|_| is_due) else {
             return;
         };
-        let rtt = link.rtt;
-        if link.sync.compare(now, same, changed, rtt) {
-            self.send_whole(now, conn);
+        let probe = PeerProbe {
+            is_same,
+            takes_inventories: true,
+            rtt: link.rtt,
+        };
+        if let Some(resync) = link.sync.on_probe(now, probe, self.directory_changed, size) {
+            self.synchronise(now, conn, resync);
         }
     }
 
@@ -352,12 +446,12 @@ impl SimGateway {
             .links
             .up()
             .filter_map(|(id, dc, _, _)| Some((dc.to_owned(), self.connections.get(&id)?.rtt)));
-        let rtts: BTreeMap<String, Duration> = up.collect();
+        let rtts = self.announcer.update(now, self.links.size(), up.collect());
         let mut updates = self
             .directory
-            .update(self.servers.clone(), self.links.neighbours());
+            .update(self.servers.clone(), rtts.keys().cloned().collect());
         updates |= self.directory.set_colleagues(self.colleagues.clone());
-        updates |= self.directory.set_round_trips(now, &rtts);
+        updates |= self.directory.set_round_trips(now, rtts);
         if updates {
             self.touched();
             self.directory_changed = now;
@@ -372,13 +466,10 @@ impl SimGateway {
             self.directory.check_invariants();
             let own = (self.plan.datacenter.as_str(), self.plan.gateway.as_str());
             let dialable = !self.plan.addresses.is_empty();
-            let targets = gossip::targets(
-                own,
-                dialable,
-                &self.plan.peers,
-                &self.directory,
-                &self.membership.removed(),
-            );
+            let removed = self.membership.removed();
+            self.links.set_size(gossip::size(&self.directory, &removed));
+            let targets =
+                gossip::targets(own, dialable, &self.plan.peers, &self.directory, &removed);
             if targets != self.targets {
                 self.targets.clone_from(&targets);
                 self.links.handle(now, Event::Targets(targets));
@@ -393,6 +484,9 @@ impl SimGateway {
         let effects = self.links.effects();
         if effects.iter().any(|e| matches!(e, Effect::State(..))) {
             self.table_stale = true;
+            self.reachable = None;
+            self.update_own_record(now);
+        } else if self.announcer.due_at().is_some_and(|due| due <= now) {
             self.update_own_record(now);
         }
 
@@ -443,9 +537,18 @@ impl SimGateway {
         path::paths(&self.plan.datacenter, &direct, &graph, passed)
     }
 
-    /// Recomputes the table for changed round trips, as the control loop does once a second.
+    /// Recomputes the table for changed round trips, and reviews which links are needed, as the
+    /// control loop does once a second.
     pub fn measure(&mut self, now: Instant) {
         self.table_stale = true;
         self.update_own_record(now);
+        // A small federation needs no paths for that, and they take long to compute.
+        let reachable = match self.reachable.take() {
+            Some(reachable) => reachable,
+            None if self.links.size().is_small() => Reachable::new(),
+            None => gossip::reachable(self.table()),
+        };
+        self.links.review(now, &reachable);
+        self.reachable = Some(reachable);
     }
 }

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use causeway_gateway::link::{ConnId, Effect, Event};
 use causeway_gateway::transport::{CloseCode, DelayedTransport, End, TransportKind};
 use causeway_proto::federation::v1::{GatewayRecord, GossipFrame};
+use prost::Message;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::station::{Plan, SimGateway, SimLink};
+use super::station::{Inventory, Plan, SimGateway, SimLink};
 
 /// Idle timeout of QUIC.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -21,6 +22,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 const MIN_RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(30);
 /// Times at which handshake packets are sent.
 const HANDSHAKE_FLIGHTS_MS: [u64; 4] = [0, 300, 900, 2100];
+/// Bytes of a probe, of the payload of a full packet, of the headers of IP, UDP and QUIC, and of
+/// what each end sends in a handshake.
+const PROBE_BYTES: usize = 18;
+const PACKET_BYTES: usize = 1150;
+const HEADER_BYTES: usize = 60;
+const HANDSHAKE_BYTES: usize = 3000;
 /// Initial wall clock: 2026, in Unix milliseconds.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
@@ -32,10 +39,42 @@ pub const MAX_CLOCK_ERROR_MS: i64 = 25 * 60_000;
 #[derive(Debug, Clone)]
 enum Payload {
     Frame(Rc<GossipFrame>),
+    Inventory(Rc<Inventory>),
     Probe(u64),
     Pong,
     Drain,
     Gone(Option<CloseCode>),
+}
+
+impl Payload {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Frame(frame) => frame.encoded_len(),
+            Self::Inventory(inventory) => inventory.items.len() * 8,
+            Self::Probe(_) | Self::Pong | Self::Drain | Self::Gone(_) => PROBE_BYTES,
+        }
+    }
+}
+
+/// What a gateway has spent. Acknowledgements of the transport are not counted, nor the bytes of
+/// signatures.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Cost {
+    /// Packets sent, and their bytes with all headers.
+    pub packets: usize,
+    pub bytes: usize,
+    /// Attempts to dial.
+    pub dials: usize,
+    /// New versions of records, of which a real gateway verifies the signature.
+    pub records: usize,
+}
+
+impl Cost {
+    fn add(&mut self, bytes: usize) {
+        let packets = bytes.div_ceil(PACKET_BYTES).max(1);
+        self.packets += packets;
+        self.bytes += bytes + packets * HEADER_BYTES;
+    }
 }
 
 #[derive(Debug)]
@@ -152,6 +191,8 @@ pub struct World {
     idle_checks: u32,
     sequence: u64,
     invariants: Invariants,
+    /// What each gateway has spent so far.
+    pub costs: Vec<Cost>,
     /// Number of events so far.
     pub count: u64,
     /// How often tables alone would have sent a call back.
@@ -198,6 +239,7 @@ impl World {
             rng,
             wakes: vec![Some(start); gateways.len()],
             paused: gateways.iter().map(|_| (start, Vec::new())).collect(),
+            costs: vec![Cost::default(); gateways.len()],
             gateways,
             loss: 0.02,
             twice: 0.01,
@@ -217,6 +259,11 @@ impl World {
             count: 0,
             turned: 0,
         }
+    }
+
+    /// Has all gateways sign their records. Call it before the start.
+    pub fn sign_records(&mut self) {
+        self.gateways.iter_mut().for_each(SimGateway::sign_records);
     }
 
     pub fn at(&self) -> String {
@@ -349,6 +396,8 @@ impl World {
         deadline: Duration,
     ) {
         let incarnation = self.gateways[i].incarnation;
+        self.costs[i].dials += 1;
+        self.costs[i].add(PACKET_BYTES);
         let mut best: Option<(Duration, usize, TransportKind)> = None;
         for transport in transports.iter().filter(|t| t.kind != TransportKind::Proxy) {
             for address in addresses {
@@ -402,6 +451,7 @@ impl World {
     fn connected(&mut self, wire: usize, end: usize, dialled: Option<(String, u64)>) {
         let (other, at, kind) = self.route(wire, end);
         let now = self.now;
+        self.costs[at].add(HANDSHAKE_BYTES);
         let datacenter = self.gateways[other].plan.datacenter.clone();
         let rtt = self.delays[other][at] * 2;
         if self.gateways[at].membership.removed().contains(&datacenter) {
@@ -454,6 +504,7 @@ impl World {
     /// Sends a packet with retransmissions.
     fn send(&mut self, wire: usize, to: usize, load: Payload, times: u32) {
         let (from, at, kind) = self.route(wire, to);
+        self.costs[from].add(load.bytes());
         let lost = self.lost();
         if self.open(from, at, kind) && !lost {
             let when = self.now + self.delay(from, at);
@@ -475,6 +526,7 @@ impl World {
     /// Sends a packet once.
     fn send_once(&mut self, wire: usize, to: usize, load: Payload) {
         let (from, at, kind) = self.route(wire, to);
+        self.costs[from].add(load.bytes());
         if !self.open(from, at, kind) || self.lost() {
             return;
         }
@@ -549,8 +601,10 @@ impl World {
         match load {
             Payload::Frame(frame) => {
                 let updates = self.gateways[i].frame(now, conn, &frame);
+                self.costs[i].records += updates.len();
                 self.check_updates(i, updates);
             }
+            Payload::Inventory(inventory) => self.gateways[i].inventory(now, conn, &inventory),
             Payload::Probe(digest) => {
                 self.gateways[i].probed(now, conn, digest);
                 if kind.is_quic() {
@@ -594,8 +648,16 @@ impl World {
             station.settle(now);
             let effects = std::mem::take(&mut station.effects);
             let frames = std::mem::take(&mut station.out);
-            if effects.is_empty() && frames.is_empty() {
+            let inventories = std::mem::take(&mut station.inventories);
+            if effects.is_empty() && frames.is_empty() && inventories.is_empty() {
                 break;
+            }
+
+            for (conn, inventory) in inventories {
+                if let Some(link) = self.gateways[i].connections.get(&conn) {
+                    let load = Payload::Inventory(Rc::new(inventory));
+                    self.send(link.wire, 1 - link.end, load, 0);
+                }
             }
 
             for frame in frames {
@@ -646,7 +708,6 @@ impl World {
             }
         }
         self.wakes[i] = self.gateways[i]
-            .links
             .next_wakeup()
             .filter(|_| self.gateways[i].alive);
     }

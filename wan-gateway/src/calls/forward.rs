@@ -38,6 +38,7 @@ use crate::calls::{admission, frame};
 use crate::directory::NameStatus;
 use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};
+use crate::transport::traffic::OpenCall;
 
 /// Request bodies up to this size, in bytes, are buffered until the response begins, so that the
 /// call can be retried.
@@ -162,6 +163,8 @@ async fn attempt_all(
         let table = routes.load();
         let now = std::time::Instant::now();
         if table.pick(target, &[]).is_none() && table.wait_for_link(now, target).is_none() {
+            // Later calls may find a link: an idle datacenter is not dialled otherwise.
+            table.request_link(target);
             return Err(table.unreachable(now, target));
         }
     }
@@ -614,19 +617,23 @@ async fn attempt(
 }
 
 /// Counts a call as in flight on its link until it is dropped.
-struct InFlightCall(Arc<Link>);
+struct InFlightCall {
+    link: Arc<Link>,
+    _open: OpenCall,
+}
 
 impl InFlightCall {
     fn new(link: Arc<Link>) -> Self {
         link.busy.fetch_add(1, Ordering::Relaxed);
+        let open = link.traffic.open_call();
         link.count_call();
-        Self(link)
+        Self { link, _open: open }
     }
 }
 
 impl Drop for InFlightCall {
     fn drop(&mut self) {
-        self.0.busy.fetch_sub(1, Ordering::Relaxed);
+        self.link.busy.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

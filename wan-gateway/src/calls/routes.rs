@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -18,7 +18,7 @@ use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
 
 /// Links to a datacenter, and its status.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) known: NameStatus,
     /// Established links to it.
@@ -33,6 +33,8 @@ pub(crate) struct Route {
     pub(crate) permits: Arc<Semaphore>,
     /// Since when there is no link to it; `None`: there is one.
     pub(crate) unlinked_since: Option<Instant>,
+    /// Whether a link was requested with this table.
+    is_requested: AtomicBool,
 }
 
 /// Routes by datacenter, and the data from which relay paths are computed.
@@ -94,9 +96,12 @@ impl Routes {
         Some(left).filter(|left| !left.is_zero())
     }
 
-    /// Requests a link to a datacenter that has none.
+    /// Requests a link to a datacenter that has none, once for each table.
     pub(crate) fn request_link(&self, datacenter: &str) {
-        if let Some(link_requests) = &self.link_requests {
+        if let Some(link_requests) = &self.link_requests
+            && let Some(route) = self.by_datacenter.get(datacenter)
+            && !route.is_requested.swap(true, Ordering::Relaxed)
+        {
             // If the queue is full, callers ask again with the next table.
             let _ = link_requests.try_send(LinkEvent::LinkRequested(datacenter.to_owned()));
         }
@@ -333,6 +338,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             redial_until,
             permits,
             unlinked_since: None,
+            is_requested: AtomicBool::new(false),
         };
         by_datacenter.insert(name.to_owned(), route);
     }

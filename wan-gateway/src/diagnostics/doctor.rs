@@ -101,6 +101,17 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 /// Smallest MTU that QUIC requires of a path (RFC 9000, 14.1).
 const MIN_MTU: u16 = 1200;
 
+/// Whether a datacenter has an established link. One that is linked on demand may have none.
+pub(crate) fn has_link(status: &GatewayStatus) -> bool {
+    let mut links = status.links.iter();
+    links.any(|link| link.state == State::Up.as_str())
+}
+
+/// A datacenter's clock minus ours, if a link shows it.
+fn measured_skew_ms(status: &GatewayStatus) -> Option<i64> {
+    (has_link(status) && status.rtt_us > 0).then_some(status.clock_skew_ms)
+}
+
 /// Checks a datacenter's clock; `skew_ms`: its clock minus ours, if linked.
 fn clock(subject: &str, skew_ms: Option<i64>) -> Finding {
     let Some(skew) = skew_ms else {

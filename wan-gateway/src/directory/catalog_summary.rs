@@ -14,8 +14,10 @@ const INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(100);
 /// Interval for changes of the index alone, which show that the summary is current.
 const INDEX_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Interval at which an unchanged summary is repeated, in case it was lost.
+/// Interval at which an unchanged summary is repeated, in case it was lost. Every gateway receives
+/// each repetition, so in a large federation the interval is a multiple of the shortest one.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+const REPEAT_FACTOR: u32 = 250;
 
 /// What the servers export of the catalog.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -57,7 +59,9 @@ impl AnnouncementLimiter {
             INTERVAL_PER_DATACENTER.saturating_mul(u32::try_from(datacenters).unwrap_or(u32::MAX)),
         );
         match () {
-            () if newest == announced => Some(Due::At(*at + REPEAT_INTERVAL)),
+            () if newest == announced => {
+                Some(Due::At(*at + REPEAT_INTERVAL.max(least * REPEAT_FACTOR)))
+            }
             () if (CatalogSummary {
                 index: 0,
                 ..*newest

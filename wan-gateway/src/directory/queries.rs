@@ -203,13 +203,14 @@ impl Directory {
 
     /// The records to gossip: without unproven datacenters, which may be invented.
     pub fn gossiped(&self) -> Vec<GatewayRecord> {
+        let others = self.gossiped_entries().map(Entry::outgoing);
+        std::iter::once(self.own.clone()).chain(others).collect()
+    }
+
+    pub(super) fn gossiped_entries(&self) -> impl Iterator<Item = &Entry> {
         let mut forwarded = self.proven();
         forwarded.insert(&self.own.datacenter);
-        let others = forwarded
-            .into_iter()
-            .flat_map(|dc| self.records_of(dc))
-            .map(Entry::outgoing);
-        std::iter::once(self.own.clone()).chain(others).collect()
+        forwarded.into_iter().flat_map(|dc| self.records_of(dc))
     }
 
     /// Neighbours of each datacenter, according to its gateways.

@@ -18,7 +18,8 @@ pub(super) struct RttDamping {
     refilled: Option<Instant>,
 }
 
-fn differs(announced: Duration, now: Duration) -> bool {
+/// Whether a round trip differs enough from the announced one to be announced.
+pub fn is_significant_change(announced: Duration, now: Duration) -> bool {
     now.abs_diff(announced) > MIN_RTT_CHANGE.max(announced / 5)
 }
 
@@ -42,7 +43,7 @@ impl RttDamping {
         let changed = rtts.iter().any(|(dc, rtt)| {
             self.rtts
                 .get(dc)
-                .is_some_and(|announced| differs(*announced, *rtt))
+                .is_some_and(|announced| is_significant_change(*announced, *rtt))
         });
         self.rtts.retain(|dc, _| rtts.contains_key(dc));
         if !fresh && (!changed || self.spent >= UPDATE_BURST) {

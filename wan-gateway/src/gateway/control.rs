@@ -5,6 +5,7 @@
 
 pub(crate) mod event_loop;
 pub mod gossip;
+pub mod link_announcer;
 pub(crate) mod log_limiter;
 pub mod peer_sync;
 pub(crate) mod sibling_report;

@@ -515,7 +515,15 @@ fn remote_channel(
             }
 
             let limit = config.limits.request_bytes;
-            let siblings_for = |datacenter: &str| routes.load().siblings(datacenter).to_vec();
+            let siblings_for = |datacenter: &str| {
+                let table = routes.load();
+                let siblings = table.siblings(datacenter).to_vec();
+                if !siblings.is_empty() {
+                    // A link of our own saves a hop, and outlives the sibling.
+                    table.request_link(datacenter);
+                }
+                siblings
+            };
             let routed = Box::pin(siblings::client::call(
                 siblings_for,
                 &config.datacenter,

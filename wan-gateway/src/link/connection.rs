@@ -21,7 +21,8 @@ use tokio::sync::mpsc;
 
 use self::handle::{Link, LinkEvent};
 use self::message::{
-    DRAIN, EXAMINE, FLOWS, FRAME, Probe, Question, RENEW, REPORT, Report, decoded, encoded, tagged,
+    DRAIN, EXAMINE, FLOWS, FRAME, INVENTORY, Inventory, Probe, Question, RENEW, REPORT, Report,
+    decoded, encoded, tagged,
 };
 use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
 use super::{ConnId, State};
@@ -142,6 +143,9 @@ fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
         REPORT => Report::decode(body)
             .ok()
             .map(|report| LinkEvent::Report(id, report)),
+        INVENTORY => Inventory::decode(body)
+            .ok()
+            .map(|inventory| LinkEvent::Inventory(id, inventory)),
         FLOWS => Some(LinkEvent::TunnelRequested(id)),
         _ => None,
     }
@@ -213,6 +217,11 @@ pub(crate) async fn send_gossip(link: Arc<Link>, frames: Vec<GossipFrame>) {
     for frame in frames {
         send_message(Arc::clone(&link), encoded(&frame), false).await;
     }
+}
+
+/// Tells the peer which records we have.
+pub(crate) async fn send_inventory(link: Arc<Link>, inventory: Inventory) {
+    send_message(link, tagged(INVENTORY, &inventory), false).await;
 }
 
 /// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next

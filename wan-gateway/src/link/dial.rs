@@ -64,6 +64,8 @@ const PROXY_DIAL_DELAY: Duration = Duration::from_millis(500);
 pub(super) enum DialState {
     /// Linked; nothing to do.
     Linked,
+    /// Not linked, and not wanted.
+    Dormant,
     /// Waiting until the next attempt.
     Backoff(Instant),
     /// An attempt is in flight.
@@ -96,6 +98,12 @@ pub(super) struct Dialing {
     queued: bool,
     /// How often in a row another gateway answered that shares the address.
     answered_by_others: u32,
+    /// Whether one attempt is to be made although the target is not wanted.
+    is_visit_due: bool,
+    /// Random delay on top of the current backoff.
+    spread: Option<Duration>,
+    /// Whether a delay was ruled out since the target was last linked.
+    is_urgent: bool,
 }
 
 fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
@@ -125,6 +133,9 @@ impl Dialing {
             answered,
             queued: false,
             answered_by_others: 0,
+            is_visit_due: false,
+            spread: None,
+            is_urgent: false,
         }
     }
 
@@ -154,16 +165,56 @@ impl Dialing {
 
     /// If an attempt is due: whether the gateway ever answered, and since when it is due.
     pub(super) fn ready(&self, now: Instant) -> Option<(bool, Instant)> {
+        let until = self.backoff_end().filter(|until| *until <= now)?;
+        Some((self.answered, until))
+    }
+
+    fn backoff_end(&self) -> Option<Instant> {
         match self.state {
-            DialState::Backoff(until) if until <= now => Some((self.answered, until)),
+            DialState::Backoff(until) => Some(until + self.spread.unwrap_or_default()),
             _ => None,
+        }
+    }
+
+    /// Asks for one attempt, although the target is not wanted.
+    pub(super) fn visit(&mut self) {
+        self.is_visit_due = self.is_dormant();
+    }
+
+    pub(super) fn is_dormant(&self) -> bool {
+        self.state == DialState::Dormant
+    }
+
+    /// Stops dialling a target that is not wanted, once its attempt has ended, or starts again.
+    pub(super) fn set_wanted(&mut self, now: Instant, is_wanted: bool) {
+        match (self.state, is_wanted || self.is_visit_due) {
+            (DialState::Dormant, true) => self.state = DialState::Backoff(now),
+            (DialState::Backoff(_), false) => {
+                self.state = DialState::Dormant;
+                self.queued = false;
+            }
+            _ => {}
+        }
+    }
+
+    /// Delays the next attempt by a random part of `spread`, if the target has answered before.
+    /// Zero rules out such delays until it is linked again: a link that broke while it was in use
+    /// must return quickly, however long the outage lasts.
+    pub(super) fn spread_over(&mut self, spread: Duration, rng: &mut StdRng) {
+        self.is_urgent |= spread.is_zero();
+        if self.is_urgent || !self.answered || self.backoff_end().is_none() {
+            self.spread = None;
+        } else if self.spread.is_none() {
+            self.spread = Some(spread.mul_f64(rng.random()));
         }
     }
 
     /// Whether the first attempt since the target was linked is due or in flight, up to the peer's
     /// greeting.
     pub(super) fn is_first_attempt(&self) -> bool {
-        self.failures == 0 && (self.state != DialState::Linked || self.greeting)
+        self.failures == 0
+            && !self.is_dormant()
+            && (self.state != DialState::Linked || self.greeting)
     }
 
     /// Whether the target was ever linked.
@@ -193,9 +244,8 @@ impl Dialing {
     /// When its next timer is due.
     pub(super) fn due(&self) -> Option<Instant> {
         match self.state {
-            DialState::Linked => None,
-            DialState::Backoff(_) if self.queued => None,
-            DialState::Backoff(until) | DialState::Attempt { until, .. } => Some(until),
+            DialState::Attempt { until, .. } => Some(until),
+            _ => self.backoff_end().filter(|_| !self.queued),
         }
     }
 
@@ -205,10 +255,12 @@ impl Dialing {
         // direction.
         self.state = DialState::Linked;
         self.greeting = !up;
+        self.is_visit_due = false;
         if !up {
             return;
         }
         self.answered = true;
+        self.is_urgent = false;
         self.answered_by_others = 0;
         self.failures = 0;
         self.outage = None;
@@ -234,7 +286,7 @@ impl Dialing {
             DialState::Attempt { until, number } if now >= until => {
                 self.failed(now, number, "no answer from the dialler".to_owned(), rng);
             }
-            DialState::Attempt { .. } | DialState::Backoff(_) => {}
+            DialState::Attempt { .. } | DialState::Backoff(_) | DialState::Dormant => {}
         }
     }
 
@@ -242,6 +294,8 @@ impl Dialing {
     pub(super) fn start(&mut self, now: Instant, attempts: &mut u64) {
         *attempts += 1;
         self.queued = false;
+        self.is_visit_due = false;
+        self.spread = None;
         self.deadline = if self.failures % 4 == 3 {
             LONG_DIAL_TIMEOUT
         } else {

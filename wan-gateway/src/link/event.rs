@@ -103,6 +103,11 @@ pub enum Event {
         /// Smoothed round trip.
         rtt: Duration,
     },
+    /// A probe of the peer arrived.
+    Probed {
+        /// The connection.
+        conn: ConnId,
+    },
     /// The peer acknowledged data. Connections are polled for that, so it may have happened a while
     /// ago.
     Acknowledged {

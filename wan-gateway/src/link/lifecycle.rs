@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use rand::RngExt;
+
 use super::dial::Dialing;
-use super::timeouts::{PROBE_INTERVAL, SIMULTANEOUS_DIAL_WINDOW};
+use super::timeouts::{MIN_LINK_LIFETIME, PROBE_INTERVAL, SIMULTANEOUS_DIAL_WINDOW};
 use super::{Conn, ConnId, Effect, Links, State, discovered_key};
 use crate::transport::{CloseCode, End, TransportKind};
 
@@ -64,6 +66,17 @@ impl Links {
                     .clone(),
             ))
         });
+        let is_visit = !self.demand.wants(&datacenter)
+            && dialled
+                .as_ref()
+                .and_then(|(key, _)| self.dialings.get(key))
+                .is_some_and(|dialing| dialing.target.discovered.is_some());
+        let is_idle = self.demand.is_idle(now, &datacenter);
+        let extra_life = if is_idle {
+            MIN_LINK_LIFETIME.mul_f64(self.rng.random_range(0.0..3.0))
+        } else {
+            Duration::ZERO
+        };
         let dialled = dialled.map(|(key, attempt)| {
             if let Some(dialing) = self.dialings.get_mut(&key) {
                 dialing.connected(now, attempt, kind);
@@ -87,7 +100,7 @@ impl Links {
                 silent_since: now,
                 probe_sent_at: None,
                 misses: 0,
-                next_probe: if kind == TransportKind::Relay {
+                next_probe: if kind == TransportKind::Relay || is_visit {
                     now
                 } else {
                     now + PROBE_INTERVAL
@@ -97,6 +110,11 @@ impl Links {
                 renew: false,
                 peer_is_draining: false,
                 transferred: None,
+                is_idle,
+                is_visit,
+                probed_at: now,
+                patience: Duration::ZERO,
+                keep_until: now + MIN_LINK_LIFETIME + extra_life,
             },
         );
     }
@@ -113,7 +131,7 @@ impl Links {
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
         };
-        if conn.state != State::Greeting {
+        if conn.state != State::Greeting || conn.is_visit {
             return;
         }
 
@@ -219,7 +237,7 @@ impl Links {
     /// Whether this end sends its greeting first. Not if several gateways share the dialled
     /// address: another one may answer that has a link already, and would replace it with this one.
     pub fn greets_first(&self, conn: ConnId) -> bool {
-        let Some(conn) = self.conns.get(&conn) else {
+        let Some(conn) = self.conns.get(&conn).filter(|c| !c.is_visit) else {
             return false;
         };
         let Some((_, expected)) = &conn.expected else {

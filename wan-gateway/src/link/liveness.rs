@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::demand::Distance;
 use super::timeouts::{
-    GREETING_TIMEOUT, LOST_TIMEOUT, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT,
-    PROCESS_PAUSE_THRESHOLD, RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT,
-    TCP_CLOSED_PROBE_DELAY, TCP_CLOSED_PROBE_TIMEOUT,
+    GREETING_TIMEOUT, IDLE_PROBE_INTERVAL, IDLE_PROBE_MARGIN, LOST_TIMEOUT, MAX_PATIENCE,
+    MAX_PROBE_PAUSE, MISSES_TO_SUSPECT, PROBE_INTERVAL, PROBE_TIMEOUT, PROCESS_PAUSE_THRESHOLD,
+    RELAY_PROBE_INTERVAL, STANDBY_PROBE_INTERVAL, SUSPECT_TIMEOUT, TCP_CLOSED_PROBE_DELAY,
+    TCP_CLOSED_PROBE_TIMEOUT,
 };
 use super::{ConnId, Effect, Links, State};
 use crate::transport::CloseCode;
@@ -20,6 +22,46 @@ impl Links {
             conn.next_probe = conn.next_probe.min(now);
         }
         conn.active = active;
+    }
+
+    /// Processes the answer to a probe, which ends a visit.
+    pub(super) fn on_probe_answered(&mut self, now: Instant, id: ConnId, rtt: Duration) {
+        self.on_sign_of_life(now, id, rtt, now);
+        let Some(conn) = self.conns.get(&id).filter(|c| !c.relayed()) else {
+            return;
+        };
+        if !self.is_standby(id) {
+            let kind = conn.kind;
+            self.demand
+                .note_distance(now, &conn.datacenter, Distance { kind, rtt });
+        }
+
+        if conn.is_visit {
+            if let Some(dialing) = conn
+                .dialled
+                .as_ref()
+                .and_then(|key| self.dialings.get_mut(key))
+            {
+                dialing.set_connected(true);
+            }
+            self.drop_conn(id, CloseCode::Superseded);
+        }
+    }
+
+    /// Lets the peer's probe stand for our next one, on an idle link that the peer dialled. Only a
+    /// probe at the slow pace counts: a peer that misses our answers probes sooner.
+    pub(super) fn on_probed(&mut self, now: Instant, id: ConnId) {
+        let Some(conn) = self.conns.get_mut(&id) else {
+            return;
+        };
+        let previous = std::mem::replace(&mut conn.probed_at, now);
+        let is_slow = now >= previous + IDLE_PROBE_INTERVAL * 3 / 4;
+        let follows = conn.is_idle && conn.dialled.is_none() && !conn.relayed();
+        if follows && is_slow && conn.state == State::Up && conn.misses == 0 {
+            let overdue = now + IDLE_PROBE_INTERVAL + conn.rtt + IDLE_PROBE_MARGIN;
+            let next = overdue.min(conn.last_heard + MAX_PROBE_PAUSE);
+            conn.next_probe = conn.next_probe.max(next);
+        }
     }
 
     /// Processes a sign of life that arrived between `since` and now.
@@ -52,9 +94,11 @@ impl Links {
                 true => STANDBY_PROBE_INTERVAL,
                 // After a silence the round trip has to be measured soon.
                 false if standby && !has_recovered => STANDBY_PROBE_INTERVAL,
+                false if conn.is_idle && !has_recovered => IDLE_PROBE_INTERVAL,
                 false => PROBE_INTERVAL,
             };
-            conn.next_probe = now + interval;
+            // A probe of the peer may have put ours off meanwhile.
+            conn.next_probe = conn.next_probe.max(now + interval);
         }
 
         if matches!(conn.state, State::Suspected | State::Lost) {
@@ -63,7 +107,7 @@ impl Links {
     }
 
     /// Whether the connection is a standby: not QUIC, while QUIC to the same gateway works.
-    fn is_standby(&self, id: ConnId) -> bool {
+    pub(super) fn is_standby(&self, id: ConnId) -> bool {
         let Some(conn) = self.conns.get(&id).filter(|c| !c.kind.is_quic()) else {
             return false;
         };
@@ -77,7 +121,14 @@ impl Links {
 
     /// Handles the timers of all connections that are due.
     pub(super) fn on_tick(&mut self, now: Instant) {
-        self.discount_pause(now);
+        let late = self
+            .conns
+            .values()
+            .map(|conn| now.saturating_duration_since(conn.due()))
+            .max()
+            .unwrap_or_default();
+        self.discount_pause(now, late);
+        let patience = self.patience(now, late);
 
         let due: Vec<ConnId> = self
             .conns
@@ -134,6 +185,11 @@ impl Links {
             // Send the next probe.
             if conn.probe_sent_at.is_none() && conn.next_probe <= now {
                 conn.probe_sent_at = Some(now);
+                conn.patience = if conn.is_idle {
+                    patience
+                } else {
+                    Duration::ZERO
+                };
                 self.effects.push(Effect::Probe(id));
             }
 
@@ -170,16 +226,23 @@ impl Links {
         }
     }
 
+    /// Extra time for the answers on idle links, given that timers fired `late` just now. A machine
+    /// that is too busy for its timers reads answers late too. If it suspected its links, the dials
+    /// and the gossip that follow would make it busier still.
+    fn patience(&mut self, now: Instant, late: Duration) -> Duration {
+        let remembered = self.lag.map_or(Duration::ZERO, |(lag, at)| {
+            lag.saturating_sub(now.saturating_duration_since(at) / 20)
+        });
+        let lag = late.max(remembered).min(MAX_PATIENCE / 4);
+        self.lag = Some((lag, now));
+        lag * 4
+    }
+
     /// Discounts a pause of this process, in which it read nothing: it is no silence of the peers.
-    fn discount_pause(&mut self, now: Instant) {
-        let late = self
-            .conns
-            .values()
-            .map(|conn| now.saturating_duration_since(conn.due()))
-            .max();
-        let Some(late) = late.filter(|late| *late >= PROCESS_PAUSE_THRESHOLD) else {
+    fn discount_pause(&mut self, now: Instant, late: Duration) {
+        if late < PROCESS_PAUSE_THRESHOLD {
             return;
-        };
+        }
         tracing::debug!(late_ms = late.as_millis(), "timers of links fired late");
         for conn in self.conns.values_mut() {
             // Operators are shown since when a connection is up, and no timer depends on it.

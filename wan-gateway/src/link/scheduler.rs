@@ -1,10 +1,11 @@
 //! Scheduling of dials: which targets and standby connections are dialled now, within the limits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::dial::{Dialing, MAX_UNPROVEN_ADDRESSES};
 use super::standby::Standby;
+use super::timeouts::{MAX_REDIAL_SPREAD, REDIAL_SPREAD_PER_DATACENTER};
 use super::{Conn, Effect, Links, State, Target};
 
 /// Concurrent dials to gateways known from gossip. Configured targets are not limited.
@@ -72,6 +73,13 @@ impl Links {
             }
         }
 
+        let spread = if self.demand.are_all_idle(now) {
+            let size = self.demand.size;
+            size.times(REDIAL_SPREAD_PER_DATACENTER, MAX_REDIAL_SPREAD)
+        } else {
+            Duration::ZERO
+        };
+
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
             let own = dialled.get(key.as_str()).map_or(&[][..], Vec::as_slice);
@@ -88,6 +96,10 @@ impl Links {
             }
 
             dialing.advance(now, &mut self.rng);
+            let discovered = dialing.target.discovered.as_ref();
+            let is_wanted = discovered.is_none_or(|(datacenter, _)| self.demand.wants(datacenter));
+            dialing.set_wanted(now, is_wanted);
+            dialing.spread_over(spread, &mut self.rng);
             if let Some((answered, since)) = dialing.ready(now) {
                 ready.push((!answered, since, key.clone()));
             }
@@ -151,7 +163,8 @@ impl Links {
         }
     }
 
-    /// Dials a TCP standby beside QUIC, and QUIC to return to beside TCP.
+    /// Dials a TCP standby beside QUIC unless the datacenter is idle, and QUIC to return to beside
+    /// TCP.
     fn dial_standbys(&mut self, now: Instant) {
         let up: BTreeSet<(&str, &str, bool)> = self
             .conns
@@ -176,8 +189,8 @@ impl Links {
                 up.contains(&(dc, gateway, true)),
                 up.contains(&(dc, gateway, false)),
             ) {
-                (true, false) => false,
-                (false, true) => true,
+                (true, false) if !self.demand.is_idle(now, dc) => false,
+                (false, true) if self.demand.wants(dc) => true,
                 _ => continue,
             };
             let link = missing

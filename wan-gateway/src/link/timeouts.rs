@@ -49,3 +49,21 @@ pub const MAX_DRAIN_TIME: Duration = Duration::from_secs(600);
 /// Two connections dialled at once may be greeted in a different order at each end. If they came
 /// within this time, the end that dialled them decides which one stays.
 pub(super) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
+
+/// Probe interval of a link to an idle datacenter. It is below the second after which QUIC sends a
+/// keepalive of its own, and short enough for a death to be known everywhere within three seconds.
+pub const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(900);
+/// On an idle link only the end that dialled probes at that interval. The other end waits for each
+/// probe this much longer than it should take, and then sends its own.
+pub(super) const IDLE_PROBE_MARGIN: Duration = Duration::from_millis(100);
+/// Longest time for which that end sends no probe, and so does not measure the round trip.
+pub(super) const MAX_PROBE_PAUSE: Duration = Duration::from_secs(10);
+/// Most that the probe timeout of an idle link grows while the timers of this process fire late.
+pub(super) const MAX_PATIENCE: Duration = Duration::from_secs(2);
+/// Shortest life of a link that is not needed. Up to three times as much is added at random, so
+/// that gateways do not close links at the same time, each trusting in the link of the other.
+pub(super) const MIN_LINK_LIFETIME: Duration = Duration::from_secs(5);
+/// While nothing is in use, redials are spread over this time for each datacenter, up to the
+/// maximum, so that a hub that restarts is not dialled by all at once.
+pub(super) const REDIAL_SPREAD_PER_DATACENTER: Duration = Duration::from_millis(10);
+pub(super) const MAX_REDIAL_SPREAD: Duration = Duration::from_secs(2);

@@ -1,6 +1,7 @@
-//! Counts the bytes that cross a link, by class.
+//! Counts the bytes that cross a link, by class, and the calls that use it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Bytes of one class, in both directions: bodies and frames, without the overhead of QUIC, TLS and
 /// IP.
@@ -37,4 +38,32 @@ pub(crate) struct Traffic {
     pub(crate) gossip: Meter,
     /// Relayed links of other datacenters.
     pub(crate) relay: Meter,
+    /// Open calls and flows of either end. Relayed links do not count.
+    open_calls: AtomicUsize,
+    /// Whether one has ended since [`Traffic::take_use`].
+    was_used: AtomicBool,
+}
+
+impl Traffic {
+    /// Counts a call or a flow until the result is dropped.
+    pub(crate) fn open_call(self: &Arc<Self>) -> OpenCall {
+        self.open_calls.fetch_add(1, Ordering::Relaxed);
+        OpenCall(Arc::clone(self))
+    }
+
+    /// Whether a call or a flow was open at any time since the last call of this function.
+    pub(crate) fn take_use(&self) -> bool {
+        (self.open_calls.load(Ordering::Acquire) > 0) | self.was_used.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// A call or a flow that counts as open.
+#[derive(Debug)]
+pub(crate) struct OpenCall(Arc<Traffic>);
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.0.was_used.store(true, Ordering::Relaxed);
+        self.0.open_calls.fetch_sub(1, Ordering::Release);
+    }
 }

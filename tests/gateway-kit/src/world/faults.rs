@@ -133,6 +133,7 @@ impl World {
         let plan = old.plan.clone();
         let incarnation = old.incarnation + 1;
         let clock = old.clock;
+        let signs = old.signs;
         let membership = old.membership.clone();
         let disk = if self.rng.random_bool(0.7) {
             old.disk.clone()
@@ -145,6 +146,9 @@ impl World {
         self.gateways[i]
             .directory
             .forget_hearsay_from(&membership.removed());
+        if signs {
+            self.gateways[i].sign_records();
+        }
         self.gateways[i].clock = clock;
         self.gateways[i].membership = membership;
         self.wakes[i] = Some(self.now);

@@ -145,6 +145,7 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     {
         return Box::pin(relay::streams::serve(relay, &headers, incoming, out)).await;
     }
+    let _open = handler.traffic.open_call();
     if path == causeway_proto::tunnel::OPEN {
         return handler
             .flows

@@ -10,6 +10,8 @@ use crate::transport::TransportKind;
 
 /// Paths shown for one datacenter.
 const MAX_CANDIDATES: usize = 24;
+/// The reason for a path to an idle datacenter.
+const ON_DEMAND: &str = "dialled when a call needs it";
 
 /// A link to the datacenter, direct or relayed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +45,10 @@ pub struct KnownPaths<'a> {
     pub refused: Option<&'a str>,
     /// Last error of dialling it directly.
     pub direct_error: &'a str,
+    /// Whether it is dialled only when a call needs it.
+    pub is_on_demand: bool,
+    /// Round trip of the last direct connection; zero: unknown.
+    pub direct_rtt: Duration,
 }
 
 fn us(time: Duration) -> u64 {
@@ -128,11 +134,13 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             (None, false, _) => {
                 "it tells no address that could be dialled, and does not dial us now".to_owned()
             }
+            (None, true, "") if facts.is_on_demand => ON_DEMAND.to_owned(),
             (None, true, "") => "not linked".to_owned(),
             (None, true, error) => error.to_owned(),
         };
         out.push(Candidate {
             path: "direct".to_owned(),
+            rtt_us: us(facts.direct_rtt),
             links: 1,
             reason,
             ..Candidate::default()
@@ -151,6 +159,7 @@ pub fn candidates(facts: &KnownPaths<'_>) -> Vec<Candidate> {
             (Some(error), _) => format!("failed: {error}"),
             (None, Some(c)) if c.via.is_none() => "not dialled: a direct link works".to_owned(),
             (None, Some(c)) => format!("not dialled: {} against {}", show(route.cost), show(c.rtt)),
+            (None, None) if facts.is_on_demand => ON_DEMAND.to_owned(),
             (None, None) => "being dialled".to_owned(),
         };
         out.push(Candidate {
@@ -229,6 +238,7 @@ mod tests {
             dialable: false,
             refused: None,
             direct_error: "",
+            ..KnownPaths::default()
         };
         let refused = KnownPaths {
             refused: Some("we reject its certificate"),
@@ -293,6 +303,7 @@ mod tests {
             dialable: true,
             refused: None,
             direct_error: "x",
+            ..KnownPaths::default()
         };
         let listed = candidates(&facts);
         let lines: Vec<_> = listed

@@ -25,9 +25,10 @@
 //!   stays of those that are about as near as the nearest.
 //! - **Direct.** There is a direct link. Once it has answered for three seconds, each end closes
 //!   the relayed links that it dialled.
-//! - **Idle.** With more than [`MAX_EAGER_TARGETS`] datacenters to relay to, as between the spokes
-//!   of a large hub, links are opened on demand, and closed after [`IDLE_TIMEOUT`] without calls:
-//!   all pairs of fifty datacenters would need 1,225 links.
+//! - **Idle.** In a large federation, or with more than [`MAX_EAGER_TARGETS`] datacenters to relay
+//!   to, links are opened on demand, and closed after [`IDLE_TIMEOUT`] without calls: all pairs of
+//!   fifty datacenters would need 1,225 links. A datacenter whose dials fail is dialled until one
+//!   succeeds, since it is shown as unreachable until then.
 //!
 //! # Failures
 //!
@@ -55,7 +56,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::directory::path::{Route, Table};
-use crate::link::{ConnId, State};
+use crate::link::{ConnId, FederationSize, IDLE_TIMEOUT, State};
 
 /// Time for which the end with the greater name waits for the other to dial.
 const PEER_DIALS_FIRST_DELAY: Duration = Duration::from_millis(300);
@@ -79,8 +80,6 @@ const MAX_HOLD_DOWN: Duration = Duration::from_secs(60);
 const SURPLUS_LINK_DELAY: Duration = Duration::from_secs(1);
 /// Datacenters that have relayed links ahead of demand.
 pub const MAX_EAGER_TARGETS: usize = 16;
-/// Idle time after which further links are closed.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Datacenters with relayed links at a time.
 pub const MAX_TARGETS: usize = 256;
 /// First attempt number; distinguishes them from those of direct dials.
@@ -217,6 +216,7 @@ impl RelayTarget {
 #[derive(Debug)]
 pub struct Relays {
     own: String,
+    size: FederationSize,
     targets: BTreeMap<String, RelayTarget>,
     attempts: u64,
     rng: StdRng,
@@ -227,9 +227,30 @@ impl Relays {
     pub fn new(own: &str, rng: StdRng) -> Self {
         Self {
             own: own.to_owned(),
+            size: FederationSize::default(),
             targets: BTreeMap::new(),
             attempts: FIRST_ATTEMPT,
             rng,
+        }
+    }
+
+    /// Sets the size of the federation.
+    pub fn set_size(&mut self, size: FederationSize) {
+        self.size = size;
+    }
+
+    /// Tracks the datacenters that only a relay reaches, so that [`Relays::promising`] and
+    /// [`Relays::request`] know of one as soon as its direct link has closed.
+    pub fn track(&mut self, now: Instant, table: &Table) {
+        for (datacenter, _) in table.iter().filter(|(_, routes)| is_far(routes)) {
+            if !self.targets.contains_key(datacenter) && self.targets.len() < MAX_TARGETS {
+                self.targets
+                    .insert(datacenter.clone(), RelayTarget::new(now));
+            }
+        }
+        for (target, entry) in &mut self.targets {
+            entry.relayed = table.get(target).is_some_and(|routes| is_far(routes));
+            entry.direct_since = entry.direct_since.filter(|_| !entry.relayed);
         }
     }
 
@@ -246,21 +267,21 @@ impl Relays {
         let linked = |dc: &str| links.iter().any(|l| l.datacenter == dc);
         self.targets
             .retain(|dc, _| table.contains_key(dc) || linked(dc));
-        for (dc, routes) in table {
-            let relayed = routes.iter().all(|r| r.hops > 1);
-            if (relayed || linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
+        for dc in table.keys() {
+            if (linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
                 self.targets
                     .entry(dc.clone())
                     .or_insert_with(|| RelayTarget::new(now));
             }
         }
 
-        let far = |routes: &Vec<Route>| !routes.is_empty() && routes.iter().all(|r| r.hops > 1);
-        let is_eager = table.values().filter(|routes| far(routes)).count() <= MAX_EAGER_TARGETS;
+        self.track(now, table);
+
+        let is_eager = self.size.is_small()
+            && table.values().filter(|routes| is_far(routes)).count() <= MAX_EAGER_TARGETS;
 
         let mut actions = Vec::new();
         for (target, entry) in &mut self.targets {
-            entry.relayed = table.get(target).is_some_and(far);
             let all = table.get(target).map_or(&[][..], Vec::as_slice);
             let routes: Vec<&Route> = all.iter().filter(|r| r.hops > 1).collect();
             // Links that were given up are ignored.
@@ -295,6 +316,9 @@ impl Relays {
                 } else if now.saturating_duration_since(since) >= DIRECT_LINK_STABLE_TIME {
                     entry.attempt = None;
                     entry.missing_since = None;
+                    if !is_eager {
+                        entry.avoid.clear();
+                    }
                     actions.extend(
                         up.iter()
                             .filter(|l| l.ours)
@@ -331,8 +355,10 @@ impl Relays {
                 .requested
                 .is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT);
             let idle = up.iter().all(|l| l.idle >= IDLE_TIMEOUT);
-            if !is_eager && !requested && idle {
+            let is_failing = up.is_empty() && !entry.avoid.is_empty();
+            if !is_eager && !requested && idle && !is_failing {
                 entry.missing_since = None;
+                entry.avoid.clear();
                 actions.extend(
                     up.iter()
                         .filter(|l| l.ours)
@@ -378,10 +404,10 @@ impl Relays {
         actions
     }
 
-    /// Notes that a call needs a link to a datacenter without one.
-    pub fn request(&mut self, now: Instant, target: &str) {
+    /// Notes that a call needed a link to a datacenter at this time.
+    pub fn request(&mut self, at: Instant, target: &str) {
         if let Some(entry) = self.targets.get_mut(target) {
-            entry.requested = Some(now);
+            entry.requested = entry.requested.max(Some(at));
         }
     }
 
@@ -493,6 +519,11 @@ impl Relays {
             }
         }
     }
+}
+
+/// Whether all of these paths lead through other datacenters.
+fn is_far(routes: &[Route]) -> bool {
+    !routes.is_empty() && routes.iter().all(|route| route.hops > 1)
 }
 
 /// Number of changes after another one now. `since`: earliest time that was set for it.

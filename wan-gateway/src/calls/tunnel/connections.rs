@@ -321,6 +321,18 @@ impl Tunnel {
         }
     }
 
+    /// The datacenters that have flows on connections of their own.
+    pub(crate) fn datacenters_in_use(&self) -> Vec<String> {
+        let has_flows = |c: &Arc<Connection>| {
+            c.busy.load(Ordering::Relaxed) + c.serving.load(Ordering::Relaxed) > 0
+        };
+        let peers = self.0.peers();
+        let in_use = peers
+            .iter()
+            .filter(|(_, peer)| peer.connections.iter().any(has_flows));
+        in_use.map(|(datacenter, _)| datacenter.clone()).collect()
+    }
+
     /// Adds an accepted connection.
     pub(crate) fn accepted(&self, transport: Transport) {
         let identities = self.0.parts.tls.identities(&transport.chain());
@@ -444,6 +456,7 @@ impl Inner {
             .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
             .map_err(|e| unreachable(e.to_string()))?;
 
+        let open = traffic.open_call();
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
         out.write(&mut [head])
             .await
@@ -458,7 +471,7 @@ impl Inner {
                 () = abandoned => {}
                 () = stop.cancelled() => {}
             }
-            drop(busy);
+            drop((busy, open));
         });
 
         let mut incoming = Incoming::new(recv, traffic);
@@ -567,14 +580,13 @@ impl Inner {
                 if table.known(datacenter) != NameStatus::Yes {
                     return Err(Reason::NoPath.status(NO_PATH));
                 }
-                match table.pick(datacenter, &[]) {
-                    Some(link) => return Ok(link),
-                    None if !table.may_be_linked_soon(datacenter) => {
-                        return Err(table.unreachable(std::time::Instant::now(), datacenter));
-                    }
-                    None => {}
+                if let Some(link) = table.pick(datacenter, &[]) {
+                    return Ok(link);
                 }
                 table.request_link(datacenter);
+                if !table.may_be_linked_soon(datacenter) {
+                    return Err(table.unreachable(std::time::Instant::now(), datacenter));
+                }
                 table.replaced().await;
             }
         };

@@ -90,11 +90,7 @@ impl Doctor {
             if status.state() == GatewayState::Left {
                 continue;
             }
-            let linked = status.state() == GatewayState::Linked;
-            found.push(super::clock(
-                dc,
-                (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
-            ));
+            found.push(super::clock(dc, super::measured_skew_ms(status)));
             found.extend(
                 self.anomalies
                     .split
@@ -237,11 +233,7 @@ impl Doctor {
         let Some(status) = statuses.iter().find(of) else {
             return found;
         };
-        let linked = status.state() == GatewayState::Linked;
-        found.push(super::clock(
-            datacenter,
-            (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
-        ));
+        found.push(super::clock(datacenter, super::measured_skew_ms(status)));
 
         let mut advertised: Vec<(&String, bool)> = Vec::new();
         for gateway in status.record.iter().flat_map(|record| &record.gateways) {

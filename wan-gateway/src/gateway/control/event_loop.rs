@@ -38,15 +38,17 @@
 //!
 //! [`ControlLoop::advance`] does all that is due, in this order:
 //!
-//! 1. It reports acknowledgements, transfers and the gateways to dial to the link state machine,
-//!    and carries out the effects.
+//! 1. It reports calls, acknowledgements, transfers and the gateways to dial to the link state
+//!    machine, and carries out the effects.
 //! 2. It opens and retires relayed links, and carries out the effects of that.
-//! 3. Once a second, it updates metrics, checks certificates and renews or expires records.
+//! 3. Once a second, it reviews which links are needed, updates metrics, checks certificates and
+//!    renews or expires records.
 //! 4. It sends queued updates, publishes the routes and then the status, and saves the directory.
 //! 5. It ends a drain if no call is in flight.
 //!
 //! The loop then waits for a batch of [`LinkEvent`]s, a [`Command`], a timer, or a change of the
-//! members, removals, certificates or traces.
+//! members, removals, certificates or traces. The probe of an idle peer starts no turn: a hub gets
+//! one from each every second, and a turn goes through all links.
 //!
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
 //! shown as linked can be called. And calls learn that a link is draining only after it has left
@@ -135,6 +137,8 @@ pub(crate) enum Command {
         datacenter: String,
         done: oneshot::Sender<Report>,
     },
+    /// Open a link to this datacenter, as a call would.
+    RequestLink(String),
     /// Return the addresses with which links were established, by datacenter.
     PeerAddresses {
         done: oneshot::Sender<BTreeMap<String, BTreeSet<IpAddr>>>,
@@ -198,6 +202,9 @@ pub(crate) struct ControlLoop {
     status: StatusPublisher,
     /// When [`ControlLoop::every_second`] runs next.
     tick_at: Instant,
+    /// The [`PathCache::generation`] that the targets reflect, and the one of the routes.
+    targets_generation: u64,
+    routes_generation: u64,
 }
 
 /// The delay after a turn that took `elapsed`. Without it, very many datacenters with updates would
@@ -235,6 +242,8 @@ impl ControlLoop {
             routes: RoutePublisher::new(shared(), now),
             status: StatusPublisher::new(shared(), now),
             tick_at: now,
+            targets_generation: 0,
+            routes_generation: 0,
             context,
         }
     }
@@ -257,32 +266,40 @@ impl ControlLoop {
         let mut commands_open = true;
         let mut may_be_long = false;
         let mut time_in_events = Duration::ZERO;
+        let mut is_turn_due = true;
+        let mut wakeup = Instant::now();
 
         loop {
-            let started = Instant::now();
-            beside_calls(may_be_long, || self.advance());
+            if std::mem::replace(&mut is_turn_due, true) {
+                let started = Instant::now();
+                beside_calls(may_be_long, || self.advance());
 
-            let delay = delay_after_turn(started.elapsed());
-            may_be_long = !delay_after_turn(started.elapsed() + time_in_events).is_zero()
-                || self.records.directory.size() >= LARGE_DIRECTORY_RECORDS;
-            time_in_events = Duration::ZERO;
-            if !delay.is_zero()
-                && stop
-                    .run_until_cancelled(tokio::time::sleep(delay))
-                    .await
-                    .is_none()
-            {
-                break;
+                let delay = delay_after_turn(started.elapsed());
+                may_be_long = !delay_after_turn(started.elapsed() + time_in_events).is_zero()
+                    || self.records.directory.size() >= LARGE_DIRECTORY_RECORDS;
+                time_in_events = Duration::ZERO;
+                if !delay.is_zero()
+                    && stop
+                        .run_until_cancelled(tokio::time::sleep(delay))
+                        .await
+                        .is_none()
+                {
+                    break;
+                }
+                wakeup = self.next_wakeup();
             }
 
-            let wakeup = self.next_wakeup();
             tokio::select! {
                 () = stop.cancelled() => break,
                 event = events.recv() => {
                     let started = Instant::now();
+                    is_turn_due = started >= wakeup;
                     beside_calls(may_be_long, || {
                         let queued = std::iter::from_fn(|| events.try_recv().ok()).take(MAX_EVENT_BATCH);
-                        event.into_iter().chain(queued).for_each(|event| self.apply_event(event));
+                        for event in event.into_iter().chain(queued) {
+                            is_turn_due |= self.needs_turn(&event);
+                            self.apply_event(event);
+                        }
                     });
                     time_in_events = started.elapsed();
                 }
@@ -330,7 +347,13 @@ impl ControlLoop {
         };
 
         let deadlines = [
-            (!self.connections.active.is_empty()).then(|| now + POLL_INTERVAL),
+            self.connections
+                .needs_polling()
+                .then(|| now + POLL_INTERVAL),
+            self.paths
+                .expires_at(&self.records)
+                .filter(|_| !self.connections.links.size().is_small()),
+            self.own_record.links.due_at(),
             self.connections
                 .is_draining()
                 .then(|| now + DRAIN_POLL_INTERVAL),
@@ -358,6 +381,7 @@ impl ControlLoop {
                 self.examinations
                     .request(&datacenter, done, &self.connections)
             }
+            Command::RequestLink(datacenter) => self.request_link(now, &datacenter),
             Command::PeerAddresses { done } => {
                 let _ = done.send(self.connections.peer_addresses().clone());
             }
@@ -511,7 +535,11 @@ impl ControlLoop {
                 // New routes release the calls that wait for this link.
                 self.routes.invalidate();
             }
-            LinkEvent::LinkRequested(target) => self.relays.selection.request(now, &target),
+            LinkEvent::LinkRequested(target) => self.request_link(now, &target),
+            LinkEvent::Inventory(id, inventory) => {
+                self.records
+                    .answer_inventory(now, id, inventory, &mut self.connections);
+            }
             LinkEvent::Frame(id, frame) => {
                 self.gossip.receive_frame(
                     now,
@@ -544,8 +572,16 @@ impl ControlLoop {
                     self.gossip
                         .estimate_clock_skew(now, id, their_ms, our_ms, &self.connections);
                 }
-                self.records
-                    .compare_digest(now, id, digest, &mut self.connections);
+                self.connections
+                    .links
+                    .handle(now, Event::Probed { conn: id });
+                self.records.compare_digest(
+                    now,
+                    id,
+                    digest,
+                    is_of_older_release,
+                    &mut self.connections,
+                );
             }
             LinkEvent::Renew(id) => self.connections.renew_on_request(now, id),
             LinkEvent::Examine(id, question) => {
@@ -570,6 +606,17 @@ impl ControlLoop {
                 .handle(now, Event::Drain { conn: id }),
             LinkEvent::Closed(id, error) => self.disconnected(now, id, error),
         }
+    }
+
+    /// Has a datacenter dialled, directly and through a relay. The first link takes the call.
+    fn request_link(&mut self, now: Instant, datacenter: &str) {
+        self.connections.links.note_use(now, datacenter);
+        self.relays.selection.request(now, datacenter);
+    }
+
+    /// Whether an event can have an effect that the next turn has to carry out.
+    fn needs_turn(&self, event: &LinkEvent) -> bool {
+        !matches!(event, LinkEvent::Probed { conn, .. } if self.connections.links.is_resting(*conn))
     }
 
     /// Registers a new connection, and greets the peer if it is our turn to.
@@ -652,14 +699,22 @@ impl ControlLoop {
         let now = Instant::now();
         let is_tick = now >= self.tick_at;
 
+        self.connections.poll_use(now);
         let (since, acknowledged) = self.connections.poll_acknowledgements(now);
         for id in acknowledged {
             self.record_round_trip(now, id, Some(since));
         }
         self.connections.report_transfers(now, is_tick);
-        if self.paths.is_expired(now, &self.records) {
+        let generation = self.paths.generation();
+        let are_paths_new =
+            std::mem::replace(&mut self.targets_generation, generation) != generation;
+        if are_paths_new || self.paths.is_expired(now, &self.records) {
             self.connections
                 .update_targets(now, &self.records.directory);
+        }
+        if is_tick {
+            let paths = self.paths.get(now, &self.connections, &self.records);
+            self.connections.links.review(now, &paths.reachable);
         }
         self.connections.links.handle(now, Event::Tick);
         self.run_effects(now);
@@ -671,6 +726,13 @@ impl ControlLoop {
         if is_tick {
             self.tick_at = now + TICK_INTERVAL;
             self.every_second(now);
+        }
+
+        if self.own_record.links.due_at().is_some_and(|at| now >= at) {
+            self.refresh_own_record();
+        }
+        if !self.connections.links.size().is_small() {
+            self.follow_large_federation(now, is_tick);
         }
 
         self.records.send_updates_if_due(now, &mut self.connections);
@@ -688,6 +750,19 @@ impl ControlLoop {
         self.records.save_if_due(now, &self.connections);
 
         self.connections.finish_drain_if_idle();
+    }
+
+    /// A large federation does not rebuild the routes every second, but whenever the paths are new.
+    /// It observes round trips once a second instead of at each change.
+    fn follow_large_federation(&mut self, now: Instant, is_tick: bool) {
+        if is_tick {
+            self.names.review(now, &self.connections, &mut self.records);
+            self.refresh_own_record();
+        }
+        self.paths.get(now, &self.connections, &self.records);
+        if self.routes_generation != self.paths.generation() {
+            self.routes.invalidate();
+        }
     }
 
     /// Carries out the effects of the link state machine, and publishes the links that came or
@@ -721,33 +796,44 @@ impl ControlLoop {
             .map(|(id, dc, gateway, _)| (id, dc.to_owned(), gateway.to_owned()))
             .collect();
 
-        let linked = up
-            .iter()
-            .map(|(_, dc, _)| dc.as_str())
-            .chain(self.siblings.reports().linked().into_keys());
-        telemetry::report_linked(&self.records.directory, &linked.collect());
+        // In a large federation, what follows from all records is reviewed only after a change.
+        let is_small = self.connections.links.size().is_small();
+        let is_review_due = self.status.take_published() || is_small;
+        if is_review_due {
+            let linked = up
+                .iter()
+                .map(|(_, dc, _)| dc.as_str())
+                .chain(self.siblings.reports().linked().into_keys())
+                .chain(self.status.on_demand().filter(|_| !is_small));
+            telemetry::report_linked(&self.records.directory, &linked.collect());
+        }
         self.connections.sample();
         for (_, datacenter, gateway) in &up {
             self.records.directory.linked(now, datacenter, gateway);
         }
         self.telemetry.report_links(&up, &self.connections);
 
-        let gateways: BTreeSet<(&str, &str)> = up
-            .iter()
-            .map(|(_, datacenter, gateway)| (datacenter.as_str(), gateway.as_str()))
-            .collect();
-        let is_linked = |datacenter: &str, gateway: &str| gateways.contains(&(datacenter, gateway));
-        self.context
-            .anomalies
-            .store(Arc::new(self.records.directory.anomalies(is_linked)));
-        self.telemetry.forget_unknown(&self.records.directory);
+        if is_review_due {
+            let gateways: BTreeSet<(&str, &str)> = up
+                .iter()
+                .map(|(_, datacenter, gateway)| (datacenter.as_str(), gateway.as_str()))
+                .collect();
+            let is_linked =
+                |datacenter: &str, gateway: &str| gateways.contains(&(datacenter, gateway));
+            self.context
+                .anomalies
+                .store(Arc::new(self.records.directory.anomalies(is_linked)));
+            self.telemetry.forget_unknown(&self.records.directory);
+        }
 
-        self.trust.review(now, &self.connections, &mut self.records);
+        self.trust.review(now, &self.connections);
         self.records.renew_own_record(now, false, &self.connections);
         self.records.renew_name_proof(&self.connections);
         self.records.expire(now, &self.connections);
         self.records.retry_save(now);
-        self.routes.invalidate();
+        if is_small {
+            self.routes.invalidate();
+        }
     }
 
     /// Publishes the table of routes, and the status too if that is due.
@@ -760,6 +846,8 @@ impl ControlLoop {
         self.telemetry.record_transports(now, &self.connections);
 
         let paths = self.paths.get(now, &self.connections, &self.records);
+        self.routes_generation = self.paths.generation();
+        self.relays.track(now, &paths, &self.connections.links);
         let sources = RouteSources {
             connections: &mut self.connections,
             directory: &self.records.directory,

@@ -1,15 +1,20 @@
-//! Selects the records to gossip to each peer, and the gateways to dial.
+//! Selects the records to gossip to each peer, and describes the federation to the link state
+//! machine.
 
 use std::collections::BTreeSet;
 
 use causeway_proto::federation::v1::{GatewayRecord, GossipFrame};
 use prost::Message;
 
-use crate::directory::Directory;
-use crate::link::{Target, discovered_key};
+use crate::directory::path::Table;
+use crate::directory::{Directory, NameStatus};
+use crate::link::{FederationSize, Reach, Reachable, Target, discovered_key};
 
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
+/// Most links in a path that makes a direct link unnecessary. Relays allow a few more, and choose
+/// their next hop by themselves.
+const MAX_DETOUR_HOPS: u32 = 4;
 
 /// Splits records into chunks, each for a frame of its own.
 pub(crate) fn chunks(records: Vec<GatewayRecord>) -> Vec<Vec<GatewayRecord>> {
@@ -78,6 +83,24 @@ pub fn targets(
             seen: found.seen,
         });
     configured.chain(discovered).collect()
+}
+
+/// The size of the federation, without the datacenters that left or were removed.
+pub fn size(directory: &Directory, removed: &BTreeSet<String>) -> FederationSize {
+    let others = directory.counted(removed).into_values();
+    FederationSize(others.filter(|known| *known == NameStatus::Yes).count() + 1)
+}
+
+/// What the link state machine needs to know of a table of paths.
+pub fn reachable(table: &Table) -> Reachable {
+    let reach = table.iter().filter_map(|(datacenter, routes)| {
+        let cost = routes.first()?.cost;
+        let has_detour = routes
+            .iter()
+            .any(|route| (2..=MAX_DETOUR_HOPS).contains(&route.hops));
+        Some((datacenter.clone(), Reach { cost, has_detour }))
+    });
+    reach.collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,14 @@
-//! Decides when to resend the whole directory to a peer, by the digests in its probes
-//! (anti-entropy).
+//! Decides when and how to synchronise the directory with a peer: on a new link, and when the
+//! digests in its probes differ from ours (anti-entropy).
+//!
+//! A small federation sends the whole directory. A large one sends an inventory, which the peer
+//! answers with the records that we lack, and with its own inventory if it lacks some itself.
+//! Gateways of release 0.2.0 ignore inventories, and are sent the whole directory after their first
+//! probe.
 
 use std::time::{Duration, Instant};
+
+use crate::link::FederationSize;
 
 /// Shortest interval between two whole directories over the same link.
 const MIN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -10,12 +17,53 @@ const MIN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_DOUBLINGS: u32 = 6;
 /// Time on top of a round trip before the peer's probes can reflect an update.
 const PROPAGATION_MARGIN: Duration = Duration::from_millis(100);
+/// In a large federation some update is in flight most of the time, so digests often differ without
+/// a loss. The shortest interval grows by this for each datacenter, up to the maximum.
+const RESEND_INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(100);
+const MAX_SCALED_INTERVAL: Duration = Duration::from_secs(30);
+/// Time after our inventory in which that of the peer is taken to have crossed it.
+const INVENTORY_CROSSING_TIME: Duration = Duration::from_secs(5);
+
+/// What to send to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resync {
+    /// The whole directory.
+    Directory,
+    /// Our inventory.
+    Inventory,
+}
+
+impl Resync {
+    /// What to send on a link that has just been established.
+    pub fn at_greeting(size: FederationSize) -> Self {
+        if size.is_small() {
+            Self::Directory
+        } else {
+            Self::Inventory
+        }
+    }
+}
+
+/// What a probe shows of the peer.
+#[derive(Debug, Clone, Copy)]
+pub struct PeerProbe {
+    /// Whether its digest equals ours.
+    pub is_same: bool,
+    /// Whether it answers inventories.
+    pub takes_inventories: bool,
+    /// Round trip of the link.
+    pub rtt: Duration,
+}
 
 /// State of synchronisation over one link.
 #[derive(Debug, Default)]
 pub struct PeerSync {
-    /// When the whole directory was last sent.
+    /// When the whole directory or an inventory was last sent.
     sent_at: Option<Instant>,
+    has_sent_directory: bool,
+    inventory_sent_at: Option<Instant>,
+    /// When an inventory of the peer was last answered.
+    answered_at: Option<Instant>,
     /// Digests in a row that differed from ours; one may differ while an update is in flight.
     mismatches: u32,
     /// Directories sent in a row without the digests becoming equal.
@@ -25,14 +73,67 @@ pub struct PeerSync {
 impl PeerSync {
     /// Notes that the whole directory is being sent.
     pub fn record_full_sync(&mut self, now: Instant) {
+        self.has_sent_directory = true;
+        self.record_sync(now);
+    }
+
+    /// Notes that our inventory is being sent.
+    pub fn record_inventory(&mut self, now: Instant) {
+        self.inventory_sent_at = Some(now);
+        self.record_sync(now);
+    }
+
+    fn record_sync(&mut self, now: Instant) {
         self.sent_at = Some(now);
         self.mismatches = 0;
         self.futile_resends += 1;
     }
 
-    /// Compares digests; returns whether to send the whole directory. `changed`: when our directory
-    /// last changed.
-    pub fn compare(&mut self, now: Instant, same: bool, changed: Instant, rtt: Duration) -> bool {
+    /// Whether to answer an inventory of the peer. An answer may hold the whole directory, so
+    /// there is at most one in a second.
+    pub fn take_answer(&mut self, now: Instant) -> bool {
+        let is_allowed = self
+            .answered_at
+            .is_none_or(|at| now >= at + MIN_RESEND_INTERVAL);
+        if is_allowed {
+            self.answered_at = Some(now);
+        }
+        is_allowed
+    }
+
+    /// Whether we sent our inventory so recently that it need not follow that of the peer.
+    pub fn has_just_sent_inventory(&self, now: Instant) -> bool {
+        self.inventory_sent_at
+            .is_some_and(|at| now < at + INVENTORY_CROSSING_TIME)
+    }
+
+    /// Returns what to send after a probe of the peer. `changed`: when our directory last changed.
+    pub fn on_probe(
+        &mut self,
+        now: Instant,
+        probe: PeerProbe,
+        changed: Instant,
+        size: FederationSize,
+    ) -> Option<Resync> {
+        let differs = self.compare(now, probe.is_same, changed, probe.rtt);
+        let is_owed = !probe.takes_inventories
+            && self.inventory_sent_at.is_some()
+            && !self.has_sent_directory;
+        if is_owed || differs && size.is_small() {
+            return Some(Resync::Directory);
+        }
+
+        let interval = size.times(RESEND_INTERVAL_PER_DATACENTER, MAX_SCALED_INTERVAL);
+        let is_due = differs && self.sent_at.is_none_or(|at| now >= at + interval);
+        is_due.then_some(if probe.takes_inventories {
+            Resync::Inventory
+        } else {
+            Resync::Directory
+        })
+    }
+
+    /// Compares digests; returns whether an update seems to be lost.
+    fn compare(&mut self, now: Instant, same: bool, changed: Instant, rtt: Duration) -> bool {
         if same {
             self.mismatches = 0;
             self.futile_resends = 0;
@@ -56,6 +157,39 @@ impl PeerSync {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "an instant to count from")]
+    fn a_large_directory_is_sent_only_to_an_older_release_and_seldom() {
+        let start = Instant::now();
+        let size = FederationSize(50);
+        for (takes_inventories, expected) in [(true, Resync::Inventory), (false, Resync::Directory)]
+        {
+            let mut sync = PeerSync::default();
+            sync.record_inventory(start);
+            let probe = PeerProbe {
+                is_same: false,
+                takes_inventories,
+                rtt: Duration::ZERO,
+            };
+            let mut sent = Vec::new();
+            // The directory changes all the time.
+            for ms in (300..12_000).step_by(300) {
+                let now = start + Duration::from_millis(ms);
+                if let Some(resync) = sync.on_probe(now, probe, now, size) {
+                    assert_eq!(resync, expected);
+                    sync.record_full_sync(now);
+                    sent.push(ms);
+                }
+            }
+            let times: &[u64] = if takes_inventories {
+                &[5100, 10_200]
+            } else {
+                &[300, 5400, 10_500]
+            };
+            assert_eq!(sent, times);
+        }
+    }
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "an instant to count from")]

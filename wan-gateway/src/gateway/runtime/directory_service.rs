@@ -14,8 +14,8 @@ use arc_swap::ArcSwap;
 use causeway_certs::material::Material;
 use causeway_proto::federation::v1::directory_server::Directory;
 use causeway_proto::federation::v1::{
-    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayStatus,
-    RenewReply, RenewRequest,
+    self as wire, DirectoryReply, DirectoryRequest, ExamineReply, ExamineRequest, GatewayState,
+    GatewayStatus, RenewReply, RenewRequest,
 };
 use causeway_proto::meta::{Meta, ResponseMeta};
 use causeway_proto::rejection::Reason;
@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 
 use crate::config::Config;
 use crate::diagnostics::doctor::probes::Doctor;
-use crate::diagnostics::doctor::{CheckResult, Finding, UnknownDatacenter};
+use crate::diagnostics::doctor::{CheckResult, Finding, UnknownDatacenter, has_link};
 use crate::diagnostics::history::History;
 use crate::directory::{self, Anomalies};
 use crate::federation::membership::persistence::RemovedDatacenters;
@@ -34,6 +34,8 @@ use crate::transport::happy_eyeballs::race::Dialler;
 
 /// Time for the checks of another gateway.
 const REMOTE_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
+/// Time for the link to an idle datacenter that is checked by name.
+const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Concurrent checks for servers.
 pub(super) const MAX_EXAMINATIONS: usize = 2;
 
@@ -56,6 +58,10 @@ impl Examiner {
         datacenter: Option<String>,
     ) -> Result<Vec<Finding>, UnknownDatacenter> {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
+        if let Some(name) = &datacenter {
+            // If no link comes in time, the checks say that there is none.
+            let _ = tokio::time::timeout(LINK_TIMEOUT, self.link_on_demand(name)).await;
+        }
         let statuses = self.statuses.borrow().clone();
         let named = |s: &GatewayStatus| s.record.as_ref().map(|s| s.datacenter.clone());
         let is_requested = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
@@ -81,6 +87,28 @@ impl Examiner {
         let mut found = here?;
         found.extend(there.into_iter().flatten());
         Ok(found)
+    }
+
+    /// Opens a link to a datacenter that is linked on demand, and waits for it.
+    async fn link_on_demand(&self, datacenter: &str) {
+        let is_missing = |statuses: &[GatewayStatus]| {
+            statuses.iter().any(|status| {
+                status
+                    .record
+                    .as_ref()
+                    .is_some_and(|r| r.datacenter == datacenter)
+                    && !status.local
+                    && status.state() == GatewayState::Linked
+                    && !has_link(status)
+            })
+        };
+        let mut statuses = self.statuses.clone();
+        if is_missing(&statuses.borrow()) {
+            // Both fail when the gateway stops.
+            let command = Command::RequestLink(datacenter.to_owned());
+            let _ = self.commands.send(command).await;
+            let _ = statuses.wait_for(|statuses| !is_missing(statuses)).await;
+        }
     }
 
     /// Addresses with which links were established, by datacenter; empty while the gateway stops.

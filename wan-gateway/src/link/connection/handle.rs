@@ -14,7 +14,7 @@ use causeway_util::clock::unix_ms;
 use prost::Message;
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::message::{Probe, Question, REVISION, Report};
+use super::message::{Inventory, Probe, Question, REVISION, Report};
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
@@ -42,6 +42,8 @@ pub(crate) struct Link {
     pub(crate) busy: AtomicUsize,
     /// Our calls in total.
     pub(crate) calls: AtomicU64,
+    /// Whether its datacenter is idle, so that the next call has to wake the control loop.
+    pub(crate) is_idle: AtomicBool,
     /// The peer's calls in flight.
     pub(crate) serving: AtomicUsize,
     /// The peer's clock minus ours, in milliseconds; `i64::MIN`: unknown.
@@ -81,6 +83,7 @@ impl Link {
             conn,
             busy: AtomicUsize::new(0),
             calls: AtomicU64::new(0),
+            is_idle: AtomicBool::new(false),
             serving: AtomicUsize::new(0),
             skew_ms: AtomicI64::new(i64::MIN),
             acks: AtomicU64::new(0),
@@ -167,6 +170,11 @@ impl Link {
     /// Counts a call on this link.
     pub(crate) fn count_call(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
+        if self.is_idle.swap(false, Ordering::Relaxed) {
+            // If the queue is full, the loop is awake anyway.
+            let event = LinkEvent::LinkRequested(self.datacenter.clone());
+            let _ = self.events.try_send(event);
+        }
         let _ = self
             .credit
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |c| {
@@ -254,6 +262,7 @@ pub(crate) enum LinkEvent {
         their_ms: u64,
         our_ms: u64,
     },
+    Inventory(ConnId, Inventory),
     Drain(ConnId),
     Renew(ConnId),
     Examine(ConnId, Question),

@@ -16,8 +16,11 @@ pub(super) const REPORT: u8 = 5;
 
 /// First byte of a one-way stream: dial a connection for flows beside this link.
 pub(super) const FLOWS: u8 = 6;
+/// First byte of a one-way stream with an [`Inventory`].
+pub(super) const INVENTORY: u8 = 7;
 
-/// Revision of these messages. From 1 on, the answer to a probe holds both clocks.
+/// Revision of these messages. From 1 on, the answer to a probe holds both clocks, and
+/// inventories are answered.
 pub(super) const REVISION: u32 = 1;
 
 /// A datagram that asks for a sign of life, or answers.
@@ -48,6 +51,17 @@ impl Probe {
         let (least, most) = (ahead_of(our_ms), ahead_of(self.echo_ms));
         (self.echo_ms > 0 && least <= most).then(|| 0.clamp(least, most))
     }
+}
+
+/// The records that the sender has. The receiver answers with those that it lacks.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Inventory {
+    /// A hash for each record.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub(crate) items: Vec<u64>,
+    /// Whether it follows an inventory of the receiver, and so asks for none in return.
+    #[prost(bool, tag = "2")]
+    pub(crate) is_reply: bool,
 }
 
 /// Requests a connectivity check of the way between the two gateways.

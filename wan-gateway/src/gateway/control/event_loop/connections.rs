@@ -69,6 +69,8 @@ pub(super) struct ActiveLink {
     bytes: u64,
     /// Permit for a large flow control window, of which each datacenter has a few.
     window_permit: Option<OwnedSemaphorePermit>,
+    /// Bytes of relayed links in both directions, at the last poll.
+    relayed_bytes: u64,
 }
 
 /// What the two ends of a link have exchanged by gossip.
@@ -130,6 +132,7 @@ impl ActiveLink {
             address_changes: 0,
             bytes: link.conn.bytes(),
             window_permit: None,
+            relayed_bytes: 0,
             link,
         }
     }
@@ -168,7 +171,7 @@ pub(super) struct Connections {
     /// The link state machine.
     pub(super) links: Links,
     pub(super) active: BTreeMap<ConnId, ActiveLink>,
-    /// Accepted links before their first gossip frame. Nothing was sent on them.
+    /// Accepted links before their first gossip frame, and visits. Nothing was sent on them.
     newcomers: BTreeSet<ConnId>,
     next_id: ConnId,
     /// Resources that each datacenter uses at this gateway.
@@ -358,7 +361,7 @@ impl Connections {
             // connection.
             return None;
         }
-        if !is_outbound {
+        if !is_outbound || self.links.is_visit(id) {
             self.newcomers.insert(id);
         }
 
@@ -540,6 +543,15 @@ impl Connections {
         datacenter: &str,
         error: &DisconnectReason,
     ) {
+        if error.end == End::Superseded && self.links.gateway(id).is_none() {
+            tracing::debug!(
+                datacenter,
+                link = id,
+                "closed a connection that did not become a link"
+            );
+            return;
+        }
+
         // A connection that never worked is dialled over and over, so its end is logged once a
         // minute only.
         let is_distrust = matches!(error.end, End::Distrusted | End::Untimely);
@@ -566,6 +578,40 @@ impl Connections {
         }
     }
 
+    /// Tells the state machine which datacenters are in use, and which links relay for others.
+    pub(super) fn poll_use(&mut self, now: Instant) {
+        for datacenter in self.context.tunnel.datacenters_in_use() {
+            self.links.note_use(now, &datacenter);
+        }
+
+        for active in self.active.values_mut() {
+            let link = &active.link;
+            if link.traffic.take_use() {
+                self.links.note_use(now, &link.datacenter);
+                // A relayed link is only as good as the link that carries it.
+                if let Some(via) = link.conn.via() {
+                    self.links.note_use(now, via);
+                }
+            }
+            let is_idle = self.links.is_idle(now, &link.datacenter);
+            link.is_idle.store(is_idle, Ordering::Relaxed);
+
+            let (sent, received) = link.traffic.relay.read();
+            let before = std::mem::replace(&mut active.relayed_bytes, sent + received);
+            if before != active.relayed_bytes || link.serving.load(Ordering::Relaxed) > 0 {
+                self.links.note_relaying(now, &link.datacenter);
+            }
+            if let Some(via) = link.conn.via() {
+                self.links.note_relaying(now, via);
+            }
+        }
+    }
+
+    /// Whether the acknowledgements of any connection have to be polled.
+    pub(super) fn needs_polling(&self) -> bool {
+        self.active.keys().any(|id| !self.links.is_resting(*id))
+    }
+
     /// Returns the time of the last poll, and the links on which packets were acknowledged since.
     pub(super) fn poll_acknowledgements(&mut self, now: Instant) -> (Instant, Vec<ConnId>) {
         let since = std::mem::replace(&mut self.polled_at, now);
@@ -573,7 +619,7 @@ impl Connections {
             since,
             self.active
                 .iter()
-                .filter(|(_, active)| active.link.acknowledged())
+                .filter(|(id, active)| !self.links.is_resting(**id) && active.link.acknowledged())
                 .map(|(id, _)| *id)
                 .collect(),
         )
@@ -600,9 +646,11 @@ impl Connections {
             None => Event::ProbeAnswered { conn: id, rtt },
         };
         self.links.handle(now, event);
-        previous.is_some_and(|previous| {
-            !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
-        })
+        previous
+            .filter(|_| !self.links.is_resting(id))
+            .is_some_and(|previous| {
+                !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
+            })
     }
 
     /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that
@@ -652,13 +700,9 @@ impl Connections {
         let config = &self.context.config;
         let own = (config.datacenter.as_str(), config.node_name.as_str());
         let is_dialable = !self.context.advertised.load().is_empty();
-        let targets = gossip::targets(
-            own,
-            is_dialable,
-            &config.peers,
-            directory,
-            &self.context.removed.load(),
-        );
+        let removed = self.context.removed.load();
+        self.links.set_size(gossip::size(directory, &removed));
+        let targets = gossip::targets(own, is_dialable, &config.peers, directory, &removed);
         if targets != self.targets {
             self.targets.clone_from(&targets);
             self.links.handle(now, Event::Targets(targets));
@@ -701,6 +745,10 @@ impl Connections {
                 Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
                 Effect::Probe(id) => {
                     if let Some(active) = self.active.get(&id) {
+                        // What was acknowledged while the link rested does not answer this probe.
+                        if active.link.is_idle.load(Ordering::Relaxed) {
+                            active.link.acknowledged();
+                        }
                         active.link.probe(digest);
                     }
                 }

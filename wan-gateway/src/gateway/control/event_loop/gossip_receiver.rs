@@ -19,6 +19,7 @@ use super::records::Records;
 use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings, Source};
 use crate::federation::signed_record::RecordError;
 use crate::gateway::control::gossip;
+use crate::gateway::control::peer_sync::Resync;
 use crate::link::peer_limits::{Bound, MAX_GREETING_BYTES, TokenBucket};
 use crate::link::{ConnId, Event, State, peer_limits};
 use crate::transport::CloseCode;
@@ -263,8 +264,8 @@ impl GossipReceiver {
         }
     }
 
-    /// Estimates the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived
-    /// at `our_ms`. It is for older releases, whose answers hold no clock.
+    /// Estimates the skew of a peer's clock from a probe that it sent at `their_ms` and that
+    /// arrived at `our_ms`. It is for older releases, whose answers hold no clock.
     pub(super) fn estimate_clock_skew(
         &mut self,
         now: Instant,
@@ -351,7 +352,8 @@ fn apply_greeting(
     // The file also says which peers have answered.
     records.schedule_save(now);
     connections.allow_calls(id);
-    records.send_directory(now, id, connections);
+    let resync = Resync::at_greeting(connections.links.size());
+    records.synchronise(now, id, resync, connections);
 }
 
 /// Charges invalid signatures to the datacenter that sent them, so that its next frame is read

@@ -12,6 +12,7 @@ use super::connections::Connections;
 use super::context::Context;
 use super::records::Records;
 use crate::directory::catalog_summary::ExportedSummary;
+use crate::gateway::control::link_announcer::LinkAnnouncer;
 
 /// The facts about our datacenter from which our record is built.
 pub(super) struct OwnRecord {
@@ -27,6 +28,8 @@ pub(super) struct OwnRecord {
     /// Whether our servers replicate ACL tokens with their secrets, or `None` if that is not known
     /// yet.
     copies_secrets: Option<bool>,
+    /// Decides what the record says about our links.
+    pub(super) links: LinkAnnouncer,
 }
 
 impl OwnRecord {
@@ -39,6 +42,7 @@ impl OwnRecord {
             announces_servers: false,
             knows_tokens,
             copies_secrets: None,
+            links: LinkAnnouncer::default(),
         }
     }
 
@@ -115,13 +119,16 @@ impl OwnRecord {
             self.copies_secrets == Some(false) && servers_accept_derived_tokens(&members);
 
         let directory = &mut records.directory;
-        let mut changed = directory.update(servers, connections.links.neighbours());
+        let now = Instant::now();
+        let size = connections.links.size();
+        let links = self.links.update(now, size, connections.round_trips());
+        let mut changed = directory.update(servers, links.keys().cloned().collect());
         changed |= directory.set_colleagues(gateways);
         changed |= directory.set_takes_derived(takes_derived || !self.knows_tokens);
-        changed |= directory.set_round_trips(Instant::now(), &connections.round_trips());
+        changed |= directory.set_round_trips(now, links);
         if changed {
             records.invalidate_topology();
-            records.own_record_changed(Instant::now());
+            records.own_record_changed(now);
         }
     }
 }

@@ -14,11 +14,16 @@ use super::records::Records;
 use crate::calls::relay::introductions::Introductions;
 use crate::directory::path::DirectLink;
 use crate::directory::{Directory, path};
-use crate::link::ConnId;
+use crate::gateway::control::gossip;
+use crate::link::{ConnId, Reachable};
 
 /// How long paths are used while nothing changes. It is short enough for them to follow round
 /// trips.
 const PATHS_LIFETIME: Duration = Duration::from_millis(250);
+/// That time for each datacenter of a large federation, and its maximum. The routes and the status
+/// are rebuilt as often.
+const LIFETIME_PER_DATACENTER: Duration = Duration::from_millis(100);
+const MAX_PATHS_LIFETIME: Duration = Duration::from_secs(10);
 /// Shortest interval between recomputations for changed round trips, all of which seem to change at
 /// once on a busy machine.
 const MIN_REWEIGH_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,6 +34,8 @@ pub(super) struct Paths {
     pub(super) direct: Vec<(ConnId, String, Duration)>,
     pub(super) topology: Arc<path::Topology>,
     pub(super) table: path::Table,
+    /// The table as the link state machine needs it.
+    pub(super) reachable: Reachable,
 }
 
 struct CachedPaths {
@@ -42,6 +49,7 @@ struct CachedPaths {
 pub(super) struct PathCache {
     context: Arc<Context>,
     cached: Option<CachedPaths>,
+    generation: u64,
     /// When the paths may be recomputed after a change of the directory.
     recompute_at: Instant,
     /// When they were last discarded because a round trip had changed.
@@ -60,6 +68,7 @@ impl PathCache {
         Self {
             context,
             cached: None,
+            generation: 0,
             recompute_at: now,
             reweighed_at: now,
             topology: Arc::default(),
@@ -95,14 +104,24 @@ impl PathCache {
         self.unexpired(now, records).is_none()
     }
 
-    fn unexpired(&self, now: Instant, records: &Records) -> Option<&Arc<Paths>> {
+    /// A number that grows whenever the paths are recomputed.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// When the paths expire, or `None` if there are none.
+    pub(super) fn expires_at(&self, records: &Records) -> Option<Instant> {
         let cached = self.cached.as_ref()?;
-        let until = if cached.topology_version == records.topology_version() {
+        Some(if cached.topology_version == records.topology_version() {
             cached.until
         } else {
             self.recompute_at
-        };
-        (now < until).then_some(&cached.paths)
+        })
+    }
+
+    fn unexpired(&self, now: Instant, records: &Records) -> Option<&Arc<Paths>> {
+        let cached = self.cached.as_ref()?;
+        (now < self.expires_at(records)?).then_some(&cached.paths)
     }
 
     /// The paths to other datacenters, which are recomputed if they have expired.
@@ -142,9 +161,17 @@ impl PathCache {
         let paths = Arc::new(Paths {
             direct,
             topology,
+            reachable: gossip::reachable(&table),
             table,
         });
-        let mut until = now + PATHS_LIFETIME;
+        self.generation += 1;
+        let size = connections.links.size();
+        let mut until = now
+            + if size.is_small() {
+                PATHS_LIFETIME
+            } else {
+                size.times(LIFETIME_PER_DATACENTER, MAX_PATHS_LIFETIME)
+            };
         if self.is_topology_outdated(records) {
             until = until.min(self.rebuild_at);
         }

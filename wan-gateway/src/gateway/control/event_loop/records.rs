@@ -12,21 +12,28 @@ use causeway_proto::federation::v1::{GatewayRecord, GossipFrame, SignedRecord};
 use causeway_proto::member::Member;
 use causeway_util::clock::unix_ms;
 
-use super::connections::{Connections, GossipState};
+use super::connections::{ActiveLink, Connections, GossipState};
 use super::context::{BATCH_DELAY, Context, certificate_time};
 use super::name_proof::NameProof;
 use super::saving::SavedFile;
 use crate::directory::persistence::{self, SavedRecords};
-use crate::directory::{Directory, MergeResult, TOMBSTONE_TTL};
+use crate::directory::{Directory, MAX_RECORDS, MergeResult, TOMBSTONE_TTL};
 use crate::federation::membership::GatewayError;
 use crate::federation::signed_record::{self, Fingerprint, RecordSigner};
 use crate::gateway::control::gossip;
+use crate::gateway::control::peer_sync::{PeerProbe, Resync};
+use crate::link::connection::message::Inventory;
+use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State, connection};
 
 /// Delay before changes are written to disk, so that several are written together.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
 /// Age at which our record is signed anew.
 const RENEWAL_AGE: Duration = Duration::from_secs(6 * 3600);
+/// In a large federation, the shortest interval between two batches of updates for each datacenter,
+/// and its maximum. Each batch makes every peer compute its paths again.
+const BATCH_INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(4);
+const MAX_BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The datacenter and the name of a gateway.
 type GatewayKey = (String, String);
@@ -53,6 +60,8 @@ pub(super) struct Records {
     /// The updates to send, and when to send them.
     updates: BTreeMap<GatewayKey, Update>,
     updates_at: Option<Instant>,
+    /// The earliest time for the next batch of them.
+    next_batch: Instant,
     routes_version: u64,
     topology_version: u64,
     /// The file of the directory, and when to write it.
@@ -87,6 +96,7 @@ impl Records {
             changed_at: now,
             updates: BTreeMap::new(),
             updates_at: None,
+            next_batch: now,
             routes_version: 0,
             topology_version: 0,
             file: SavedFile::new(false),
@@ -165,7 +175,8 @@ impl Records {
             self.updates
                 .insert(key_of(&record), Update { source, record });
         }
-        self.updates_at.get_or_insert(now + BATCH_DELAY);
+        self.updates_at
+            .get_or_insert(self.next_batch.max(now + BATCH_DELAY));
     }
 
     pub(super) fn updates_due_at(&self) -> Option<Instant> {
@@ -178,6 +189,10 @@ impl Records {
             return;
         }
         let updates = std::mem::take(&mut self.updates);
+        let size = connections.links.size();
+        if !size.is_small() {
+            self.next_batch = now + size.times(BATCH_INTERVAL_PER_DATACENTER, MAX_BATCH_INTERVAL);
+        }
 
         let is_signed = |Update { source, record }: &Update| {
             source.is_none()
@@ -209,12 +224,13 @@ impl Records {
             for chunk in gossip::chunks(records) {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);
-                if frame.chains.is_empty() {
+                if frame.chains.is_empty() && size.is_small() {
                     self.context
                         .tasks
                         .spawn(connection::send_update(Arc::clone(&active.link), frame));
                 } else {
-                    // Peers reject the records without these certificates, so they must arrive.
+                    // Peers reject the records without these certificates, so they must arrive. A
+                    // large federation compares digests too seldom to repair a loss in time.
                     self.context.send_frames(&active.link, vec![frame]);
                 }
             }
@@ -231,48 +247,119 @@ impl Records {
         }
     }
 
-    /// Sends all notices of removal and the whole directory over a link, in several frames if
-    /// necessary.
-    pub(super) fn send_directory(
+    /// Sends all notices of removal over a link, and the whole directory or our inventory.
+    pub(super) fn synchronise(
         &mut self,
         now: Instant,
         id: ConnId,
+        resync: Resync,
         connections: &mut Connections,
     ) {
         let Some(active) = connections.active.get_mut(&id) else {
             return;
         };
         let mut frames = self.context.notice_frames(&self.context.removals.notices());
-        active.gossip.sync.record_full_sync(now);
-        active.gossip.sent_certificates.clear();
-
-        let unsigned = self.directory.unsigned_to_forward();
-        for chunk in gossip::chunks(self.directory.gossiped()) {
-            frames.push(self.frame_for(&mut active.gossip, chunk, &unsigned));
+        match resync {
+            Resync::Directory => {
+                active.gossip.sync.record_full_sync(now);
+                frames.extend(self.frames_for(&mut active.gossip, self.directory.gossiped()));
+            }
+            Resync::Inventory => self.send_inventory(now, active, false),
         }
         self.context.send_frames(&active.link, frames);
     }
 
-    /// Compares the digest in a peer's probe with ours, and sends the whole directory if an update
-    /// seems to be lost.
+    fn send_inventory(&self, now: Instant, active: &mut ActiveLink, is_reply: bool) {
+        active.gossip.sync.record_inventory(now);
+        let items = self.directory.inventory().into_iter().collect();
+        self.context.tasks.spawn(connection::send_inventory(
+            Arc::clone(&active.link),
+            Inventory { items, is_reply },
+        ));
+    }
+
+    /// Sends the records that a peer lacks, and our inventory if it has records that we lack.
+    pub(super) fn answer_inventory(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        inventory: Inventory,
+        connections: &mut Connections,
+    ) {
+        // Before the greeting, the peer's claim to its name has not been checked.
+        let is_up = connections.links.state(id) == State::Up;
+        let Some(active) = connections.active.get_mut(&id).filter(|_| is_up) else {
+            return;
+        };
+        // A directory holds its own record besides those of others.
+        if inventory.items.len() > MAX_RECORDS + 1 {
+            return self
+                .context
+                .limit_exceeded(now, &active.link.datacenter, Bound::Records);
+        }
+        // An inventory that comes too soon is repeated while the digests differ.
+        if !active.gossip.sync.take_answer(now) {
+            return;
+        }
+
+        let theirs: BTreeSet<u64> = inventory.items.into_iter().collect();
+        let mut frames = self.context.notice_frames(&self.context.removals.notices());
+        frames.extend(self.frames_for(&mut active.gossip, self.directory.missing_from(&theirs)));
+        self.context.send_frames(&active.link, frames);
+
+        if !inventory.is_reply
+            && !active.gossip.sync.has_just_sent_inventory(now)
+            && !theirs.is_subset(&self.directory.inventory())
+        {
+            self.send_inventory(now, active, true);
+        }
+    }
+
+    /// Compares the digest in a peer's probe with ours, and synchronises the directories if an
+    /// update seems to be lost.
     pub(super) fn compare_digest(
         &mut self,
         now: Instant,
         id: ConnId,
         digest: u64,
+        is_of_older_release: bool,
         connections: &mut Connections,
     ) {
-        let is_same = digest == self.directory.digest();
-        let Some(active) = connections.active.get_mut(&id) else {
+        let size = connections.links.size();
+        // A connection without a greeting may be a visit, which needs no records.
+        let is_due = size.is_small() || connections.links.state(id) == State::Up;
+        let Some(active) = connections.active.get_mut(&id).filter(|_| is_due) else {
             return;
         };
-        if active
+        let probe = PeerProbe {
+            is_same: digest == self.directory.digest(),
+            takes_inventories: !is_of_older_release,
+            rtt: active.link.conn.rtt(),
+        };
+        if let Some(resync) = active
             .gossip
             .sync
-            .compare(now, is_same, self.changed_at, active.link.conn.rtt())
+            .on_probe(now, probe, self.changed_at, size)
         {
-            self.send_directory(now, id, connections);
+            self.synchronise(now, id, resync, connections);
         }
+    }
+
+    /// Puts records into frames for a peer that may lack their certificates too.
+    fn frames_for(
+        &mut self,
+        peer: &mut GossipState,
+        records: Vec<GatewayRecord>,
+    ) -> Vec<GossipFrame> {
+        if records.is_empty() {
+            return Vec::new();
+        }
+        peer.sent_certificates.clear();
+        let unsigned = self.directory.unsigned_to_forward();
+        let chunks = gossip::chunks(records).into_iter();
+        chunks
+            .map(|chunk| self.frame_for(peer, chunk, &unsigned))
+            .collect()
     }
 
     /// Puts records into a frame for a peer. If the peer signs its records, each goes with its

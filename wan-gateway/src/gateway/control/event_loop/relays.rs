@@ -16,11 +16,9 @@ use super::records::Records;
 use crate::calls::relay;
 use crate::calls::relay::selection::{Relay, RelayAction, Relays};
 use crate::link::connection::handle::LinkEvent;
-use crate::link::{ConnId, Event, Links, State, connection};
+use crate::link::{ACTIVE_PERIOD, ConnId, Event, IDLE_TIMEOUT, Links, State, connection};
 use crate::transport::fault::{DialError, Fault};
 
-/// Time after a call during which a relayed link is probed more often.
-const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
 /// A retired relayed link stays open for this long and two round trips, because a call may be on
 /// its way.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
@@ -40,6 +38,18 @@ impl RelayedLinks {
         }
     }
 
+    /// In a large federation, tells the selection which datacenters need a relay, and which of them
+    /// are in use.
+    pub(super) fn track(&mut self, now: Instant, paths: &Paths, links: &Links) {
+        self.selection.set_size(links.size());
+        if !links.size().is_small() {
+            self.selection.track(now, &paths.table);
+            for (datacenter, at) in links.used() {
+                self.selection.request(at, datacenter);
+            }
+        }
+    }
+
     /// Opens and retires relayed links as needed.
     pub(super) fn advance(
         &mut self,
@@ -55,7 +65,8 @@ impl RelayedLinks {
         close_drained(now, connections);
 
         let paths = cache.get(now, connections, records);
-        let silent = silent_neighbours(&paths, &connections.links);
+        let silent = silent_neighbours(now, &paths, &connections.links);
+        self.track(now, &paths, &connections.links);
         for datacenter in cache.due_introductions() {
             self.selection.request(now, datacenter);
         }
@@ -143,11 +154,17 @@ fn poll_usage(now: Instant, connections: &mut Connections) -> Vec<Relay> {
             usage.last_traffic_at = now;
         }
 
-        connections.links.set_active(
-            now,
-            *id,
-            now.saturating_duration_since(usage.last_call_at) < ACTIVE_PERIOD,
-        );
+        // In a large federation the use of the datacenter counts, and not the age of the link.
+        let (is_active, idle) = if connections.links.size().is_small() {
+            (
+                now.saturating_duration_since(usage.last_call_at) < ACTIVE_PERIOD,
+                now.saturating_duration_since(usage.last_traffic_at),
+            )
+        } else {
+            let is_idle = connections.links.is_idle(now, &link.datacenter);
+            (!is_idle, IDLE_TIMEOUT)
+        };
+        connections.links.set_active(now, *id, is_active);
         relayed.push(Relay {
             conn: *id,
             datacenter: link.datacenter.clone(),
@@ -155,7 +172,7 @@ fn poll_usage(now: Instant, connections: &mut Connections) -> Vec<Relay> {
             ours: active.is_outbound,
             state: connections.links.state(*id),
             rtt: link.conn.measured(),
-            idle: now.saturating_duration_since(usage.last_traffic_at),
+            idle,
             hops: usage.hops,
             silent: connections.links.silent(*id),
         });
@@ -192,10 +209,15 @@ fn close_drained(now: Instant, connections: &mut Connections) {
     }
 }
 
-/// The neighbours that are late with a sign of life on each of their links.
-fn silent_neighbours(paths: &Paths, links: &Links) -> BTreeSet<String> {
+/// The neighbours that are late with a sign of life on each of their links. Idle ones are left
+/// out, since no call needs a way around them.
+fn silent_neighbours(now: Instant, paths: &Paths, links: &Links) -> BTreeSet<String> {
     let mut silent = BTreeMap::new();
-    for (id, datacenter, _) in &paths.direct {
+    let in_use = paths
+        .direct
+        .iter()
+        .filter(|(_, dc, _)| !links.is_idle(now, dc));
+    for (id, datacenter, _) in in_use {
         *silent.entry(datacenter).or_insert(true) &= links.silent(*id);
     }
     silent

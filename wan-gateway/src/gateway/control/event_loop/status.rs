@@ -15,7 +15,7 @@ use super::names::NameGuard;
 use super::releases::ReleaseTracker;
 use crate::calls::relay::explain::{self, KnownPaths, LinkSummary};
 use crate::calls::relay::outages::{Outages, Reached};
-use crate::calls::relay::selection::Relays;
+use crate::calls::relay::selection::{Relays, cheaper};
 use crate::diagnostics::link_status::{LinkSnapshot, TransportHistory};
 use crate::directory::{Directory, LinkView, NameStatus, SiblingReports, Status, path};
 use crate::link::ConnId;
@@ -52,6 +52,9 @@ pub(super) struct StatusPublisher {
     /// How each datacenter was last reached.
     outages: Outages,
     without_siblings: Vec<GatewayStatus>,
+    /// The datacenters that are shown as linked without a link, each with the relay to it.
+    on_demand: BTreeMap<String, String>,
+    was_published: bool,
 }
 
 impl StatusPublisher {
@@ -63,6 +66,8 @@ impl StatusPublisher {
             status: Status::default(),
             outages: Outages::default(),
             without_siblings: Vec::new(),
+            on_demand: BTreeMap::new(),
+            was_published: false,
         }
     }
 
@@ -86,6 +91,16 @@ impl StatusPublisher {
         self.next_at <= now + MIN_STATUS_INTERVAL * 10
     }
 
+    /// Whether the status was published since the last call of this function.
+    pub(super) fn take_published(&mut self) -> bool {
+        std::mem::take(&mut self.was_published)
+    }
+
+    /// The datacenters that are linked when a call needs them.
+    pub(super) fn on_demand(&self) -> impl Iterator<Item = &str> {
+        self.on_demand.keys().map(String::as_str)
+    }
+
     /// The published status without what siblings report.
     pub(super) fn without_siblings(&self) -> &[GatewayStatus] {
         &self.without_siblings
@@ -99,6 +114,7 @@ impl StatusPublisher {
         mut sources: StatusSources<'_>,
     ) {
         self.version = Some(sources.names.conflicts_version());
+        self.was_published = true;
         let removed = self.context.removed.load_full();
         let directory = sources.directory;
         let known = directory.counted(&removed);
@@ -196,32 +212,52 @@ impl StatusPublisher {
     }
 
     /// Shows the datacenters that a relay can reach as up, since they are linked when a call needs
-    /// them.
+    /// them. One that answered a direct dial is shown with that round trip, which its calls will
+    /// have.
     fn mark_relayable(
-        &self,
+        &mut self,
         now: Instant,
         views: &mut BTreeMap<String, LinkView>,
         known: &BTreeMap<&str, NameStatus>,
         sources: &mut StatusSources<'_>,
     ) {
+        let links = &sources.connections.links;
+        let before = std::mem::take(&mut self.on_demand);
         let mut doubted = Vec::new();
         for (dc, _) in sources
             .relays
             .promising(now)
             .filter(|(dc, is_sound)| *is_sound && known.contains_key(dc))
         {
-            let Some(route) = sources.paths.get(dc).and_then(|routes| routes.first()) else {
+            let routes = sources.paths.get(dc).map_or(&[][..], Vec::as_slice);
+            let Some(best) = routes.first() else {
                 continue;
             };
             let view = views.entry(dc.to_owned()).or_default();
-            if !view.up && !self.outages.believes_path(dc) {
-                doubted.push(dc.to_owned());
-            } else if !view.up {
-                view.up = true;
-                view.rtt = route.cost;
-                view.path = format!("relay via {}, when asked for", route.via);
-                view.last_error.clear();
+            if view.up {
+                continue;
             }
+            // Links to idle datacenters close without a fault, and all gateways would open one to
+            // each after a restart of their hub.
+            if !self.outages.believes_path(dc) && !links.is_idle(now, dc) {
+                doubted.push(dc.to_owned());
+                continue;
+            }
+
+            // The history would record each change between relays that are about as near.
+            let route = routes
+                .iter()
+                .find(|route| before.get(dc) == Some(&route.via) && !cheaper(best.cost, route.cost))
+                .unwrap_or(best);
+            self.on_demand.insert(dc.to_owned(), route.via.clone());
+            let (path, rtt) = match links.distance(dc).filter(|_| !links.is_wanted(dc)) {
+                Some(distance) => (distance.kind.as_str().to_owned(), distance.rtt),
+                None => (format!("relay via {}", route.via), route.cost),
+            };
+            view.up = true;
+            view.rtt = rtt;
+            view.path = format!("{path}, when asked for");
+            view.last_error.clear();
         }
 
         // Possibly no call will request a link to a datacenter that is shown as unreachable, so it
@@ -361,6 +397,7 @@ impl StatusSources<'_> {
             .map_or(&[][..], Vec::as_slice)
             .iter()
             .filter(|route| route.hops > 1);
+        let state = &self.connections.links;
         let error = |via: &str| self.relays.error(now, datacenter, via).map(str::to_owned);
         explain::candidates(&KnownPaths {
             links,
@@ -372,7 +409,12 @@ impl StatusSources<'_> {
                 .collect(),
             dialable: self.directory.can_dial(datacenter),
             refused: refusal,
-            direct_error: self.connections.links.last_error(datacenter),
+            direct_error: state.last_error(datacenter),
+            is_on_demand: state.is_idle(now, datacenter) && !neighbours.contains(datacenter),
+            direct_rtt: state
+                .distance(datacenter)
+                .filter(|_| !state.is_wanted(datacenter))
+                .map_or(Duration::ZERO, |distance| distance.rtt),
         })
     }
 }

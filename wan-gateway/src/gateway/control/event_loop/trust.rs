@@ -37,14 +37,9 @@ impl Trust {
 
     /// Closes the links of removed datacenters, and checks the certificates of peers if that is
     /// due.
-    pub(super) fn review(
-        &mut self,
-        now: Instant,
-        connections: &Connections,
-        records: &mut Records,
-    ) {
+    pub(super) fn review(&mut self, now: Instant, connections: &Connections) {
         if !self.context.removed.load().is_empty() {
-            self.close_removed_links(connections, records);
+            self.close_removed_links(connections);
         }
         if now >= self.check_at {
             self.close_untrusted_links(connections);
@@ -54,7 +49,8 @@ impl Trust {
     /// Applies a change in the list of removed datacenters: closes their links, deletes records
     /// known only from them, informs the others.
     pub(super) fn apply_removals(&self, connections: &Connections, records: &mut Records) {
-        self.close_removed_links(connections, records);
+        self.close_removed_links(connections);
+        records.invalidate_topology();
 
         let now = Instant::now();
         if records
@@ -106,8 +102,7 @@ impl Trust {
         records.renew_own_record(now, true, connections);
     }
 
-    fn close_removed_links(&self, connections: &Connections, records: &mut Records) {
-        records.invalidate_topology();
+    fn close_removed_links(&self, connections: &Connections) {
         let removed = self.context.removed.load();
         for active in connections
             .active

@@ -1,0 +1,139 @@
+//! Applies the demand for datacenters to the connections: slows down idle links, closes those that
+//! are not needed, and wakes them for a call.
+
+use std::time::{Duration, Instant};
+
+use super::demand::{Distance, Reachable, Situation};
+use super::size::FederationSize;
+use super::{Conn, ConnId, Effect, Links, State};
+
+impl Links {
+    /// Sets the size of the federation. Call it before the targets of a larger one are passed.
+    pub fn set_size(&mut self, size: FederationSize) {
+        self.demand.size = size;
+    }
+
+    /// The size of the federation.
+    pub fn size(&self) -> FederationSize {
+        self.demand.size
+    }
+
+    /// Notes that a datacenter has calls, views or flows with this gateway, or that a call needs a
+    /// link to it. If it was idle, it is dialled, and its links are probed at once.
+    pub fn note_use(&mut self, now: Instant, datacenter: &str) {
+        let was_idle = self.demand.is_idle(now, datacenter);
+        self.demand.note_use(now, datacenter);
+        if was_idle {
+            self.mark_idle(now);
+            self.schedule_dials(now);
+        }
+    }
+
+    /// Notes that a link to this datacenter carries a relayed link, so that it stays open.
+    pub fn note_relaying(&mut self, now: Instant, datacenter: &str) {
+        self.demand.note_relaying(now, datacenter);
+    }
+
+    /// Whether the federation is large, and this datacenter is not in use.
+    pub fn is_idle(&self, now: Instant, datacenter: &str) -> bool {
+        self.demand.is_idle(now, datacenter)
+    }
+
+    /// The datacenters whose links stay open for their calls, and when each was last in use.
+    pub fn used(&self) -> impl Iterator<Item = (&str, Instant)> {
+        self.demand.used()
+    }
+
+    /// Whether this is an established link to an idle datacenter that awaits no answer. Nothing
+    /// depends on its acknowledgements.
+    pub fn is_resting(&self, conn: ConnId) -> bool {
+        self.conns
+            .get(&conn)
+            .is_some_and(|c| c.is_idle && c.state == State::Up && c.probe_sent_at.is_none())
+    }
+
+    /// Whether this connection only measures the round trip, and never becomes a link.
+    pub fn is_visit(&self, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| c.is_visit)
+    }
+
+    /// Whether this datacenter is dialled without waiting for a call.
+    pub fn is_wanted(&self, datacenter: &str) -> bool {
+        self.demand.wants(datacenter)
+    }
+
+    /// The last measurement of a direct connection to this datacenter, unless a dial has failed
+    /// since.
+    pub fn distance(&self, datacenter: &str) -> Option<Distance> {
+        self.demand.distance(datacenter)
+    }
+
+    /// Decides which datacenters to dial and which links to close. Call it once a second.
+    pub fn review(&mut self, now: Instant, reachable: &Reachable) {
+        let targets = |are_discovered: bool| {
+            let all = self.dialings.values();
+            all.filter(move |d| d.target.discovered.is_some() == are_discovered)
+                .filter_map(|d| d.datacenter())
+        };
+        let situation = Situation {
+            dialable: targets(true).collect(),
+            configured: targets(false).map(str::to_owned).collect(),
+            linked: self.neighbours(),
+            reachable,
+        };
+        if let Some(visited) = self.demand.review(now, situation, &mut self.rng) {
+            for dialing in self.dialings.values_mut() {
+                if dialing.datacenter() == Some(&visited) {
+                    dialing.visit();
+                }
+            }
+        }
+
+        // A small federation has nothing to change, unless it was larger a moment ago.
+        let was_large = self.conns.values().any(|c| c.is_idle)
+            || self.dialings.values().any(|d| d.is_dormant());
+        if !self.demand.size.is_small() || was_large {
+            self.mark_idle(now);
+            self.drain_unneeded(now, reachable);
+            self.schedule_dials(now);
+        }
+    }
+
+    /// Updates which connections are idle, and probes those that no longer are.
+    fn mark_idle(&mut self, now: Instant) {
+        for conn in self.conns.values_mut() {
+            let is_idle = self.demand.is_idle(now, &conn.datacenter);
+            if std::mem::replace(&mut conn.is_idle, is_idle) && !is_idle {
+                conn.next_probe = conn.next_probe.min(now);
+                conn.patience = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Drains the direct connections that we dialled and no longer need. The links of only one
+    /// datacenter go at a time, since the detour to the next may lead over them.
+    fn drain_unneeded(&mut self, now: Instant, reachable: &Reachable) {
+        let ours = || {
+            self.conns.iter().filter(|(_, c)| {
+                c.dialled.is_some() && !c.relayed() && c.state == State::Up && now >= c.keep_until
+            })
+        };
+        let is_unneeded = |c: &Conn| {
+            !self.demand.keeps(&c.datacenter)
+                && reachable.get(&c.datacenter).is_some_and(|r| r.has_detour)
+        };
+        let unneeded = ours().map(|(_, c)| c).find(|c| is_unneeded(c));
+
+        let to_drain: Vec<ConnId> = ours()
+            .filter(|(id, c)| {
+                unneeded.is_some_and(|first| first.datacenter == c.datacenter)
+                    || !self.demand.keeps_standby(&c.datacenter) && self.is_standby(**id)
+            })
+            .map(|(id, _)| *id)
+            .collect();
+        for id in to_drain {
+            self.set_state(now, id, State::Draining);
+            self.effects.push(Effect::SendDrain(id));
+        }
+    }
+}
