@@ -25,6 +25,7 @@ mod jobs;
 mod join;
 mod keyring;
 mod large_catalog;
+mod large_federation;
 mod lock_exec_debug;
 mod login;
 mod lost_quorum;

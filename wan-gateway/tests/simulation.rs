@@ -12,8 +12,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use causeway_gateway::link::{IDLE_TIMEOUT, STANDING_LINKS};
 use causeway_gateway_testkit::station::Plan;
-use causeway_gateway_testkit::world::{MAX_CLOCK_ERROR_MS, World};
+use causeway_gateway_testkit::world::{Cost, MAX_CLOCK_ERROR_MS, World};
 use causeway_proto::federation::v1::Server;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -419,4 +420,240 @@ fn flapping_datacenters_disturb_no_links_of_the_others() {
             );
         }
     }
+}
+
+/// Datacenters that can all be dialled, and that know only the address of the first.
+fn all_reachable(datacenters: usize) -> Vec<Plan> {
+    (0..datacenters)
+        .map(|i| plan(i, if i == 0 { &[] } else { &[0] }, true))
+        .collect()
+}
+
+fn wait(world: &mut World, seconds: usize) {
+    world.run(Duration::from_secs(seconds as u64), |_| false);
+}
+
+/// Runs until the condition holds, which it must within this time.
+fn expect(world: &mut World, what: &str, within: Duration, so: impl FnMut(&mut World) -> bool) {
+    assert!(
+        world.run(within, so),
+        "{}: not within {within:?}: {what}",
+        world.at()
+    );
+}
+
+/// Whether each of the living datacenters has a path to all others.
+fn is_connected(world: &mut World) -> bool {
+    let living = world.gateways.iter().filter(|gateway| gateway.alive);
+    let names: BTreeSet<String> = living.map(|g| g.plan.datacenter.clone()).collect();
+    let mut living = world.gateways.iter_mut().filter(|gateway| gateway.alive);
+    living.all(|g| g.table().keys().filter(|dc| names.contains(*dc)).count() == names.len() - 1)
+}
+
+/// A federation that signs its records, once the links of its start have closed.
+fn at_rest(seed: u64, plans: Vec<Plan>, walls: BTreeSet<(usize, usize)>) -> World {
+    let mut world = World::new(seed, plans, walls);
+    world.sign_records();
+    world.loss = 0.0;
+    wait(&mut world, 60);
+    assert!(is_connected(&mut world), "{}", world.at());
+    world
+}
+
+/// Packets and bytes that an idle datacenter causes in a second, on average and with its share of
+/// those of the hub.
+fn idle_cost(plans: Vec<Plan>) -> (f64, f64) {
+    const SECONDS: usize = 60;
+    let datacenters = plans.len();
+    let mut world = at_rest(1, plans, BTreeSet::new());
+    // Each gateway visits the others once, one in two seconds.
+    wait(&mut world, (2 * datacenters).saturating_sub(40));
+    let start: usize = world.costs.iter().map(|cost| cost.bytes).sum();
+
+    world.costs.fill(Cost::default());
+    wait(&mut world, SECONDS);
+    let sum = |of: fn(&Cost) -> usize| world.costs.iter().map(of).sum::<usize>();
+    assert_eq!(
+        sum(|cost| cost.records),
+        0,
+        "{}: records changed",
+        world.at()
+    );
+    let each = |total: usize| total as f64 / (datacenters * SECONDS) as f64;
+    let (packets, bytes) = (each(sum(|cost| cost.packets)), each(sum(|cost| cost.bytes)));
+    let ends: usize = world.gateways.iter().map(|g| g.connections.len()).sum();
+    println!(
+        "{datacenters} datacenters, each: {packets:.1} packets and {bytes:.0} bytes a second, {:.1} connections, {} kB until then",
+        ends as f64 / 2.0 / datacenters as f64,
+        start / datacenters / 1000
+    );
+    (packets, bytes)
+}
+
+/// `SITES=150` sets the largest size.
+#[test]
+fn an_idle_datacenter_costs_the_same_in_a_federation_of_any_size() {
+    let largest = usize::try_from(number("SITES").unwrap_or(50)).unwrap();
+    let spokes: fn(usize) -> Vec<Plan> = |datacenters| hub(datacenters, 1);
+    for (shape, plans) in [("on a hub", spokes), ("all reachable", all_reachable)] {
+        println!("{shape}");
+        let [small, middle, large] = [5, 25, largest].map(|size| idle_cost(plans(size)));
+        assert!(large.0 <= 10.0 && large.1 <= 1000.0, "{shape}: {large:?}");
+        for fewer in [small, middle] {
+            assert!(
+                large.0 <= fewer.0 * 1.5 && large.1 <= fewer.1 * 1.5,
+                "{shape}: {fewer:?} grew to {large:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_call_opens_a_link_that_is_watched_closely_and_closed_when_idle() {
+    let mut world = at_rest(1, all_reachable(24), BTreeSet::new());
+    let callee = (2..24).find(|i| !world.is_linked(1, *i)).unwrap();
+    let name = world.gateways[callee].plan.datacenter.clone();
+    let call = |world: &mut World| {
+        let now = world.now;
+        world.gateways[1].links.note_use(now, &name);
+        world.settle(1);
+    };
+    let links = |world: &World| {
+        let up = world.gateways[1].links.up();
+        up.filter(|(_, datacenter, ..)| *datacenter == name).count()
+    };
+    // The condition is checked every quarter of a second.
+    let ms = |n: u64| Duration::from_millis(n + 1);
+
+    call(&mut world);
+    expect(&mut world, "a link", ms(500), |w| links(w) > 0);
+    expect(&mut world, "a standby", ms(4000), |w| links(w) == 2);
+
+    world.cut(1, callee, Duration::from_secs(20));
+    let healed = world.now + Duration::from_secs(20);
+    expect(&mut world, "the cut is noticed", ms(1500), |w| {
+        links(w) == 0
+    });
+    let rest = healed - world.now;
+    world.run(rest, |world| {
+        call(world);
+        false
+    });
+    // A dial that began before the end of the cut fails here, while real ones retransmit.
+    expect(&mut world, "the link is back", ms(4500), |w| links(w) > 0);
+
+    world.run(IDLE_TIMEOUT - Duration::from_secs(10), |world| {
+        assert!(links(world) > 0, "{}: closed too soon", world.at());
+        false
+    });
+    expect(&mut world, "it is closed", ms(30_000), |w| {
+        !w.is_linked(1, callee)
+    });
+    assert!(is_connected(&mut world));
+}
+
+#[test]
+fn the_round_trip_to_a_datacenter_without_a_link_is_measured() {
+    let mut world = at_rest(2, all_reachable(24), BTreeSet::new());
+    wait(&mut world, 10);
+    for (i, gateway) in world.gateways.iter().enumerate().skip(1) {
+        let neighbours = gateway.links.neighbours().len();
+        assert!(neighbours <= 1 + 5 * STANDING_LINKS, "{i} has {neighbours}");
+        for (j, other) in world.gateways.iter().enumerate().filter(|(j, _)| *j != i) {
+            let distance = gateway.links.distance(&other.plan.datacenter);
+            assert_eq!(
+                distance.map(|d| d.rtt),
+                Some(world.delays[i][j] * 2),
+                "{i} to {j}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_large_federation_outlives_its_hub() {
+    for seed in seeds(1) {
+        let mut world = at_rest(seed, all_reachable(24), BTreeSet::new());
+        world.kill(0, None);
+        world.run(Duration::from_secs(10), |world| {
+            assert!(is_connected(world), "{}", world.at());
+            false
+        });
+    }
+}
+
+/// Two halves cannot dial each other, except for the hub and one pair.
+#[test]
+fn the_only_way_between_two_halves_is_found_and_kept() {
+    let across = (1..12).flat_map(|a| (12..24).map(move |b| (a, b)));
+    let walls: BTreeSet<(usize, usize)> = across.filter(|pair| *pair != (5, 17)).collect();
+    for seed in seeds(1) {
+        let mut world = at_rest(seed, all_reachable(24), walls.clone());
+        world.kill(0, None);
+        wait(&mut world, 4);
+        expect(&mut world, "a way", Duration::from_secs(30), is_connected);
+        world.run(Duration::from_secs(40), |world| {
+            assert!(world.is_linked(5, 17), "{}", world.at());
+            false
+        });
+    }
+}
+
+#[test]
+fn a_large_federation_converges_after_random_faults() {
+    for seed in seeds(1) {
+        let mut world = at_rest(seed, all_reachable(24), BTreeSet::new());
+        world.loss = 0.02;
+        for _ in 0..20 {
+            fault(&mut world);
+            wait(&mut world, 1);
+        }
+        world.heal_all();
+        wait(&mut world, 10);
+        expect(&mut world, "all agree", CONVERGENCE_TIMEOUT, |w| {
+            w.unsettled().is_none()
+        });
+    }
+}
+
+/// Here the spokes know the size of the federation too, so both ends of each link probe slowly.
+#[test]
+fn the_death_and_the_return_of_an_idle_datacenter_are_known_everywhere() {
+    for seed in seeds(3) {
+        let mut world = at_rest(seed, hub(25, 1), BTreeSet::new());
+        world.loss = 0.05;
+        wait(&mut world, 5);
+        world.kill(7, None);
+        expect(&mut world, "its death", FAILURE_DETECTION_TIMEOUT, |w| {
+            w.gateways_reaching(7).is_empty()
+        });
+        world.revive(7);
+        expect(
+            &mut world,
+            "its return",
+            Duration::from_secs(5),
+            is_connected,
+        );
+    }
+}
+
+#[test]
+fn idle_spokes_do_not_dial_a_restarting_hub_all_at_once() {
+    let mut world = at_rest(1, hub(50, 1), BTreeSet::new());
+    world.stop(0, false, None);
+    world.costs.fill(Cost::default());
+    let dials = |world: &World| world.costs.iter().filter(|cost| cost.dials > 0).count();
+    // The drain takes up to 90 ms to arrive, and a link in use is dialled 100 ms after that.
+    world.run(Duration::from_millis(200), |_| false);
+    assert!(dials(&world) < 25, "{} dial at once", dials(&world));
+
+    wait(&mut world, 2);
+    assert_eq!(dials(&world), 49);
+    world.revive(0);
+    expect(
+        &mut world,
+        "all are back",
+        Duration::from_secs(5),
+        is_connected,
+    );
 }

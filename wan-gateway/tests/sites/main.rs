@@ -14,6 +14,7 @@ mod failures;
 mod gone;
 mod hostile;
 mod identity;
+mod idle;
 mod join;
 mod limits;
 mod membership;

@@ -1,0 +1,129 @@
+//! A federation that is too large for links between all of its datacenters.
+
+use causeway_gateway_testkit::support::*;
+use causeway_proto::federation::v1::directory_client::DirectoryClient;
+use causeway_proto::federation::v1::{ExamineRequest, GatewayState, GatewayStatus};
+
+const DATACENTERS: usize = 24;
+
+/// Starts a hub, `dc0`, and datacenters that know only its address.
+async fn start(are_reachable: bool) -> (Federation, Vec<TestDatacenter>) {
+    let names: Vec<String> = (0..DATACENTERS).map(|n| format!("dc{n}")).collect();
+    let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let mut all = vec![federation.datacenter("dc0").start().await];
+    for name in &names[1..] {
+        let plan = federation.datacenter(name).dials(&[all[0].addr()]);
+        let plan = if are_reachable {
+            plan
+        } else {
+            plan.outbound_only()
+        };
+        all.push(plan.start().await);
+    }
+    for datacenter in &all {
+        all_linked(datacenter, DATACENTERS - 1).await;
+    }
+    (federation, all)
+}
+
+fn others(at: &TestDatacenter) -> Vec<GatewayStatus> {
+    let statuses = at.gateway().statuses().borrow().to_vec();
+    statuses.into_iter().filter(|s| !s.local).collect()
+}
+
+fn name(status: &GatewayStatus) -> String {
+    status.record.as_ref().unwrap().datacenter.clone()
+}
+
+fn links(at: &TestDatacenter) -> usize {
+    others(at).iter().map(|status| status.links.len()).sum()
+}
+
+/// The results of the doctor's checks of one datacenter's clock, at this end.
+async fn clock_results(at: &TestDatacenter, requested: &str, subject: &str) -> Vec<String> {
+    let request = ExamineRequest {
+        datacenter: requested.to_owned(),
+    };
+    let reply = DirectoryClient::new(at.channel()).examine(request).await;
+    let findings = reply.unwrap().into_inner().findings.into_iter();
+    findings
+        .filter(|finding| finding.check == "clock" && finding.subject == subject)
+        .map(|finding| finding.result)
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_idle_spoke_has_one_link_and_reaches_all_others() {
+    let _machine = exclusive_machine();
+    let (_federation, mut all) = start(false).await;
+    // The first ones began in a small federation, with standbys and relayed links.
+    until("one link each", || {
+        all[1..].iter().all(|spoke| links(spoke) == 1)
+    })
+    .await;
+    for spoke in &all[1..] {
+        all_linked(spoke, DATACENTERS - 1).await;
+    }
+    assert_eq!(all[1].path("dc2"), "relay via dc0, when asked for");
+
+    let hub = all.remove(0).kill().await;
+    all[0]
+        .state("dc2", Some(GatewayState::Unreachable), TEST_TIMEOUT)
+        .await;
+    all.insert(0, hub.start().await);
+    for spoke in &all[1..] {
+        all_linked(spoke, DATACENTERS - 1).await;
+        let relayed = others(spoke).into_iter().filter(|s| name(s) != "dc0");
+        assert_eq!(
+            relayed.flat_map(|s| s.links).count(),
+            0,
+            "after the hub's restart"
+        );
+    }
+
+    let (by, _) = send_request(&all[1].channel(), GET, "dc2", "x")
+        .await
+        .unwrap();
+    assert_eq!(by, "dc2");
+    until("standbys on the way", || {
+        all[1].is_up("gw-dc0", "tcp") && all[2].is_up("gw-dc0", "tcp")
+    })
+    .await;
+
+    assert_eq!(clock_results(&all[3], "", "dc4").await, ["SKIP"]);
+    assert_eq!(clock_results(&all[3], "dc4", "dc4").await, ["PASS"]);
+
+    all.remove(5).kill().await;
+    all[1]
+        .state("dc5", Some(GatewayState::Unreachable), TEST_TIMEOUT)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reachable_datacenter_is_measured_and_dialled_on_demand() {
+    let _machine = exclusive_machine();
+    let (_federation, all) = start(true).await;
+    // The first one began in a full mesh.
+    let caller = &all[1];
+    let measured = || {
+        let mut idle = others(caller).into_iter().filter(|s| s.links.is_empty());
+        idle.find(|s| s.path == "quic, when asked for" && s.rtt_us > 0)
+    };
+    let mut callee = None;
+    until("links that are not needed are closed", || {
+        callee = measured();
+        callee.is_some() && links(caller) < DATACENTERS / 2
+    })
+    .await;
+
+    let callee = name(&callee.unwrap());
+    let (by, _) = send_request(&caller.channel(), GET, &callee, "x")
+        .await
+        .unwrap();
+    assert_eq!(by, callee);
+    let gateway = format!("gw-{callee}");
+    until("a direct link with a standby", || {
+        caller.is_up(&gateway, "quic") && caller.is_up(&gateway, "tcp")
+    })
+    .await;
+}
