@@ -1,0 +1,160 @@
+//! Starts one federation, and measures it at rest, at its first calls and after a restart of its
+//! hub.
+
+use std::time::{Duration, Instant};
+
+use causeway_testkit::harness::{Dir, Federation, Node, NodeKind, consul, pace_until, wait};
+use causeway_testkit::table::median;
+use causeway_testkit::usage;
+use serde_json::json;
+
+pub const HEADER: &str = "\
+| shape | datacenters | all know all, s | % of a core (hub) | MB (hub) | packets a second | kB a second | first call; later, ms | hub restart, s |
+|---|---|---|---|---|---|---|---|---|";
+/// Time in which the idle federation is measured.
+const WINDOW: Duration = Duration::from_secs(15);
+/// Time for all datacenters to know or to answer each other.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Pairs of datacenters that call each other.
+const PAIRS: usize = 20;
+
+fn causeway(count: usize, are_reachable: bool) -> Federation {
+    let mut federation = Federation::prepare("idle", count, 1);
+    let hub = format!("127.0.0.1:{}", federation.nodes[0].wan);
+    federation.one_process_each(|node| match format!("127.0.0.1:{}", node.wan) {
+        own if own == hub => json!({"listen": own}),
+        own if are_reachable => json!({"listen": own, "peers": [hub]}),
+        _ => json!({"listen": "none", "peers": [hub]}),
+    });
+    federation
+}
+
+fn consul_servers(count: usize) -> Federation {
+    let dir = Dir::new("idle-consul");
+    let server = |n| {
+        Node::new(
+            &format!("dc{n}-server-1"),
+            &format!("dc{n}"),
+            NodeKind::Server,
+            &dir.0,
+        )
+    };
+    let nodes: Vec<Node> = (1..=count).map(server).collect();
+    for node in &nodes {
+        node.write_config(&json!({
+            "node_name": node.name, "datacenter": node.dc, "data_dir": node.dir.join("data"), "bind_addr": "127.0.0.1",
+            "server": true, "bootstrap_expect": 1,
+            "retry_join_wan": [format!("127.0.0.1:{}", nodes[0].wan)], "retry_interval_wan": "250ms",
+            "ports": {"serf_lan": node.serf, "serf_wan": node.wan, "http": node.http, "dns": node.dns, "server": node.rpc, "grpc": -1},
+        }));
+    }
+    Federation { nodes, dir }
+}
+
+/// Bytes and packets that have crossed the loopback of this thread's namespace.
+fn loopback() -> [f64; 2] {
+    let devices = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap();
+    let line = devices.lines().find_map(|l| l.trim().strip_prefix("lo:"));
+    let mut counters = line.unwrap().split_whitespace();
+    [(); 2].map(|()| counters.next().unwrap().parse().unwrap())
+}
+
+fn read(caller: &Node, callee: &Node) -> Result<(), String> {
+    let path = format!("/v1/catalog/nodes?dc={}", callee.dc);
+    caller.get(&path).ok().map(drop)
+}
+
+/// Pairs of datacenters other than the hub, `distance` apart.
+fn pairs(nodes: &[Node], distance: usize) -> impl Iterator<Item = (&Node, &Node)> {
+    let spokes = &nodes[1..];
+    let callers = (0..spokes.len()).step_by(spokes.len().div_ceil(PAIRS));
+    callers.map(move |i| (&spokes[i], &spokes[(i + distance) % spokes.len()]))
+}
+
+/// The processor time, memory and traffic of the idle federation, as cells of the table.
+fn at_rest(nodes: &[Node]) -> String {
+    let pids: Vec<u32> = nodes.iter().map(Node::pid).collect();
+    let (hub, spokes) = pids.split_at(1);
+    let before = loopback();
+    let (((), hub_seconds), spoke_seconds) = usage::measured(spokes, || {
+        usage::measured(hub, || pace_until(Instant::now() + WINDOW))
+    });
+    let after = loopback();
+
+    let percent = |seconds: f64| 100.0 * seconds / WINDOW.as_secs_f64();
+    let megabytes = |pids: &[u32]| {
+        let all = pids.iter().map(|pid| usage::status_kb(*pid, "RssAnon"));
+        all.sum::<f64>() / 1024.0 / pids.len() as f64
+    };
+    let each = |i: usize| (after[i] - before[i]) / WINDOW.as_secs_f64() / nodes.len() as f64;
+    format!(
+        "{:.2} ({:.1}) | {:.1} ({:.0}) | {:.1} | {:.2}",
+        percent(spoke_seconds) / spokes.len() as f64,
+        percent(hub_seconds),
+        megabytes(spokes),
+        megabytes(hub),
+        each(1),
+        each(0) / 1000.0
+    )
+}
+
+/// Prints the row of one federation.
+pub fn measure(shape: &str, count: usize) {
+    let mut federation = match shape {
+        "hub" => causeway(count, false),
+        "reachable" => causeway(count, true),
+        "consul" => consul_servers(count),
+        _ => panic!("unknown shape {shape}: use hub, reachable or consul"),
+    };
+    if std::env::var_os("PRIMARY").is_some() {
+        federation.configure(|_| json!({"primary_datacenter": "dc1"}));
+    }
+    let start = |node: &mut Node| match shape {
+        "consul" => node.start_consul(&consul(), "err"),
+        _ => node.start_quietly(),
+    };
+    let nodes = &mut federation.nodes;
+
+    let began = Instant::now();
+    nodes.iter_mut().for_each(start);
+    for node in nodes.iter() {
+        wait("all datacenters are known", TIMEOUT, || {
+            let known = node.get("/v1/catalog/datacenters").json()?;
+            let known = known.as_array().map_or(0, Vec::len);
+            (known == count).then_some(()).ok_or(format!("{known}"))
+        });
+    }
+    let known = began.elapsed().as_secs_f64();
+
+    // A gateway visits each datacenter that it can dial once, one in two seconds.
+    let visits = if shape == "reachable" && count > 20 {
+        2 * count as u64
+    } else {
+        0
+    };
+    let settle = std::env::var("SETTLE").map_or(30 + visits, |s| s.parse().unwrap());
+    pace_until(Instant::now() + Duration::from_secs(settle));
+    // If a later step times out, the figures so far are not lost.
+    print!("| {shape} | {count} | {known:.1} | {} | ", at_rest(nodes));
+    std::io::Write::flush(&mut std::io::stdout()).unwrap();
+
+    let milliseconds = |(caller, callee)| {
+        let began = Instant::now();
+        wait("a call", TIMEOUT, || read(caller, callee));
+        began.elapsed().as_secs_f64() * 1000.0
+    };
+    let [first, later] =
+        [(); 2].map(|()| median(&pairs(nodes, 1).map(milliseconds).collect::<Vec<_>>()));
+
+    nodes[0].kill();
+    let began = Instant::now();
+    start(&mut nodes[0]);
+    for (caller, callee) in pairs(nodes, count / 2) {
+        wait("the hub answers", TIMEOUT, || read(caller, &nodes[0]));
+        wait("a spoke answers", TIMEOUT, || read(caller, callee));
+    }
+    println!(
+        "{first:.1}; {later:.1} | {:.1} |",
+        began.elapsed().as_secs_f64()
+    );
+}
