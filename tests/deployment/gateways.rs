@@ -364,12 +364,13 @@ fn a_killed_gateway_is_one_event() {
 
     wait_for_relay_path(true);
     wait(
-        "a standby over TCP, whose end reveals the kill at once",
+        "a standby over TCP, whose end reveals the kill at once, and no relayed link of the start",
         TEST_TIMEOUT,
         || {
             let links = status(&deployment, observer, "dc3")?["Links"].clone();
             let is_standby = |link: &Value| link["Transport"] == "tcp" && link["State"] == "up";
-            if links.as_array().into_iter().flatten().any(is_standby) {
+            let all = || links.as_array().into_iter().flatten();
+            if all().any(is_standby) && all().all(|link| link["Transport"] != "relay") {
                 Ok(())
             } else {
                 Err(links.to_string())
