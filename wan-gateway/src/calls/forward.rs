@@ -84,7 +84,8 @@ enum Failure {
 }
 
 /// Forwards a call, and returns the response or an error. Never hangs: a datacenter without a link
-/// is refused at once, and one with silent links when they are given up.
+/// is refused at once or when its dial on demand fails, and one with silent links when they are
+/// given up.
 pub(crate) async fn call(
     routes: &arc_swap::ArcSwap<Routes>,
     own: &str,

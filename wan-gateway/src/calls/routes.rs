@@ -288,8 +288,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) suspected: &'a BTreeSet<String>,
     /// Datacenters to which a link is dialled again, and until when to wait for it.
     pub(crate) redialled: &'a BTreeMap<String, Instant>,
-    /// Datacenters to which a relayed link is being dialled, or would be on demand; and whether no
-    /// dial has failed.
+    /// Datacenters to which a relayed link or a first direct one is being dialled, or would be on
+    /// demand; and whether no dial has failed.
     pub(crate) promising: &'a BTreeMap<String, bool>,
     /// Receives requests for links on demand.
     pub(crate) link_requests: &'a mpsc::Sender<LinkEvent>,

@@ -104,6 +104,8 @@ pub(super) struct Dialing {
     spread: Option<Duration>,
     /// Whether a delay was ruled out since the target was last linked.
     is_urgent: bool,
+    /// Whether it was dormant, and its first attempt since then has no result yet.
+    has_just_woken: bool,
 }
 
 fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
@@ -136,6 +138,7 @@ impl Dialing {
             is_visit_due: false,
             spread: None,
             is_urgent: false,
+            has_just_woken: false,
         }
     }
 
@@ -185,10 +188,24 @@ impl Dialing {
         self.state == DialState::Dormant
     }
 
+    /// Notes that a visit was answered. The target wakes again at once if it is wanted by now.
+    pub(super) fn end_visit(&mut self) {
+        self.set_connected(true);
+        self.state = DialState::Dormant;
+    }
+
+    /// Whether it is dormant, or its first attempt since it woke has no result yet.
+    pub(super) fn is_untried(&self) -> bool {
+        self.is_dormant() || self.has_just_woken
+    }
+
     /// Stops dialling a target that is not wanted, once its attempt has ended, or starts again.
     pub(super) fn set_wanted(&mut self, now: Instant, is_wanted: bool) {
         match (self.state, is_wanted || self.is_visit_due) {
-            (DialState::Dormant, true) => self.state = DialState::Backoff(now),
+            (DialState::Dormant, true) => {
+                self.state = DialState::Backoff(now);
+                self.has_just_woken = true;
+            }
             (DialState::Backoff(_), false) => {
                 self.state = DialState::Dormant;
                 self.queued = false;
@@ -260,6 +277,7 @@ impl Dialing {
             return;
         }
         self.answered = true;
+        self.has_just_woken = false;
         self.is_urgent = false;
         self.answered_by_others = 0;
         self.failures = 0;
@@ -392,6 +410,7 @@ impl Dialing {
 
     fn back_off(&mut self, now: Instant, delay: Duration, rng: &mut StdRng) {
         self.queued = false;
+        self.has_just_woken = false;
         self.state = DialState::Backoff(now + jitter(rng, delay));
     }
 

@@ -62,6 +62,13 @@ impl Links {
         self.demand.wants(datacenter)
     }
 
+    /// The datacenters that a call would have dialled, or has had dialled without a result so far.
+    /// One with several gateways may be named more than once.
+    pub fn untried(&self) -> impl Iterator<Item = &str> {
+        let untried = self.dialings.values().filter(|d| d.is_untried());
+        untried.filter_map(|d| d.datacenter())
+    }
+
     /// The last measurement of a direct connection to this datacenter, unless a dial has failed
     /// since.
     pub fn distance(&self, datacenter: &str) -> Option<Distance> {

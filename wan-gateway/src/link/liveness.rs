@@ -42,7 +42,7 @@ impl Links {
                 .as_ref()
                 .and_then(|key| self.dialings.get_mut(key))
             {
-                dialing.set_connected(true);
+                dialing.end_visit();
             }
             self.drop_conn(id, CloseCode::Superseded);
         }

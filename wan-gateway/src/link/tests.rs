@@ -1,4 +1,5 @@
 mod dialling;
+mod idle;
 
 use rand::{RngExt, SeedableRng};
 

@@ -3,6 +3,7 @@
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::federation::v1::{ExamineRequest, GatewayState, GatewayStatus};
+use causeway_proto::rejection::Reason;
 
 const DATACENTERS: usize = 24;
 
@@ -126,4 +127,40 @@ async fn a_reachable_datacenter_is_measured_and_dialled_on_demand() {
         caller.is_up(&gateway, "quic") && caller.is_up(&gateway, "tcp")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_call_waits_for_a_direct_dial_if_nobody_relays() {
+    let _machine = exclusive_machine();
+    let names: Vec<String> = (0..DATACENTERS).map(|n| format!("dc{n}")).collect();
+    let federation = Federation::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let plan = |name: &str| federation.datacenter(name).with(|c| c.relay = false);
+    let mut all = vec![plan("dc0").start().await];
+    for name in &names[1..DATACENTERS - 1] {
+        all.push(plan(name).dials(&[all[0].addr()]).start().await);
+    }
+    let know_all = |at: &TestDatacenter| others(at).len() == DATACENTERS - 2;
+    until("all know each other", || all.iter().all(know_all)).await;
+    // The last one never was in a full mesh, and dials only a few of the others at a time.
+    let caller = plan(&names[DATACENTERS - 1])
+        .dials(&[all[0].addr()])
+        .start()
+        .await;
+    until("a standing link", || {
+        others(&caller)
+            .iter()
+            .any(|s| name(s) != "dc0" && s.state() == GatewayState::Linked)
+    })
+    .await;
+    let mut unlinked = others(&caller).into_iter().filter(|s| s.links.is_empty());
+    let [alive, dead] = [(); 2].map(|()| name(&unlinked.next().unwrap()));
+
+    let answer = send_request(&caller.channel(), GET, &alive, "x").await;
+    assert_eq!(answer.unwrap().0, alive);
+
+    let position = names.iter().position(|name| *name == dead).unwrap();
+    all.remove(position).kill().await;
+    let channel = caller.channel();
+    let answer = tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, &dead, "x")).await;
+    assert_eq!(answer.unwrap().unwrap_err().0, Reason::Unreachable);
 }

@@ -708,9 +708,13 @@ impl ControlLoop {
         let generation = self.paths.generation();
         let are_paths_new =
             std::mem::replace(&mut self.targets_generation, generation) != generation;
-        if are_paths_new || self.paths.is_expired(now, &self.records) {
-            self.connections
-                .update_targets(now, &self.records.directory);
+        if (are_paths_new || self.paths.is_expired(now, &self.records))
+            && self
+                .connections
+                .update_targets(now, &self.records.directory)
+        {
+            // The routes say which datacenters a call can have dialled.
+            self.routes.invalidate();
         }
         if is_tick {
             let paths = self.paths.get(now, &self.connections, &self.records);
@@ -763,6 +767,7 @@ impl ControlLoop {
         if self.routes_generation != self.paths.generation() {
             self.routes.invalidate();
         }
+        self.routes.follow_dials(&self.connections.links);
     }
 
     /// Carries out the effects of the link state machine, and publishes the links that came or

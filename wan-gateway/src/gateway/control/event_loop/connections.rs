@@ -692,9 +692,10 @@ impl Connections {
     }
 
     /// Passes the gateways to dial to the state machine, if they have changed.
-    pub(super) fn update_targets(&mut self, now: Instant, directory: &Directory) {
+    /// Returns whether they have changed.
+    pub(super) fn update_targets(&mut self, now: Instant, directory: &Directory) -> bool {
         if self.is_stopping {
-            return;
+            return false;
         }
 
         let config = &self.context.config;
@@ -703,10 +704,12 @@ impl Connections {
         let removed = self.context.removed.load();
         self.links.set_size(gossip::size(directory, &removed));
         let targets = gossip::targets(own, is_dialable, &config.peers, directory, &removed);
-        if targets != self.targets {
+        let have_changed = targets != self.targets;
+        if have_changed {
             self.targets.clone_from(&targets);
             self.links.handle(now, Event::Targets(targets));
         }
+        have_changed
     }
 
     /// Carries out the effects of the state machine. Probes carry `digest`, the digest of our

@@ -1,6 +1,6 @@
 //! Publishes the table of routes, from which calls choose their link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,6 +14,7 @@ use super::siblings::Siblings;
 use crate::calls::relay::selection::Relays;
 use crate::calls::routes::{self, Sources};
 use crate::directory::Directory;
+use crate::link::Links;
 
 /// What the table of routes is built from.
 pub(super) struct RouteSources<'a> {
@@ -33,6 +34,8 @@ pub(super) struct RoutePublisher {
     next_at: Instant,
     /// The permits for calls to each datacenter, which outlive a table.
     permits: BTreeMap<String, Arc<Semaphore>>,
+    /// The [`Links::untried`] datacenters of the table, for which calls wait.
+    untried: BTreeSet<String>,
 }
 
 impl RoutePublisher {
@@ -42,12 +45,21 @@ impl RoutePublisher {
             version: None,
             next_at: now,
             permits: BTreeMap::new(),
+            untried: BTreeSet::new(),
         }
     }
 
     /// Notes that the table needs to be rebuilt.
     pub(super) fn invalidate(&mut self) {
         self.version = None;
+    }
+
+    /// Invalidates the table if calls wait for a dial that has ended, so that they are released.
+    pub(super) fn follow_dials(&mut self, links: &Links) {
+        let mut awaited = links.used().filter(|(dc, _)| self.untried.contains(*dc));
+        if awaited.any(|(dc, _)| links.untried().all(|other| other != dc)) {
+            self.version = None;
+        }
     }
 
     /// Notes that the table that is about to be published reflects all changes so far.
@@ -83,8 +95,10 @@ impl RoutePublisher {
         let up = connections.up_links();
         let suspected = connections.links.suspected();
         let redialled = connections.links.redialled(now);
-        let promising: BTreeMap<String, bool> = relays
-            .promising(now)
+        self.untried = connections.links.untried().map(str::to_owned).collect();
+        let untried = self.untried.iter().map(|dc| (dc.as_str(), true));
+        let promising: BTreeMap<String, bool> = untried
+            .chain(relays.promising(now))
             .map(|(dc, is_sound)| (dc.to_owned(), is_sound))
             .collect();
         let sources = Sources {

@@ -1,0 +1,48 @@
+//! Tests of links in a large federation.
+
+use super::*;
+
+/// A large federation, in which the gateway `g` of the datacenter `b` can be dialled.
+fn large() -> (Links, Instant) {
+    let (mut links, t0) = start();
+    links.set_size(FederationSize(50));
+    let known = Target {
+        discovered: Some(("b".into(), "g".into())),
+        ..target("b/g")
+    };
+    links.handle(t0, Event::Targets(vec![known]));
+    (links, t0)
+}
+
+/// The key and the attempt of the dial among the pending effects.
+fn dial(links: &mut Links) -> Option<(String, u64)> {
+    links.effects().into_iter().find_map(|e| match e {
+        Effect::Dial { key, attempt, .. } => Some((key, attempt)),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_dormant_target_is_untried_until_its_first_attempt_has_a_result() {
+    for answers in [false, true] {
+        let (mut links, t0) = large();
+        assert_eq!(links.untried().collect::<Vec<_>>(), ["b"]);
+        links.note_use(t0, "b");
+        let (key, attempt) = dial(&mut links).expect("no dial on demand");
+        assert_eq!(links.untried().collect::<Vec<_>>(), ["b"]);
+        if answers {
+            up(&mut links, t0, 1, "g", Some((key, attempt)));
+        } else {
+            let reason = "refused".to_owned();
+            links.handle(
+                t0,
+                Event::DialFailed {
+                    key,
+                    attempt,
+                    reason,
+                },
+            );
+        }
+        assert_eq!(links.untried().count(), 0);
+    }
+}
