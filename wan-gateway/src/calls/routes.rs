@@ -23,7 +23,8 @@ pub(crate) struct Route {
     pub(crate) known: NameStatus,
     /// Established links to it.
     pub(crate) links: Vec<Arc<Link>>,
-    /// Other gateways of our datacenter that have a link to it, the best one first.
+    /// Other gateways of our datacenter that have a link to it, the best one first. If we have no
+    /// path to it, also those that would open one.
     pub(crate) siblings: Vec<Arc<Sibling>>,
     /// Whether a link may work again or come up shortly.
     pub(crate) may_recover: bool,

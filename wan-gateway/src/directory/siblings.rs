@@ -42,6 +42,11 @@ impl Entry<'_> {
         self.failure.is_none() && self.status.state() == GatewayState::Linked
     }
 
+    /// Whether a link is established. A datacenter that is linked on demand may have none.
+    fn has_link(&self) -> bool {
+        self.status.links.iter().any(|link| link.state == "up")
+    }
+
     /// Order of preference: working links by their transport, then links that were lost with their
     /// gateway. Round trips are left out, so that the choice is stable.
     fn rank(&self) -> (bool, i32, u8) {
@@ -165,13 +170,19 @@ impl SiblingReports {
         all
     }
 
-    /// The siblings that have a link, by datacenter, the best one first.
+    /// The siblings that have a link or would open one, by datacenter, the best one first.
     pub fn linked(&self) -> BTreeMap<&str, Vec<&str>> {
+        self.preferred(|_| false)
+    }
+
+    /// As [`SiblingReports::linked`], but only those with an established link count for a
+    /// datacenter to which this gateway has a path itself.
+    pub fn preferred(&self, has_path: impl Fn(&str) -> bool) -> BTreeMap<&str, Vec<&str>> {
         let mut linked = BTreeMap::new();
         for (datacenter, entries) in self.entries() {
             let gateways: Vec<&str> = entries
                 .iter()
-                .filter(|entry| entry.is_linked())
+                .filter(|entry| entry.is_linked() && (entry.has_link() || !has_path(datacenter)))
                 .map(|entry| entry.gateway)
                 .collect();
             if !gateways.is_empty() {
@@ -250,6 +261,7 @@ mod tests {
         let link = LinkStatus {
             transport: transport.to_owned(),
             chosen: true,
+            state: "up".into(),
             ..LinkStatus::default()
         };
         GatewayStatus {
@@ -299,6 +311,19 @@ mod tests {
                 "through the gateway d of this datacenter: "
             );
         }
+    }
+
+    #[test]
+    fn a_sibling_without_a_link_is_used_only_if_we_have_no_path() {
+        let mut reports = SiblingReports::default();
+        let mut on_demand = dc2("relay");
+        on_demand.links.clear();
+        reports.received("a", vec![on_demand]);
+        assert!(reports.preferred(|_| true).is_empty());
+
+        reports.received("b", vec![dc2("relay")]);
+        assert_eq!(reports.preferred(|_| true)["dc2"], ["b"]);
+        assert_eq!(reports.preferred(|_| false)["dc2"], ["b", "a"]);
     }
 
     #[test]

@@ -441,6 +441,8 @@ impl Inner {
             .sibling_for(&target)
             .filter(|_| !is_from_sibling(&parts.headers, own))
         {
+            // A link of our own saves later flows a hop, and outlives the sibling.
+            self.parts.routes.load().request_link(&target);
             return sibling
                 .open_stream(tunnel::OPEN, headers, body)
                 .await

@@ -115,7 +115,11 @@ impl RoutePublisher {
         };
 
         let mut routes = routes::build(sources, &mut self.permits);
-        for (dc, names) in siblings.reports().linked() {
+        let is_small = connections.links.size().is_small();
+        let has_path = |dc: &str| {
+            !is_small && paths.table.contains_key(dc) && promising.get(dc) == Some(&true)
+        };
+        for (dc, names) in siblings.reports().preferred(has_path) {
             routes.set_siblings(
                 dc,
                 names
