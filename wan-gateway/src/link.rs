@@ -254,6 +254,8 @@ pub struct Links {
     shares_address: bool,
     /// When a working link behind a shared address last broke, by datacenter.
     broken: BTreeMap<String, Instant>,
+    /// See [`Links::has_failed`].
+    failed: BTreeSet<String>,
     conns: BTreeMap<ConnId, Conn>,
     /// The progress of dialling each target, by its key.
     dialings: BTreeMap<String, Dialing>,
@@ -277,6 +279,7 @@ impl Links {
             own: own.to_owned(),
             shares_address: false,
             broken: BTreeMap::new(),
+            failed: BTreeSet::new(),
             conns: BTreeMap::new(),
             dialings: BTreeMap::new(),
             standbys: BTreeMap::new(),
@@ -424,6 +427,11 @@ impl Links {
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.state = state;
             conn.since = now;
+            if state == State::Up {
+                self.failed.remove(&conn.datacenter);
+            } else if state == State::Suspected && !conn.relayed() {
+                self.failed.insert(conn.datacenter.clone());
+            }
             self.effects.push(Effect::State(id, state));
         }
     }

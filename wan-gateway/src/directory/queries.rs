@@ -7,7 +7,7 @@ use causeway_proto::federation::v1::GatewayRecord;
 
 use super::merge::Entry;
 use super::path::Graph;
-use super::{Directory, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
+use super::{Directory, MAX_COLLEAGUES, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
 
 impl Directory {
     /// Gateways of other datacenters to dial. Their own addresses come first, then those that
@@ -280,9 +280,42 @@ impl Directory {
     /// The graph of links with round trips, and the datacenters that do not relay, for the
     /// computation of paths.
     pub fn graph(&self) -> Graph {
+        self.graph_of(|_| true)
+    }
+
+    /// As [`Directory::graph`], without the links of gateways that have failed. The record of such
+    /// a gateway stays, and would promise paths to datacenters that have died since.
+    pub fn graph_without_failed(&self) -> Graph {
+        self.graph_of(|record| !self.has_failed(record))
+    }
+
+    /// Whether a sibling that this gateway lists as alive no longer lists it in turn. If neither
+    /// lists the other, the records do not show which of them is outdated.
+    fn has_failed(&self, record: &GatewayRecord) -> bool {
+        let lists = |by: &GatewayRecord, name: &str| {
+            let mut listed = by.gateways.iter();
+            listed.any(|gateway| gateway.name == name && !gateway.addresses.is_empty())
+        };
+        let confirmed = self
+            .records_of(&record.datacenter)
+            .filter(|r| r.is_confirmed());
+        let own = Some(&self.own).filter(|own| own.datacenter == record.datacenter);
+        let mut siblings = confirmed.map(|r| &r.combined).chain(own);
+        // Siblings list only gateways that have an address, and only so many.
+        lists(record, &record.gateway)
+            && siblings.any(|sibling| {
+                !sibling.left
+                    && sibling.gateways.len() <= MAX_COLLEAGUES
+                    && lists(record, &sibling.gateway)
+                    && !lists(sibling, &record.gateway)
+            })
+    }
+
+    fn graph_of(&self, counts: impl Fn(&GatewayRecord) -> bool) -> Graph {
         let mut graph = Graph::default();
         let mut open = BTreeSet::new();
-        for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
+        let others = self.records.values().map(|r| &r.combined);
+        for record in std::iter::once(&self.own).chain(others.filter(|record| counts(record))) {
             let edges = graph.edges.entry(record.datacenter.clone()).or_default();
             for (i, neighbour) in record.neighbours.iter().enumerate() {
                 let rtt = record.neighbour_rtt_us.get(i).filter(|us| **us > 0);

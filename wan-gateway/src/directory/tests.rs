@@ -876,3 +876,29 @@ impl ForTests for Instant {
         Instant::now()
     }
 }
+
+#[test]
+fn the_links_of_a_gateway_that_its_sibling_gave_up_are_no_paths() {
+    let record = |name: &str, listed: &[&str], neighbour: &str| GatewayRecord {
+        gateways: listed
+            .iter()
+            .map(|name| Gateway {
+                name: (*name).to_owned(),
+                addresses: vec!["192.0.2.1:443".to_owned()],
+            })
+            .collect(),
+        neighbours: vec![neighbour.to_owned()],
+        ..gateway_record("hub", name, 1, 1)
+    };
+    for (by_h1, by_h2, expected) in [
+        (&["h1", "h2"][..], &["h2", "h1"][..], &["b", "dead"][..]),
+        (&["h1"], &["h2", "h1"], &["b"]),
+        (&["h1"], &["h2"], &["b", "dead"]),
+    ] {
+        let mut directory = Directory::new("a", "g", 1, vec![]);
+        let records = vec![record("h1", by_h1, "b"), record("h2", by_h2, "dead")];
+        directory.merge(Instant::now_for_tests(), HUB, records);
+        let graph = directory.graph_without_failed();
+        assert_eq!(graph.edges["hub"].keys().collect::<Vec<_>>(), expected);
+    }
+}

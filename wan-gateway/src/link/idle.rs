@@ -62,6 +62,12 @@ impl Links {
         self.demand.wants(datacenter)
     }
 
+    /// Whether a direct link to this datacenter fell silent or broke, and no link has come up
+    /// since. That is forgotten once no path leads there.
+    pub fn has_failed(&self, datacenter: &str) -> bool {
+        self.failed.contains(datacenter)
+    }
+
     /// The datacenters that a call would have dialled, or has had dialled without a result so far.
     /// One with several gateways may be named more than once.
     pub fn untried(&self) -> impl Iterator<Item = &str> {
@@ -77,6 +83,7 @@ impl Links {
 
     /// Decides which datacenters to dial and which links to close. Call it once a second.
     pub fn review(&mut self, now: Instant, reachable: &Reachable) {
+        self.failed.retain(|name| reachable.contains_key(name));
         let targets = |are_discovered: bool| {
             let all = self.dialings.values();
             all.filter(move |d| d.target.discovered.is_some() == are_discovered)

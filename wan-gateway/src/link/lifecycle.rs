@@ -349,6 +349,11 @@ impl Links {
             self.broken.insert(conn.datacenter.clone(), now);
         }
 
+        if end == End::Gone && conn.state == State::Up && !conn.peer_is_draining && !conn.relayed()
+        {
+            self.failed.insert(conn.datacenter.clone());
+        }
+
         if end == End::Gone
             && was_greeted_over_tcp
             && conn.state != State::Draining

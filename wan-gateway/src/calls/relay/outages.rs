@@ -3,7 +3,7 @@
 //! In a large federation relayed links are opened on demand, so a path has to count. But when a
 //! gateway dies, the records of its other neighbours promise paths to it for a moment longer. After
 //! the loss of a link, only an established one is therefore believed, unless the datacenter is
-//! idle.
+//! idle and no direct link to it has failed.
 
 use std::collections::BTreeMap;
 

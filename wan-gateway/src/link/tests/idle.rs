@@ -46,3 +46,19 @@ fn a_dormant_target_is_untried_until_its_first_attempt_has_a_result() {
         assert_eq!(links.untried().count(), 0);
     }
 }
+
+#[test]
+fn a_link_that_falls_silent_has_failed_and_one_that_is_drained_has_not() {
+    for is_drained in [true, false] {
+        let (mut links, t0) = large();
+        up(&mut links, t0, 1, "g", None);
+        if is_drained {
+            links.handle(t0, Event::Drain { conn: 1 });
+        }
+        run(&mut links, t0, t0 + ms(30_000), |_, _, _| {});
+        assert_eq!(links.state(1), State::Closed);
+        assert_eq!(links.has_failed("b"), !is_drained);
+        up(&mut links, t0 + ms(30_000), 2, "g", None);
+        assert!(!links.has_failed("b"));
+    }
+}

@@ -209,7 +209,12 @@ impl PathCache {
 
     fn graph_without_removed(&self, directory: &Directory) -> path::Graph {
         let removed = self.context.removed.load();
-        let mut graph = directory.graph();
+        // A small federation links all datacenters, and so tests each path that it believes.
+        let mut graph = if gossip::size(directory, &removed).is_small() {
+            directory.graph()
+        } else {
+            directory.graph_without_failed()
+        };
         graph.edges.retain(|dc, _| !removed.contains(dc));
         for neighbours in graph.edges.values_mut() {
             neighbours.retain(|dc, _| !removed.contains(dc));

@@ -239,7 +239,8 @@ impl StatusPublisher {
             }
             // Links to idle datacenters close without a fault, and all gateways would open one to
             // each after a restart of their hub.
-            if !self.outages.believes_path(dc) && !links.is_idle(now, dc) {
+            let is_harmless = links.is_idle(now, dc) && !links.has_failed(dc);
+            if !self.outages.believes_path(dc) && !is_harmless {
                 doubted.push(dc.to_owned());
                 continue;
             }
