@@ -196,6 +196,8 @@ struct Conn {
     transferred: Option<Instant>,
     /// Whether its datacenter is idle.
     is_idle: bool,
+    /// Whether it carries relayed links, or calls of the peer.
+    has_streams: bool,
     /// Whether it only measures the round trip.
     is_visit: bool,
     /// When the peer's last probe arrived.

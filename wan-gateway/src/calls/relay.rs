@@ -13,6 +13,7 @@ pub(crate) mod introductions;
 #[cfg(test)]
 mod middle_tests;
 pub(crate) mod outages;
+mod pace;
 pub mod selection;
 pub(crate) mod streams;
 

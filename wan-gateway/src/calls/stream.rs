@@ -54,6 +54,11 @@ impl Incoming {
         }
     }
 
+    /// The counters of the link that carries the stream.
+    pub(crate) fn traffic(&self) -> &Arc<Traffic> {
+        &self.traffic
+    }
+
     /// Bytes of the current frame that were not read yet. The peer has them all, and is sending
     /// them.
     pub(crate) fn missing(&self) -> usize {

@@ -1,14 +1,14 @@
 //! Decides which datacenters are in use, and to which a large federation keeps direct links.
 //!
 //! A datacenter is *in use* while it has calls, views or flows with this gateway, and for
-//! [`ACTIVE_PERIOD`] afterwards. Beyond a full mesh, it is *wanted*, and so dialled, for one of
-//! these reasons only:
+//! [`ACTIVE_PERIOD`] afterwards. It is also in use while this gateway relays a link for it that is
+//! in use. Beyond a full mesh, it is *wanted*, and so dialled, for one of these reasons only:
 //!
 //! | reason | which datacenters |
 //! |---|---|
 //! | configured | those that answer at an address of `gateway.peers` |
 //! | standing | [`STANDING_LINKS`] others, chosen at random and kept until they fail. They keep the federation connected without its hub |
-//! | used | those that were in use within [`IDLE_TIMEOUT`] |
+//! | used | those that are in use, or had calls, views or flows within [`IDLE_TIMEOUT`] |
 //! | sought | up to [`MAX_SOUGHT`] to which no path leads |
 //!
 //! A datacenter that is dialled without success for [`DIAL_PATIENCE`] has *failed*, and gives up
@@ -144,6 +144,8 @@ pub(super) struct Demand {
     used: BTreeMap<String, Instant>,
     /// When a link to each last relayed something, within [`RELAYING_PERIOD`].
     relaying: BTreeMap<String, Instant>,
+    /// The same for relayed links that are in use.
+    relayed_use: BTreeMap<String, Instant>,
     peers: BTreeMap<String, Peer>,
     configured: BTreeSet<String>,
     standing: BTreeSet<String>,
@@ -169,6 +171,10 @@ impl Demand {
         stamp(&mut self.relaying, datacenter, now);
     }
 
+    pub(super) fn note_relayed_use(&mut self, now: Instant, datacenter: &str) {
+        stamp(&mut self.relayed_use, datacenter, now);
+    }
+
     /// Notes the round trip of a direct connection.
     pub(super) fn note_distance(&mut self, now: Instant, datacenter: &str, distance: Distance) {
         if let Some(peer) = self.peers.get_mut(datacenter) {
@@ -185,23 +191,30 @@ impl Demand {
     /// Whether the federation is large, and this datacenter is not in use.
     pub(super) fn is_idle(&self, now: Instant, datacenter: &str) -> bool {
         let last = self.used.get(datacenter);
-        !self.size.is_small() && last.is_none_or(|at| now >= *at + ACTIVE_PERIOD)
+        !self.size.is_small()
+            && !self.relayed_use.contains_key(datacenter)
+            && last.is_none_or(|at| now >= *at + ACTIVE_PERIOD)
     }
 
     /// Whether all datacenters are idle.
     pub(super) fn are_all_idle(&self, now: Instant) -> bool {
-        !self.size.is_small() && self.used.values().all(|at| now >= *at + ACTIVE_PERIOD)
+        !self.size.is_small()
+            && self.relayed_use.is_empty()
+            && self.used.values().all(|at| now >= *at + ACTIVE_PERIOD)
     }
 
     /// Whether a standby to this datacenter stays open.
     pub(super) fn keeps_standby(&self, datacenter: &str) -> bool {
-        self.size.is_small() || self.used.contains_key(datacenter)
+        self.size.is_small()
+            || self.used.contains_key(datacenter)
+            || self.relayed_use.contains_key(datacenter)
     }
 
     /// Whether this datacenter is to be dialled.
     pub(super) fn wants(&self, datacenter: &str) -> bool {
         self.size.is_full_mesh()
             || self.used.contains_key(datacenter)
+            || self.relayed_use.contains_key(datacenter)
             || [&self.configured, &self.standing, &self.sought]
                 .iter()
                 .any(|set| set.contains(datacenter))
@@ -227,6 +240,7 @@ impl Demand {
     ) -> Option<String> {
         self.used.retain(|_, at| now < *at + IDLE_TIMEOUT);
         self.relaying.retain(|_, at| now < *at + RELAYING_PERIOD);
+        self.relayed_use.retain(|_, at| now < *at + RELAYING_PERIOD);
         self.configured = situation.configured;
 
         let mut peers = std::mem::take(&mut self.peers);

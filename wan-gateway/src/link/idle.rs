@@ -24,8 +24,30 @@ impl Links {
         let was_idle = self.demand.is_idle(now, datacenter);
         self.demand.note_use(now, datacenter);
         if was_idle {
-            self.mark_idle(now);
-            self.schedule_dials(now);
+            self.wake(now);
+        }
+    }
+
+    /// Notes that a link to this datacenter carries a relayed link of others that is in use. For a
+    /// short time, that has the effect of [`Links::note_use`].
+    pub fn note_relayed_use(&mut self, now: Instant, datacenter: &str) {
+        let was_idle = self.demand.is_idle(now, datacenter);
+        self.demand.note_relayed_use(now, datacenter);
+        if was_idle {
+            self.wake(now);
+        }
+    }
+
+    fn wake(&mut self, now: Instant) {
+        self.mark_idle(now);
+        self.schedule_dials(now);
+    }
+
+    /// Sets whether a connection carries relayed links or calls of the peer. A standby stays open
+    /// while it does, since a relayed link cannot move to another connection.
+    pub fn set_has_streams(&mut self, conn: ConnId, has_streams: bool) {
+        if let Some(conn) = self.conns.get_mut(&conn) {
+            conn.has_streams = has_streams;
         }
     }
 
@@ -141,7 +163,9 @@ impl Links {
         let to_drain: Vec<ConnId> = ours()
             .filter(|(id, c)| {
                 unneeded.is_some_and(|first| first.datacenter == c.datacenter)
-                    || !self.demand.keeps_standby(&c.datacenter) && self.is_standby(**id)
+                    || !self.demand.keeps_standby(&c.datacenter)
+                        && !c.has_streams
+                        && self.is_standby(**id)
             })
             .map(|(id, _)| *id)
             .collect();

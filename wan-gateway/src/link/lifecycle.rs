@@ -111,6 +111,7 @@ impl Links {
                 peer_is_draining: false,
                 transferred: None,
                 is_idle,
+                has_streams: false,
                 is_visit,
                 probed_at: now,
                 patience: Duration::ZERO,

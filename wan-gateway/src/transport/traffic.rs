@@ -42,9 +42,36 @@ pub(crate) struct Traffic {
     open_calls: AtomicUsize,
     /// Whether one has ended since [`Traffic::take_use`].
     was_used: AtomicBool,
+    /// Whether a relayed link was in use since [`Traffic::take_relayed_use`].
+    was_relayed_link_used: AtomicBool,
+    /// Shared with each open relayed stream that this end began.
+    relayed_streams: Arc<()>,
 }
 
 impl Traffic {
+    /// Separate counters for a relayed stream on this link, which is open while they exist.
+    pub(crate) fn open_relayed_stream(&self) -> Self {
+        Self {
+            relayed_streams: Arc::clone(&self.relayed_streams),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a relayed stream is open that this end began.
+    pub(crate) fn has_relayed_streams(&self) -> bool {
+        Arc::strong_count(&self.relayed_streams) > 1
+    }
+
+    /// Notes that the link carries a relayed link of others that is in use.
+    pub(crate) fn note_relayed_use(&self) {
+        self.was_relayed_link_used.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that was noted since the last call of this function.
+    pub(crate) fn take_relayed_use(&self) -> bool {
+        self.was_relayed_link_used.swap(false, Ordering::Relaxed)
+    }
+
     /// Counts a call or a flow until the result is dropped.
     pub(crate) fn open_call(self: &Arc<Self>) -> OpenCall {
         self.open_calls.fetch_add(1, Ordering::Relaxed);

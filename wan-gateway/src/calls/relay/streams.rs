@@ -24,6 +24,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::pace::Pace;
 use super::{PATH, Refusal, RelayDecision, RelayRequest};
 use crate::calls::frame;
 use crate::calls::frame::{FrameError, Item};
@@ -178,13 +179,28 @@ async fn forward(
     let there = count(&handler.from, &link.datacenter);
     let here = count(&link.datacenter, &handler.from);
     let mut state = link.watch();
+    let note = use_counter(&[incoming.traffic(), &link.traffic]);
 
     tokio::select! {
-        () = copy(&handler.budget, incoming, onward, |n| { there.increment(n as u64); link.traffic.relay.sent(n); }) => {}
-        () = copy(&handler.budget, back, out, |n| { here.increment(n as u64); link.traffic.relay.received(n); }) => {}
+        () = copy(&handler.budget, incoming, onward, |n| { there.increment(n as u64); link.traffic.relay.sent(n); note(n); }) => {}
+        () = copy(&handler.budget, back, out, |n| { here.increment(n as u64); link.traffic.relay.received(n); note(n); }) => {}
         // Dropping the streams informs both ends.
         _ = state.wait_for(|s| *s >= State::Lost) => {}
         () = handler.context.stop.cancelled() => {}
+    }
+}
+
+/// Returns a function that counts the bytes of a relayed link, and tells the links that carry it
+/// while it is in use.
+fn use_counter(carriers: &[&Arc<Traffic>]) -> impl Fn(usize) + Clone + Send + Sync + use<> {
+    let carriers: Vec<Arc<Traffic>> = carriers.iter().copied().cloned().collect();
+    let pace = Arc::new(Pace::new(Instant::now()));
+    move |size| {
+        if pace.count(Instant::now(), size) {
+            for traffic in &carriers {
+                traffic.note_relayed_use();
+            }
+        }
     }
 }
 
@@ -253,7 +269,11 @@ async fn pass_to_sibling(
         return refuse(out, &Refusal::Malformed.status()).await;
     };
     let budget = Arc::clone(&handler.budget);
-    let delay = move |size: usize| budget.relay_delay(Instant::now(), size);
+    let note = use_counter(&[incoming.traffic()]);
+    let delay = move |size: usize| {
+        note(size);
+        budget.relay_delay(Instant::now(), size)
+    };
 
     let opened = sibling.open_stream(
         PATH,
@@ -318,8 +338,11 @@ pub(crate) async fn forward_for_sibling(
     let traffic = Arc::clone(&link.traffic);
     let stop = context.stop.clone();
     let lost = is_lost(&link);
+    let note_sent = use_counter(&[&link.traffic]);
+    let note_received = note_sent.clone();
     let sending = write_body(request.into_body(), onward, move |size| {
         traffic.relay.sent(size);
+        note_sent(size);
         Duration::ZERO
     });
     context.tasks.spawn(async move {
@@ -338,6 +361,7 @@ pub(crate) async fn forward_for_sibling(
     let traffic = Arc::clone(&link.traffic);
     let mut response = Response::new(into_body(back, is_lost(&link), move |size| {
         traffic.relay.received(size);
+        note_received(size);
         Duration::ZERO
     }));
     *response.headers_mut() = headers;
@@ -429,7 +453,7 @@ async fn open(
     let head = relay_request.head()?;
     let (send, recv) = link.conn.open_bi().await?;
     // Counted as relayed traffic by the caller, and not as calls.
-    let apart = Arc::new(Traffic::default());
+    let apart = Arc::new(link.traffic.open_relayed_stream());
     let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&apart));
     out.write(&mut [head]).await?;
     Ok((out, Incoming::new(recv, apart)))

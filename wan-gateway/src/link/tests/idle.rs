@@ -62,3 +62,39 @@ fn a_link_that_falls_silent_has_failed_and_one_that_is_drained_has_not() {
         assert!(!links.has_failed("b"));
     }
 }
+
+#[test]
+fn a_relayed_link_in_use_wakes_its_carrier_for_a_short_time() {
+    let (mut links, t0) = large();
+    links.note_relayed_use(t0, "b");
+    assert!(dial(&mut links).is_some());
+    links.review(t0 + ms(5000), &Reachable::new());
+    assert!(!links.is_idle(t0 + ms(5000), "b"));
+    links.review(t0 + ms(11_000), &Reachable::new());
+    assert!(links.is_idle(t0 + ms(11_000), "b"));
+}
+
+#[test]
+fn a_standby_is_not_drained_while_it_carries_a_relayed_link() {
+    let (mut links, t0) = large();
+    links.note_relayed_use(t0, "b");
+    let connected = Event::Connected {
+        conn: 1,
+        dialled: dial(&mut links),
+        datacenter: "b".into(),
+        kind: TransportKind::Tcp,
+    };
+    links.handle(t0, connected);
+    let greeting = Event::Greeting {
+        conn: 1,
+        gateway: "g".into(),
+        incarnation: 0,
+    };
+    links.handle(t0, greeting);
+    up(&mut links, t0, 2, "g", None);
+    for (has_streams, expected) in [(true, State::Up), (false, State::Draining)] {
+        links.set_has_streams(1, has_streams);
+        links.review(t0 + ms(60_000), &Reachable::new());
+        assert_eq!(links.state(1), expected);
+    }
+}

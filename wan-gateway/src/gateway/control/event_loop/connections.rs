@@ -586,6 +586,12 @@ impl Connections {
 
         for active in self.active.values_mut() {
             let link = &active.link;
+            if link.traffic.take_relayed_use() {
+                self.links.note_relayed_use(now, &link.datacenter);
+            }
+            let has_streams =
+                link.traffic.has_relayed_streams() || link.serving.load(Ordering::Relaxed) > 0;
+            self.links.set_has_streams(link.id, has_streams);
             if link.traffic.take_use() {
                 self.links.note_use(now, &link.datacenter);
                 // A relayed link is only as good as the link that carries it.
