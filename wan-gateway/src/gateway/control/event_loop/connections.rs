@@ -28,6 +28,7 @@ use crate::federation::signed_record::{self, Fingerprint};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;
 use crate::link::connection::handle::{Link, LinkEvent};
+use crate::link::connection::message::Inventory;
 use crate::link::peer_limits::{
     Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget,
 };
@@ -79,6 +80,8 @@ pub(super) struct GossipState {
     pub(super) sync: PeerSync,
     /// Whether our greeting was sent.
     pub(super) greeted: bool,
+    /// An inventory that overtook the peer's greeting.
+    pub(super) early_inventory: Option<Inventory>,
     /// Whether the peer signs its records, and so accepts signed ones.
     pub(super) peer_signs: bool,
     /// Certificates that we sent to the peer, with which it verifies signatures.

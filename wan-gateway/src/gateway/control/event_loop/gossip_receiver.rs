@@ -354,6 +354,11 @@ fn apply_greeting(
     connections.allow_calls(id);
     let resync = Resync::at_greeting(connections.links.size());
     records.synchronise(now, id, resync, connections);
+
+    let active = connections.active.get_mut(&id);
+    if let Some(inventory) = active.and_then(|active| active.gossip.early_inventory.take()) {
+        records.answer_inventory(now, id, inventory, connections);
+    }
 }
 
 /// Charges invalid signatures to the datacenter that sent them, so that its next frame is read

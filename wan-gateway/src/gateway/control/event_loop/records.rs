@@ -286,9 +286,8 @@ impl Records {
         inventory: Inventory,
         connections: &mut Connections,
     ) {
-        // Before the greeting, the peer's claim to its name has not been checked.
-        let is_up = connections.links.state(id) == State::Up;
-        let Some(active) = connections.active.get_mut(&id).filter(|_| is_up) else {
+        let state = connections.links.state(id);
+        let Some(active) = connections.active.get_mut(&id) else {
             return;
         };
         // A directory holds its own record besides those of others.
@@ -297,8 +296,13 @@ impl Records {
                 .context
                 .limit_exceeded(now, &active.link.datacenter, Bound::Records);
         }
+        // Before the greeting, the peer's claim to its name has not been checked.
+        if state == State::Greeting {
+            active.gossip.early_inventory = Some(inventory);
+            return;
+        }
         // An inventory that comes too soon is repeated while the digests differ.
-        if !active.gossip.sync.take_answer(now) {
+        if state != State::Up || !active.gossip.sync.take_answer(now) {
             return;
         }
 
