@@ -42,7 +42,7 @@
 //!
 //! [`Relays::check_invariants`] asserts these:
 //!
-//! - At most [`MAX_TARGETS`] datacenters are tracked, each with at most one dial.
+//! - At most [`MAX_TARGETS`] datacenters are served. Only those have a dial, and at most one.
 //! - Each dial is over a path of at least two links. Its number is unique, and differs from those
 //!   of direct dials.
 //! - A datacenter with a direct link does not count as reachable through relays only.
@@ -162,6 +162,8 @@ struct RelayTarget {
     requested: Option<Instant>,
     /// Whether all paths lead through other datacenters.
     relayed: bool,
+    /// Whether it has one of the [`MAX_TARGETS`] places, which an idle one does not need.
+    is_served: bool,
 }
 
 impl RelayTarget {
@@ -178,7 +180,13 @@ impl RelayTarget {
             redundant_since: None,
             requested: None,
             relayed: false,
+            is_served: false,
         }
+    }
+
+    fn is_requested(&self, now: Instant) -> bool {
+        self.requested
+            .is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT)
     }
 
     /// Selects a path that avoids silent links, unless one was opened recently.
@@ -243,7 +251,7 @@ impl Relays {
     /// [`Relays::request`] know of one as soon as its direct link has closed.
     pub fn track(&mut self, now: Instant, table: &Table) {
         for (datacenter, _) in table.iter().filter(|(_, routes)| is_far(routes)) {
-            if !self.targets.contains_key(datacenter) && self.targets.len() < MAX_TARGETS {
+            if !self.targets.contains_key(datacenter) {
                 self.targets
                     .insert(datacenter.clone(), RelayTarget::new(now));
             }
@@ -268,7 +276,7 @@ impl Relays {
         self.targets
             .retain(|dc, _| table.contains_key(dc) || linked(dc));
         for dc in table.keys() {
-            if (linked(dc) || silent.contains(dc)) && self.targets.len() < MAX_TARGETS {
+            if linked(dc) || silent.contains(dc) {
                 self.targets
                     .entry(dc.clone())
                     .or_insert_with(|| RelayTarget::new(now));
@@ -280,8 +288,17 @@ impl Relays {
         let is_eager = self.size.is_small()
             && table.values().filter(|routes| is_far(routes)).count() <= MAX_EAGER_TARGETS;
 
+        self.assign_places(|target, entry| {
+            is_eager
+                || entry.relayed && entry.is_requested(now)
+                || entry.attempt.is_some()
+                || !entry.avoid.is_empty()
+                || silent.contains(target)
+                || linked(target)
+        });
+
         let mut actions = Vec::new();
-        for (target, entry) in &mut self.targets {
+        for (target, entry) in self.targets.iter_mut().filter(|(_, entry)| entry.is_served) {
             let all = table.get(target).map_or(&[][..], Vec::as_slice);
             let routes: Vec<&Route> = all.iter().filter(|r| r.hops > 1).collect();
             // Links that were given up are ignored.
@@ -351,9 +368,7 @@ impl Relays {
 
             // With links on demand, close ours once no call uses or requests one.
             let has_lesser_name = self.own.as_str() < target.as_str();
-            let requested = entry
-                .requested
-                .is_some_and(|at| now.saturating_duration_since(at) < IDLE_TIMEOUT);
+            let requested = entry.is_requested(now);
             let idle = up.iter().all(|l| l.idle >= IDLE_TIMEOUT);
             let is_failing = up.is_empty() && !entry.avoid.is_empty();
             if !is_eager && !requested && idle && !is_failing {
@@ -404,6 +419,30 @@ impl Relays {
         actions
     }
 
+    /// Frees the places that are not needed, and gives free ones to datacenters that need one.
+    fn assign_places(&mut self, needs_place: impl Fn(&str, &RelayTarget) -> bool) {
+        for (target, entry) in &mut self.targets {
+            if entry.is_served && !needs_place(target, entry) {
+                entry.is_served = false;
+                entry.missing_since = None;
+                entry.direct_since = None;
+            }
+        }
+        let free = MAX_TARGETS.saturating_sub(self.served());
+        let all = self.targets.iter_mut();
+        let waiting = all.filter(|(target, entry)| !entry.is_served && needs_place(target, entry));
+        for (_, entry) in waiting.take(free) {
+            entry.is_served = true;
+        }
+    }
+
+    fn served(&self) -> usize {
+        self.targets
+            .values()
+            .filter(|entry| entry.is_served)
+            .count()
+    }
+
     /// Notes that a call needed a link to a datacenter at this time.
     pub fn request(&mut self, at: Instant, target: &str) {
         if let Some(entry) = self.targets.get_mut(target) {
@@ -419,8 +458,9 @@ impl Relays {
             move |(until, failures, _): &(Instant, u32, String)| *until <= now || *failures <= 1;
         let open =
             move |entry: &RelayTarget| entry.attempt.is_some() || entry.avoid.values().all(soon);
+        let has_room = self.served() < MAX_TARGETS;
         let far = self.targets.iter().filter(|(_, entry)| entry.relayed);
-        far.filter(move |(_, entry)| open(entry))
+        far.filter(move |(_, entry)| (entry.is_served || has_room) && open(entry))
             .map(|(target, entry)| (target.as_str(), entry.avoid.is_empty()))
     }
 
@@ -492,9 +532,9 @@ impl Relays {
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
         assert!(
-            self.targets.len() <= MAX_TARGETS,
-            "{} datacenters are tracked",
-            self.targets.len()
+            self.served() <= MAX_TARGETS,
+            "{} datacenters are served",
+            self.served()
         );
 
         let mut numbers = BTreeSet::new();
@@ -505,6 +545,7 @@ impl Relays {
                     was_issued && numbers.insert(number),
                     "the dial to {target} has no number of its own"
                 );
+                assert!(entry.is_served, "{target} is dialled without a place");
                 assert!(hops > 1, "the dial to {target} is not relayed");
             }
             assert!(

@@ -674,3 +674,30 @@ fn invariants_hold_while_paths_and_links_change_at_random() {
         simulate(seed, "z");
     }
 }
+
+#[test]
+fn only_datacenters_in_use_count_towards_the_limit() {
+    let now = start();
+    let path = table(&[("b", 20, 2)]).remove("m").unwrap();
+    let routes: Table = (0..1000)
+        .map(|n| (format!("dc{n:03}"), path.clone()))
+        .collect();
+    let mut relays = relays("a");
+    relays.set_size(FederationSize(1002));
+    assert_eq!(relays.next_actions(now, &routes, &[], &nobody()), []);
+    assert_eq!(relays.promising(now).count(), 1000);
+
+    relays.request(now, "dc999");
+    assert_eq!(
+        dials(&relays.next_actions(now, &routes, &[], &nobody())),
+        ["b"]
+    );
+
+    for name in routes.keys() {
+        relays.request(now, name);
+    }
+    let actions = relays.next_actions(now, &routes, &[], &nobody());
+    assert_eq!(dials(&actions).len(), MAX_TARGETS - 1);
+    assert_eq!(relays.promising(now).count(), MAX_TARGETS);
+    relays.check_invariants();
+}
