@@ -1,6 +1,7 @@
 //! Connectivity checks: names, UDP, TCP, proxy, MTU, membership, certificate and clock, each with a
 //! result and advice. Changes nothing.
 
+mod idle;
 pub(crate) mod probes;
 pub(crate) mod wire;
 
@@ -249,6 +250,8 @@ pub(crate) struct Address {
     pub(crate) has_links: bool,
     /// Whether its gateway has a UDP link that it dialled itself.
     pub(crate) dials_us: bool,
+    /// See [`idle::is_on_demand`].
+    pub(crate) is_on_demand: bool,
     /// Whether the check was requested for its datacenter by name.
     pub(crate) is_requested: bool,
     /// Source address of packets to it; empty: unknown.
@@ -263,8 +266,13 @@ impl Address {
     }
 
     /// Whether this failure is the one of an optional address: it leads nowhere, or to another
-    /// machine.
+    /// machine. The same holds for a firewall before a datacenter that is linked on demand.
     fn is_out_of_reach(&self, fault: Fault) -> bool {
+        if self.is_on_demand
+            && (is_network_fault(fault) || matches!(fault, Fault::Refused | Fault::Mute))
+        {
+            return true;
+        }
         let leads_elsewhere = matches!(
             fault,
             Fault::Refused | Fault::BrokenOff | Fault::Protocol | Fault::Authority
@@ -275,7 +283,13 @@ impl Address {
     /// Finding on such a dial.
     fn skipped(&self, check: &'static str, error: &DialError) -> Finding {
         let datacenter = self.datacenter.as_deref().unwrap_or_default();
-        let found = format!("{error}; a private address, not needed while {datacenter} is linked");
+        let found = if self.is_on_demand {
+            format!(
+                "{error}; not needed while a relay reaches {datacenter}. Not checked: whether its gateway can dial this one"
+            )
+        } else {
+            format!("{error}; a private address, not needed while {datacenter} is linked")
+        };
         Finding::new(CheckResult::Skip, check, &self.text, found, "")
     }
 

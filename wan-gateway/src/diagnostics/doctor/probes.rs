@@ -15,7 +15,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter};
+use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::transport::connection::Transport;
@@ -97,7 +97,9 @@ impl Doctor {
                     .get(dc)
                     .map(|clusters| super::split(dc, clusters)),
             );
+            found.extend(idle::not_compared(status));
 
+            let is_on_demand = idle::is_on_demand(status, &statuses);
             let before = addresses.len();
             for gateway in &record.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
@@ -107,6 +109,7 @@ impl Doctor {
                     gateway: Some(gateway.name.clone()),
                     retired: self.anomalies.retired.contains(&identity),
                     dials_us: super::dials_us(status, &gateway.name),
+                    is_on_demand,
                     is_requested: requested.is_some(),
                     ..Address::default()
                 }));
@@ -261,6 +264,7 @@ impl Doctor {
         }
 
         let this = &self;
+        let is_on_demand = idle::is_on_demand(status, &statuses);
         let checks = addresses
             .iter()
             .map(|(subject_text, address, dials_us)| async move {
@@ -270,6 +274,7 @@ impl Doctor {
                     text,
                     datacenter,
                     dials_us: *dials_us,
+                    is_on_demand,
                     ..Address::default()
                 };
                 let (mut found, _) = this.check_address(address).await;
