@@ -58,7 +58,8 @@
 //!
 //! All of the above holds in a small federation, and for the datacenters that are in use in a large
 //! one. The module `demand` decides which those are, and which of the others are dialled at all. A
-//! link to an idle datacenter has no standby. The end that dialled it sends a probe every
+//! link to an idle datacenter gets no new standby, and keeps an existing one until [`IDLE_TIMEOUT`]
+//! (5 min) after the last call. The end that dialled the link sends a probe every
 //! [`IDLE_PROBE_INTERVAL`] (900 ms), and the other end probes only when that one is overdue, so a
 //! silent link is Suspected after about 2 s. The end that dialled a link drains it when it is no
 //! longer wanted, provided that another path exists.

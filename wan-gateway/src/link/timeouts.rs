@@ -51,7 +51,7 @@ pub const MAX_DRAIN_TIME: Duration = Duration::from_secs(600);
 pub(super) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(3);
 
 /// Probe interval of a link to an idle datacenter. It is below the second after which QUIC sends a
-/// keepalive of its own, and short enough for a death to be known everywhere within three seconds.
+/// keepalive of its own.
 pub const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(900);
 /// On an idle link only the end that dialled probes at that interval. The other end waits for each
 /// probe this much longer than it should take, and then sends its own.
