@@ -80,7 +80,7 @@ function one(site, memory, now) {
 }
 
 /** `relay` is told with the neighbour that relays. @param {string} path @returns {Datacenter['path']} */
-export const pathOf = (path) => /** @type {Datacenter['path']} */ (path.split(' ')[0]);
+export const pathOf = (path) => /** @type {Datacenter['path']} */ (path.split(/[ ,]/)[0]);
 
 /** Paths from the best to the worst. */
 const PATHS = ['quic', 'tcp', 'proxy', 'relay'];

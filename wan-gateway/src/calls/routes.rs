@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use causeway_proto::rejection::{Reason, UNREACHABLE};
@@ -18,12 +18,13 @@ use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
 
 /// Links to a datacenter, and its status.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) known: NameStatus,
     /// Established links to it.
     pub(crate) links: Vec<Arc<Link>>,
-    /// Other gateways of our datacenter that have a link to it, the best one first.
+    /// Other gateways of our datacenter that have a link to it, the best one first. If we have no
+    /// path to it, also those that would open one.
     pub(crate) siblings: Vec<Arc<Sibling>>,
     /// Whether a link may work again or come up shortly.
     pub(crate) may_recover: bool,
@@ -33,6 +34,8 @@ pub(crate) struct Route {
     pub(crate) permits: Arc<Semaphore>,
     /// Since when there is no link to it; `None`: there is one.
     pub(crate) unlinked_since: Option<Instant>,
+    /// Whether a link was requested with this table.
+    is_requested: AtomicBool,
 }
 
 /// Routes by datacenter, and the data from which relay paths are computed.
@@ -94,9 +97,12 @@ impl Routes {
         Some(left).filter(|left| !left.is_zero())
     }
 
-    /// Requests a link to a datacenter that has none.
+    /// Requests a link to a datacenter that has none, once for each table.
     pub(crate) fn request_link(&self, datacenter: &str) {
-        if let Some(link_requests) = &self.link_requests {
+        if let Some(link_requests) = &self.link_requests
+            && let Some(route) = self.by_datacenter.get(datacenter)
+            && !route.is_requested.swap(true, Ordering::Relaxed)
+        {
             // If the queue is full, callers ask again with the next table.
             let _ = link_requests.try_send(LinkEvent::LinkRequested(datacenter.to_owned()));
         }
@@ -229,6 +235,13 @@ impl Routes {
     /// Selects the next link for a relayed stream to `target`; never to a datacenter that it
     /// passed.
     pub(crate) fn next(&self, target: &str, passed: &[String]) -> Option<Arc<Link>> {
+        // A direct link precedes all other paths, and a hub nearly always has one.
+        if let Some(link) = self.neighbour(target)
+            && passed.iter().all(|datacenter| datacenter != target)
+        {
+            return Some(link);
+        }
+
         let direct: Vec<DirectLink<'_>> = self
             .direct
             .iter()
@@ -276,8 +289,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) suspected: &'a BTreeSet<String>,
     /// Datacenters to which a link is dialled again, and until when to wait for it.
     pub(crate) redialled: &'a BTreeMap<String, Instant>,
-    /// Datacenters to which a relayed link is being dialled, or would be on demand; and whether no
-    /// dial has failed.
+    /// Datacenters to which a relayed link or a first direct one is being dialled, or would be on
+    /// demand; and whether no dial has failed.
     pub(crate) promising: &'a BTreeMap<String, bool>,
     /// Receives requests for links on demand.
     pub(crate) link_requests: &'a mpsc::Sender<LinkEvent>,
@@ -303,13 +316,15 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
     permits.retain(|name, _| names.contains_key(name.as_str()));
     let mut by_datacenter = HashMap::with_capacity(names.len());
 
+    let mut up = HashMap::<&str, Vec<Arc<Link>>>::new();
+    for link in from.up {
+        up.entry(&link.datacenter)
+            .or_default()
+            .push(Arc::clone(link));
+    }
+
     for (name, known) in names {
-        let links = from
-            .up
-            .iter()
-            .filter(|l| l.datacenter == name)
-            .cloned()
-            .collect();
+        let links = up.remove(name).unwrap_or_default();
         let permits = permits
             .entry(name.to_owned())
             .or_insert_with(|| Arc::new(Semaphore::new(from.calls)));
@@ -324,6 +339,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             redial_until,
             permits,
             unlinked_since: None,
+            is_requested: AtomicBool::new(false),
         };
         by_datacenter.insert(name.to_owned(), route);
     }

@@ -21,7 +21,8 @@ use tokio::sync::mpsc;
 
 use self::handle::{Link, LinkEvent};
 use self::message::{
-    DRAIN, EXAMINE, FLOWS, FRAME, Probe, Question, RENEW, REPORT, Report, decoded, encoded, tagged,
+    DRAIN, EXAMINE, FLOWS, FRAME, INVENTORY, Inventory, Probe, Question, RENEW, REPORT, Report,
+    decoded, encoded, tagged,
 };
 use super::peer_limits::{Bound, PeerBudget, cost_of_frame};
 use super::{ConnId, State};
@@ -142,6 +143,9 @@ fn parse_message(id: ConnId, bytes: &[u8]) -> Option<LinkEvent> {
         REPORT => Report::decode(body)
             .ok()
             .map(|report| LinkEvent::Report(id, report)),
+        INVENTORY => Inventory::decode(body)
+            .ok()
+            .map(|inventory| LinkEvent::Inventory(id, inventory)),
         FLOWS => Some(LinkEvent::TunnelRequested(id)),
         _ => None,
     }
@@ -166,20 +170,27 @@ async fn receive_datagrams(link: &Link, events: &mpsc::Sender<LinkEvent>) -> Dis
         let Ok(probe) = Probe::decode(bytes) else {
             continue;
         };
+        let our_ms = unix_ms(SystemTime::now());
         let event = if probe.reply {
             link.probe_answered();
-            LinkEvent::Answered(link.id)
+            LinkEvent::Answered {
+                conn: link.id,
+                skew_ms: probe.skew_ms(our_ms),
+            }
         } else {
             let reply = Probe {
                 reply: true,
+                unix_ms: our_ms,
+                echo_ms: probe.unix_ms,
                 ..Probe::default()
             };
             link.conn.send_datagram(Bytes::from(reply.encode_to_vec()));
             LinkEvent::Probed {
                 conn: link.id,
                 digest: probe.digest,
+                is_of_older_release: probe.revision == 0,
                 their_ms: probe.unix_ms,
-                our_ms: unix_ms(SystemTime::now()),
+                our_ms,
             }
         };
         // Dropped while the control loop is busy; the next probe repeats it.
@@ -206,6 +217,11 @@ pub(crate) async fn send_gossip(link: Arc<Link>, frames: Vec<GossipFrame>) {
     for frame in frames {
         send_message(Arc::clone(&link), encoded(&frame), false).await;
     }
+}
+
+/// Tells the peer which records we have.
+pub(crate) async fn send_inventory(link: Arc<Link>, inventory: Inventory) {
+    send_message(link, tagged(INVENTORY, &inventory), false).await;
 }
 
 /// Sends an update as a datagram, if it fits: no other data delays it, and the digests of the next

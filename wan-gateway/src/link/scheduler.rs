@@ -1,10 +1,11 @@
 //! Scheduling of dials: which targets and standby connections are dialled now, within the limits.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::dial::{Dialing, MAX_UNPROVEN_ADDRESSES};
 use super::standby::Standby;
+use super::timeouts::{MAX_REDIAL_SPREAD, REDIAL_SPREAD_PER_DATACENTER};
 use super::{Conn, Effect, Links, State, Target};
 
 /// Concurrent dials to gateways known from gossip. Configured targets are not limited.
@@ -55,27 +56,50 @@ impl Links {
 
     /// Starts the dials that are due, within the limits.
     pub(super) fn schedule_dials(&mut self, now: Instant) {
+        // A hub has as many connections as targets, so they are looked up and not searched.
+        let mut dialled = BTreeMap::<&str, Vec<&Conn>>::new();
+        let mut established = BTreeSet::new();
+        for conn in self.conns.values().filter(|c| !c.relayed()) {
+            if let Some(key) = &conn.dialled
+                && matches!(conn.state, State::Up | State::Greeting)
+            {
+                dialled.entry(key).or_default().push(conn);
+            }
+            if let Some(gateway) = &conn.gateway
+                && conn.state == State::Up
+                && !conn.renew
+            {
+                established.insert((conn.datacenter.as_str(), gateway.as_str()));
+            }
+        }
+
+        let spread = if self.demand.are_all_idle(now) {
+            let size = self.demand.size;
+            size.times(REDIAL_SPREAD_PER_DATACENTER, MAX_REDIAL_SPREAD)
+        } else {
+            Duration::ZERO
+        };
+
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
-            let direct = || self.conns.values().filter(|c| !c.relayed());
-            let own = |c: &&Conn| {
-                c.dialled.as_ref() == Some(key) && matches!(c.state, State::Up | State::Greeting)
-            };
-            let same = |c: &Conn| {
-                let to =
-                    |(dc, gw): (&str, &str)| c.datacenter == dc && c.gateway.as_deref() == Some(gw);
-                c.state == State::Up && !c.renew && dialing.identity().is_some_and(to)
-            };
+            let own = dialled.get(key.as_str()).map_or(&[][..], Vec::as_slice);
             // A connection to be replaced is dialled anew even while another one to the gateway is
             // up.
-            let linked = direct().filter(own).any(|c| !c.renew)
-                || (direct().filter(own).count() == 0 && direct().any(same));
+            let linked = own.iter().any(|c| !c.renew)
+                || own.is_empty()
+                    && dialing
+                        .identity()
+                        .is_some_and(|to| established.contains(&to));
             if linked {
-                dialing.set_connected(direct().filter(own).all(|c| c.state == State::Up));
+                dialing.set_connected(own.iter().all(|c| c.state == State::Up));
                 continue;
             }
 
             dialing.advance(now, &mut self.rng);
+            let discovered = dialing.target.discovered.as_ref();
+            let is_wanted = discovered.is_none_or(|(datacenter, _)| self.demand.wants(datacenter));
+            dialing.set_wanted(now, is_wanted);
+            dialing.spread_over(spread, &mut self.rng);
             if let Some((answered, since)) = dialing.ready(now) {
                 ready.push((!answered, since, key.clone()));
             }
@@ -139,7 +163,8 @@ impl Links {
         }
     }
 
-    /// Dials a TCP standby beside QUIC, and QUIC to return to beside TCP.
+    /// Dials a TCP standby beside QUIC unless the datacenter is idle, and QUIC to return to beside
+    /// TCP.
     fn dial_standbys(&mut self, now: Instant) {
         let up: BTreeSet<(&str, &str, bool)> = self
             .conns
@@ -164,8 +189,8 @@ impl Links {
                 up.contains(&(dc, gateway, true)),
                 up.contains(&(dc, gateway, false)),
             ) {
-                (true, false) => false,
-                (false, true) => true,
+                (true, false) if !self.demand.is_idle(now, dc) => false,
+                (false, true) if self.demand.wants(dc) => true,
                 _ => continue,
             };
             let link = missing

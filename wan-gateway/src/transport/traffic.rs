@@ -1,6 +1,7 @@
-//! Counts the bytes that cross a link, by class.
+//! Counts the bytes that cross a link, by class, and the calls that use it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Bytes of one class, in both directions: bodies and frames, without the overhead of QUIC, TLS and
 /// IP.
@@ -37,4 +38,59 @@ pub(crate) struct Traffic {
     pub(crate) gossip: Meter,
     /// Relayed links of other datacenters.
     pub(crate) relay: Meter,
+    /// Open calls and flows of either end. Relayed links do not count.
+    open_calls: AtomicUsize,
+    /// Whether one has ended since [`Traffic::take_use`].
+    was_used: AtomicBool,
+    /// Whether a relayed link was in use since [`Traffic::take_relayed_use`].
+    was_relayed_link_used: AtomicBool,
+    /// Shared with each open relayed stream that this end began.
+    relayed_streams: Arc<()>,
+}
+
+impl Traffic {
+    /// Separate counters for a relayed stream on this link, which is open while they exist.
+    pub(crate) fn open_relayed_stream(&self) -> Self {
+        Self {
+            relayed_streams: Arc::clone(&self.relayed_streams),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a relayed stream is open that this end began.
+    pub(crate) fn has_relayed_streams(&self) -> bool {
+        Arc::strong_count(&self.relayed_streams) > 1
+    }
+
+    /// Notes that the link carries a relayed link of others that is in use.
+    pub(crate) fn note_relayed_use(&self) {
+        self.was_relayed_link_used.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that was noted since the last call of this function.
+    pub(crate) fn take_relayed_use(&self) -> bool {
+        self.was_relayed_link_used.swap(false, Ordering::Relaxed)
+    }
+
+    /// Counts a call or a flow until the result is dropped.
+    pub(crate) fn open_call(self: &Arc<Self>) -> OpenCall {
+        self.open_calls.fetch_add(1, Ordering::Relaxed);
+        OpenCall(Arc::clone(self))
+    }
+
+    /// Whether a call or a flow was open at any time since the last call of this function.
+    pub(crate) fn take_use(&self) -> bool {
+        (self.open_calls.load(Ordering::Acquire) > 0) | self.was_used.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// A call or a flow that counts as open.
+#[derive(Debug)]
+pub(crate) struct OpenCall(Arc<Traffic>);
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.0.was_used.store(true, Ordering::Relaxed);
+        self.0.open_calls.fetch_sub(1, Ordering::Release);
+    }
 }

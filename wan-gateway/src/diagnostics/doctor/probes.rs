@@ -15,7 +15,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter};
+use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
 use crate::transport::connection::Transport;
@@ -90,18 +90,16 @@ impl Doctor {
             if status.state() == GatewayState::Left {
                 continue;
             }
-            let linked = status.state() == GatewayState::Linked;
-            found.push(super::clock(
-                dc,
-                (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
-            ));
+            found.push(super::clock(dc, super::measured_skew_ms(status)));
             found.extend(
                 self.anomalies
                     .split
                     .get(dc)
                     .map(|clusters| super::split(dc, clusters)),
             );
+            found.extend(idle::not_compared(status));
 
+            let is_on_demand = idle::is_on_demand(status, &statuses);
             let before = addresses.len();
             for gateway in &record.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
@@ -111,6 +109,7 @@ impl Doctor {
                     gateway: Some(gateway.name.clone()),
                     retired: self.anomalies.retired.contains(&identity),
                     dials_us: super::dials_us(status, &gateway.name),
+                    is_on_demand,
                     is_requested: requested.is_some(),
                     ..Address::default()
                 }));
@@ -237,11 +236,7 @@ impl Doctor {
         let Some(status) = statuses.iter().find(of) else {
             return found;
         };
-        let linked = status.state() == GatewayState::Linked;
-        found.push(super::clock(
-            datacenter,
-            (linked && status.rtt_us > 0).then_some(status.clock_skew_ms),
-        ));
+        found.push(super::clock(datacenter, super::measured_skew_ms(status)));
 
         let mut advertised: Vec<(&String, bool)> = Vec::new();
         for gateway in status.record.iter().flat_map(|record| &record.gateways) {
@@ -269,6 +264,7 @@ impl Doctor {
         }
 
         let this = &self;
+        let is_on_demand = idle::is_on_demand(status, &statuses);
         let checks = addresses
             .iter()
             .map(|(subject_text, address, dials_us)| async move {
@@ -278,6 +274,7 @@ impl Doctor {
                     text,
                     datacenter,
                     dials_us: *dials_us,
+                    is_on_demand,
                     ..Address::default()
                 };
                 let (mut found, _) = this.check_address(address).await;

@@ -28,6 +28,7 @@ use crate::federation::signed_record::{self, Fingerprint};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::PeerSync;
 use crate::link::connection::handle::{Link, LinkEvent};
+use crate::link::connection::message::Inventory;
 use crate::link::peer_limits::{
     Bound, LimitSettings, MAX_LINKS_PER_DATACENTER, MAX_PEER_ADDRESSES, PeerBudget,
 };
@@ -69,6 +70,8 @@ pub(super) struct ActiveLink {
     bytes: u64,
     /// Permit for a large flow control window, of which each datacenter has a few.
     window_permit: Option<OwnedSemaphorePermit>,
+    /// Bytes of relayed links in both directions, at the last poll.
+    relayed_bytes: u64,
 }
 
 /// What the two ends of a link have exchanged by gossip.
@@ -77,6 +80,8 @@ pub(super) struct GossipState {
     pub(super) sync: PeerSync,
     /// Whether our greeting was sent.
     pub(super) greeted: bool,
+    /// An inventory that overtook the peer's greeting.
+    pub(super) early_inventory: Option<Inventory>,
     /// Whether the peer signs its records, and so accepts signed ones.
     pub(super) peer_signs: bool,
     /// Certificates that we sent to the peer, with which it verifies signatures.
@@ -130,6 +135,7 @@ impl ActiveLink {
             address_changes: 0,
             bytes: link.conn.bytes(),
             window_permit: None,
+            relayed_bytes: 0,
             link,
         }
     }
@@ -168,7 +174,7 @@ pub(super) struct Connections {
     /// The link state machine.
     pub(super) links: Links,
     pub(super) active: BTreeMap<ConnId, ActiveLink>,
-    /// Accepted links before their first gossip frame. Nothing was sent on them.
+    /// Accepted links before their first gossip frame, and visits. Nothing was sent on them.
     newcomers: BTreeSet<ConnId>,
     next_id: ConnId,
     /// Resources that each datacenter uses at this gateway.
@@ -358,7 +364,7 @@ impl Connections {
             // connection.
             return None;
         }
-        if !is_outbound {
+        if !is_outbound || self.links.is_visit(id) {
             self.newcomers.insert(id);
         }
 
@@ -540,6 +546,15 @@ impl Connections {
         datacenter: &str,
         error: &DisconnectReason,
     ) {
+        if error.end == End::Superseded && self.links.gateway(id).is_none() {
+            tracing::debug!(
+                datacenter,
+                link = id,
+                "closed a connection that did not become a link"
+            );
+            return;
+        }
+
         // A connection that never worked is dialled over and over, so its end is logged once a
         // minute only.
         let is_distrust = matches!(error.end, End::Distrusted | End::Untimely);
@@ -566,6 +581,46 @@ impl Connections {
         }
     }
 
+    /// Tells the state machine which datacenters are in use, and which links relay for others.
+    pub(super) fn poll_use(&mut self, now: Instant) {
+        for datacenter in self.context.tunnel.datacenters_in_use() {
+            self.links.note_use(now, &datacenter);
+        }
+
+        for active in self.active.values_mut() {
+            let link = &active.link;
+            if link.traffic.take_relayed_use() {
+                self.links.note_relayed_use(now, &link.datacenter);
+            }
+            let has_streams =
+                link.traffic.has_relayed_streams() || link.serving.load(Ordering::Relaxed) > 0;
+            self.links.set_has_streams(link.id, has_streams);
+            if link.traffic.take_use() {
+                self.links.note_use(now, &link.datacenter);
+                // A relayed link is only as good as the link that carries it.
+                if let Some(via) = link.conn.via() {
+                    self.links.note_use(now, via);
+                }
+            }
+            let is_idle = self.links.is_idle(now, &link.datacenter);
+            link.is_idle.store(is_idle, Ordering::Relaxed);
+
+            let (sent, received) = link.traffic.relay.read();
+            let before = std::mem::replace(&mut active.relayed_bytes, sent + received);
+            if before != active.relayed_bytes || link.serving.load(Ordering::Relaxed) > 0 {
+                self.links.note_relaying(now, &link.datacenter);
+            }
+            if let Some(via) = link.conn.via() {
+                self.links.note_relaying(now, via);
+            }
+        }
+    }
+
+    /// Whether the acknowledgements of any connection have to be polled.
+    pub(super) fn needs_polling(&self) -> bool {
+        self.active.keys().any(|id| !self.links.is_resting(*id))
+    }
+
     /// Returns the time of the last poll, and the links on which packets were acknowledged since.
     pub(super) fn poll_acknowledgements(&mut self, now: Instant) -> (Instant, Vec<ConnId>) {
         let since = std::mem::replace(&mut self.polled_at, now);
@@ -573,7 +628,7 @@ impl Connections {
             since,
             self.active
                 .iter()
-                .filter(|(_, active)| active.link.acknowledged())
+                .filter(|(id, active)| !self.links.is_resting(**id) && active.link.acknowledged())
                 .map(|(id, _)| *id)
                 .collect(),
         )
@@ -590,11 +645,7 @@ impl Connections {
         let Some(rtt) = self.active.get(&id).map(|active| active.link.cost()) else {
             return false;
         };
-        let previous = self
-            .links
-            .up()
-            .find(|(up, ..)| *up == id)
-            .map(|(.., rtt)| rtt);
+        let previous = self.links.rtt(id);
         let event = match acknowledged_since {
             Some(since) => Event::Acknowledged {
                 conn: id,
@@ -604,9 +655,11 @@ impl Connections {
             None => Event::ProbeAnswered { conn: id, rtt },
         };
         self.links.handle(now, event);
-        previous.is_some_and(|previous| {
-            !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
-        })
+        previous
+            .filter(|_| !self.links.is_resting(id))
+            .is_some_and(|previous| {
+                !previous.is_zero() && (cheaper(previous, rtt) || cheaper(rtt, previous))
+            })
     }
 
     /// Reports the links that carry a transfer: all of them at a tick, and at each turn those that
@@ -648,25 +701,24 @@ impl Connections {
     }
 
     /// Passes the gateways to dial to the state machine, if they have changed.
-    pub(super) fn update_targets(&mut self, now: Instant, directory: &Directory) {
+    /// Returns whether they have changed.
+    pub(super) fn update_targets(&mut self, now: Instant, directory: &Directory) -> bool {
         if self.is_stopping {
-            return;
+            return false;
         }
 
         let config = &self.context.config;
         let own = (config.datacenter.as_str(), config.node_name.as_str());
         let is_dialable = !self.context.advertised.load().is_empty();
-        let targets = gossip::targets(
-            own,
-            is_dialable,
-            &config.peers,
-            directory,
-            &self.context.removed.load(),
-        );
-        if targets != self.targets {
+        let removed = self.context.removed.load();
+        self.links.set_size(gossip::size(directory, &removed));
+        let targets = gossip::targets(own, is_dialable, &config.peers, directory, &removed);
+        let have_changed = targets != self.targets;
+        if have_changed {
             self.targets.clone_from(&targets);
             self.links.handle(now, Event::Targets(targets));
         }
+        have_changed
     }
 
     /// Carries out the effects of the state machine. Probes carry `digest`, the digest of our
@@ -705,6 +757,10 @@ impl Connections {
                 Effect::Queued(datacenter) => peer_limits::count(&datacenter, Bound::Dials),
                 Effect::Probe(id) => {
                     if let Some(active) = self.active.get(&id) {
+                        // What was acknowledged while the link rested does not answer this probe.
+                        if active.link.is_idle.load(Ordering::Relaxed) {
+                            active.link.acknowledged();
+                        }
                         active.link.probe(digest);
                     }
                 }

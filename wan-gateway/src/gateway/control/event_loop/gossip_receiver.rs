@@ -19,6 +19,7 @@ use super::records::Records;
 use crate::directory::{MAX_RECORDS, MergeResult, SkewWarnings, Source};
 use crate::federation::signed_record::RecordError;
 use crate::gateway::control::gossip;
+use crate::gateway::control::peer_sync::Resync;
 use crate::link::peer_limits::{Bound, MAX_GREETING_BYTES, TokenBucket};
 use crate::link::{ConnId, Event, State, peer_limits};
 use crate::transport::CloseCode;
@@ -263,9 +264,9 @@ impl GossipReceiver {
         }
     }
 
-    /// Derives the skew of a peer's clock from a probe that it sent at `their_ms` and that arrived
-    /// at `our_ms`. Warns of a large skew.
-    pub(super) fn record_clock_skew(
+    /// Estimates the skew of a peer's clock from a probe that it sent at `their_ms` and that
+    /// arrived at `our_ms`. It is for older releases, whose answers hold no clock.
+    pub(super) fn estimate_clock_skew(
         &mut self,
         now: Instant,
         id: ConnId,
@@ -281,6 +282,20 @@ impl GossipReceiver {
             .cast_signed()
             .wrapping_add(one_way_ms)
             .wrapping_sub(our_ms.cast_signed());
+        self.record_clock_skew(now, id, skew, connections);
+    }
+
+    /// Records a peer's clock minus ours, in milliseconds. Warns of a large skew.
+    pub(super) fn record_clock_skew(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        skew: i64,
+        connections: &Connections,
+    ) {
+        let Some(active) = connections.active.get(&id) else {
+            return;
+        };
         active.link.set_skew_ms(skew);
 
         let datacenter = &active.link.datacenter;
@@ -337,7 +352,13 @@ fn apply_greeting(
     // The file also says which peers have answered.
     records.schedule_save(now);
     connections.allow_calls(id);
-    records.send_directory(now, id, connections);
+    let resync = Resync::at_greeting(connections.links.size());
+    records.synchronise(now, id, resync, connections);
+
+    let active = connections.active.get_mut(&id);
+    if let Some(inventory) = active.and_then(|active| active.gossip.early_inventory.take()) {
+        records.answer_inventory(now, id, inventory, connections);
+    }
 }
 
 /// Charges invalid signatures to the datacenter that sent them, so that its next frame is read

@@ -1,0 +1,100 @@
+//! Tests of links in a large federation.
+
+use super::*;
+
+/// A large federation, in which the gateway `g` of the datacenter `b` can be dialled.
+fn large() -> (Links, Instant) {
+    let (mut links, t0) = start();
+    links.set_size(FederationSize(50));
+    let known = Target {
+        discovered: Some(("b".into(), "g".into())),
+        ..target("b/g")
+    };
+    links.handle(t0, Event::Targets(vec![known]));
+    (links, t0)
+}
+
+/// The key and the attempt of the dial among the pending effects.
+fn dial(links: &mut Links) -> Option<(String, u64)> {
+    links.effects().into_iter().find_map(|e| match e {
+        Effect::Dial { key, attempt, .. } => Some((key, attempt)),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_dormant_target_is_untried_until_its_first_attempt_has_a_result() {
+    for answers in [false, true] {
+        let (mut links, t0) = large();
+        assert_eq!(links.untried().collect::<Vec<_>>(), ["b"]);
+        links.note_use(t0, "b");
+        let (key, attempt) = dial(&mut links).expect("no dial on demand");
+        assert_eq!(links.untried().collect::<Vec<_>>(), ["b"]);
+        if answers {
+            up(&mut links, t0, 1, "g", Some((key, attempt)));
+        } else {
+            let reason = "refused".to_owned();
+            links.handle(
+                t0,
+                Event::DialFailed {
+                    key,
+                    attempt,
+                    reason,
+                },
+            );
+        }
+        assert_eq!(links.untried().count(), 0);
+    }
+}
+
+#[test]
+fn a_link_that_falls_silent_has_failed_and_one_that_is_drained_has_not() {
+    for is_drained in [true, false] {
+        let (mut links, t0) = large();
+        up(&mut links, t0, 1, "g", None);
+        if is_drained {
+            links.handle(t0, Event::Drain { conn: 1 });
+        }
+        run(&mut links, t0, t0 + ms(30_000), |_, _, _| {});
+        assert_eq!(links.state(1), State::Closed);
+        assert_eq!(links.has_failed("b"), !is_drained);
+        up(&mut links, t0 + ms(30_000), 2, "g", None);
+        assert!(!links.has_failed("b"));
+    }
+}
+
+#[test]
+fn a_relayed_link_in_use_wakes_its_carrier_for_a_short_time() {
+    let (mut links, t0) = large();
+    links.note_relayed_use(t0, "b");
+    assert!(dial(&mut links).is_some());
+    links.review(t0 + ms(5000), &Reachable::new());
+    assert!(!links.is_idle(t0 + ms(5000), "b"));
+    links.review(t0 + ms(11_000), &Reachable::new());
+    assert!(links.is_idle(t0 + ms(11_000), "b"));
+}
+
+#[test]
+fn a_standby_is_not_drained_while_it_carries_a_relayed_link() {
+    let (mut links, t0) = large();
+    links.note_relayed_use(t0, "b");
+    let connected = Event::Connected {
+        conn: 1,
+        dialled: dial(&mut links),
+        datacenter: "b".into(),
+        kind: TransportKind::Tcp,
+    };
+    links.handle(t0, connected);
+    let greeting = Event::Greeting {
+        conn: 1,
+        gateway: "g".into(),
+        incarnation: 0,
+    };
+    links.handle(t0, greeting);
+    up(&mut links, t0, 2, "g", None);
+    for (has_streams, expected) in [(true, State::Up), (false, State::Draining)] {
+        links.set_has_streams(1, has_streams);
+        links.review(t0 + ms(60_000), &Reachable::new());
+        assert_eq!(links.state(1), expected);
+    }
+}
