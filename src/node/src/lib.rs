@@ -56,9 +56,8 @@ use std::time::Duration;
 
 use causeway_config::plan::Plan;
 use causeway_config::plan::sources::Sources;
-use tokio::runtime::Runtime;
-
 pub use causeway_server::store::MAX_KEY_BYTES;
+use tokio::runtime::Runtime;
 
 pub use self::check::{check, check_machine};
 use self::error::StartError;

@@ -75,6 +75,19 @@ impl Datacenter {
         Ok(datacenter)
     }
 
+    /// A datacenter outside any federation, with access control that denies by default.
+    pub(super) fn standalone(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            domain: "consul".to_owned(),
+            access: Some(Access {
+                primary: name.to_owned(),
+                default_policy: "deny".to_owned(),
+            }),
+            ..Self::default()
+        }
+    }
+
     /// File name of the trusted authorities.
     pub(super) fn ca(&self) -> String {
         format!("{}-agent-ca.pem", self.domain)

@@ -9,7 +9,6 @@ use std::path::Path;
 use causeway_agent::tunnel::address;
 use causeway_agent::tunnel::host::{Host, Kind as HostKind};
 use causeway_certs::tls_command::{CaOptions, CertOptions, Kind, TlsError, create_ca, create_cert};
-use causeway_gateway::Access;
 use causeway_proto::selector::PEERS_KEY;
 use causeway_util::{files, uuid};
 use serde_json::{Value, json};
@@ -86,15 +85,7 @@ impl Quorum {
 
     /// The datacenter that the members form.
     fn datacenter(&self) -> Datacenter {
-        Datacenter {
-            name: self.name.clone(),
-            domain: "consul".to_owned(),
-            access: Some(Access {
-                primary: self.name.clone(),
-                default_policy: "deny".to_owned(),
-            }),
-            ..Datacenter::default()
-        }
+        Datacenter::standalone(&self.name)
     }
 
     /// The configuration of a member. Its timeouts allow for the round trips between datacenters.
