@@ -97,8 +97,8 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     };
 
     let outcome = runtime.block_on(async {
-        let node = start::start(plan, sources, level, large_reads.handle()).await?;
-        Ok::<_, StartError>(node.run_until_shutdown().await)
+        let (node, signals) = start::start(plan, sources, level, large_reads.handle()).await?;
+        Ok::<_, StartError>(node.run_until_shutdown(signals).await)
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     large_reads.shutdown_background();

@@ -101,8 +101,7 @@ pub(super) fn leave_action(ended: mpsc::Sender<ShutdownReason>, gossip: Gossip) 
 impl Node {
     /// Runs until a signal, `leave` or (for children of `causeway dev` and tests) the end of
     /// standard input.
-    pub(super) async fn run_until_shutdown(mut self) -> ExitCode {
-        let mut signals = Signals::listen();
+    pub(super) async fn run_until_shutdown(mut self, mut signals: Signals) -> ExitCode {
         let end = self.wait_for_shutdown(&mut signals).await;
         tracing::info!(?end, "ending");
         systemd::notify(systemd::STOPPING);
@@ -249,14 +248,14 @@ impl Node {
 }
 
 /// The signals that a node handles; `None`: the handler could not be installed.
-struct Signals {
+pub(super) struct Signals {
     int: Option<Signal>,
     term: Option<Signal>,
     hup: Option<Signal>,
 }
 
 impl Signals {
-    fn listen() -> Self {
+    pub(super) fn listen() -> Self {
         let [int, term, hup] = [
             SignalKind::interrupt(),
             SignalKind::terminate(),

@@ -23,7 +23,7 @@ use super::calls::{DeferredChannel, route_via_gateway};
 use super::certificates::{self, Materials, TlsRules};
 use super::consul_member::{self, ConsulMember};
 use super::error::StartError;
-use super::node::{Node, leave_action};
+use super::node::{Node, Signals, leave_action};
 use super::rate_limits::{LimitSettings, RateLimits};
 use super::reload::{self, Reloader};
 use super::rotation::Rotation;
@@ -42,7 +42,7 @@ pub(super) async fn start(
     sources: Sources,
     level: Level,
     large_reads: &Handle,
-) -> Result<Node, StartError> {
+) -> Result<(Node, Signals), StartError> {
     // Checks without side effects.
     let mut warnings = check::check(&plan)?;
     warnings.extend(certificates::disable_rpc_tls_if_https_only(&mut plan));
@@ -255,6 +255,8 @@ pub(super) async fn start(
         gossip.members(),
         channel,
     )));
+    // Whoever learns that the node is ready may signal it at once, which would end it by default.
+    let signals = Signals::listen();
     if let Some(path) = plan.settings.optional_string(&t::PID_FILE) {
         std::fs::write(&path, format!("{}\n", std::process::id())).map_err(|source| {
             StartError::Io {
@@ -267,7 +269,7 @@ pub(super) async fn start(
     let (dns, http, https) = (listed(&plan.dns), listed(&plan.http), listed(&plan.https));
     tracing::info!(%dns, %http, %https, "ready");
     systemd::notify(systemd::READY);
-    Ok(Node {
+    let node = Node {
         shared,
         gossip,
         server,
@@ -277,7 +279,8 @@ pub(super) async fn start(
         reloader,
         ends,
         data_dir,
-    })
+    };
+    Ok((node, signals))
 }
 
 fn log_start(shared: &Shared, warnings: &[String]) {
