@@ -91,6 +91,7 @@ const UNDETECTABLE: &[(&str, &[&str])] = &[
         "exports",
         &[
             "connect-without-export",
+            "listener-for-everybody",
             "not-exported",
             "output-of-checks",
             "rotation-without-a-token",
@@ -168,6 +169,7 @@ const UNDETECTABLE: &[(&str, &[&str])] = &[
         "promotions: the first datacenter stays the primary",
         &["primary-by-its-own-word"],
     ),
+    ("quorums across datacenters", &["quorum-with-checks"]),
     (
         "replicated keys",
         &["copies-without-end", "news-without-end"],

@@ -256,7 +256,7 @@ mod tests {
         ];
         let host = plan(
             &files,
-            "server = true data_dir = \"/d\" bind_addr = \"10.0.0.1\"",
+            "datacenter = \"dc2\" server = true data_dir = \"/d\" bind_addr = \"10.0.0.1\"",
         );
         assert_eq!(host.definitions.services.len(), 2);
         assert!(!directory.join("dc2/consul-agent-ca-key.pem").exists());
