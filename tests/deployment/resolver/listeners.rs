@@ -119,8 +119,11 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
         dig(&allowed, NAME, RecordType::SRV).unwrap().ports(),
         [15432]
     );
+    // Each listener learns of the export by itself.
+    let tagged_name = format!("primary.{NAME}");
+    await_address(&allowed, &tagged_name, "172.17.0.1");
     assert_eq!(
-        dig(&allowed, &format!("primary.{NAME}"), RecordType::SRV)
+        dig(&allowed, &tagged_name, RecordType::SRV)
             .unwrap()
             .ports(),
         [25432]
