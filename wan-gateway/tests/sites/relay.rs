@@ -78,6 +78,37 @@ async fn spoke(federation: &Federation, datacenter: &str, peers: &[SocketAddr]) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn relayed_links_to_a_datacenter_with_several_gateways_last() {
+    let federation = Federation::new(&["dc1", "dc2", "dc3"]);
+    let hub = federation.datacenter("dc2").start().await;
+    let one = spoke(&federation, "dc1", &[hub.addr()]).await;
+    let names = ["a", "b", "c"];
+    let mut gateways = Vec::new();
+    for name in names {
+        let plan = federation
+            .datacenter("dc3")
+            .outbound_only()
+            .dials(&[hub.addr()]);
+        let plan = plan.with(|config| config.node_name = name.into());
+        gateways.push(plan.start().await);
+    }
+
+    // A surplus link is closed after a second, so these have outlived several such decisions.
+    until("dc1 has had a link to each gateway of dc3 for 5 s", || {
+        let statuses = one.gateway().statuses().borrow().clone();
+        names.iter().all(|name| {
+            let mut links = statuses.iter().flat_map(|status| &status.links);
+            links.any(|link| link.gateway == *name && link.state == "up" && link.age_ms >= 5000)
+        })
+    })
+    .await;
+    for gateway in &gateways {
+        asks(gateway, "dc1").await;
+    }
+    asks(&one, "dc3").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_spokes_are_linked_through_their_hub() {
     let federation = Federation::new(&["dc1", "dc2", "dc3"]);
     let two = federation.datacenter("dc2").start().await;

@@ -5,9 +5,11 @@
 //! relayed links to [`Relays::next_actions`], dials and closes what that returns, and reports the
 //! result of each dial. The link state machine probes relayed links like any others.
 //!
-//! One relayed link to a datacenter is enough, and the two ends must agree on it without talking.
-//! So the end with the lesser name dials first, changes to cheaper paths, and decides which of
-//! several links stays: by measuring separately, the ends might close both or neither.
+//! A gateway needs one relayed link to a datacenter, and the two ends must agree on it without
+//! talking. So the end with the lesser name dials first, changes to cheaper paths, and decides
+//! which of several links stays: by measuring separately, the ends might close both or neither. It
+//! keeps a link for each gateway of the other datacenter, because a gateway that lost its only link
+//! would dial again.
 //!
 //! # States of a target datacenter
 //!
@@ -21,8 +23,8 @@
 //! - **Silent.** A probe is overdue on every relayed link, or on the direct ones. To reroute within
 //!   a second, the machine does not wait until they are certainly broken: it dials a path that
 //!   avoids them, with a hold-down of its own.
-//! - **Redundant.** Several links have been up for a second, and all but one are closed. The oldest
-//!   stays of those that are about as near as the nearest.
+//! - **Redundant.** Several links to one gateway have been up for a second, and all but one are
+//!   closed. The oldest stays of those that are about as near as the nearest.
 //! - **Direct.** There is a direct link. Once it has answered for three seconds, each end closes
 //!   the relayed links that it dialled.
 //! - **Idle.** In a large federation, or with more than [`MAX_EAGER_TARGETS`] datacenters to relay
@@ -92,6 +94,8 @@ pub struct Relay {
     pub conn: ConnId,
     /// Datacenter at the other end.
     pub datacenter: String,
+    /// Gateway at the other end; empty until it has greeted.
+    pub gateway: String,
     /// Neighbour that relays it.
     pub via: String,
     /// Whether this end dialled it.
@@ -156,7 +160,7 @@ struct RelayTarget {
     bypass_hold_down: (Instant, u32),
     /// Since when a direct link works.
     direct_since: Option<Instant>,
-    /// Since when there are two relayed links.
+    /// Since when there are two relayed links to one gateway.
     redundant_since: Option<Instant>,
     /// When a call last requested a link.
     requested: Option<Instant>,
@@ -404,15 +408,22 @@ impl Relays {
                 actions.push(start_dial(now, entry, &mut self.attempts, target, route));
             }
 
-            // Once several links have worked for a while, the end with the lesser name keeps one.
-            if up.len() < 2 {
+            // Once several links to a gateway have worked for a while, the end with the lesser name
+            // keeps one.
+            let mut by_gateway: BTreeMap<&str, Vec<&Relay>> = BTreeMap::new();
+            for link in &up {
+                by_gateway.entry(&link.gateway).or_default().push(link);
+            }
+            if by_gateway.len() == up.len() {
                 entry.redundant_since = None;
             } else if now.saturating_duration_since(*entry.redundant_since.get_or_insert(now))
                 >= SURPLUS_LINK_DELAY
             {
                 entry.redundant_since = None;
                 if has_lesser_name {
-                    actions.extend(surplus_links(&routes, &up).map(RelayAction::Retire));
+                    for links in by_gateway.values() {
+                        actions.extend(surplus_links(&routes, links).map(RelayAction::Retire));
+                    }
                 }
             }
         }

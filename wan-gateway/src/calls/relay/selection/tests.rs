@@ -32,6 +32,7 @@ fn relay(conn: ConnId, via: &str, ours: bool, rtt: u64) -> Relay {
     Relay {
         conn,
         datacenter: "m".into(),
+        gateway: "m1".into(),
         via: via.into(),
         ours,
         state: State::Up,
@@ -346,6 +347,27 @@ fn of_several_links_one_stays_and_one_end_says_which() {
             ),
             []
         );
+    }
+}
+
+#[test]
+fn each_gateway_of_the_other_datacenter_keeps_one_link() {
+    let now = start();
+    let routes = table(&[("b", 20, 2)]);
+    let link = |conn, gateway: &str| Relay {
+        gateway: gateway.into(),
+        ..relay(conn, "b", false, 20)
+    };
+    let links = [link(1, "m1"), link(2, "m2"), link(3, "m3"), link(4, "m2")];
+    let mut a = relays("a");
+    assert_eq!(a.next_actions(now, &routes, &links, &nobody()), []);
+    assert_eq!(
+        a.next_actions(now + SURPLUS_LINK_DELAY, &routes, &links, &nobody()),
+        [RelayAction::Retire(4)]
+    );
+    for turn in 2..6 {
+        let later = now + SURPLUS_LINK_DELAY * turn;
+        assert_eq!(a.next_actions(later, &routes, &links[..3], &nobody()), []);
     }
 }
 

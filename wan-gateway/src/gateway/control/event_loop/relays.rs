@@ -168,6 +168,11 @@ fn poll_usage(now: Instant, connections: &mut Connections) -> Vec<Relay> {
         relayed.push(Relay {
             conn: *id,
             datacenter: link.datacenter.clone(),
+            gateway: connections
+                .links
+                .gateway(*id)
+                .unwrap_or_default()
+                .to_owned(),
             via: via.to_owned(),
             ours: active.is_outbound,
             state: connections.links.state(*id),
