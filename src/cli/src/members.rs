@@ -21,6 +21,11 @@ pub static COMMAND: Command = Command {
         flag("wan", "", "List gateways and servers of every datacenter."),
         flag("detailed", "", "Show all tags."),
         flag(
+            "release",
+            "",
+            "Add a column with each member's release of Causeway. The Build column has the version of Consul that it is compatible with.",
+        ),
+        flag(
             "status",
             "regexp",
             "Show only members with a matching status.",
@@ -38,6 +43,12 @@ pub static COMMAND: Command = Command {
 
 fn run(input: &Input) -> ExitCode {
     client::run(input, "Error retrieving members", |api| {
+        if input.bool("release") && input.bool("wan") {
+            eprintln!(
+                "-release cannot be combined with -wan, because other datacenters do not report their releases. Run `causeway members -release` in each datacenter."
+            );
+            return Ok(ExitCode::FAILURE);
+        }
         let wan = if input.bool("wan") { "wan=1" } else { "" };
         let filter = client::escape(input.value("filter").unwrap_or_default(), false);
         let mut members: Vec<Member> =
@@ -58,11 +69,18 @@ fn run(input: &Input) -> ExitCode {
 
         // Sorted by segment, as in Consul, with servers first.
         members.sort_by_key(|member| (!is_server(member), member.name.clone()));
-        print_out(&if input.bool("detailed") {
+        let mut rows = if input.bool("detailed") {
             detailed_table(&members)
         } else {
             table(&members)
-        });
+        };
+        if input.bool("release") {
+            let cells = std::iter::once("Release").chain(members.iter().map(release));
+            for (row, cell) in rows.iter_mut().zip(cells) {
+                row.push(cell.to_owned());
+            }
+        }
+        print_out(&columns(&rows));
 
         // Warns of known reasons why a datacenter is missing. Without the permission to read them,
         // and for scripts, only the table is printed: scripts may take other output for an error.
@@ -76,7 +94,7 @@ fn run(input: &Input) -> ExitCode {
     })
 }
 
-fn table(members: &[Member]) -> String {
+fn table(members: &[Member]) -> Vec<Vec<String>> {
     let head = [
         "Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment",
     ];
@@ -101,10 +119,10 @@ fn table(members: &[Member]) -> String {
         ];
         rows.push(row.map(str::to_owned).to_vec());
     }
-    columns(&rows)
+    rows
 }
 
-fn detailed_table(members: &[Member]) -> String {
+fn detailed_table(members: &[Member]) -> Vec<Vec<String>> {
     let mut rows = vec![
         ["Node", "Address", "Status", "Tags"]
             .map(str::to_owned)
@@ -124,7 +142,13 @@ fn detailed_table(members: &[Member]) -> String {
             tags.join(","),
         ]);
     }
-    columns(&rows)
+    rows
+}
+
+/// The release of Causeway, which takes the place of Consul's revision in the `build` tag.
+fn release(member: &Member) -> &str {
+    let parts = member.tag(tag::BUILD).split_once(":causeway-");
+    parts.map_or("unknown", |(_, release)| release)
 }
 
 fn is_server(member: &Member) -> bool {
