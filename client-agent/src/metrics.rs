@@ -1,6 +1,7 @@
 //! Metrics in Consul's formats: JSON with the gauges, counters and samples of the last interval,
 //! and Prometheus' text format with totals since the start.
 
+pub mod catalog;
 pub mod names;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,8 @@ pub const INTERVAL_SECONDS: u64 = 10;
 /// Consul's names of our metrics, as in its JSON. In Prometheus' names, `_` replaces all other
 /// characters than letters and digits.
 const NAMES: &[&str] = &[
+    "consul.autopilot.failure_tolerance",
+    "consul.autopilot.healthy",
     "consul.catalog.deregister",
     "consul.catalog.register",
     "consul.client.rpc.exceeded",
@@ -526,7 +529,7 @@ impl Metrics {
                 family = name;
                 let is_shown = naming.shows(dotted(name), kind == "gauge");
                 shown = is_shown.then(|| underscored(&naming.plain(dotted(name))));
-                let help = help.take();
+                let help = help.take().or_else(|| catalog::help(family));
                 if let Some(name) = &shown {
                     out.push_str(&format!("# HELP {name} {}\n", help.unwrap_or(name)));
                 }
@@ -547,7 +550,7 @@ impl Metrics {
             }
             let name = underscored(&naming.plain(&name));
             out.push_str(&format!(
-                "# HELP {name} {name}\n# TYPE {name} summary\n{name}_sum {}\n{name}_count {}\n\n",
+                "# HELP {name} Time to answer, in milliseconds.\n# TYPE {name} summary\n{name}_sum {}\n{name}_count {}\n\n",
                 sample.sum, sample.count
             ));
         }
@@ -686,7 +689,7 @@ mod tests {
         });
         let text = metrics.prometheus();
         assert!(
-            text.contains("# HELP dc_raft_apply dc_raft_apply\n# TYPE dc_raft_apply counter\ndc_raft_apply 3\n"),
+            text.contains("# HELP dc_raft_apply Writes that this server committed as the leader.\n# TYPE dc_raft_apply counter\ndc_raft_apply 3\n"),
             "{text}"
         );
         assert!(

@@ -264,7 +264,9 @@ fn metrics_and_clocks_are_shown() {
                 .ok()?
                 .text();
             assert!(
-                text.contains("# HELP consul_http_requests consul_http_requests\n# TYPE"),
+                text.contains(
+                    "# HELP consul_http_requests HTTP requests that this agent answered.\n# TYPE"
+                ),
                 "{text}"
             );
             assert!(text.contains(&questions), "{questions}: {text}");
@@ -276,6 +278,11 @@ fn metrics_and_clocks_are_shown() {
                 && has(&names(&json, "Samples"), "consul.kvs.apply")
                 && has(&names(&json, "Samples"), "consul.raft.commitTime")
                 && has(&gauges, &format!("consul.{host}.runtime.alloc_bytes"))
+                && has(&gauges, &format!("consul.{host}.autopilot.healthy"))
+                && has(
+                    &gauges,
+                    &format!("consul.{host}.autopilot.failure_tolerance"),
+                )
                 && has(&gauges, &format!("consul.{host}.raft.applied_index"));
             let dated = json["Timestamp"]
                 .as_str()

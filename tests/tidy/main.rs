@@ -6,5 +6,6 @@ mod code_rules;
 mod dependencies;
 mod imports;
 mod layers;
+mod metrics;
 mod sources;
 mod test_rules;

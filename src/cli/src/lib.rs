@@ -159,6 +159,7 @@ pub static COMMANDS: &[&Command] = &[
     &reference::COMMANDS_PAGE,
     &reference::DNS,
     &reference::HTTP,
+    &reference::METRICS,
     &man::COMMAND,
     &membership::RELOAD,
     &resolve::COMMAND,

@@ -1,4 +1,4 @@
-//! `reference config | commands | http | dns`: generates the reference pages.
+//! `reference config | commands | http | dns | metrics`: generates the reference pages.
 
 use std::process::ExitCode;
 
@@ -32,6 +32,21 @@ pub static COMMANDS_PAGE: Command = Command {
     http: false,
     run: |input: &Input| {
         print_out(&page(input.commands));
+        ExitCode::SUCCESS
+    },
+};
+
+/// `reference metrics`.
+pub static METRICS: Command = Command {
+    name: "reference metrics",
+    operands: "",
+    rest: Rest::Flags,
+    about: "Print the reference of metrics",
+    more: "",
+    flags: &[],
+    http: false,
+    run: |_: &Input| {
+        print_out(&causeway_agent::metrics::catalog::page());
         ExitCode::SUCCESS
     },
 };
@@ -142,6 +157,7 @@ mod tests {
             ("config", options::page()),
             ("dns", dns_page()),
             ("http", causeway_http::router::reference::page()),
+            ("metrics", causeway_agent::metrics::catalog::page()),
         ];
         for (name, page) in pages {
             let path = format!(

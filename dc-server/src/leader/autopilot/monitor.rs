@@ -60,6 +60,41 @@ impl PilotState {
     }
 }
 
+/// Consul's autopilot metrics, for one term as the leader.
+struct HealthGauges {
+    healthy: metrics::Gauge,
+    failure_tolerance: metrics::Gauge,
+}
+
+impl HealthGauges {
+    fn new() -> Self {
+        let gauges = Self {
+            healthy: metrics::gauge!("consul_autopilot_healthy"),
+            failure_tolerance: metrics::gauge!("consul_autopilot_failure_tolerance"),
+        };
+        gauges.set_unknown();
+        gauges
+    }
+
+    fn set(&self, health: &HealthReply) {
+        self.healthy.set(if health.healthy { 1.0 } else { 0.0 });
+        self.failure_tolerance
+            .set(f64::from(health.failure_tolerance));
+    }
+
+    fn set_unknown(&self) {
+        self.healthy.set(f64::NAN);
+        self.failure_tolerance.set(f64::NAN);
+    }
+}
+
+/// A former leader does not know the values, and its last ones would mislead an alert.
+impl Drop for HealthGauges {
+    fn drop(&mut self) {
+        self.set_unknown();
+    }
+}
+
 /// The leader's view of the servers' health, shared by its duties and the services.
 pub struct Pilot {
     consensus: Arc<Consensus>,
@@ -101,6 +136,7 @@ impl Pilot {
     pub async fn watch(&self, rules: impl Fn() -> Autopilot) {
         self.state().begin(Instant::now());
         let _turn = self.job.begin();
+        let gauges = HealthGauges::new();
         let mut beat = tokio::time::interval(POLL_INTERVAL);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
@@ -132,6 +168,7 @@ impl Pilot {
             state.shown = state
                 .history
                 .record_health(Instant::now(), leader, &rules(), &seen);
+            gauges.set(&state.shown);
         }
     }
 

@@ -18,6 +18,11 @@ use crate::keygen;
 /// Port of HTTPS; Consul's.
 const HTTPS_PORT: u16 = 8501;
 
+/// The `telemetry` block of generated configurations, which lets Prometheus scrape the process.
+pub(super) fn telemetry() -> Value {
+    json!({ "prometheus_retention_time": "60s" })
+}
+
 /// Path of a file relative to the settings that name it, so that the directory can be copied
 /// anywhere.
 pub(super) fn beside(file: &str) -> String {
@@ -143,6 +148,7 @@ impl Datacenter {
             "server": true, "bootstrap_expect": self.machines.len().max(1),
             "encrypt": own.gossip, "ca_file": beside(&self.ca()), "cert_file": beside(&server), "key_file": beside(&server_key),
             "verify_incoming": true, "auto_encrypt": { "allow_tls": true }, "ports": { "http": -1, "https": HTTPS_PORT },
+            "telemetry": telemetry(),
             "gateway": {
                 "listen": self.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()),
                 "peers": self.peers, "cert_file": beside(&gateway), "key_file": beside(&gateway_key),
@@ -202,6 +208,7 @@ impl Datacenter {
         let mut config = json!({
             "datacenter": self.name, "data_dir": beside("data"), "retry_join": self.servers(), "encrypt": own.gossip,
             "ca_file": beside(&self.ca()), "auto_encrypt": { "tls": true }, "verify_incoming": true,
+            "telemetry": telemetry(),
         });
         if let Some(Access { default_policy, .. }) = &self.access {
             config["acl"] = json!({ "enabled": true, "default_policy": default_policy, "tokens": { "agent": "" } });

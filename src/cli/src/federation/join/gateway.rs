@@ -156,6 +156,7 @@ pub(super) fn join(
 fn config(datacenter: &Datacenter, neighbour: &Neighbour, token: &str) -> Value {
     let mut config = json!({
         "datacenter": datacenter.name, "retry_join": neighbour.servers, "verify_incoming_rpc": true,
+        "telemetry": crate::federation::directory::telemetry(),
         "gateway": {
             "listen": datacenter.listen.map_or_else(|| "none".to_owned(), |listen| listen.to_string()), "peers": datacenter.peers,
         },

@@ -107,7 +107,7 @@ impl Quorum {
             "autopilot": { "min_quorum": self.members.len() },
             "encrypt": shared.gossip_key, "verify_incoming": true,
             "ca_file": beside(&datacenter.ca()), "cert_file": beside(&certificate), "key_file": beside(&key),
-            "primary_datacenter": self.name,
+            "primary_datacenter": self.name, "telemetry": crate::federation::directory::telemetry(),
             "acl": {
                 "enabled": true, "default_policy": "deny",
                 "tokens": { "initial_management": shared.management_token, "agent": shared.member_token },

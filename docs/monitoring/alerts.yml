@@ -1,0 +1,75 @@
+# Alert rules for Causeway. Every scrape target needs the label "dc" with its own datacenter; see docs/monitoring.md.
+# A counter appears with its first event, which increase() misses. The rules for counters therefore also fire for a new series.
+groups:
+  - name: causeway
+    rules:
+      - alert: CausewayProcessDown
+        expr: 'up{job="causeway"} == 0'
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Prometheus cannot scrape {{ $labels.instance }}.'
+      - alert: CausewayNoLeader
+        expr: 'max by (dc) (consul_server_isLeader) == 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.dc }} has no leader and accepts no writes.'
+      - alert: CausewayServerUnhealthy
+        expr: 'consul_autopilot_healthy == 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A server of {{ $labels.dc }} is unhealthy. Run `causeway operator autopilot state`.'
+      - alert: CausewayDatacenterUnreachable
+        expr: 'max by (dc, datacenter) (causeway_gateway_site_linked) == 0'
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.dc }} cannot reach {{ $labels.datacenter }}. Run `causeway federation doctor {{ $labels.datacenter }}`.'
+      - alert: CausewayStaleAnswers
+        expr: 'max by (dc, datacenter) (causeway_views_oldest_age_seconds) > 60'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Agents of {{ $labels.dc }} answer for {{ $labels.datacenter }} from outdated views.'
+      - alert: CausewayCertificateExpires
+        expr: 'causeway_certificate_seconds_left < 30 * 86400'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A certificate of {{ $labels.instance }} was not renewed, and expires within 30 days.'
+      - alert: CausewayCAExpires
+        expr: 'min by (dc) (causeway_authority_seconds_left) < 60 * 86400'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The CA expires within 60 days. Run `causeway federation rotate authority`.'
+      - alert: CausewayRaftSnapshotFails
+        expr: 'increase(causeway_raft_snapshot_failures_total[15m]) > 0 or (causeway_raft_snapshot_failures_total > 0 unless causeway_raft_snapshot_failures_total offset 15m)'
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot write Raft snapshots. Check whether its disk is full.'
+      - alert: CausewayConnectionsDropped
+        expr: 'increase(causeway_connections_dropped_total[15m]) > 0 or (causeway_connections_dropped_total > 0 unless causeway_connections_dropped_total offset 15m)'
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The {{ $labels.listener }} listener of {{ $labels.instance }} drops connections at the limit {{ $labels.limit }}.'
+      - alert: CausewayBackupMissing
+        expr: 'time() - max by (dc) (causeway_backup_last_success_timestamp_seconds) > 7200 or (max by (dc) (consul_server_isLeader) unless max by (dc) (causeway_backup_last_success_timestamp_seconds))'
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.dc }} has had no verified backup for two hours.'
