@@ -143,12 +143,12 @@ pub static HTTP_FLAGS: &[Flag] = &[
     flag(
         "ca-file",
         "path",
-        "PEM file with the authority of the agent (CONSUL_CACERT). Default: those of the operating system. CONSUL_HTTP_SSL_VERIFY=false disables verification.",
+        "PEM file with the CA certificate that verifies the agent (CONSUL_CACERT). Default: the CAs of the operating system. CONSUL_HTTP_SSL_VERIFY=false disables verification.",
     ),
     flag(
         "ca-path",
         "path",
-        "Directory of PEM files with authorities (CONSUL_CAPATH).",
+        "Directory of PEM files with CA certificates (CONSUL_CAPATH).",
     ),
     flag(
         "client-cert",

@@ -36,7 +36,7 @@ pub static TOKEN: Command = Command {
     operands: "create",
     rest: Rest::Flags,
     about: "Create a join token for a new datacenter (`federation token create`); ask a gateway",
-    more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the key of the authority\n\
+    more: "The token can be used once: run `causeway federation join TOKEN` in the new datacenter. The gateway needs the CA key\n\
            (\"gateway.ca_key_file\"). With access control, the caller needs operator:write and acl:write.",
     flags: &[
         flag("datacenter", "name", "Name of the new datacenter."),
@@ -117,7 +117,7 @@ pub static REMOVE: Command = Command {
     operands: "DATACENTER",
     rest: Rest::Flags,
     about: "Remove a datacenter: reject its certificates and close its links; ask a gateway",
-    more: "With the key of the authority (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
+    more: "With the CA key (\"gateway.ca_key_file\"), it applies to all gateways of all datacenters, and deletes the ACL tokens\n\
            that were made for the datacenter; -undo creates others. Without the key, it applies to this gateway only. It survives restarts.",
     flags: &[
         flag(

@@ -14,7 +14,7 @@ pub static CA_CREATE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Create a certificate authority",
-    more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One authority serves all datacenters.",
+    more: "Writes DOMAIN-agent-ca.pem and DOMAIN-agent-ca-key.pem to the current directory. One CA serves all datacenters.",
     flags: &[
         flag(
             "domain",
@@ -25,7 +25,7 @@ pub static CA_CREATE: Command = Command {
         flag(
             "name-constraint",
             "",
-            "Restrict the authority to names below the domain, and localhost.",
+            "Restrict the CA to names below the domain, and localhost.",
         ),
         flag(
             "additional-name-constraint",
@@ -42,7 +42,7 @@ pub static CERT_CREATE: Command = Command {
     operands: "",
     rest: Rest::Flags,
     about: "Create a certificate",
-    more: "Writes DC-KIND-DOMAIN-N.pem and its key to the current directory, signed by the authority there.",
+    more: "Writes DC-KIND-DOMAIN-N.pem and its key to the current directory, signed by the CA in that directory.",
     flags: &[
         flag("server", "", "Create it for a server: server.DC.DOMAIN."),
         flag("gateway", "", "Create it for a gateway: gateway.DC.DOMAIN."),
@@ -53,12 +53,12 @@ pub static CERT_CREATE: Command = Command {
         flag(
             "ca",
             "path",
-            "PEM file with the authority. Default: DOMAIN-agent-ca.pem.",
+            "PEM file with the CA certificate. Default: DOMAIN-agent-ca.pem.",
         ),
         flag(
             "key",
             "path",
-            "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem.",
+            "PEM file with the private key of the CA. Default: DOMAIN-agent-ca-key.pem.",
         ),
         flag("days", "number", "Validity in days. Default: 365."),
         flag(
@@ -87,19 +87,19 @@ pub static CERT_REVOKE: Command = Command {
     operands: "CERTIFICATE...",
     rest: Rest::Flags,
     about: "Revoke certificates",
-    more: "Adds the certificates to the revocation list in the authority's file. Copy that file to every machine that has it as ca_file: within\n\
+    more: "Adds the certificates to the revocation list in the CA file. Copy that file to every machine that has it as ca_file: within\n\
            seconds, the certificates are rejected and their connections closed. Revocation lists of other tools (PEM) work, too.",
     flags: &[
         flag("domain", "name", "Domain. Default: consul."),
         flag(
             "ca",
             "path",
-            "PEM file with the authority. Default: DOMAIN-agent-ca.pem.",
+            "PEM file with the CA certificate. Default: DOMAIN-agent-ca.pem.",
         ),
         flag(
             "key",
             "path",
-            "PEM file with the private key of the authority. Default: DOMAIN-agent-ca-key.pem.",
+            "PEM file with the private key of the CA. Default: DOMAIN-agent-ca-key.pem.",
         ),
     ],
     http: false,

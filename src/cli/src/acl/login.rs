@@ -68,7 +68,7 @@ const K8S_HOST: Flag = flag(
 const K8S_CA: Flag = flag(
     "kubernetes-ca-cert",
     "string",
-    "PEM of the authority of that API; @FILE reads a file, - standard input.",
+    "CA certificate of that API, in PEM; @FILE reads a file, - standard input.",
 );
 const K8S_JWT: Flag = flag(
     "kubernetes-service-account-jwt",

@@ -24,15 +24,15 @@ pub static CREATE: Command = Command {
     about: "Create keys, certificates, tokens and configuration for a new federation",
     more: "NAME is a datacenter, ADDRESS one of its servers and gateways, with :PORT if its gateway does not use 443. One datacenter needs an\n\
            address that the others reach: a public one, or one with port forwarding. The others may name private addresses; they connect\n\
-           outwards. Copy the folder NAME to its machines and run `causeway agent -config-dir NAME` there. `. NAME/env` sets the address,\n\
+           outwards. Copy the directory NAME to its machines and run `causeway agent -config-dir NAME` there. `. NAME/env` sets the address,\n\
            certificate and token for the command line. NAME/agent is for machines without a server. The first datacenter is the primary:\n\
-           its token (NAME/token) has all rights everywhere, those of the others in their own datacenter. Its gateways have the key of the\n\
-           authority, which renews certificates and admits datacenters.",
+           its token (NAME/token) has all permissions everywhere; the other tokens have them in their own datacenter only. Its gateways have the\n\
+           CA key, with which they renew certificates and admit datacenters.",
     flags: &[
         flag(
             "dir",
             "path",
-            "Directory of the folders on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; use `env` where the folder lies.",
+            "Parent directory of the generated directories on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; source `env` from the parent directory.",
         ),
         flag(
             "public",
@@ -42,12 +42,12 @@ pub static CREATE: Command = Command {
         flag(
             "standby",
             "name",
-            "Give this datacenter the key of the authority, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
+            "Give this datacenter the CA key, too, so that it can replace the first one; repeatable. It can then make certificates for all datacenters.",
         ),
         flag(
             "offline-ca",
             "",
-            "Give no gateway the key of the authority. Certificates then expire after a year unless you replace them.",
+            "Give no gateway the CA key. Certificates then expire after a year unless you replace them.",
         ),
     ],
     http: false,

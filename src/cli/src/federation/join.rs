@@ -24,11 +24,11 @@ pub static JOIN: Command = Command {
     operands: "TOKEN",
     rest: Rest::Flags,
     about: "Join a federation as a new datacenter: create its keys, certificates and configuration",
-    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the folder of this datacenter,\n\
+    more: "Needs no running agent. Tries UDP, TCP and the HTTP proxy, and takes what answers first. DIR/NAME is the directory of this datacenter,\n\
            as `federation create` makes it: `causeway agent -config-dir DIR/NAME` starts a server and gateway, `. DIR/NAME/env` sets the\n\
            address, certificate and token for the command line, and DIR/NAME/agent is for machines without a server. For other roles on\n\
            other machines, DIR has settings for a gateway alone, DIR/server and DIR/agent for the others. With a token of\n\
-           `federation token create -gateway`, DIR/NAME is the folder of another gateway; with one of -renew, new certificates replace those\n\
+           `federation token create -gateway`, DIR/NAME is the directory of another gateway; with one of -renew, new certificates replace those\n\
            in DIR/NAME.",
     flags: &[
         flag(
@@ -39,7 +39,7 @@ pub static JOIN: Command = Command {
         flag(
             "data-dir",
             "dir",
-            "The agent's data directory: writes to its folder \"join\" and names it in gateway.json.",
+            "The agent's data directory: writes to its subdirectory \"join\" and names it in gateway.json.",
         ),
         flag(
             "datacenter",
@@ -54,7 +54,7 @@ pub static JOIN: Command = Command {
         flag(
             "settings",
             "path",
-            "For another gateway: configuration of another machine of this datacenter, such as its folder `agent`, for the gossip key and the servers to join.",
+            "For another gateway: configuration of another machine of this datacenter, such as its directory `agent`, for the gossip key and the servers to join.",
         ),
         flag(
             "listen",
