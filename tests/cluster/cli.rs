@@ -112,6 +112,12 @@ fn commands_say(real: Option<PathBuf>) {
         (vec!["members", "-detailed"], 0, "role=node"),
         (vec!["members", "-status=failed"], 2, ""),
         (
+            vec!["members", "-release"],
+            0,
+            concat!("<default>  ", env!("CARGO_PKG_VERSION")),
+        ),
+        (vec!["members", "-wan", "-release"], 1, "in each datacenter"),
+        (
             vec!["members", "-http-addr=127.0.0.1:1"],
             1,
             "Error retrieving members",
@@ -168,6 +174,8 @@ fn commands_say(real: Option<PathBuf>) {
             && args != ["kv", "get", "-detailed", "a/b"]
             // The build of other datacenters' servers is unknown, which Consul shows as "< 0.3".
             && args != ["members", "-wan"]
+            // Consul has no such flag.
+            && !args.contains(&"-release")
     };
     let mut wrong = Vec::new();
 
