@@ -273,16 +273,18 @@ fn metrics_and_clocks_are_shown() {
             let json = server.get("/v1/agent/metrics").json()?;
             let gauges = names(&json, "Gauges");
             let has = |all: &[String], name: &str| all.iter().any(|n| n == name);
+            let autopilot = |name: &str| {
+                let name = format!("consul.{host}.autopilot.{name}");
+                let mut all = json["Gauges"].as_array()?.iter();
+                all.find(|gauge| gauge["Name"] == name.as_str())?["Value"].as_f64()
+            };
             let whole = has(&names(&json, "Counters"), "consul.raft.apply")
                 && has(&names(&json, "Counters"), "consul.rpc.request")
                 && has(&names(&json, "Samples"), "consul.kvs.apply")
                 && has(&names(&json, "Samples"), "consul.raft.commitTime")
                 && has(&gauges, &format!("consul.{host}.runtime.alloc_bytes"))
-                && has(&gauges, &format!("consul.{host}.autopilot.healthy"))
-                && has(
-                    &gauges,
-                    &format!("consul.{host}.autopilot.failure_tolerance"),
-                )
+                && autopilot("healthy") == Some(1.0)
+                && autopilot("failure_tolerance") == Some(0.0)
                 && has(&gauges, &format!("consul.{host}.raft.applied_index"));
             let dated = json["Timestamp"]
                 .as_str()
