@@ -32,7 +32,7 @@ pub static CREATE: Command = Command {
         flag(
             "dir",
             "path",
-            "Parent directory of the generated directories on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; source `env` from the parent directory.",
+            "Parent directory of the generated directories on the machines, for the systemd unit and `env`. Default: /etc/causeway for the unit; `env` finds its own directory.",
         ),
         flag(
             "public",
