@@ -1,4 +1,4 @@
-//! Rows 1 and 2 of docs/benchmarks.md: DNS over UDP.
+//! Rows 1 and 2 of the printed table: DNS over UDP.
 
 use causeway_testkit::load::{self, Knot};
 use causeway_testkit::table::Table;

@@ -1,4 +1,4 @@
-//! Rows 6 and 6b of docs/benchmarks.md: the cost of reads over HTTP.
+//! Rows 6 and 6b of the printed table: the cost of reads over HTTP.
 
 use std::process::Command;
 

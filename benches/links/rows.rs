@@ -95,7 +95,7 @@ fn summarize(kind: &str, seen: &[ReadResult]) -> String {
     }
 }
 
-/// Row 7 of docs/benchmarks.md: the latency of the first query for a name, for many names in
+/// Row 7 of the printed table: the latency of the first query for a name, for many names in
 /// sequence.
 pub fn cold(subject: &Subject, round: usize, table: &mut Table) {
     let (http, dns) = ports(subject);

@@ -9,7 +9,7 @@ type Values = Vec<(f64, String)>;
 
 /// A row of the table.
 struct Row {
-    /// The number in `docs/benchmarks.md`.
+    /// The number in the printed table.
     number: u8,
     unit: &'static str,
     goal: &'static str,
@@ -23,7 +23,7 @@ pub struct Table {
     rows: BTreeMap<String, Row>,
 }
 
-/// A measurement: its row number in `docs/benchmarks.md`, name, unit and goal. Lower values are
+/// A measurement: its row number in the printed table, name, unit and goal. Lower values are
 /// better.
 #[derive(Clone, Copy)]
 pub struct Figure<'a> {

@@ -1,4 +1,4 @@
-//! Row 17b of docs/benchmarks.md: the cost of one change on an agent must not grow with its other
+//! Row 17b of the printed table: the cost of one change on an agent must not grow with its other
 //! services.
 
 use std::time::Duration;

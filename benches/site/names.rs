@@ -1,4 +1,4 @@
-//! Rows 3 to 5 of docs/benchmarks.md: DNS over TCP, large services, and overload.
+//! Rows 3 to 5 of the printed table: DNS over TCP, large services, and overload.
 
 use std::fs;
 use std::io::{Read, Write};

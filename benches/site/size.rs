@@ -1,4 +1,4 @@
-//! Rows 14, 16 and 17 of docs/benchmarks.md: ten thousand blocking queries, the failure of one of
+//! Rows 14, 16 and 17 of the printed table: ten thousand blocking queries, the failure of one of
 //! thirty agents, and a hundred thousand instances.
 
 use std::time::{Duration, Instant};

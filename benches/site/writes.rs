@@ -1,4 +1,4 @@
-//! Rows 9 to 12 of docs/benchmarks.md: latency and throughput of writes, and the latency of
+//! Rows 9 to 12 of the printed table: latency and throughput of writes, and the latency of
 //! blocking queries.
 
 use std::process::Command;

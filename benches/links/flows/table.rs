@@ -1,11 +1,11 @@
-//! The table of `docs/benchmarks.md`.
+//! The table that the benchmark prints.
 
 use std::collections::BTreeMap;
 
 use super::Route;
 use crate::reads::percentile;
 
-/// The number of a target in `docs/benchmarks.md`, and the goal.
+/// The number of a target in the printed table, and the goal.
 #[derive(Clone, Copy)]
 pub(super) struct Goal(pub(super) u8, pub(super) &'static str);
 
