@@ -339,9 +339,11 @@ fn between(
         })
     };
 
+    // Only Prometheus's format can say that a value is unknown.
     let gauges = now
         .gauges
         .iter()
+        .filter(|(_, value)| value.is_finite())
         .filter_map(|((name, labels), v)| figure(Kind::Gauge, name, labels, 1, *v, (*v, *v)));
     let counters = now.counters.iter().filter_map(|(key, total)| {
         let sum = total - before.counters.get(key).copied().unwrap_or(0.0);
@@ -647,6 +649,15 @@ mod tests {
             7.0
         );
         assert_eq!(named(&next, "Gauges", "a")["Value"], 1.5);
+    }
+
+    #[test]
+    fn an_unknown_value_is_shown_to_prometheus_only() {
+        let text = "# TYPE known gauge\nknown 0\n\n# TYPE unknown gauge\nunknown NaN\n";
+        let metrics = metrics(Arc::new(Mutex::new(text.to_owned())));
+        let names: Vec<String> = metrics.tick(0).into_iter().map(|m| m.name).collect();
+        assert_eq!(names, ["known"]);
+        assert!(metrics.prometheus().contains("\nunknown NaN\n"));
     }
 
     #[test]
