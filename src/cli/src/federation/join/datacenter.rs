@@ -176,6 +176,7 @@ fn settle(
         let mut config = json!({
             "datacenter": name, "ca_file": beside("ca.pem"), "cert_file": beside(&certificate), "key_file": beside(&private),
             "verify_incoming_rpc": true, "encrypt": gossip,
+            "telemetry": crate::federation::directory::telemetry(),
         });
         if token.domain != "consul" {
             config["domain"] = json!(token.domain);
