@@ -18,22 +18,36 @@ pub(super) struct Telemetry {
     measured: MeasuredGateways,
     /// Datacenter, gateway and transport of the links that were up at the last report.
     last_up: BTreeSet<(String, String, TransportKind)>,
+    /// Datacenters that are reported as linked or as unreachable.
+    reported: BTreeSet<String>,
 }
 
-/// Reports for each proven datacenter whether it is among the linked ones.
-pub(super) fn report_linked(directory: &Directory, linked: &BTreeSet<&str>) {
-    for datacenter in directory.proven() {
-        let value = if linked.contains(datacenter) {
-            1.0
-        } else {
-            0.0
-        };
-        metrics::gauge!("causeway_gateway_site_linked", "datacenter" => datacenter.to_owned())
-            .set(value);
-    }
+fn set_linked(datacenter: &str, value: f64) {
+    metrics::gauge!("causeway_gateway_site_linked", "datacenter" => datacenter.to_owned())
+        .set(value);
 }
 
 impl Telemetry {
+    /// Reports for each proven datacenter whether it is among the linked ones. A metric cannot be
+    /// deleted, so a datacenter that has left the directory is reported as NaN, which ends alerts.
+    pub(super) fn report_linked(&mut self, directory: &Directory, linked: &BTreeSet<&str>) {
+        let proven = directory.proven();
+        for datacenter in &proven {
+            set_linked(datacenter, f64::from(u8::from(linked.contains(datacenter))));
+            if !self.reported.contains(*datacenter) {
+                self.reported.insert((*datacenter).to_owned());
+            }
+        }
+        self.reported.retain(|datacenter| {
+            let is_gone = !proven.contains(datacenter.as_str())
+                && directory.known(datacenter) == NameStatus::No;
+            if is_gone {
+                set_linked(datacenter, f64::NAN);
+            }
+            !is_gone
+        });
+    }
+
     /// Reports the metrics of the established links, given with their datacenter and gateway, and
     /// which links went down.
     pub(super) fn report_links(
