@@ -4,7 +4,7 @@ groups:
   - name: causeway
     rules:
       - alert: CausewayProcessDown
-        expr: 'up{job="causeway"} == 0'
+        expr: 'up{job=~"causeway.*"} == 0'
         for: 2m
         labels:
           severity: critical
