@@ -385,10 +385,27 @@ fn a_datacenter_joins_with_one_command() {
         printed(&unknown)
     );
 
+    let await_metric = |value: &str| {
+        let line = format!("causeway_gateway_site_linked{{datacenter=\"dc2\"}} {value}\n");
+        wait(&line, TEST_TIMEOUT, || {
+            let text = at_first
+                .get("/v1/agent/metrics?format=prometheus")
+                .ok()?
+                .text();
+            if text.contains(&line) {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        });
+    };
+    await_metric("1");
+
     // After its removal the link stays closed, also after a restart. Then the datacenter is
     // readmitted.
     let out = run_cli(&["federation", "remove", "dc2", &addr1]);
     assert!(out.status.success(), "{}", printed(&out));
+    await_metric("NaN");
     let gone = |federation: &Federation| {
         wait("dc2 to be gone", TEST_TIMEOUT, || {
             let answer = federation.agent("dc1").get("/v1/catalog/nodes?dc=dc2");
