@@ -810,8 +810,11 @@ impl ControlLoop {
                 .map(|(_, dc, _)| dc.as_str())
                 .chain(self.siblings.reports().linked().into_keys())
                 .chain(self.status.on_demand().filter(|_| !is_small));
-            self.telemetry
-                .report_linked(&self.records.directory, &linked.collect());
+            self.telemetry.report_linked(
+                &self.records.directory,
+                &self.context.removed.load(),
+                &linked.collect(),
+            );
         }
         self.connections.sample();
         for (_, datacenter, gateway) in &up {

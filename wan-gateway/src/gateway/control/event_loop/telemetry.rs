@@ -29,9 +29,15 @@ fn set_linked(datacenter: &str, value: f64) {
 
 impl Telemetry {
     /// Reports for each proven datacenter whether it is among the linked ones. A metric cannot be
-    /// deleted, so a datacenter that has left the directory is reported as NaN, which ends alerts.
-    pub(super) fn report_linked(&mut self, directory: &Directory, linked: &BTreeSet<&str>) {
-        let proven = directory.proven();
+    /// deleted, so a removed or forgotten datacenter is reported as NaN, which ends alerts.
+    pub(super) fn report_linked(
+        &mut self,
+        directory: &Directory,
+        removed: &BTreeSet<String>,
+        linked: &BTreeSet<&str>,
+    ) {
+        let mut proven = directory.proven();
+        proven.retain(|datacenter| !removed.contains(*datacenter));
         for datacenter in &proven {
             set_linked(datacenter, f64::from(u8::from(linked.contains(datacenter))));
             if !self.reported.contains(*datacenter) {
@@ -39,8 +45,8 @@ impl Telemetry {
             }
         }
         self.reported.retain(|datacenter| {
-            let is_gone = !proven.contains(datacenter.as_str())
-                && directory.known(datacenter) == NameStatus::No;
+            let is_gone =
+                removed.contains(datacenter) || directory.known(datacenter) == NameStatus::No;
             if is_gone {
                 set_linked(datacenter, f64::NAN);
             }
