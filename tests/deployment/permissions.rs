@@ -277,11 +277,18 @@ fn connections_need_the_token_of_the_agent_and_end_with_its_permission() {
         assert_ends(&mut near, "the program's connection");
         assert_ends(&mut far, "the service's connection");
     }
-    let listed = deployment
-        .agent("dc1")
-        .get("/v1/internal/reach", &management)
-        .text();
-    assert!(listed.contains("service:read"), "{listed}");
+    // The agent records the reason after it has closed the socket.
+    wait("the reason in the agent's list", TEST_TIMEOUT, || {
+        let listed = deployment
+            .agent("dc1")
+            .get("/v1/internal/reach", &management)
+            .text();
+        if listed.contains("service:read") {
+            Ok(())
+        } else {
+            Err(listed)
+        }
+    });
 }
 
 #[test]
