@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".causeway.signing.v1.Authority",
         ".causeway.acl.v1.BootstrapRequest",
         ".causeway.acl.v1.LoginRequest",
+        ".causeway.moving.v1.Source",
     ];
     // Boxed, since most records have none, and that of a check is as large as the rest of it.
     let rare = [

@@ -7,7 +7,7 @@
 //! | an agent that requests its certificate | [`rpc_server_with`] | [`signing_client`] |
 //! | links between gateways | [`wan_server`] | [`wan_client`] |
 //! | a datacenter that joins | [`join::wan_server`] | [`join::client`] |
-//! | HTTPS | [`https_server`] | [`https_client`], [`https_client_unverified`] |
+//! | HTTPS | [`https_server`] | [`https_client`], [`https_client_from_pem`], [`https_client_unverified`] |
 //! | DNS over TLS, HTTPS and QUIC | [`dns_server`] | [`dns_client`] |
 //!
 //! The first four use TLS 1.3 only; HTTPS and DNS also accept TLS 1.2. [`verifier`] checks the
@@ -33,7 +33,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     ClientConfig, ConfigBuilder, ServerConfig, SignatureScheme, SupportedCipherSuite, WantsVerifier,
 };
-use rustls_pki_types::ServerName;
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
 use self::verifier::{ClientAuth, ClientVerifier, ServerVerifier};
 use crate::trust::agents::SIGN_ALPN;
@@ -288,6 +289,36 @@ pub fn https_client(material: &Arc<Material>, server_name: Option<&str>) -> Arc<
         material.builders().client_12.clone(),
         HTTPS_ALPN,
     )
+}
+
+/// For an HTTPS client whose certificates are not in files, such as that of a move from Consul. An
+/// empty `cert` presents no certificate.
+pub fn https_client_from_pem(
+    ca: &str,
+    cert: &str,
+    key: &str,
+) -> Result<Arc<ClientConfig>, LoadError> {
+    let verifier = verifier::HostVerifier::trusting([ca.as_bytes()]);
+    let builder = client_builder(TLS13_AND_TLS12)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let invalid = |error: &dyn std::fmt::Display| {
+        LoadError(format!(
+            "the client certificate or its key is invalid: {error}"
+        ))
+    };
+    let mut config = if cert.is_empty() {
+        builder.with_no_client_auth()
+    } else {
+        let chain: Result<_, _> = CertificateDer::pem_slice_iter(cert.as_bytes()).collect();
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|e| invalid(&e))?;
+        builder
+            .with_client_auth_cert(chain.map_err(|e| invalid(&e))?, key)
+            .map_err(|e| invalid(&e))?
+    };
+    config.alpn_protocols = vec![HTTPS_ALPN.to_vec()];
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
 }
 
 /// For health checks with `tls_skip_verify`, and `CONSUL_HTTP_SSL_VERIFY=false`: encrypted, without

@@ -26,7 +26,8 @@ pub const FIRST: u32 = 1;
 /// The level of this release. 2: feature levels; copies of tokens with a derived key instead of
 /// their secret. 3: services with several ports; locality of nodes and services; TLS settings of
 /// checks in the catalog; templated policies, and binding rules that grant policies; names of
-/// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`], [`DRAINS`], [`PROMOTION`].
+/// tokens; auth methods of type `kubernetes`. 4: [`FEDERATION_TABLE`], [`DRAINS`], [`PROMOTION`],
+/// [`MOVE`].
 pub const KNOWN: u32 = 4;
 /// The level from which the federation's state has a table of its own. No write of that state needs
 /// it: the state moves when the level is raised, and until then servers can go back to release
@@ -36,6 +37,8 @@ pub const FEDERATION_TABLE: u32 = 4;
 pub const DRAINS: u32 = 4;
 /// The level from which the record of the primary also governs config entries and prepared queries.
 pub const PROMOTION: u32 = 4;
+/// The level that a move from Consul needs.
+pub const MOVE: u32 = 4;
 
 pub use causeway_proto::access::needs_feature_level_3;
 pub use causeway_proto::member::TEMPLATED_POLICIES_LEVEL;
@@ -54,6 +57,7 @@ pub fn needed(command: &Command) -> u32 {
     match &command.command {
         Some(Kind::FeatureLevel(raise)) => raise.level.max(2),
         Some(Kind::Drain(_)) => DRAINS,
+        Some(Kind::Moving(_)) => MOVE,
         // The restored state may have a higher level than this datacenter.
         Some(Kind::Restore(chunk)) if chunk.offset == 0 => of_snapshot(&chunk.bytes),
         Some(Kind::Register(request)) if registration::needs_feature_level_3(request) => {

@@ -8,6 +8,7 @@ pub(crate) mod coordinates;
 pub mod duties;
 pub mod expiry;
 pub mod leadership;
+mod moving;
 pub mod peers;
 pub mod reconcile;
 

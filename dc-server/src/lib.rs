@@ -9,6 +9,7 @@ pub mod consensus;
 pub mod feature;
 pub mod gateways;
 pub mod leader;
+mod moving;
 pub mod primary;
 pub mod replicate;
 pub mod route;

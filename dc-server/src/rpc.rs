@@ -15,6 +15,7 @@ pub mod fuzz;
 pub(crate) mod health;
 pub(crate) mod keyring;
 mod kv;
+mod moving;
 mod operator;
 mod promotion;
 pub mod publishers;
@@ -61,6 +62,7 @@ use tonic::{Request, Response, Status};
 use crate::access::acl::Acls;
 use crate::access::exports::Policy;
 use crate::access::exports::enforcer::Exports;
+use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::ReplicatedPrefixes;
 use crate::store::{self, KeyedWrite, State, Store, Topic};
@@ -195,6 +197,8 @@ pub struct Handlers<L> {
     pub acls: Option<Acls>,
     /// The role of the primary datacenter; `None`: these handlers are not part of a federation.
     pub primary: Option<Arc<Primary>>,
+    /// The move from Consul.
+    pub(crate) mover: Arc<Mover>,
     /// Held while a config entry is written, so that a checked condition still holds.
     pub(crate) config_write: tokio::sync::Mutex<()>,
     /// Keys replicated from other datacenters, which cannot be written here.
@@ -233,6 +237,7 @@ impl<L: Log> Handlers<L> {
             autopilot: store::autopilot::defaults(),
             acls: None,
             primary: None,
+            mover: Arc::default(),
             config_write: tokio::sync::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
             exports: Exports::new(Policy::default()),

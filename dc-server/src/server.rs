@@ -44,6 +44,7 @@ use crate::gateways::Gateways;
 use crate::leader::autopilot::monitor::Pilot;
 use crate::leader::coordinates::PendingCoordinates;
 use crate::leader::{Duties, Leader, Timers};
+use crate::moving::Mover;
 use crate::primary::{self, Primary};
 use crate::replicate::keys::replicator::HasToken;
 use crate::replicate::keys::{ReplicatedPrefixes, Replicator};
@@ -221,6 +222,8 @@ impl Server {
             replication: copying.clone(),
         }));
         handlers.primary = Some(primary.clone());
+        let mover = Arc::new(Mover::new(config.consul, members.clone()));
+        handlers.mover = mover.clone();
 
         let exports = Exports::new(config.exports);
         exports.set_imports(config.imports);
@@ -305,6 +308,7 @@ impl Server {
             coordinate_period: config.coordinate_period,
             acls,
             signs: signs.is_some(),
+            mover,
             duties: Duties::default(),
         };
 

@@ -22,6 +22,7 @@ mod health;
 mod invariants;
 mod journal;
 mod kv;
+mod moving;
 mod primary;
 pub(crate) mod query;
 mod restore;
@@ -44,6 +45,7 @@ use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;
 pub use health::CheckStatus;
 pub use kv::MAX_KEY_BYTES;
+pub(crate) use moving::is_own_key;
 use parking_lot::Mutex;
 pub use restore::{MAX_CHUNK_BYTES, MAX_STATE_BYTES};
 pub use snapshot::RestoreError;
@@ -51,6 +53,7 @@ pub(crate) use state::fold;
 use state::{ChangeSet, Writer};
 pub use state::{Instance, NameConflict, NodeRow, Refusal, ServiceRow, State};
 pub use txn::MAX_TXN_OPS;
+pub(crate) use txn::has_writes;
 use watch::Watches;
 pub use watch::{Topic, Watch};
 
@@ -338,6 +341,10 @@ fn apply(
     let result = match &command.command {
         // An entry of a newer version, which this server cannot apply.
         None => Err(Refusal::UnknownCommand),
+        Some(command) if writer.state.is_for_consul(command) => Err(Refusal::Move(
+            "Consul owns the keys and sessions until the move from it is finished",
+        )),
+        Some(C::Moving(change)) => writer.move_apply(change.change.as_ref()),
         Some(C::Register(request)) => writer.register(request),
         Some(C::Deregister(request)) => {
             writer.deregister(request);
@@ -417,7 +424,18 @@ fn apply(
     // Refusals are recorded, too: a duplicate that arrives later must not apply what the client was
     // told is refused.
     if let Some(key) = key {
-        state.calls.record(key, index, &applied.outcome);
+        if applied.outcome.done && matches!(command.command, Some(C::Moving(_))) {
+            // Only a write that is forwarded to Consul has a key, and the log lacks its result.
+            let unknown = Outcome {
+                index,
+                error: moving::FORWARDED.to_owned(),
+                unknown: true,
+                ..Outcome::default()
+            };
+            state.calls.record(key, index, &unknown);
+        } else {
+            state.calls.record(key, index, &applied.outcome);
+        }
     }
     applied
 }

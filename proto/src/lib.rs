@@ -18,10 +18,12 @@
 //!   [`member`] the gossip tags,
 //!   [`kinds`] the kinds of config entries, [`registration`] the fields that older servers drop,
 //!   and [`vivaldi`] the network coordinates.
+//! * **Consul.** [`consul`] is the interface through which servers use Consul during a move.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
 
 pub mod access;
 mod call;
+pub mod consul;
 pub mod drain;
 pub mod imports;
 pub mod jobs;
@@ -103,6 +105,11 @@ package!(
     "Operation of the servers; service `Operator`."
 );
 package!(
+    moving,
+    "causeway.moving.v1",
+    "The move of a datacenter from Consul."
+);
+package!(
     coordinate,
     "causeway.coordinate.v1",
     "Network coordinates; service `Coordinates`."
@@ -141,6 +148,15 @@ impl std::fmt::Debug for acl::LoginRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LoginRequest")
             .field("auth_method", &self.auth_method)
+            .finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for moving::Source {
+    /// Never shows the token or the key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Source")
+            .field("addresses", &self.addresses)
             .finish_non_exhaustive()
     }
 }

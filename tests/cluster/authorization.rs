@@ -90,6 +90,7 @@ fn sample(pattern: &str) -> (String, &'static str) {
         "/v1/operator/keyring" => r#"{"Key":"MTIzNDU2Nzg5MDEyMzQ1Ng=="}"#,
         "/v1/operator/autopilot/configuration" => r#"{"CleanupDeadServers":true}"#,
         "/v1/operator/drain" => r#"{"Datacenter":"dc2","Duration":"1h"}"#,
+        "/v1/operator/move" => r#"{"Action":"abort"}"#,
         "/v1/internal/acl/authorize" => {
             r#"[{"Resource":"key","Segment":"top/secret","Access":"read"}]"#
         }

@@ -174,12 +174,20 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     (
         "dc-server",
         "rpc",
-        &["primary", "access", "replicate", "store", "feature"],
+        &[
+            "moving",
+            "primary",
+            "access",
+            "replicate",
+            "store",
+            "feature",
+        ],
     ),
     (
         "dc-server",
         "leader",
         &[
+            "moving",
             "primary",
             "access",
             "replicate",
@@ -197,6 +205,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
     ("dc-server", "access", &["gateways", "store", "feature"]),
     ("dc-server", "replicate", &["gateways", "store"]),
     ("dc-server", "consensus", &["store", "feature"]),
+    ("dc-server", "moving", &["store"]),
     ("dc-server", "gateways", &[]),
     ("dc-server", "store", &["feature"]),
     ("dc-server", "feature", &[]),

@@ -57,6 +57,7 @@ pub fn document(record: &Record) -> serde_json::Result<Option<(&'static str, Val
         | Record::CallTime(_)
         | Record::Autopilot(_)
         | Record::Drain(_)
+        | Record::Moving(_)
         | Record::Authority(_)
         | Record::AclSeat(_)
         | Record::Staged(_) => return Ok(None),

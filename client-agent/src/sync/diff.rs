@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use causeway_proto::catalog;
+use causeway_proto::consul::MIRROR_META;
 use imbl::ordmap::DiffItem;
 
 use crate::registry::{Local, LocalCheck, LocalService};
@@ -247,13 +248,20 @@ pub fn diff(
         diff.actions.push(Action::RegisterNode);
     }
 
+    // The servers may remove the copy of a Consul agent's node at any moment before this agent has
+    // registered, so its entries do not count as written.
+    let is_copy = (remote.node.as_ref()).is_some_and(|it| it.meta.contains_key(MIRROR_META))
+        && !node.meta.contains_key(MIRROR_META);
+
     let mut registers = BTreeMap::new();
     let mut gone = Vec::new();
     for id in &scope.services {
         match (local.services.get(*id), remote.services.get(*id)) {
             (Some(service), there) => match compare_service(service, there) {
-                Service::Same => {}
-                Service::Differs => _ = registers.insert(*id, (service, Vec::new())),
+                Service::Same if !is_copy => {}
+                Service::Same | Service::Differs => {
+                    _ = registers.insert(*id, (service, Vec::new()))
+                }
                 Service::Tags(tags) => {
                     diff.actions.push(Action::AdoptTags {
                         service_id: (*id).to_owned(),
@@ -283,7 +291,7 @@ pub fn diff(
             continue;
         };
 
-        match compare(check, there) {
+        match compare(check, there.filter(|_| !is_copy)) {
             Difference::Same => continue,
             Difference::Output if !send_output(id) => {
                 diff.output_only.push((*id).to_owned());

@@ -25,6 +25,8 @@ pub struct Duties {
     pub keys: Job,
     /// Announces a new primary datacenter.
     pub primary: Job,
+    /// Mirrors the catalog during a move from Consul, and finishes the move.
+    pub moving: Job,
 }
 
 impl Default for Duties {
@@ -69,6 +71,11 @@ impl Default for Duties {
             primary: job(
                 "primary-announcement",
                 "tells other datacenters of a promotion (the leader)",
+                0,
+            ),
+            moving: job(
+                "consul-move",
+                "mirrors the catalog during a move from Consul, and finishes the move (the leader)",
                 0,
             ),
             keys: job(

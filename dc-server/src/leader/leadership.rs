@@ -28,6 +28,7 @@ use super::autopilot::monitor::Pilot;
 use super::coordinates::PendingCoordinates;
 use super::duties::Duties;
 use super::expiry::{Expiry, Renewal};
+use super::moving;
 use super::peers::membership::configuration;
 use super::peers::{self, Bootstrap, Candidate, Probe, Rules, Tracker};
 use super::reconcile::{self, CatalogNode, SERF_HEALTH};
@@ -39,6 +40,7 @@ use crate::consensus::types::Peer;
 use crate::consensus::{Consensus, Leadership};
 use crate::feature;
 use crate::gateways::Gateways;
+use crate::moving::Mover;
 use crate::primary::Primary;
 use crate::replicate::keys::Replicator;
 use crate::store::{Event, State, Store};
@@ -135,6 +137,8 @@ pub struct Leader {
     pub acls: Option<Acls>,
     /// Whether agents get certificates, which needs an authority.
     pub signs: bool,
+    /// The move from Consul.
+    pub(crate) mover: Arc<Mover>,
     /// Status of each duty, for operators.
     pub duties: Duties,
 }
@@ -341,7 +345,13 @@ impl Leader {
             duties,
             health,
         );
-        Box::pin(all).await;
+        let moving = moving::Duty {
+            mover: &self.mover,
+            consensus: &self.consensus,
+            store: &self.store,
+            job: &d.moving,
+        };
+        futures::future::join(Box::pin(all), d.moving.run(moving.run())).await;
     }
 
     async fn propose(&self, command: Command) {
@@ -395,8 +405,11 @@ impl Leader {
             let list = members.borrow_and_update().clone();
             let state = self.store.state();
             let own = &self.own.node;
+            // A machine that has gone back to Consul is still a failed or left member here.
+            let is_back = |name: &str| state.node(name).is_some_and(|row| row.is_mirrored());
             let commands = list
                 .iter()
+                .filter(|m| m.is_alive() || !is_back(&m.name))
                 .map(|m| reconcile::member(m, &list, catalog_node(&state, &m.name).as_ref(), own));
             let mut commands: Vec<_> = commands.filter(|commands| !commands.is_empty()).collect();
 

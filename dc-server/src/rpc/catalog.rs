@@ -2,17 +2,18 @@
 
 use causeway_proto::catalog::catalog_server::Catalog;
 use causeway_proto::catalog::{
-    Check, DatacentersReply, DatacentersRequest, DeregisterRequest, InventoryReply,
-    InventoryRequest, ListNodesRequest, ListServicesRequest, Node, NodeInventory,
-    NodeServicesReply, NodeServicesRequest, NodesReply, RegisterRequest, Service as Instance,
-    ServiceNodesReply, ServiceNodesRequest, ServicesReply, SummaryReply, SummaryRequest,
-    WriteReply,
+    DatacentersReply, DatacentersRequest, DeregisterRequest, InventoryReply, InventoryRequest,
+    ListNodesRequest, ListServicesRequest, Node, NodeServicesReply, NodeServicesRequest,
+    NodesReply, RegisterRequest, Service as Instance, ServiceNodesReply, ServiceNodesRequest,
+    ServicesReply, SummaryReply, SummaryRequest, WriteReply,
 };
 use causeway_proto::command::command::Command;
+use causeway_proto::consul::MIRROR_META;
 use causeway_proto::journal::{ChangesReply, ChangesRequest};
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
+use super::moving::Consul;
 use super::{Handlers, Log, Service, call_id};
 use crate::store::{KeyedWrite, Topic};
 
@@ -68,6 +69,19 @@ impl<L: Log> Handlers<L> {
         request: RegisterRequest,
     ) -> Result<WriteReply, Status> {
         check(&request)?;
+        if self.is_node_in_consul(request.node.as_ref().map_or("", |node| &node.name)) {
+            let mut request = request.clone();
+            // A client may write back the metadata that it has read here.
+            request
+                .node
+                .get_or_insert_default()
+                .meta
+                .remove(MIRROR_META);
+            let write = |consul: Consul| async move { consul.register(&request).await };
+            if Box::pin(self.write_to_consul(call, write)).await?.is_some() {
+                return Ok(WriteReply::default());
+            }
+        }
         let outcome = self.write(call, Command::Register(request)).await?;
         Ok(WriteReply {
             index: outcome.index,
@@ -95,6 +109,13 @@ impl<L: Log> Catalog for Service<L> {
         let request = request.into_inner();
         if request.node.is_empty() {
             return Err(Reason::Refused.status("Must provide node"));
+        }
+        if self.is_node_in_consul(&request.node) {
+            let request = &request;
+            let write = |consul: Consul| async move { consul.deregister(request).await };
+            if Box::pin(self.write_to_consul(call, write)).await?.is_some() {
+                return Ok(Response::new(WriteReply::default()));
+            }
         }
         let outcome = self.write(call, Command::Deregister(request)).await?;
         Ok(Response::new(WriteReply {
@@ -209,14 +230,7 @@ impl<L: Log> Catalog for Service<L> {
                     );
                 }
                 let (rows, index) = state.inventory(name);
-                let nodes = rows.iter().map(|row| NodeInventory {
-                    node: Some(Node::clone(row.node())),
-                    services: row
-                        .services()
-                        .map(|service| Instance::clone(service))
-                        .collect(),
-                    checks: row.checks().map(|check| Check::clone(check)).collect(),
-                });
+                let nodes = rows.iter().map(|row| row.to_inventory());
                 (
                     InventoryReply {
                         nodes: nodes.collect(),

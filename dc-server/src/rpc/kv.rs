@@ -15,6 +15,7 @@ use causeway_proto::txn::TxnRequest;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use super::moving::Consul;
 use super::{Handlers, Limits, Log, Service, call_id, reserved};
 use crate::store::{KeyedWrite, MAX_KEY_BYTES, Topic};
 
@@ -72,7 +73,15 @@ impl<L: Log> Handlers<L> {
             // Gateways use no other verb. The router has refused callers that cannot be one.
             return Err(Reason::Denied.status(ReservedKey(request.key).to_string()));
         }
-        if verb == Verb::Lock && self.log.lock_delay(&request.key) && !self.is_retry(call) {
+        if self.store.state().is_key_in_consul(&request.key) {
+            let request = &request;
+            let write = |consul: Consul| async move { consul.apply(request).await };
+            if let Some(done) = Box::pin(self.write_to_consul(call, write)).await? {
+                // Consul does not tell the index of a write.
+                return Ok(ApplyReply { done, index: 0 });
+            }
+        }
+        if verb == Verb::Lock && self.has_lock_delay(&request.key).await && !self.is_retry(call) {
             return Ok(ApplyReply {
                 done: false,
                 index: self.store.state().index(),
@@ -106,7 +115,17 @@ impl<L: Log> Kv for Service<L> {
         ))
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
+    async fn get(&self, mut request: Request<GetRequest>) -> Result<Response<GetReply>, Status> {
+        if self.store.state().is_key_in_consul(&request.get_ref().key) {
+            let key = request.get_ref().key.clone();
+            let read = |consul: Consul, meta| async move {
+                let (entry, meta) = consul.get(&meta, &key).await?;
+                Ok((GetReply { entry }, meta))
+            };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let key = &request.get_ref().key;
         self.read_beside(
             &request,
@@ -129,7 +148,21 @@ impl<L: Log> Kv for Service<L> {
         .await
     }
 
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
+    async fn list(&self, mut request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
+        if self
+            .store
+            .state()
+            .is_key_in_consul(&request.get_ref().prefix)
+        {
+            let prefix = request.get_ref().prefix.clone();
+            let read = |consul: Consul, meta| async move {
+                let (entries, meta) = consul.list(&meta, &prefix).await?;
+                Ok((ListReply { entries }, meta))
+            };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let prefix = &request.get_ref().prefix;
         let answer = self
             .read_beside(
@@ -150,7 +183,21 @@ impl<L: Log> Kv for Service<L> {
         Ok(Response::from_parts(meta, reply?, extensions))
     }
 
-    async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
+    async fn keys(&self, mut request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
+        if self
+            .store
+            .state()
+            .is_key_in_consul(&request.get_ref().prefix)
+        {
+            let wanted = request.get_ref().clone();
+            let read = |consul: Consul, meta| async move {
+                let (keys, meta) = consul.keys(&meta, &wanted).await?;
+                Ok((KeysReply { keys }, meta))
+            };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let KeysRequest { prefix, separator } = request.get_ref();
         self.read_beside(
             &request,

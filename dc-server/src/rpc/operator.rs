@@ -1,6 +1,7 @@
 //! Service `Operator`.
 
 use causeway_proto::command::command::Command;
+use causeway_proto::moving::{GetMoveRequest, MoveStatus, SetMoveReply, SetMoveRequest};
 use causeway_proto::operator::operator_server::Operator;
 use causeway_proto::operator::{
     Autopilot, GetAutopilotRequest, HealthReply, HealthRequest, ListDrainsReply, ListDrainsRequest,
@@ -70,6 +71,20 @@ impl<L: Log> Operator for Service<L> {
             "an operator has started, changed or ended a drain"
         );
         Ok(Response::new(SetDrainReply { existed }))
+    }
+
+    async fn get_move(&self, _: Request<GetMoveRequest>) -> Result<Response<MoveStatus>, Status> {
+        Ok(self.answer(1).response(self.move_status()))
+    }
+
+    async fn set_move(
+        &self,
+        request: Request<SetMoveRequest>,
+    ) -> Result<Response<SetMoveReply>, Status> {
+        let action = request.into_inner().action;
+        let action = action.ok_or_else(|| Reason::Invalid.status("an action is missing"))?;
+        self.order_move(action).await?;
+        Ok(Response::new(SetMoveReply {}))
     }
 
     async fn health(&self, _: Request<HealthRequest>) -> Result<Response<HealthReply>, Status> {

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use causeway_proto::command::command::Command;
-use causeway_proto::rejection::Reason;
+use causeway_proto::consul::Sessions as Selection;
+use causeway_proto::meta::Meta;
+use causeway_proto::rejection::{NO_LEADER, Reason};
 use causeway_proto::session::sessions_server::Sessions;
 use causeway_proto::session::{
     CreateReply, CreateRequest, DestroyReply, DestroyRequest, GetRequest, ListRequest,
@@ -13,7 +15,9 @@ use causeway_util::duration;
 use causeway_util::uuid::v4_from_bits;
 use tonic::{Request, Response, Status};
 
+use super::moving::{Consul, sessions_reply};
 use super::{Log, Service, call_id};
+use crate::moving::mirror_checks;
 use crate::store::{SERF_CHECK, Topic};
 
 /// Longest TTL of a session, milliseconds (Consul's 24 h).
@@ -51,6 +55,12 @@ fn keep_only_ttl(session: &mut Session) -> Result<(), Status> {
         ));
     }
     Ok(())
+}
+
+/// Makes the router repeat a call that waited for the takeover. It could not check the caller's
+/// permission before, since the store did not have the session.
+fn authorize_again() -> Status {
+    Reason::NoLeader.status(NO_LEADER)
 }
 
 impl<L: Log> Service<L> {
@@ -95,6 +105,18 @@ impl<L: Log> Sessions for Service<L> {
         if self.limits.session_ttl_only {
             keep_only_ttl(&mut session)?;
         }
+        if self.store.state().is_moving() {
+            let mut session = session.clone();
+            let row = self.store.state().node(&session.node).cloned();
+            if !row.is_some_and(|row| row.is_mirrored()) {
+                mirror_checks(&mut session);
+            }
+            let write = |consul: Consul| async move { consul.create_session(&session).await };
+            if let Some(id) = Box::pin(self.write_to_consul(call, write)).await? {
+                return Ok(Response::new(CreateReply { id }));
+            }
+        }
+
         let state = self.store.state();
         // A bounded number of attempts, in case the random number generator is defective.
         let id = match call {
@@ -116,8 +138,23 @@ impl<L: Log> Sessions for Service<L> {
         request: Request<DestroyRequest>,
     ) -> Result<Response<DestroyReply>, Status> {
         let call = call_id(&request);
+        check_id(&request.get_ref().id)?;
+        if self.store.state().is_moving() {
+            let (caller, id) = (
+                &Meta::read(request.metadata().as_ref()),
+                &request.get_ref().id,
+            );
+            let write = |consul: Consul| async move {
+                self.authorize_session(&consul, caller, id).await?;
+                consul.destroy_session(id).await
+            };
+            // Ending a session twice does no harm, so a retry may reach Consul.
+            if Box::pin(self.write_to_consul(None, write)).await?.is_some() {
+                return Ok(Response::new(DestroyReply {}));
+            }
+            return Err(authorize_again());
+        }
         let request = request.into_inner();
-        check_id(&request.id)?;
         self.write(call, Command::SessionDestroy(request)).await?;
         Ok(Response::new(DestroyReply {}))
     }
@@ -128,6 +165,16 @@ impl<L: Log> Sessions for Service<L> {
     ) -> Result<Response<SessionsReply>, Status> {
         let id = &request.get_ref().id;
         check_id(id)?;
+        if self.store.state().is_moving() {
+            let caller = &Meta::read(request.metadata().as_ref());
+            let write = |consul: Consul| async move {
+                self.authorize_session(&consul, caller, id).await?;
+                consul.renew_session(id).await
+            };
+            let renewed = Box::pin(self.write_to_consul(None, write)).await?;
+            let reply = sessions_reply(renewed.ok_or_else(authorize_again)?);
+            return Ok(self.answer(1).response(reply));
+        }
         // Read afterwards: the session may have ended while the lease was confirmed, or the
         // previous leader's last writes may only be applied now.
         self.log.renew_session(id).await?;
@@ -139,9 +186,22 @@ impl<L: Log> Sessions for Service<L> {
         Ok(self.answer(index).response(SessionsReply { sessions }))
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn get(
+        &self,
+        mut request: Request<GetRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
+        check_id(&request.get_ref().id)?;
+        if self.store.state().is_moving() {
+            let id = request.get_ref().id.clone();
+            let read = |consul: Consul, meta| async move {
+                let (found, meta) = consul.sessions(&meta, Selection::WithId(&id)).await?;
+                Ok((sessions_reply(found), meta))
+            };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let id = &request.get_ref().id;
-        check_id(id)?;
         // The index is that of the table.
         self.read(&request, &[Topic::Sessions], |state| {
             let (session, index) = state.session(id);
@@ -158,7 +218,24 @@ impl<L: Log> Sessions for Service<L> {
         .await
     }
 
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<SessionsReply>, Status> {
+    async fn list(
+        &self,
+        mut request: Request<ListRequest>,
+    ) -> Result<Response<SessionsReply>, Status> {
+        if self.store.state().is_moving() {
+            let node = request.get_ref().node.clone();
+            let read = |consul: Consul, meta| async move {
+                let which = match node.as_str() {
+                    "" => Selection::All,
+                    node => Selection::OfNode(node),
+                };
+                let (found, meta) = consul.sessions(&meta, which).await?;
+                Ok((sessions_reply(found), meta))
+            };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let node = Some(request.get_ref().node.as_str()).filter(|node| !node.is_empty());
         self.read(&request, &[Topic::Sessions], |state| {
             let (sessions, index) = state.sessions(node);

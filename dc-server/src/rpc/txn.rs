@@ -1,6 +1,7 @@
 //! Service `Txn`.
 
 use causeway_proto::command::command::Command;
+use causeway_proto::meta::Meta;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use causeway_proto::txn::op::Op;
@@ -8,8 +9,9 @@ use causeway_proto::txn::txn_server::Txn;
 use causeway_proto::txn::{OpError, TxnReply, TxnRequest};
 use tonic::{Request, Response, Status};
 
+use super::moving::Consul;
 use super::{Log, Service, call_id, catalog, kv, reserved};
-use crate::store::MAX_TXN_OPS;
+use crate::store::{MAX_TXN_OPS, has_writes};
 
 impl<L: Log> Service<L> {
     fn check_txn(&self, request: &TxnRequest) -> Result<(), Status> {
@@ -44,13 +46,13 @@ impl<L: Log> Service<L> {
     }
 
     /// Errors for locks on keys with a lock delay.
-    fn lock_delays(&self, request: &TxnRequest) -> Vec<OpError> {
+    async fn lock_delays(&self, request: &TxnRequest) -> Vec<OpError> {
         let mut errors = Vec::new();
         for (at, op) in request.ops.iter().enumerate() {
             if let Some(Op::Kv(op)) = &op.op
                 && op.verb == "lock"
                 && let Some(entry) = &op.entry
-                && self.log.lock_delay(&entry.key)
+                && self.has_lock_delay(&entry.key).await
             {
                 let what = format!("failed to lock key {:?} due to lock delay", entry.key);
                 errors.push(OpError {
@@ -73,10 +75,17 @@ impl<L: Log> Txn for Service<L> {
             return Err(Reason::Invalid.status("a transaction that writes needs an operation"));
         }
         self.check_txn(&request)?;
+        if self.is_txn_for_consul(&request)? {
+            let request = &request;
+            let write = |consul: Consul| async move { consul.txn(&Meta::default(), request).await };
+            if let Some((reply, _)) = Box::pin(self.write_to_consul(call, write)).await? {
+                return Ok(Response::new(reply));
+            }
+        }
         let errors = if self.is_retry(call) {
             Vec::new()
         } else {
-            self.lock_delays(&request)
+            self.lock_delays(&request).await
         };
         if !errors.is_empty() {
             return Ok(Response::new(TxnReply {
@@ -104,8 +113,16 @@ impl<L: Log> Txn for Service<L> {
         Ok(Response::new(reply))
     }
 
-    async fn read(&self, request: Request<TxnRequest>) -> Result<Response<TxnReply>, Status> {
+    async fn read(&self, mut request: Request<TxnRequest>) -> Result<Response<TxnReply>, Status> {
         self.check_txn(request.get_ref())?;
+        // The store refuses operations that write.
+        if !has_writes(request.get_ref()) && self.is_txn_for_consul(request.get_ref())? {
+            let txn = request.get_ref().clone();
+            let read = |consul: Consul, meta| async move { consul.txn(&meta, &txn).await };
+            if let Some(response) = Box::pin(self.read_from_consul(&mut request, read)).await? {
+                return Ok(response);
+            }
+        }
         let mut reply = self.store.state().txn_read(request.get_ref());
         reserved::hide(&mut reply);
         Ok(self.answer(reply.index.max(1)).response(reply))

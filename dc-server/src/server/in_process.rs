@@ -100,7 +100,11 @@ impl InProcess for InProcessCalls {
                 last_contact,
                 ..
             } = rpc::Log::contact(&*self.node);
-            let (entry, index) = self.node.store.state().kv_get(key);
+            let state = self.node.store.state();
+            if state.is_key_in_consul(key) {
+                return None;
+            }
+            let (entry, index) = state.kv_get(key);
             tracing::debug!(method = KV_GET, index, "read served in process");
             Some((
                 entry,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use causeway_proto::channel::Channel;
 use causeway_proto::config::{Entry, Imports};
+use causeway_proto::consul::Connect;
 use causeway_proto::member::Members;
 use causeway_proto::operator::Autopilot;
 use causeway_rpc::dial::Dialer;
@@ -80,6 +81,8 @@ pub struct ServerConfig {
     /// Validity of the certificates for agents; `None`: none are issued. See
     /// [`super::Server::signing`].
     pub sign_agents: Option<Duration>,
+    /// Creates the client for a move from Consul; `None`: such a move is refused.
+    pub consul: Option<Connect>,
 }
 
 impl ServerConfig {
@@ -119,6 +122,7 @@ impl ServerConfig {
             coordinate_period: Duration::from_secs(5),
             acl: None,
             sign_agents: None,
+            consul: None,
         }
     }
 }

@@ -65,6 +65,12 @@ pub(super) fn add_chunk(
     index: u64,
     chunk: &RestoreRequest,
 ) -> Result<Option<Vec<Event>>, Refusal> {
+    // The saved state would end the move, and both products would grant locks.
+    if state.is_moving() {
+        return Err(Refusal::Restore(
+            "a move from Consul is in progress; finish or abort it first".to_owned(),
+        ));
+    }
     let mut staged = match state.staged.take() {
         _ if chunk.offset == 0 => PendingRestore {
             id: chunk.id.clone(),

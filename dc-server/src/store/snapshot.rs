@@ -185,6 +185,9 @@ pub(super) fn write(state: &State, out: &mut impl Write) -> io::Result<u64> {
     for drain in &*state.drains {
         out.put(Record::Drain(drain.clone()))?;
     }
+    if let Some(moving) = &state.moving {
+        out.put(Record::Moving((**moving).clone()))?;
+    }
     if let Some(authority) = &state.authority {
         out.put(Record::Authority(Authority::clone(authority)))?;
     }
@@ -413,6 +416,7 @@ pub(super) fn read(input: &mut impl Read, datacenter: &Name) -> Result<State, Re
                     .cloned();
                 state.drains = earlier.chain([drain]).collect();
             }
+            Record::Moving(moving) => state.moving = Some(Arc::new(moving)),
             Record::Authority(authority) => state.authority = Some(Arc::new(authority)),
             Record::Session(session) => {
                 let id = Name::from(session.id.as_str());

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use causeway_proto::access::DerivedToken;
 use causeway_proto::acl::{AuthMethod, BindingRule, Policy, PrimaryRecord, Role, Token};
-use causeway_proto::catalog::{Check, Node, Service, ServiceCount, ServiceHealth};
+use causeway_proto::catalog::{Check, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
 use causeway_proto::config::Entry as ConfigEntry;
 use causeway_proto::coordinate::NodeCoordinate;
 use causeway_proto::journal::{Change, change};
@@ -129,6 +129,9 @@ pub enum Refusal {
         causeway_proto::drain::MAX_DRAINS
     )]
     TooManyDrains,
+    /// The state of the move from Consul does not allow the command.
+    #[error("{0}")]
+    Move(&'static str),
     /// The request has no authority.
     #[error("an authority is missing")]
     NoAuthority,
@@ -210,6 +213,15 @@ impl NodeRow {
     /// The node itself.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
+    }
+
+    /// Converts it to a message.
+    pub fn to_inventory(&self) -> NodeInventory {
+        NodeInventory {
+            node: Some(Node::clone(&self.node)),
+            services: self.services().map(|it| Service::clone(it)).collect(),
+            checks: self.checks().map(|it| Check::clone(it)).collect(),
+        }
     }
 
     /// Its services, by ID.
@@ -424,6 +436,8 @@ pub struct State {
     pub(super) autopilot: Option<Arc<Autopilot>>,
     /// The drains, including those that have ended since the last one was written.
     pub(super) drains: Arc<[causeway_proto::config::Drain]>,
+    /// The move from Consul; `None`: none was started, or it was aborted.
+    pub(super) moving: Option<Arc<causeway_proto::moving::Move>>,
     /// The authority that signs the agents' certificates; `None`: no leader has created it yet.
     pub(super) authority: Option<Arc<Authority>>,
     /// State of the gateways, from [`feature::FEDERATION_TABLE`] on.

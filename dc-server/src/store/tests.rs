@@ -4,6 +4,7 @@ mod catalog;
 mod federation;
 mod journal;
 mod kv;
+mod moving;
 mod property;
 mod query;
 mod restore;

@@ -51,6 +51,12 @@ impl State {
     }
 }
 
+/// Whether any operation of a transaction changes something.
+pub(crate) fn has_writes(request: &TxnRequest) -> bool {
+    let mut verbs = request.ops.iter().filter_map(verb);
+    verbs.any(|(family, verb)| writes(family, verb))
+}
+
 fn position(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }

@@ -132,6 +132,7 @@ pub const TABLE: &[Method] = &[
         Kind::Read,
         true,
     ),
+    row("/causeway.operator.v1.Operator/GetMove", Kind::Read, false),
     row("/causeway.operator.v1.Operator/Health", Kind::Read, true),
     row(
         "/causeway.operator.v1.Operator/ListDrains",
@@ -154,6 +155,7 @@ pub const TABLE: &[Method] = &[
         true,
     ),
     row("/causeway.operator.v1.Operator/SetDrain", Kind::Write, true),
+    row("/causeway.operator.v1.Operator/SetMove", Kind::Write, false),
     row(
         "/causeway.operator.v1.Operator/TransferLeader",
         Kind::Write,

@@ -223,6 +223,16 @@ impl Api {
         let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
         let choose =
             |flag: &str, var: &str| input.value(flag).map(str::to_owned).or_else(|| env(var));
+        Self::with_tls(addr, token, &choose)
+    }
+
+    /// A client whose TLS settings `choose` looks up, by the names of their flags and variables.
+    pub fn with_tls(
+        addr: &str,
+        token: Option<String>,
+        choose: &dyn Fn(&str, &str) -> Option<String>,
+    ) -> Result<Self, ApiError> {
+        let env = |name: &str| std::env::var(name).ok().filter(|v| !v.is_empty());
         let switch = |name: &str| match env(name) {
             Some(text) => boolean::parse(&text).map(Some).ok_or_else(|| {
                 ApiError::Settings(format!("{name} is {text:?}; it must be true or false"))

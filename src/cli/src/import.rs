@@ -10,6 +10,7 @@ mod copy;
 mod decide;
 pub(super) mod end;
 pub(super) mod error;
+pub(super) mod flags;
 pub(super) mod item;
 pub(super) mod permissions;
 pub(super) mod read;
@@ -52,12 +53,12 @@ const FLAGS: &[Flag] = &[
         "address",
         "HTTP API of an agent to copy to, from the agent of -http-addr: the rollback.",
     ),
-    flag(
-        "other-token",
-        "value",
-        "ACL token for the agent that -from or -to names, usually one with global-management.",
-    ),
-    flag("other-token-file", "path", "File that holds it."),
+    flags::TOKEN,
+    flags::TOKEN_FILE,
+    flags::CA_FILE,
+    flags::CLIENT_CERT,
+    flags::CLIENT_KEY,
+    flags::SERVER_NAME,
     flag(
         "diff",
         "",
@@ -73,16 +74,8 @@ const FLAGS: &[Flag] = &[
         "",
         "Resolve conflicts in favour of the source. With -delete, also delete data that only the destination has.",
     ),
-    flag(
-        "overwrite-shared",
-        "",
-        "The same for policies, roles, tokens and config entries, which all datacenters of a federation share.",
-    ),
-    flag(
-        "valid-datacenter",
-        "name",
-        "Datacenter in which imported permissions are valid; repeatable; * for all. Default: the destination, if it is one of several.",
-    ),
+    flags::OVERWRITE_SHARED,
+    flags::VALID_DATACENTER,
 ];
 
 fn run(input: &Input) -> ExitCode {
@@ -101,28 +94,29 @@ fn run(input: &Input) -> ExitCode {
     if input.bool("stale") && input.bool("delete") {
         return fail("-delete needs current lists, so it cannot be used with -stale");
     }
-    let token = match input
-        .value("other-token-file")
-        .map(|path| (path, std::fs::read_to_string(path)))
-    {
-        Some((_, Ok(text))) => Some(text.trim().to_owned()),
-        Some((path, Err(error))) => return fail(&format!("token file {path}: {error}")),
-        None => input.value("other-token").map(str::to_owned),
-    };
 
     client::run(input, "Error importing", |own| {
-        let other = Api::other(input, address, token)?;
-        Ok(import(input, own, &other, from_other).unwrap_or_else(|error| fail(&error.to_string())))
+        let other = flags::other(input, address)?;
+        let options = options(input);
+        Ok(import(input, own, &other, from_other, &options)
+            .unwrap_or_else(|error| fail(&error.to_string())))
     })
 }
 
-fn import(
-    input: &Input,
-    own: &Api,
-    other: &Api,
-    from_other: bool,
-) -> Result<ExitCode, ImportError> {
+/// Copies what the servers do not mirror during a move, and removes the copies of what Consul no
+/// longer has. Returns whether everything was copied.
+pub(super) fn for_move(input: &Input, own: &Api, consul: &Api) -> Result<bool, ImportError> {
     let options = Options {
+        is_for_move: true,
+        delete: true,
+        ..options(input)
+    };
+    Ok(import(input, own, consul, true, &options)? == ExitCode::SUCCESS)
+}
+
+fn options(input: &Input) -> Options {
+    Options {
+        is_for_move: false,
         diff: input.bool("diff"),
         delete: input.bool("delete"),
         overwrite: input.bool("overwrite"),
@@ -132,7 +126,16 @@ fn import(
             .iter()
             .map(|name| name.to_lowercase())
             .collect(),
-    };
+    }
+}
+
+fn import(
+    input: &Input,
+    own: &Api,
+    other: &Api,
+    from_other: bool,
+    options: &Options,
+) -> Result<ExitCode, ImportError> {
     let other = End::open(other, from_other, "-other-token", None)?;
     let own = End::open(
         own,
@@ -142,8 +145,8 @@ fn import(
     )?;
 
     if from_other {
-        Import::run(&other, &own, &options)
+        Import::run(&other, &own, options)
     } else {
-        Import::run(&own, &other, &options)
+        Import::run(&own, &other, options)
     }
 }

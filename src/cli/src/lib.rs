@@ -29,6 +29,7 @@ mod members;
 mod membership;
 mod monitor;
 mod move_check;
+mod moving;
 mod operator;
 mod peering;
 mod reach;
@@ -137,7 +138,11 @@ pub static COMMANDS: &[&Command] = &[
     &services::MAINT,
     &members::COMMAND,
     &monitor::COMMAND,
+    &moving::ABORT,
     &move_check::COMMAND,
+    &moving::FINISH,
+    &moving::START,
+    &moving::STATUS,
     &operator::AUTOPILOT_GET,
     &operator::AUTOPILOT_SET,
     &operator::AUTOPILOT_STATE,

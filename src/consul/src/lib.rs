@@ -6,6 +6,8 @@
 //! ([`watch`]) on a bounded number of connections ([`connections`]). Read-only: other
 //! datacenters can change nothing, and see at most what one configured token may read. Optionally,
 //! services of other datacenters are registered in its catalog ([`external`]).
+//!
+//! During a move from Consul, Causeway's servers use the same client through [`moving`].
 #![allow(clippy::disallowed_methods, reason = "it calls Consul under deadlines")]
 #![allow(
     unreachable_pub,
@@ -15,8 +17,10 @@
 mod changes;
 mod client;
 mod connections;
+mod connector;
 pub mod external;
 mod health;
+pub mod moving;
 mod read;
 mod service;
 mod view;

@@ -57,6 +57,14 @@ impl Read {
         Self::new("/v1/kv/", key, Some(Subject::Keys))
     }
 
+    /// A read of sessions, which is watched in the same way as one of keys.
+    pub(super) fn sessions(path: &str, last: &str) -> Self {
+        Self {
+            subject: Some(Subject::Keys),
+            ..Self::new(path, last, None)
+        }
+    }
+
     /// The path and the query, to which `&name=value` can be appended.
     pub(super) fn target(&self) -> &str {
         &self.target

@@ -134,6 +134,7 @@ impl Follower {
             content,
             meta,
             reserved,
+            ..
         } = found;
         // A lower index comes from another server or a restored state: start over, as Consul's
         // clients do.

@@ -166,6 +166,7 @@ fn config(plan: &Plan, node_id: &str, acl: Option<Settings>) -> ServerConfig {
         replicate: plan.kv_replication.clone(),
         acl,
         sign_agents: plan.agent_certificate_ttl,
+        consul: Some(causeway_consul::moving::connect),
         // Fast updates in dev mode, as with Consul's -dev.
         coordinate_period: Duration::from_millis(if plan.data_dir.is_none() { 100 } else { 5000 }),
         ..ServerConfig::new(

@@ -277,3 +277,56 @@ pub struct Drain {
     /// Milliseconds until the drain ends.
     pub remaining_ms: u64,
 }
+
+/// The phase of a move from Consul.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MovePhase {
+    /// No move was started, or it was aborted.
+    #[default]
+    None,
+    /// The catalog is mirrored, and Consul owns the keys and sessions.
+    Mirroring,
+    /// The keys and sessions are being taken over.
+    Finishing,
+    /// This datacenter owns the keys and sessions.
+    Finished,
+    /// This datacenter's nodes are being removed from Consul.
+    Aborting,
+}
+
+/// The response of `/v1/operator/move`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MoveStatus {
+    /// The phase.
+    pub phase: MovePhase,
+    /// The addresses of Consul's servers; empty once they are no longer needed.
+    pub addresses: Vec<String>,
+    /// Milliseconds since both catalogs last agreed; `None`: not yet under this leader.
+    pub mirror_age_ms: Option<u64>,
+    /// The error of the last comparison of the catalogs.
+    pub error: String,
+    /// The members of both products.
+    pub machines: Vec<MoveMachine>,
+    /// The reasons why the move cannot be finished yet.
+    pub obstacles: Vec<String>,
+    /// The reason why the last attempt to finish failed.
+    pub failure: String,
+    /// Milliseconds for which writes were held; `None` if another leader finished the move.
+    pub held_ms: Option<u64>,
+}
+
+/// A machine in a move from Consul.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MoveMachine {
+    /// The name of the node.
+    pub name: String,
+    /// Whether it runs Consul rather than Causeway.
+    pub runs_consul: bool,
+    /// Whether it is a server or a gateway.
+    pub server: bool,
+    /// `alive`, `leaving` or `failed`.
+    pub status: String,
+}

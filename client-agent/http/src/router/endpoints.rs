@@ -12,7 +12,7 @@ use crate::message::params::Params;
 use crate::message::reply::Reply;
 use crate::message::{access, params};
 use crate::v1::internal::{link_status, reach, resolve, ui};
-use crate::v1::operator::{autopilot, drain, keyring, rotate};
+use crate::v1::operator::{autopilot, drain, keyring, moving, rotate};
 use crate::v1::{
     acl, agent, catalog, changes, config, coordinate, event, federation, health, internal, kv,
     mesh, operator, primary, query, session, snapshot, status, txn,
@@ -425,6 +425,7 @@ pub(crate) const TABLE: &[Endpoint] = &[
     row("/v1/operator/features", GET, Right::Operator, Handler::Now(operator::features), "Feature gates of Consul 2: none.").params(&["dc"]),
     row("/v1/operator/jobs", GET, Right::Operator, Handler::Now(operator::jobs), "Background jobs of this agent: state, runs, last error, queue and its limit."),
     row("/v1/operator/keyring", KEYRING, Right::Keyring, later!(keyring::keyring), "Gossip keys of all datacenters, or of `dc`; POST installs a key, PUT makes it the primary one, DELETE removes it.").params(&["dc", "local-only", "relay-factor"]),
+    row("/v1/operator/move", GET_PUT, Right::Servers, later!(moving::moving), "The move of this datacenter from Consul. PUT takes the `Action` `start` (with `Addresses`, `Token`, `ServerName`, and `CA`, `Cert` and `Key` in PEM), `finish` or `abort` (with `Force`)."),
     row("/v1/operator/raft/configuration", GET, Right::Operator, later!(operator::raft_configuration), "Servers in the Raft configuration.").params(&["dc", "stale"]),
     row("/v1/operator/raft/peer", DELETE, Right::Servers, later!(operator::remove_peer), "Removes a server from the Raft configuration.").params(&["dc", "id", "address"]),
     row("/v1/operator/raft/transfer-leader", POST, Right::Servers, later!(operator::transfer_leader), "Transfers leadership to another server.").params(&["id"]),

@@ -3,6 +3,7 @@
 pub(crate) mod autopilot;
 pub(crate) mod drain;
 pub(crate) mod keyring;
+pub(crate) mod moving;
 pub(crate) mod rotate;
 
 use std::collections::BTreeMap;

@@ -242,6 +242,10 @@ pub const TABLE: &[(&str, Need)] = &[
         Need::Operator(Access::Read),
     ),
     (
+        "/causeway.operator.v1.Operator/GetMove",
+        Need::Operator(Access::Read),
+    ),
+    (
         "/causeway.operator.v1.Operator/Health",
         Need::Operator(Access::Read),
     ),
@@ -264,6 +268,11 @@ pub const TABLE: &[(&str, Need)] = &[
     (
         "/causeway.operator.v1.Operator/SetDrain",
         Need::Operator(Access::Write),
+    ),
+    // Its source receives every key that is written, and decides what the catalog has.
+    (
+        "/causeway.operator.v1.Operator/SetMove",
+        Need::Acl(Access::Write),
     ),
     (
         "/causeway.operator.v1.Operator/TransferLeader",

@@ -27,12 +27,25 @@ const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The flags that decide what is written.
 pub(super) struct Options {
+    /// Leaves keys and external services to the servers, and deletes only what an import wrote.
+    pub(super) is_for_move: bool,
     pub(super) diff: bool,
     pub(super) delete: bool,
     pub(super) overwrite: bool,
     pub(super) overwrite_shared: bool,
     /// The values of `-valid-datacenter`.
     pub(super) valid: Vec<String>,
+}
+
+impl Options {
+    /// The kinds to copy.
+    fn kinds(&self) -> Vec<Kind> {
+        let is_mirrored = |kind: &Kind| matches!(kind, Kind::Key | Kind::ExternalNode);
+        let kinds = Kind::ALL.into_iter();
+        kinds
+            .filter(|kind| !self.is_for_move || !is_mirrored(kind))
+            .collect()
+    }
 }
 
 /// An import in progress.
@@ -92,14 +105,14 @@ impl<'a> Import<'a> {
         let copied = import.copy_all(&desired);
         let saved = import.save();
         copied.and(saved)?;
-        Ok(import.report.finish())
+        Ok(import.report.finish(&options.kinds()))
     }
 
     /// Reads both ends completely, so that anything hidden stops the import before its first write.
     /// Returns the items to copy.
     fn prepare(&mut self) -> Result<BTreeMap<Kind, Items>, ImportError> {
         let mut desired = BTreeMap::new();
-        for kind in Kind::ALL {
+        for kind in self.options.kinds() {
             desired.insert(kind, read(self.source, kind)?);
             self.existing.insert(kind, read(self.destination, kind)?);
         }
@@ -203,10 +216,8 @@ impl<'a> Import<'a> {
     }
 
     fn copy_all(&mut self, desired: &BTreeMap<Kind, Items>) -> Result<(), ImportError> {
-        let kinds = Kind::ALL
-            .into_iter()
-            .filter(|kind| !kind.is_acl() || self.source.token.is_some());
-        let kinds: Vec<Kind> = kinds.collect();
+        let mut kinds = self.options.kinds();
+        kinds.retain(|kind| !kind.is_acl() || self.source.token.is_some());
         for kind in kinds.iter().copied() {
             self.copy(kind, &desired[&kind])?;
             self.save()?;
@@ -485,6 +496,9 @@ impl<'a> Import<'a> {
             // Servers, gateways and other datacenters depend on such items, so no flag deletes
             // them.
             let written = self.record.get(kind, key);
+            if self.options.is_for_move && written.is_none() {
+                continue;
+            }
             let is_infrastructure = kind.is_shared() && (kind.is_acl() || self.is_federated);
             if is_infrastructure && written.is_none()
                 || kind == Kind::Token && own_token.as_ref() == Some(&item.id)

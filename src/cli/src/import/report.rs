@@ -67,7 +67,7 @@ impl Report {
 
     /// Prints the table and returns the exit code. The column of conflicts appears only if there
     /// are some.
-    pub(super) fn finish(&self) -> ExitCode {
+    pub(super) fn finish(&self, kinds: &[Kind]) -> ExitCode {
         let any =
             |count: fn(&Counts) -> usize| self.counts.values().any(|counts| count(counts) > 0);
         let has_conflicts = any(|counts| counts.conflicts);
@@ -81,8 +81,8 @@ impl Report {
             "Conflicts",
         ];
         let mut rows = vec![head.map(str::to_owned).to_vec()];
-        for kind in Kind::ALL {
-            let cells = match self.counts.get(&kind) {
+        for kind in kinds {
+            let cells = match self.counts.get(kind) {
                 Some(n) => [n.same, n.new, n.changed, n.extra, n.refused, n.conflicts]
                     .map(|n| n.to_string())
                     .to_vec(),

@@ -1,0 +1,374 @@
+//! The leader's duty during a move from Consul: mirrors the catalog, and takes over keys and
+//! sessions.
+//!
+//! The phase is in the log, so a new leader continues where the previous one stopped.
+//! [`crate::moving`] says why no write is lost, and [`mirror`] decides what is copied.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this file paces the mirror, and measures the hold"
+)]
+
+mod mirror;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use causeway_proto::catalog::{DeregisterRequest, NodeInventory};
+use causeway_proto::command::{Command, command};
+use causeway_proto::consul::{ConsulCatalog, ConsulServers, MIRRORED_SERF_HEALTH, Sessions};
+use causeway_proto::jobs::Job;
+use causeway_proto::kv::Entry;
+use causeway_proto::member::MemberStatus;
+use causeway_proto::meta::{Consistency, Meta};
+use causeway_proto::moving::change::Change;
+use causeway_proto::moving::{self, End, Keys, Mirror, Move, Phase, TakeOver, Transition};
+use causeway_proto::rejection::Reason;
+use causeway_proto::session::Session;
+use futures::StreamExt as _;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Status;
+
+use self::mirror::{Plan, Push};
+use crate::consensus::Consensus;
+use crate::moving::{Mover, Progress, some_of, unmirror_checks};
+use crate::store::{MAX_LOCK_DELAY_MS, Store, Topic, is_own_key};
+
+/// The shortest pause between two comparisons of the catalogs.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
+/// The longest one. Between these, the pause is three times as long as the comparison took.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The time after which an attempt to finish is given up, so that writes go on. It is shorter than
+/// the timeout of a call.
+const MAX_HOLD: Duration = Duration::from_secs(5);
+/// The size at which a log entry with copies is full.
+const BATCH_BYTES: usize = 512 << 10;
+/// Nodes that are written to Consul at a time.
+const CONCURRENT_NODES: usize = 4;
+
+/// The duty of one leader.
+pub(super) struct Duty<'a> {
+    pub(super) mover: &'a Mover,
+    pub(super) consensus: &'a Consensus,
+    pub(super) store: &'a Store,
+    pub(super) job: &'a Job,
+}
+
+impl Duty<'_> {
+    /// Runs until it is dropped.
+    pub(super) async fn run(self) {
+        let mut watch = self.store.watch(&[Topic::Configs]);
+        *self.mover.progress.lock() = Progress::default();
+        loop {
+            let record = self.store.state().moving().cloned();
+            let Some(record) = record.filter(|it| it.source.is_some()) else {
+                watch.changed().await;
+                continue;
+            };
+
+            let began = Instant::now();
+            let result = Box::pin(self.step(&record)).await;
+            let error = result.err().map(|status| status.message().to_owned());
+            match &error {
+                None => self.job.record_success(Instant::now()),
+                Some(error) => self.job.record_failure(Instant::now(), error),
+            }
+            let error = error.unwrap_or_default();
+            let before = std::mem::replace(&mut self.mover.progress.lock().error, error.clone());
+            if before.is_empty() && !error.is_empty() {
+                tracing::warn!(error, "a step of the move from Consul failed; retrying");
+            }
+
+            let pause = (began.elapsed() * 3).clamp(MIN_PAUSE, MAX_PAUSE);
+            let _ = timeout(pause, watch.changed()).await;
+        }
+    }
+
+    async fn step(&self, record: &Move) -> Result<(), Status> {
+        let end = Change::End(End { from: record.phase });
+        match record.phase() {
+            Phase::None => Ok(()),
+            Phase::Mirroring => self.mirror().await,
+            Phase::Copying => {
+                let Err(status) = self.finish(record.force).await else {
+                    return Ok(());
+                };
+                let failure = status.message();
+                tracing::warn!(failure, "cannot finish the move from Consul");
+                // If a takeover is still on its way, it comes first and this is refused.
+                match self.store.state().move_phase() {
+                    from @ (Phase::Copying | Phase::Holding) => {
+                        self.enter(from, Phase::Mirroring, false, failure).await
+                    }
+                    _ => Ok(()),
+                }
+            }
+            // An attempt was interrupted. Writes go on while the next one is prepared.
+            Phase::Holding => {
+                self.enter(Phase::Holding, Phase::Copying, record.force, "")
+                    .await
+            }
+            Phase::Finished => {
+                // Consul is asked for its lock delays until they are over.
+                tokio::time::sleep(Duration::from_millis(MAX_LOCK_DELAY_MS)).await;
+                self.propose(end).await
+            }
+            Phase::Aborting => {
+                let consul = self.mover.consul(&self.store.state())?;
+                let there = consul.catalog().await?;
+                let plan = mirror::plan(&[], &BTreeSet::new(), &there);
+                if !plan.pushes.is_empty() {
+                    // The next step sees whether they are gone.
+                    return push(&*consul, plan.pushes).await;
+                }
+                self.propose(end).await?;
+                *self.mover.progress.lock() = Progress::default();
+                Ok(())
+            }
+        }
+    }
+
+    async fn write(&self, command: command::Command) -> Result<(), Status> {
+        let command = Command {
+            call: None,
+            command: Some(command),
+        };
+        match self.consensus.propose(&command).await?.error {
+            error if error.is_empty() => Ok(()),
+            error => Err(Reason::Refused.status(error)),
+        }
+    }
+
+    async fn propose(&self, change: Change) -> Result<(), Status> {
+        let change = Some(change);
+        self.write(command::Command::Moving(moving::Change { change }))
+            .await
+    }
+
+    async fn enter(
+        &self,
+        from: Phase,
+        to: Phase,
+        force: bool,
+        failure: &str,
+    ) -> Result<(), Status> {
+        self.propose(Change::Transition(Transition {
+            from: from.into(),
+            to: to.into(),
+            force,
+            failure: failure.to_owned(),
+        }))
+        .await
+    }
+
+    /// Compares both catalogs once, and writes the differences.
+    async fn mirror(&self) -> Result<(), Status> {
+        let began = Instant::now();
+        let consul = self.mover.consul(&self.store.state())?;
+        let there = consul.catalog().await?;
+        let pushes = self.pull(&there).await?;
+        // A deposed leader's catalog is outdated.
+        let current = self.consensus.make_current(false).await;
+        current.map_err(|_| Reason::NoLeader.status("this server no longer leads"))?;
+        push(&*consul, pushes).await?;
+        self.mover.progress.lock().mirrored_at = Some(began);
+        Ok(())
+    }
+
+    /// Copies Consul's nodes, and returns the writes that Consul needs.
+    async fn pull(&self, there: &ConsulCatalog) -> Result<Vec<Vec<Push>>, Status> {
+        {
+            let mut progress = self.mover.progress.lock();
+            progress.consul_members.clone_from(&there.members);
+            progress.obstacles = mirror::obstacles(there, false);
+        }
+        let state = self.store.state();
+        let rows = state.inventory("").0;
+        let here: Vec<NodeInventory> = rows.iter().map(|row| row.to_inventory()).collect();
+        let alive = self.mover.machines(&state).into_iter();
+        let alive = alive.filter(|it| it.status == MemberStatus::Alive.as_str());
+        let alive = alive.map(|it| it.name.to_lowercase()).collect();
+        let Plan {
+            copies,
+            removed,
+            adopted,
+            pushes,
+        } = mirror::plan(&here, &alive, there);
+
+        let mirror = |nodes, removed| {
+            self.propose(Change::Mirror(Mirror {
+                nodes,
+                removed,
+                consul_index: there.index,
+            }))
+        };
+        for nodes in batches(copies) {
+            mirror(nodes, Vec::new()).await?;
+        }
+        if !removed.is_empty() || there.index > self.store.state().index() {
+            mirror(Vec::new(), removed).await?;
+        }
+        for node in adopted {
+            self.write(command::Command::Deregister(DeregisterRequest {
+                node,
+                check_id: MIRRORED_SERF_HEALTH.to_owned(),
+                ..DeregisterRequest::default()
+            }))
+            .await?;
+        }
+        Ok(pushes)
+    }
+
+    /// Copies everything while writes go on, then holds them, copies what has changed, and takes
+    /// over.
+    async fn finish(&self, force: bool) -> Result<(), Status> {
+        let consul = self.mover.consul(&self.store.state())?;
+        consul.verify().await?;
+        // Refuses early, before all keys are read.
+        refuse(mirror::obstacles(&consul.catalog().await?, force))?;
+        self.copy(&*consul, force).await?;
+
+        let began = Instant::now();
+        let hold = async {
+            let _gate = self.mover.gate.write().await;
+            self.enter(Phase::Copying, Phase::Holding, force, "")
+                .await?;
+            let take_over = self.copy(&*consul, force).await?;
+            self.propose(Change::TakeOver(take_over)).await
+        };
+        timeout(MAX_HOLD, hold).await.map_err(|_| {
+            let seconds = MAX_HOLD.as_secs();
+            Reason::Deadline.status(format!(
+                "the last copy took more than {seconds} s, so writes were resumed; try again when the servers are less busy"
+            ))
+        })??;
+
+        let held = began.elapsed();
+        self.mover.progress.lock().held = Some(held);
+        tracing::info!(?held, "took over the keys and sessions of Consul");
+        Ok(())
+    }
+
+    /// Brings the copies of Consul's nodes and keys up to date, and returns the rest of its state.
+    async fn copy(&self, consul: &dyn ConsulServers, force: bool) -> Result<TakeOver, Status> {
+        let ((entries, mut sessions, index), there) =
+            futures::future::try_join(keys_and_sessions(consul), consul.catalog()).await?;
+        let mut obstacles = mirror::obstacles(&there, force);
+        obstacles.extend(mirror::sessions_on_servers(&there, &sessions));
+        refuse(obstacles)?;
+        self.pull(&there).await?;
+
+        let state = self.store.state();
+        let mut copies: BTreeMap<&str, &Entry> = state
+            .user_entries()
+            .map(|entry| (entry.key.as_str(), &**entry))
+            .collect();
+        let mut locks = BTreeMap::new();
+        let mut changed = Vec::new();
+        for mut entry in entries.into_iter().filter(|it| !is_own_key(&it.key)) {
+            if !entry.session.is_empty() {
+                locks.insert(entry.key.clone(), std::mem::take(&mut entry.session));
+            }
+            if copies.remove(entry.key.as_str()) != Some(&entry) {
+                changed.push(entry);
+            }
+        }
+        let removed: Vec<String> = copies.into_keys().map(str::to_owned).collect();
+
+        for entries in batches(changed) {
+            let removed = Vec::new();
+            self.propose(Change::Keys(Keys { entries, removed }))
+                .await?;
+        }
+        for removed in batches(removed) {
+            let entries = Vec::new();
+            self.propose(Change::Keys(Keys { entries, removed }))
+                .await?;
+        }
+        sessions.iter_mut().for_each(unmirror_checks);
+        Ok(TakeOver {
+            sessions,
+            locks,
+            consul_index: index.max(there.index),
+        })
+    }
+}
+
+fn refuse(obstacles: Vec<String>) -> Result<(), Status> {
+    if obstacles.is_empty() {
+        Ok(())
+    } else {
+        Err(Reason::Refused.status(obstacles.join(". ")))
+    }
+}
+
+/// Reads all keys, then all sessions, and the higher of their indexes.
+///
+/// During a hold the only change is that sessions end. If one ends between the two reads, its keys
+/// still name it and their state is outdated, so both are read again.
+async fn keys_and_sessions(
+    consul: &dyn ConsulServers,
+) -> Result<(Vec<Entry>, Vec<Session>, u64), Status> {
+    const ATTEMPTS: usize = 5;
+    let meta = Meta {
+        consistency: Consistency::Consistent,
+        ..Meta::default()
+    };
+    let mut orphans = None;
+    for _ in 0..ATTEMPTS {
+        let (entries, of_keys) = consul.list(&meta, "").await?;
+        let (sessions, of_sessions) = consul.sessions(&meta, Sessions::All).await?;
+        let ids: BTreeSet<&str> = sessions.iter().map(|it| it.id.as_str()).collect();
+        let is_orphan = |it: &&Entry| !it.session.is_empty() && !ids.contains(&*it.session);
+        orphans = some_of(entries.iter().filter(is_orphan).map(|it| &*it.key));
+        if orphans.is_none() {
+            return Ok((entries, sessions, of_keys.index.max(of_sessions.index)));
+        }
+    }
+    Err(Reason::Refused.status(format!(
+        "sessions kept ending while the keys were read, at last those that held {}; try again",
+        orphans.unwrap_or_default()
+    )))
+}
+
+/// Writes to Consul. A node that Consul refuses does not keep the others from being written.
+async fn push(consul: &dyn ConsulServers, nodes: Vec<Vec<Push>>) -> Result<(), Status> {
+    let one = |pushes: Vec<Push>| async move {
+        for push in &pushes {
+            match push {
+                Push::Register(request) => consul.register(request).await,
+                Push::Deregister(request) => consul.deregister(request).await,
+                Push::Remove(node) => consul.remove_node(node).await,
+                Push::Prune(member) => consul.prune(member).await,
+            }
+            .map_err(|status| {
+                let (node, cause) = (push.node(), status.message());
+                Reason::Refused.status(format!("cannot write the node {node} to Consul: {cause}"))
+            })?;
+        }
+        Ok(())
+    };
+    let results = futures::stream::iter(nodes).map(one);
+    let results: Vec<_> = results.buffer_unordered(CONCURRENT_NODES).collect().await;
+    results.into_iter().collect()
+}
+
+/// Divides items among log entries.
+fn batches<T: Message>(items: Vec<T>) -> Vec<Vec<T>> {
+    let mut batches: Vec<Vec<T>> = Vec::new();
+    let mut bytes = 0;
+    for item in items {
+        let size = item.encoded_len();
+        match batches.last_mut() {
+            Some(batch) if bytes + size <= BATCH_BYTES => {
+                bytes += size;
+                batch.push(item);
+            }
+            _ => {
+                bytes = size;
+                batches.push(vec![item]);
+            }
+        }
+    }
+    batches
+}

@@ -1,0 +1,370 @@
+//! A datacenter of Consul with access control, and the new servers beside it.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use causeway_testkit::harness::{self, Dir, TEST_TIMEOUT, wait};
+use serde_json::{Value, json};
+
+use crate::machine::{Machine, column, run, shell, until};
+use crate::mock::Mock;
+
+/// Consul's management token.
+pub(crate) const ROOT: &str = "5ec2e700-0000-4000-8000-000000000001";
+const AGENT: &str = "5ec2e700-0000-4000-8000-000000000002";
+/// The token of programs.
+pub(crate) const APP: &str = "5ec2e700-0000-4000-8000-000000000003";
+
+const AGENT_RULES: &str =
+    r#"node_prefix "" { policy = "write" } service_prefix "" { policy = "read" }"#;
+const APP_RULES: &str = r#"key_prefix "" { policy = "write" } key_prefix "secret/" { policy = "deny" }
+    session_prefix "" { policy = "write" } service_prefix "" { policy = "write" }
+    node_prefix "" { policy = "read" } agent_prefix "" { policy = "read" }"#;
+const DNS_RULES: &str =
+    r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
+
+/// The fenced block of the manual that contains this text.
+fn block(text: &str) -> String {
+    let page = include_str!("../../docs/from-consul.md");
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    let found = blocks.find(|block| block.contains(text)).unwrap();
+    found.split_once('\n').unwrap().1.trim().to_owned()
+}
+
+/// The numbers of machines.
+pub(crate) struct Size {
+    pub(crate) old_servers: u8,
+    pub(crate) new_servers: u8,
+    pub(crate) agents: u8,
+}
+
+pub(crate) struct Site {
+    pub(crate) old: Vec<Machine>,
+    pub(crate) new: Vec<Machine>,
+    pub(crate) agents: Vec<Machine>,
+    /// `None`: the real Consul runs, with TLS.
+    pub(crate) mock: Option<Mock>,
+    /// The server of the primary datacenter, if that is another one.
+    pub(crate) primary: Option<Machine>,
+    pub(crate) dir: Dir,
+}
+
+impl Site {
+    pub(crate) fn with_consul(name: &str, size: &Size) -> Self {
+        Self::start(name, size, false, false)
+    }
+
+    pub(crate) fn with_mock(name: &str, size: &Size) -> Self {
+        Self::start(name, size, true, false)
+    }
+
+    /// As [`Site::with_mock`], with new servers that belong to a federation.
+    pub(crate) fn in_federation(name: &str, size: &Size) -> Self {
+        Self::start(name, size, true, true)
+    }
+
+    fn start(name: &str, size: &Size, is_mock: bool, is_federated: bool) -> Self {
+        let dir = Dir::new(name);
+        let (b, c): (u8, u8) = (rand::random_range(128..255), rand::random());
+        let machine = |name: &str, d| Machine::new(&dir.0, name, Ipv4Addr::new(127, b, c, d));
+        let machines = |prefix: &str, first: u8, count: u8| -> Vec<Machine> {
+            let one = |n| machine(&format!("{prefix}{n}"), first + n);
+            (1..=count).map(one).collect()
+        };
+        let old = machines("old", 0, size.old_servers);
+        let site = Self {
+            mock: is_mock.then(|| Mock::start(old[0].at(8500))),
+            old,
+            new: machines("new", 10, size.new_servers),
+            agents: machines("agent", 20, size.agents),
+            primary: is_federated.then(|| machine("primary", 100)),
+            dir,
+        };
+        site.start_new_servers();
+        site.start_consul();
+        wait("the new servers", TEST_TIMEOUT, || {
+            site.command("causeway move status")
+        });
+        site
+    }
+
+    fn start_consul(&self) {
+        fs::write(self.dir.0.join("consul-token"), ROOT).unwrap();
+        let certificates = "mkdir consul; cd consul; causeway tls ca create
+            for kind in server client cli; do causeway tls cert create -$kind -dc dc1; done";
+        if self.mock.is_none() {
+            run(&self.dir.0, certificates).unwrap();
+        }
+        for machine in &self.old {
+            self.configure_consul(machine, "server");
+            self.start_consul_on(machine);
+        }
+
+        let server = &self.old[0];
+        for (name, rules, secret) in [("agent", AGENT_RULES, AGENT), ("app", APP_RULES, APP)] {
+            server.put(
+                "/v1/acl/policy",
+                ROOT,
+                &json!({"Name": name, "Rules": rules}),
+            );
+            let token = json!({"SecretID": secret, "Policies": [{"Name": name}]});
+            server.put("/v1/acl/token", ROOT, &token);
+        }
+        server.put(
+            "/v1/acl/policy",
+            ROOT,
+            &json!({"Name": "dns", "Rules": DNS_RULES}),
+        );
+        let anonymous = json!({"Description": "Anonymous Token", "Policies": [{"Name": "dns"}]});
+        server.put(
+            "/v1/acl/token/00000000-0000-0000-0000-000000000002",
+            ROOT,
+            &anonymous,
+        );
+
+        for machine in &self.agents {
+            self.configure_consul(machine, "client");
+            self.start_consul_on(machine);
+        }
+        if self.mock.is_none() {
+            for machine in &self.agents {
+                let check = json!({"TTL": "1h"});
+                let web =
+                    json!({"Name": "web", "Port": 80, "Tags": [machine.name], "Check": check});
+                machine.put("/v1/agent/service/register", APP, &web);
+                machine.put("/v1/agent/check/pass/service:web", APP, &"");
+            }
+        }
+        self.wait_for_instances(server);
+    }
+
+    fn configure_consul(&self, machine: &Machine, kind: &str) {
+        let servers: Vec<_> = self.old.iter().map(|it| it.address).collect();
+        let mut config = json!({
+            "datacenter": "dc1", "primary_datacenter": "dc1", "node_name": machine.name,
+            "bind_addr": machine.address, "client_addr": machine.address,
+            "retry_join": servers, "retry_interval": "1s", "disable_update_check": true,
+            "encrypt": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
+            "acl": {"enabled": true, "default_policy": "deny", "tokens": {"agent": AGENT}},
+        });
+        if kind == "server" {
+            config["server"] = true.into();
+            config["bootstrap_expect"] = self.old.len().into();
+            config["acl"]["tokens"] = json!({"master": ROOT, "agent": ROOT});
+        }
+
+        if self.mock.is_some() {
+            // The mock's agents have no data directory that could be taken over.
+            if kind == "client" {
+                config["service"] =
+                    json!({"name": "web", "port": 80, "tags": [machine.name], "token": APP});
+            }
+        } else {
+            for (key, from, to) in [
+                ("ca_file", "consul-agent-ca.pem".to_owned(), "ca.pem"),
+                ("cert_file", format!("dc1-{kind}-consul-0.pem"), "agent.pem"),
+                (
+                    "key_file",
+                    format!("dc1-{kind}-consul-0-key.pem"),
+                    "agent-key.pem",
+                ),
+            ] {
+                let text = fs::read_to_string(self.dir.0.join("consul").join(from)).unwrap();
+                machine.write(&format!("etc/consul.d/{to}"), &text);
+                config[key] = json!(machine.home.join("etc/consul.d").join(to));
+            }
+            config["ports"] = json!({"https": 8501});
+            config["verify_incoming"] = (kind == "server").into();
+            config["verify_outgoing"] = true.into();
+            config["verify_server_hostname"] = true.into();
+        }
+        machine.write("etc/consul.d/consul.json", &config);
+    }
+
+    pub(crate) fn start_consul_on(&self, machine: &Machine) {
+        machine.start(&match self.mock {
+            Some(_) => "causeway agent -config-dir etc/consul.d -data-dir mock".to_owned(),
+            None => format!(
+                "{} agent -config-dir etc/consul.d -data-dir opt/consul",
+                harness::consul()
+            ),
+        });
+    }
+
+    /// Follows steps 2 and 4. The gateways get a port that needs no privileges.
+    fn start_new_servers(&self) {
+        let gateways: Vec<_> = self.new.iter().map(|it| it.at(8443).to_string()).collect();
+        let mut create = block("federation create")
+            .replace("10.1.0.11,10.1.0.12,10.1.0.13", &gateways.join(","));
+        if let Some(primary) = &self.primary {
+            create = create.replace("dc1=", &format!("dc0={} dc1=", primary.at(8443)));
+        }
+        run(&self.dir.0, &create).unwrap();
+
+        let servers = self.new.iter().map(|it| (it, "dc1"));
+        for (machine, datacenter) in servers.chain(self.primary.iter().map(|it| (it, "dc0"))) {
+            run(&machine.home, &format!("cp -r ../{datacenter} .")).unwrap();
+            let own = json!({
+                "node_name": machine.name, "bind_addr": machine.address, "client_addr": machine.address,
+                "ports": {"http": 8500}, "gateway": {"listen": machine.at(8443)}, "retry_interval": "1s",
+            });
+            machine.write(&format!("{datacenter}/this-machine.json"), &own);
+            machine.start(&format!("causeway agent -config-dir {datacenter}"));
+        }
+
+        let read = fs::read(self.dir.0.join("dc1/agent/agent.json")).unwrap();
+        let mut agent: Value = serde_json::from_slice(&read).unwrap();
+        agent.as_object_mut().unwrap().remove("acl").unwrap();
+        for machine in &self.agents {
+            run(&machine.home, "cp -r ../dc1/agent .").unwrap();
+            machine.write("agent/agent.json", &agent);
+            if self.mock.is_none() {
+                machine.write(
+                    "agent/move.json",
+                    &below(&machine.home, &block("\"cert_file\": \"\"")),
+                );
+            }
+        }
+    }
+
+    /// The script that runs a command with the variables of step 3, at a new server that is up.
+    fn script(&self, command: &str) -> String {
+        let step = block("move start");
+        let mut variables = step.rsplit_once('\n').unwrap().0.to_owned();
+        match &self.mock {
+            Some(mock) => {
+                variables += &format!(
+                    "\nconsul='-from {} -other-token-file consul-token'",
+                    mock.url
+                );
+            }
+            None => {
+                for (number, machine) in (1..=3).zip(self.old.iter().cycle()) {
+                    variables = variables.replace(
+                        &format!("10.1.0.{number}:"),
+                        &format!("{}:", machine.address),
+                    );
+                }
+            }
+        }
+        if self.primary.is_some() {
+            variables += "\nconsul=\"$consul -token-file dc0/token\"";
+        }
+        format!(
+            "{variables}\nexport CONSUL_HTTP_ADDR=https://{}\nexec {command}",
+            self.console().at(8501)
+        )
+    }
+
+    /// A new server for the commands: a follower if there is one, since tests kill the leader.
+    pub(crate) fn console(&self) -> &Machine {
+        let leader = Self::leader(&self.new);
+        let mut followers = self.new.iter().filter(|it| it.name != leader.name);
+        let is_up = |it: &&Machine| it.http("GET", "/v1/status/leader", "", "").code == 200;
+        followers.find(is_up).unwrap_or(leader)
+    }
+
+    pub(crate) fn command(&self, command: &str) -> Result<String, String> {
+        self.prepared(command)()
+    }
+
+    /// A command whose server is chosen now, while all of them respond.
+    pub(crate) fn prepared(&self, command: &str) -> impl Fn() -> Result<String, String> + use<> {
+        let (directory, script) = (self.dir.0.clone(), self.script(command));
+        move || run(&directory, &script)
+    }
+
+    /// The line of the manual with `move start` or `move finish`.
+    pub(crate) fn line(verb: &str) -> String {
+        let step = block(&format!("move {verb}"));
+        step.lines().last().unwrap().trim().to_owned()
+    }
+
+    /// Runs `move start` or `move finish` until it succeeds.
+    pub(crate) fn step(&self, verb: &str) -> String {
+        wait(verb, TEST_TIMEOUT, || self.command(&Self::line(verb)))
+    }
+
+    /// Starts `move start` or `move finish` in the background.
+    pub(crate) fn begin(&self, verb: &str) -> Child {
+        let mut command = shell(&self.dir.0, &self.script(&Self::line(verb)));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().unwrap()
+    }
+
+    /// The management token of the new servers.
+    pub(crate) fn token(&self) -> String {
+        let token = fs::read_to_string(self.dir.0.join("dc1/token")).unwrap();
+        token.trim().to_owned()
+    }
+
+    /// The server that says of itself that it leads.
+    pub(crate) fn leader(servers: &[Machine]) -> &Machine {
+        wait("a leader", TEST_TIMEOUT, || {
+            let leads = |it: &&Machine| {
+                it.http("GET", "/v1/status/leader", "", "").json() == Ok(json!(it.at(8300)))
+            };
+            servers.iter().find(leads).ok_or_else(String::new)
+        })
+    }
+
+    /// Follows step 5. `signal` stops Consul.
+    pub(crate) fn switch(&self, machine: &Machine, signal: &str) {
+        machine.stop(signal);
+        machine.start(&below(&machine.home, &block("-data-dir /opt/consul")));
+        self.wait_until_listed(machine, false);
+    }
+
+    pub(crate) fn switch_back(&self, machine: &Machine, signal: &str) {
+        machine.stop(signal);
+        self.start_consul_on(machine);
+        self.wait_until_listed(machine, true);
+    }
+
+    /// Waits until `move status` has a machine under one product alone, and both products have all
+    /// instances.
+    fn wait_until_listed(&self, machine: &Machine, runs_consul: bool) {
+        until(&self.new[0], "/v1/operator/move", &self.token(), |status| {
+            let all = status["Machines"].as_array().unwrap().iter();
+            let rows: Vec<_> = all.filter(|it| it["Name"] == machine.name).collect();
+            matches!(rows[..], [row] if row["RunsConsul"] == runs_consul && row["Status"] == "alive")
+        });
+        let (owner, other) = match runs_consul {
+            true => (&self.old[0], &self.new[0]),
+            false => (&self.new[0], &self.old[0]),
+        };
+        let path = format!("/v1/health/node/{}", machine.name);
+        for (server, has, lacks) in [
+            (owner, "serfHealth", "mirroredSerfHealth"),
+            (other, "mirroredSerfHealth", "serfHealth"),
+        ] {
+            until(server, &path, ROOT, |checks| {
+                let ids = column(checks, "/CheckID");
+                ids.contains(&has) && !ids.contains(&lacks)
+            });
+            self.wait_for_instances(server);
+        }
+        self.wait_for_instances(machine);
+    }
+
+    /// Waits until a machine sees a healthy `web` on every agent.
+    pub(crate) fn wait_for_instances(&self, at: &Machine) {
+        let all: Vec<&str> = self.agents.iter().map(|it| it.name.as_str()).collect();
+        until(at, "/v1/health/service/web?passing", APP, |found| {
+            column(found, "/Node/Node") == all
+        });
+    }
+
+    pub(crate) fn mock(&self) -> &Mock {
+        self.mock.as_ref().unwrap()
+    }
+}
+
+/// Moves the absolute paths of the manual below a directory.
+fn below(home: &Path, text: &str) -> String {
+    let home = home.display();
+    text.replace("/etc/consul.d", &format!("{home}/etc/consul.d"))
+        .replace("/opt/consul", &format!("{home}/opt/consul"))
+}

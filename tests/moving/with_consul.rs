@@ -1,0 +1,236 @@
+//! Moves from the real Consul, with ACLs and TLS. `--nocapture` prints the figures.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
+use serde_json::{Value, json};
+
+use crate::load::Load;
+use crate::machine::{Machine, column, until};
+use crate::site::{APP, ROOT, Site, Size};
+use crate::vault::Vault;
+
+fn write_many_keys(server: &Machine, count: usize) {
+    let set = |n: &usize| json!({"KV": {"Verb": "set", "Key": format!("many/{n}"), "Value": "dmFsdWUh".repeat(16)}});
+    for batch in (0..count).collect::<Vec<_>>().chunks(64) {
+        server.put("/v1/txn", ROOT, &batch.iter().map(set).collect::<Value>());
+    }
+}
+
+/// Kills the leader of these servers, runs `meanwhile`, and starts that server again.
+fn kill_leader(servers: &[Machine], meanwhile: impl FnOnce()) {
+    let leader = Site::leader(servers);
+    leader.stop("KILL");
+    meanwhile();
+    Site::leader(servers);
+    leader.restart();
+    until(leader, "/v1/operator/autopilot/health", ROOT, |health| {
+        health["FailureTolerance"] == 1
+    });
+}
+
+fn kill_consuls_leader(site: &Site, load: &Load<'_>) {
+    load.is_consul_server_dead.store(true, SeqCst);
+    kill_leader(&site.old, || {});
+    load.is_consul_server_dead.store(false, SeqCst);
+}
+
+/// Kills a command once it has printed this text, together with both leaders.
+fn kill_all_during(site: &Site, load: &Load<'_>, verb: &str, text: &str) {
+    let mut command = site.begin(verb);
+    let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
+    let has_begun = lines.any(|line| line.unwrap().contains(text));
+    command.kill().unwrap();
+    let output = command.wait_with_output().unwrap();
+    assert!(has_begun, "{output:?}");
+    kill_leader(&site.new, || kill_consuls_leader(site, load));
+}
+
+#[test]
+#[ignore = "needs clients and Consul"]
+fn a_datacenter_moves_under_load_while_leaders_are_killed() {
+    let size = Size {
+        old_servers: 3,
+        new_servers: 3,
+        agents: 5,
+    };
+    let site = Site::with_consul("move-consul", &size);
+    let agents = &site.agents;
+    site.old[0].put("/v1/kv/counter", ROOT, &"");
+    write_many_keys(&site.old[0], 2000);
+    let vault = Vault::start([&agents[0], &agents[4]]);
+    let load = Load::new(agents);
+    let began = Instant::now();
+    let step = |name: &str| {
+        println!("{:4} s: {name}", began.elapsed().as_secs());
+        name.clone_into(&mut load.step.lock().unwrap());
+    };
+
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&load.stop);
+        for at in 0..agents.len() {
+            // DNS answers once the agent has found a server.
+            load.switching(at, |_| {});
+        }
+        for at in 0..agents.len() {
+            let load = &load;
+            scope.spawn(move || load.query_dns(at));
+            scope.spawn(move || load.write_keys(at));
+            scope.spawn(move || load.take_turns(at));
+        }
+        scope.spawn(|| vault.work(&load));
+        load.wait_for_progress();
+
+        step("the start, with the command and both leaders killed");
+        kill_all_during(&site, &load, "start", "Starting the mirror");
+        site.step("start");
+
+        step("the switch of two machines, one of them after a crash of Consul");
+        load.switching(0, |it| site.switch(it, "TERM"));
+        load.switching(1, |it| site.switch(it, "KILL"));
+        load.wait_for_progress();
+
+        step("a switch with the new leader killed");
+        load.switching(2, |it| {
+            it.signal("TERM");
+            kill_leader(&site.new, || {});
+            site.switch(it, "KILL");
+        });
+        step("a switch with Consul's leader killed");
+        load.switching(3, |it| {
+            it.signal("TERM");
+            kill_consuls_leader(&site, &load);
+            site.switch(it, "KILL");
+        });
+        load.wait_for_progress();
+
+        step("one machine going back");
+        load.switching(1, |it| site.switch_back(it, "TERM"));
+        load.wait_for_progress();
+        let refused = site.command(&Site::line("finish")).unwrap_err();
+        assert!(
+            refused.contains("Consul agents still run on agent"),
+            "{refused}"
+        );
+
+        step("the switch of the last machines");
+        load.switching(1, |it| site.switch(it, "TERM"));
+        load.switching(4, |it| site.switch(it, "TERM"));
+        load.wait_for_progress();
+        println!("{}", site.command("causeway move status").unwrap());
+        let session = agents[2].session(APP, &json!({}));
+        assert!(agents[2].acquire("kept", APP, &session));
+
+        step("the finish, with the command and both leaders killed");
+        kill_all_during(&site, &load, "finish", "Taking over");
+        println!("{}", site.step("finish"));
+        load.wait_for_progress();
+
+        step("the end of Consul's servers");
+        wait("the last minute", TEST_TIMEOUT, || {
+            match site.command("causeway move status")? {
+                text if text.contains("Stop Consul's servers now") => Ok(()),
+                text => Err(text),
+            }
+        });
+        site.old.iter().for_each(|server| server.stop("KILL"));
+        load.wait_for_progress();
+        assert_eq!(agents[0].get("/v1/kv/kept", APP)[0]["Session"], session);
+    });
+
+    let keys = agents[0].get("/v1/kv/?keys", APP);
+    let keys: BTreeSet<&str> = column(&keys, "").into_iter().collect();
+    let (written, counted) = (load.written.lock().unwrap(), load.counted.lock().unwrap());
+    let lost: Vec<_> = written
+        .iter()
+        .filter(|key| !keys.contains(key.as_str()))
+        .collect();
+    let held: usize = load.held.iter().map(|count| count.load(SeqCst)).sum();
+    println!(
+        "{} writes, {} increments, {held} turns with the lock, {} secrets of Vault, {} DNS queries",
+        written.len(),
+        counted.len(),
+        vault.written.lock().unwrap().len(),
+        load.queries.load(SeqCst),
+    );
+    println!(
+        "{} SERVFAILs of Consul's agents while their server was dead",
+        load.failures_of_consul.load(SeqCst)
+    );
+    assert!(lost.is_empty(), "{lost:?}");
+    assert_eq!(
+        keys.iter().filter(|key| key.starts_with("many/")).count(),
+        2000
+    );
+    assert!(agents[0].get("/v1/kv/counter", APP)[0]["Flags"].as_u64() >= counted.last().copied());
+    vault.verify();
+    assert_eq!(*load.violations.lock().unwrap(), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs clients and Consul"]
+fn a_finish_with_10000_keys_keeps_vault_active_and_lock_delays_running() {
+    let size = Size {
+        old_servers: 1,
+        new_servers: 3,
+        agents: 1,
+    };
+    let site = Site::with_consul("move-hold", &size);
+    let agent = &site.agents[0];
+    write_many_keys(&site.old[0], 10_000);
+    let check = json!({"Name": "up", "Status": "passing", "ServiceID": "db", "Definition": {"TCP": "192.0.2.1:1", "Interval": "10s"}});
+    let external =
+        json!({"Node": "db", "Address": "192.0.2.1", "Service": {"Service": "db"}, "Check": check});
+    site.old[0].put("/v1/catalog/register", ROOT, &external);
+    site.step("start");
+    site.switch(agent, "TERM");
+    let vault = Vault::start([agent, &site.new[0]]);
+    let active_since = vault.active_since();
+
+    let [ended, next] = [(); 2].map(|()| agent.session(APP, &json!({"LockDelay": "60s"})));
+    assert!(agent.acquire("delayed", APP, &ended));
+    agent.put(&format!("/v1/session/destroy/{ended}"), APP, &"");
+    let stop = AtomicBool::new(false);
+    let (output, slowest) = thread::scope(|scope| {
+        let stopper = StopOnDrop(&stop);
+        let writer = scope.spawn(|| {
+            let mut slowest = Duration::ZERO;
+            while !stop.load(SeqCst) {
+                let began = Instant::now();
+                agent.put("/v1/kv/beat", APP, &"");
+                slowest = slowest.max(began.elapsed());
+                poll_delay();
+            }
+            slowest
+        });
+        let output = site.step("finish");
+        drop(stopper);
+        (output, writer.join().unwrap())
+    });
+    let held = output
+        .lines()
+        .find(|line| line.contains("held for"))
+        .unwrap();
+    println!("10,000 keys: {held} The slowest write of a client took {slowest:?}.");
+
+    assert!(!agent.acquire("delayed", APP, &next));
+    assert!(agent.acquire("free", APP, &next));
+    site.old[0].stop("KILL");
+    assert_eq!(
+        agent
+            .get("/v1/kv/many/?keys", APP)
+            .as_array()
+            .unwrap()
+            .len(),
+        10_000
+    );
+    assert_eq!(
+        agent.get("/v1/health/checks/db", APP)[0]["Definition"]["Interval"],
+        "10s"
+    );
+    assert_eq!(vault.active_since(), active_since);
+}

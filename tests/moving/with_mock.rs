@@ -1,0 +1,326 @@
+//! Moves from a mock of Consul, with interruptions at the moments that matter.
+
+use std::thread;
+
+use causeway_testkit::harness::{TEST_TIMEOUT, printed, wait};
+use serde_json::json;
+
+use crate::machine::{column, until};
+use crate::site::{APP, ROOT, Site, Size};
+
+const MOVE: &str = "/v1/operator/move";
+/// The request with which the servers read all keys.
+const ALL_KEYS: &str = "GET /v1/kv/?&recurse";
+
+fn size(new_servers: u8, agents: u8) -> Size {
+    Size {
+        old_servers: 1,
+        new_servers,
+        agents,
+    }
+}
+
+#[test]
+fn keys_sessions_and_locks_have_one_owner_throughout() {
+    let site = Site::with_mock("move", &size(1, 2));
+    let (old, [first, second]) = (&site.old[0], &site.agents[..]) else {
+        panic!()
+    };
+    old.put("/v1/kv/secret/key?flags=7", ROOT, &"hidden");
+    old.put("/v1/kv/tree/gone", ROOT, &"1");
+    old.put("/v1/kv/tree/kept", ROOT, &"1");
+    let external = |port| json!({"Node": "db", "Address": "192.0.2.1", "Service": {"Service": "db", "Port": port}});
+    old.put("/v1/catalog/register", ROOT, &external(1));
+    let holder = second.session(APP, &json!({"LockDelay": "0s"}));
+    assert!(second.acquire("leader", APP, &holder));
+
+    site.step("start");
+    site.wait_for_instances(&site.new[0]);
+    site.switch(first, "TERM");
+
+    // The lock of a Consul machine binds a switched one, and writes reach Consul.
+    let rival = first.session(APP, &json!({"TTL": "1h"}));
+    assert!(!first.acquire("leader", APP, &rival));
+    first.put("/v1/kv/order", APP, &"1");
+    first.put(
+        "/v1/txn",
+        APP,
+        &json!([{"KV": {"Verb": "set", "Key": "in/txn", "Value": "Mg=="}}]),
+    );
+    assert_eq!(second.get("/v1/kv/order?raw", APP), 1);
+    assert_eq!(second.get("/v1/kv/in/txn?raw", APP), 2);
+    first.put("/v1/catalog/register", ROOT, &external(2));
+    assert_eq!(old.get("/v1/catalog/service/db", ROOT)[0]["ServicePort"], 2);
+    let mixed = json!([{"KV": {"Verb": "set", "Key": "a"}}, {"Node": {"Verb": "get", "Node": {"Node": "db"}}}]);
+    let refused = first.http("PUT", "/v1/txn", ROOT, &mixed.to_string());
+    assert!(refused.text().contains("split it"), "{}", refused.text());
+
+    // Callers do not get the permissions of the move's token.
+    assert_eq!(first.http("GET", "/v1/kv/secret/key", APP, "").code, 403);
+    assert!(
+        !first
+            .get("/v1/kv/?keys", APP)
+            .to_string()
+            .contains("secret")
+    );
+    for verb in ["renew", "destroy"] {
+        let path = format!("/v1/session/{verb}/{holder}");
+        assert_eq!(first.http("PUT", &path, "", "").code, 403, "{verb}");
+    }
+    assert_eq!(
+        first.http("PUT", MOVE, APP, r#"{"Action":"finish"}"#).code,
+        403
+    );
+    assert!(!first.get(MOVE, ROOT).to_string().contains(ROOT));
+
+    let refused = site.command(&Site::line("finish")).unwrap_err();
+    assert!(refused.contains("still run on agent2"), "{refused}");
+    site.switch(second, "TERM");
+    assert!(first.acquire("leader", APP, &rival));
+
+    let ended = second.session(APP, &json!({"LockDelay": "60s", "Behavior": "delete"}));
+    assert!(second.acquire("delayed", APP, &ended));
+    let tree = first.http("GET", "/v1/kv/tree/?recurse", APP, "").index();
+    assert_eq!(first.http("DELETE", "/v1/kv/tree/gone", APP, "").code, 200);
+    let leader = first.get("/v1/kv/leader", APP);
+    let blocked = format!("/v1/kv/leader?index={}&wait=5m", leader[0]["ModifyIndex"]);
+
+    thread::scope(|scope| {
+        let watcher = scope.spawn(|| until(second, &blocked, APP, |it| it[0]["Session"].is_null()));
+        wait("the blocking query", TEST_TIMEOUT, || {
+            let count = site.mock().count("GET /v1/kv/leader?&index=");
+            (count > 0).then_some(()).ok_or_else(String::new)
+        });
+        second.put(&format!("/v1/session/destroy/{ended}"), APP, &"");
+        let keys = old.get("/v1/kv/?recurse", ROOT);
+        assert!(site.step("finish").contains("Writes were held for"));
+
+        let next = second.session(APP, &json!({}));
+        assert!(
+            !second.acquire("delayed", APP, &next),
+            "Consul's lock delay was lost"
+        );
+        let fields = [
+            "Key",
+            "Value",
+            "Flags",
+            "Session",
+            "LockIndex",
+            "CreateIndex",
+            "ModifyIndex",
+        ];
+        let [before, after] = [keys, first.get("/v1/kv/?recurse", ROOT)].map(|list| {
+            let entries = list.as_array().unwrap().iter();
+            entries
+                .map(|it| fields.map(|field| it[field].clone()))
+                .collect::<Vec<_>>()
+        });
+        assert_eq!(before, after);
+        assert!(second.acquire("free", APP, &next));
+
+        old.stop("KILL");
+        assert!(!second.acquire("leader", APP, &next));
+        let renewed = first.put(&format!("/v1/session/renew/{rival}"), APP, &"");
+        assert_eq!(renewed[0]["NodeChecks"], json!(["serfHealth"]));
+        assert!(first.http("GET", "/v1/kv/tree/?recurse", APP, "").index() > tree);
+        first.put(&format!("/v1/kv/leader?release={rival}"), APP, &"");
+        watcher.join().unwrap();
+    });
+    assert!(
+        first.get("/v1/kv/leader", APP)[0]["ModifyIndex"].as_u64()
+            > leader[0]["ModifyIndex"].as_u64()
+    );
+
+    let nodes = first.get("/v1/catalog/nodes", ROOT);
+    assert_eq!(column(&nodes, "/Node"), ["agent1", "agent2", "db", "new1"]);
+    assert!(!nodes.to_string().contains("causeway-mirror"), "{nodes}");
+    assert_eq!(
+        first.get("/v1/catalog/service/db", ROOT)[0]["ServicePort"],
+        2
+    );
+    assert!(site.step("finish").contains("is finished"));
+    assert!(
+        site.command("causeway move abort")
+            .unwrap_err()
+            .contains("import -to")
+    );
+}
+
+#[test]
+fn a_machine_and_then_a_datacenter_of_a_federation_go_back() {
+    let site = Site::in_federation("move-back", &size(1, 1));
+    let (old, new, agent) = (&site.old[0], &site.new[0], &site.agents[0]);
+    new.put("/v1/kv/own", &site.token(), &"1");
+    wait("the refusal", TEST_TIMEOUT, || {
+        match site.command(&Site::line("start")) {
+            Err(text) if text.contains("keys or sessions of its own") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    assert_eq!(
+        new.http("DELETE", "/v1/kv/own", &site.token(), "").code,
+        200
+    );
+
+    site.step("start");
+    site.switch(agent, "TERM");
+    agent.put("/v1/kv/order", APP, &"1");
+    let root = std::fs::read_to_string(site.dir.0.join("dc0/token")).unwrap();
+    let primary = site.primary.as_ref().unwrap();
+    assert_eq!(primary.get("/v1/kv/order?raw&dc=dc1", root.trim()), 1);
+    let refused = site.command("causeway move abort").unwrap_err();
+    assert!(
+        refused.contains("still run Causeway") && refused.contains("agent1"),
+        "{refused}"
+    );
+
+    // A token that is deleted in Consul must not live on.
+    let token = old.put(
+        "/v1/acl/token",
+        ROOT,
+        &json!({"Policies": [{"Name": "app"}]}),
+    );
+    let read = || {
+        agent.http(
+            "GET",
+            "/v1/kv/order",
+            token["SecretID"].as_str().unwrap(),
+            "",
+        )
+    };
+    site.step("start");
+    wait("the new token", TEST_TIMEOUT, || read().ok());
+    let path = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
+    assert_eq!(old.http("DELETE", &path, ROOT, "").code, 200);
+    site.step("start");
+    wait("its end", TEST_TIMEOUT, || {
+        (read().code == 403).then_some(()).ok_or_else(String::new)
+    });
+
+    site.switch_back(agent, "TERM");
+    assert_eq!(agent.get("/v1/kv/order?raw", APP), 1);
+    site.command("causeway move abort").unwrap();
+    assert_eq!(
+        column(&old.get("/v1/catalog/nodes", ROOT), "/Node"),
+        ["agent1", "old1"]
+    );
+    assert_eq!(
+        column(&new.get("/v1/catalog/nodes", ROOT), "/Node"),
+        ["new1"]
+    );
+    assert_eq!(new.http("GET", "/v1/kv/order", ROOT, "").code, 404);
+}
+
+#[test]
+fn a_finish_that_fails_or_is_killed_loses_nothing() {
+    let site = Site::with_mock("move-kill", &size(3, 0));
+    site.old[0].put("/v1/kv/before", ROOT, &"1");
+    site.step("start");
+
+    site.mock().hide_keys(true);
+    wait("the refusal", TEST_TIMEOUT, || {
+        match site.command(&Site::line("finish")) {
+            Err(text) if text.contains("hides data") => Ok(()),
+            Err(text) => Err(text),
+            Ok(text) => panic!("it finished without the keys: {text}"),
+        }
+    });
+    site.mock().hide_keys(false);
+
+    // The leader and the command die while writes are held.
+    let (first_copy, last_copy) = (site.mock().delay(ALL_KEYS), site.mock().delay(ALL_KEYS));
+    let mut command = site.begin("finish");
+    first_copy.wait_for_request();
+    let (leader, follower) = (Site::leader(&site.new), site.console());
+    follower.put("/v1/kv/while-copying", APP, &"1");
+    drop(first_copy);
+    last_copy.wait_for_request();
+    command.kill().unwrap();
+    command.wait().unwrap();
+    leader.stop("KILL");
+
+    follower.put("/v1/kv/after-the-kill", APP, &"1");
+    until(follower, MOVE, ROOT, |status| {
+        status["Phase"] != "finishing"
+    });
+    site.step("finish");
+    site.old[0].stop("KILL");
+    let keys = follower.get("/v1/kv/?keys", ROOT);
+    assert_eq!(keys, json!(["after-the-kill", "before", "while-copying"]));
+}
+
+#[test]
+fn a_finish_waits_for_the_writes_that_are_on_their_way() {
+    let site = Site::with_mock("move-wait", &size(1, 0));
+    let new = &site.new[0];
+    site.step("start");
+
+    let (slow, first_copy) = (
+        site.mock().delay("PUT /v1/kv/slow"),
+        site.mock().delay(ALL_KEYS),
+    );
+    let command = site.begin("finish");
+    first_copy.wait_for_request();
+    let answer = thread::scope(|scope| {
+        let writer = scope.spawn(|| new.http("PUT", "/v1/kv/slow", APP, "1"));
+        slow.wait_for_request();
+        drop(first_copy);
+        let output = printed(&command.wait_with_output().unwrap());
+        assert!(output.contains("writes were resumed"), "{output}");
+        drop(slow);
+        writer.join().unwrap()
+    });
+
+    // On a busy machine the write may have timed out, and may still arrive.
+    site.old[0].get("/v1/kv/slow", ROOT);
+    site.step("finish");
+    assert_eq!(new.get("/v1/kv/slow?raw", APP), 1, "{answer:?}");
+}
+
+#[test]
+fn a_deposed_leader_acknowledges_no_write_that_missed_the_takeover() {
+    let site = Site::with_mock("move-deposed", &size(3, 0));
+    site.step("start");
+    let (leader, follower) = (Site::leader(&site.new), site.console());
+    let finish = site.prepared(&Site::line("finish"));
+
+    let late = site.mock().delay("PUT /v1/kv/late");
+    let answer = thread::scope(|scope| {
+        let writer = scope.spawn(|| leader.http("PUT", "/v1/kv/late", APP, "1"));
+        late.wait_for_request();
+        leader.signal("STOP");
+        until(follower, "/v1/status/leader", "", |it| {
+            *it != "" && *it != json!(leader.at(8300))
+        });
+        wait("the finish", TEST_TIMEOUT, &finish);
+        drop(late);
+        site.old[0].get("/v1/kv/late", ROOT);
+        leader.signal("CONT");
+        writer.join().unwrap()
+    });
+
+    assert_eq!(follower.http("GET", "/v1/kv/late", APP, "").code, 404);
+    assert_eq!(answer.code, 500, "{}", answer.text());
+    assert_eq!(site.mock().count("PUT /v1/kv/late"), 1);
+}
+
+#[test]
+fn a_write_reaches_consul_once_although_its_leader_dies() {
+    let site = Site::with_mock("move-once", &size(3, 0));
+    site.step("start");
+    let (leader, follower) = (Site::leader(&site.new), site.console());
+
+    let first = site.mock().delay("PUT /v1/kv/once");
+    let answer = thread::scope(|scope| {
+        let writer = scope.spawn(|| follower.http("PUT", "/v1/kv/once?cas=0", APP, "1"));
+        first.wait_for_request();
+        leader.stop("KILL");
+        drop(first);
+        writer.join().unwrap()
+    });
+
+    // A second attempt would answer `false`, although the client's write has happened.
+    assert_eq!(site.mock().count("PUT /v1/kv/once"), 1);
+    assert_eq!(answer.code, 500, "{}", answer.text());
+    assert_eq!(follower.get("/v1/kv/once?raw", APP), 1);
+}
