@@ -27,7 +27,7 @@ use super::{MAX_MESSAGE_BYTES, over_limit};
 const MAX_RESPONSE_BYTES_PER_DATACENTER: usize = 4 * MAX_MESSAGE_BYTES;
 const MAX_RESPONSE_BYTES: usize = 16 * MAX_MESSAGE_BYTES;
 /// Timeout for a response, in addition to the wait of a blocking query.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait of one blocking query. It bounds how long an abandoned query keeps its connection
 /// and, together with the timeout, how late an agent that hangs is detected.
 pub(super) const MAX_QUERY_WAIT: Duration = Duration::from_secs(10);
@@ -252,19 +252,15 @@ impl Consul {
         Ok((head, body))
     }
 
-    /// Reads a document at all addresses, and returns it for each that responds. It fails if none
-    /// does.
+    /// Sends a request without a body to all addresses, and returns the response of each that
+    /// accepts it in time. It fails if none does.
     pub(super) async fn of_each<T: DeserializeOwned + Default>(
         &self,
-        path: &str,
+        method: Method,
+        target: &str,
+        timeout: Duration,
     ) -> Result<Vec<(&str, T)>, Status> {
-        let request = self.request(
-            Method::GET,
-            path.to_owned(),
-            Bytes::new(),
-            RESPONSE_TIMEOUT,
-            "",
-        );
+        let request = self.request(method, target.to_owned(), Bytes::new(), timeout, "");
         let attempts = self.bases.iter().map(|base| request.send_to(base));
         let responses = futures::future::join_all(attempts).await;
 
@@ -273,10 +269,11 @@ impl Consul {
         for (base, response) in self.bases.iter().zip(responses) {
             match response {
                 Ok((head, body, _)) if head.status == StatusCode::OK => {
-                    documents.push((base.as_str(), self.parse(Some(body))?));
+                    let body = Some(body).filter(|body| !body.is_empty());
+                    documents.push((base.as_str(), self.parse(body)?));
                 }
-                Ok((head, body, _)) => return Err(refusal(head.status, &body)),
-                Err(failure) => error = Some(failure.status),
+                Ok((head, body, _)) => error = Some(refusal(head.status, &body)),
+                Err(failure) => error = error.or(Some(failure.status)),
             }
         }
         error

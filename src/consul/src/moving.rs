@@ -2,7 +2,9 @@
 
 mod json;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use causeway_api::documents::acl::Token;
@@ -13,7 +15,7 @@ use causeway_proto::access::GLOBAL_MANAGEMENT_ID;
 use causeway_proto::catalog::{DeregisterRequest, Node, RegisterRequest};
 use causeway_proto::consul::{ConsulCatalog, ConsulServers, Indexed, Sessions};
 use causeway_proto::kv::{ApplyRequest, Entry, KeysRequest, Verb};
-use causeway_proto::member::tag;
+use causeway_proto::member::{MemberStatus, tag};
 use causeway_proto::meta::{Consistency, Meta, ResponseMeta};
 use causeway_proto::moving::{Machine, Source};
 use causeway_proto::rejection::Reason;
@@ -25,9 +27,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::client::{Consul, refusal, response_meta};
+use super::client::{Consul, RESPONSE_TIMEOUT, refusal, response_meta};
 use super::read::Read;
 use super::watch::Watches;
+
+/// Timeout for the list of members, so that a server that hangs does not delay the mirror much.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the client of a move; see [`causeway_proto::consul::Connect`].
 pub fn connect(datacenter: &str, source: &Source) -> Result<Arc<dyn ConsulServers>, Status> {
@@ -53,6 +58,30 @@ impl Servers {
             ));
         }
         Ok((self.consul.parse(found.content)?, found.meta))
+    }
+
+    /// The members that any server knows, each with the most active status that one reports. A
+    /// server that missed the pruning of a member removes its node every minute while it leads.
+    async fn members(&self) -> Result<Vec<Member>, Status> {
+        let lists =
+            self.consul
+                .of_each::<Vec<Member>>(Method::GET, "/v1/agent/members", MEMBERS_TIMEOUT);
+        let mut all: Vec<Member> = lists
+            .await?
+            .into_iter()
+            .flat_map(|(_, list)| list)
+            .collect();
+        all.sort_by_key(|member| match member.status() {
+            Some(MemberStatus::Left) => 0,
+            Some(MemberStatus::Failed) => 1,
+            _ => 2,
+        });
+        // The last entry of each name stays.
+        let mut by_name = BTreeMap::new();
+        for member in all {
+            by_name.insert(member.name.clone(), member);
+        }
+        Ok(by_name.into_values().collect())
     }
 
     async fn entries(&self, meta: &Meta, read: Read) -> Indexed<Vec<Entry>> {
@@ -119,7 +148,10 @@ impl ConsulServers for Servers {
         }
 
         let own = &self.consul.datacenter;
-        for (address, agent) in self.consul.of_each::<AgentSelf>("/v1/agent/self").await? {
+        let agents =
+            self.consul
+                .of_each::<AgentSelf>(Method::GET, "/v1/agent/self", RESPONSE_TIMEOUT);
+        for (address, agent) in agents.await? {
             let config = agent.config;
             if config.revision.starts_with("causeway") || !config.server {
                 return refuse(format!(
@@ -141,9 +173,7 @@ impl ConsulServers for Servers {
         let (nodes, answer): (Vec<json::NodeJson>, _) = self
             .read(&meta, Read::catalog("/v1/internal/ui/nodes"))
             .await?;
-        let (members, _): (Vec<Member>, _) = self
-            .read(&meta, Read::immediate("/v1/agent/members"))
-            .await?;
+        let members = self.members().await?;
         // Consul 1.8 does not say when it filters a list, and these always have its servers.
         if nodes.is_empty() || members.is_empty() {
             return Err(Reason::Refused.status(
@@ -191,7 +221,12 @@ impl ConsulServers for Servers {
 
     async fn prune(&self, member: &str) -> Result<(), Status> {
         let target = format!("/v1/agent/force-leave/{}?prune=1", escape(member, false));
-        self.put(&target, Bytes::new()).await
+        // Gossip does not always reach every server. Those that have already forgotten the member
+        // may refuse.
+        let pruned = self
+            .consul
+            .of_each::<Value>(Method::PUT, &target, RESPONSE_TIMEOUT);
+        pruned.await.map(drop)
     }
 
     async fn get(&self, meta: &Meta, key: &str) -> Indexed<Option<Entry>> {
