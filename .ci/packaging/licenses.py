@@ -11,7 +11,7 @@ PREFIXES = ("LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE")
 
 
 def cargo(*arguments: str) -> str:
-    return subprocess.run(["cargo", *arguments, "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
+    return subprocess.run(["cargo", *arguments, "--features", "kubernetes", "--locked"], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def license_texts(directory: Path) -> list[str]:

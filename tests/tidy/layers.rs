@@ -26,6 +26,7 @@ const CRATES: &[(&str, &[&str])] = &[
         &["proto", "certs", "rpc", "api", "agent"],
     ),
     ("src/consul", &["proto", "certs", "rpc", "api", "agent"]),
+    ("src/kubernetes", &["proto", "api"]),
 ];
 
 /// The crates above the roles, in order: each may depend on all of [`CRATES`], and on those before

@@ -22,6 +22,7 @@ mod import;
 mod info;
 mod keygen;
 mod keyring;
+mod kubernetes;
 mod kv;
 mod lock;
 mod man;
@@ -125,6 +126,9 @@ pub static COMMANDS: &[&Command] = &[
     &membership::JOIN,
     &keygen::COMMAND,
     &keyring::COMMAND,
+    &kubernetes::init::COMMAND,
+    &kubernetes::ready::COMMAND,
+    &kubernetes::sync::COMMAND,
     &kv::DELETE,
     &kv::EXPORT,
     &kv::GET,

@@ -14,6 +14,8 @@ const OF_THE_AGENT: &[&str] = &[
     "force-leave",
     "info",
     "join",
+    "kubernetes ready",
+    "kubernetes sync",
     "leave",
     "maint",
     "members",

@@ -146,7 +146,8 @@ fn initial_tokens(datacenters: &[Datacenter], secrets: &[Secrets]) -> Value {
     Value::Array(all)
 }
 
-fn created(input: &Input) -> Result<String, FederationError> {
+/// Writes the directories, and returns the instructions to print.
+pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
     let usage = |text: String| {
         FederationError::Usage(format!(
             "{text}\nUsage: causeway federation create dc1=10.1.0.1 dc2=10.2.0.1"

@@ -265,7 +265,8 @@ fn through(proxy: Option<&str>) -> Result<Option<Proxy>, FederationError> {
     }
 }
 
-fn joined(input: &Input) -> Result<String, FederationError> {
+/// Joins, and returns the instructions to print.
+pub(crate) fn joined(input: &Input) -> Result<String, FederationError> {
     let machine = Machine::read(input)?;
     let (done, granted) = match machine.token.purpose() {
         Purpose::Datacenter => datacenter::join(&machine)?,

@@ -1,0 +1,66 @@
+{{- define "causeway.selector" -}}
+app.kubernetes.io/name: causeway
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
+{{- define "causeway.podNetworks" -}}
+{{- if not .Values.podNetworks }}
+  {{- fail "Set podNetworks to the networks of the pods, such as {10.244.0.0/16}: imports and connections to pods need them." }}
+{{- end }}
+{{- toJson .Values.podNetworks }}
+{{- end }}
+
+{{- /* The name of an import's port on the pods. It follows from the remote service, so that a pod with older values never gets
+       connections for another service. */}}
+{{- define "causeway.importPort" -}}
+i-{{ printf "%s %v" .service (.listenerPort | default .port) | sha256sum | trunc 12 }}
+{{- end }}
+
+{{- /* The configuration whose changes need a restart. */}}
+{{- define "causeway.settings" -}}
+{{- $peers := list }}
+{{- range until (int .Values.replicas) }}
+  {{- $peers = append $peers (printf "%s-%d.%s-servers.%s.svc.%s" $.Release.Name . $.Release.Name $.Release.Namespace $.Values.clusterDomain) }}
+{{- end }}
+{{- $gateway := dict "listen" "none" }}
+{{- with .Values.gateway.public }}
+  {{- $gateway = dict "listen" "0.0.0.0:443" "advertise" (list .) }}
+{{- end }}
+{{- with .Values.gateway.proxy }}
+  {{- $_ := set $gateway "proxy" . }}
+{{- end }}
+{{- $settings := dict "bootstrap_expect" .Values.replicas "retry_join" $peers "client_addr" "0.0.0.0" "auto_reload_config" true "gateway" $gateway }}
+{{- mustMergeOverwrite $settings (deepCopy .Values.extraConfig) | toJson }}
+{{- end }}
+
+{{- define "causeway.exports" -}}
+{{- $blocks := deepCopy .Values.exports }}
+{{- range $blocks }}
+  {{- if and (has "connect" (.operations | default list)) (not (hasKey . "networks")) }}
+    {{- $_ := set . "networks" (include "causeway.podNetworks" $ | fromJsonArray) }}
+  {{- end }}
+{{- end }}
+{{- /* An empty list would close the datacenter, which the absence of the key does not. */}}
+{{- ternary (dict) (dict "exports" $blocks) (empty $blocks) | toJson }}
+{{- end }}
+
+{{- /* The fields that the containers share. The variables let `kubectl exec` run the command line. */}}
+{{- define "causeway.container" -}}
+{{- $dir := "/var/lib/causeway/server" -}}
+{{- $cli := printf "%s/%s-cli-%s-0" $dir .Values.datacenter .Values.domain -}}
+image: {{ required "Set image to the name of your image of Causeway." .Values.image | quote }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+terminationMessagePolicy: FallbackToLogsOnError
+env:
+  - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+  - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+  - { name: CONSUL_HTTP_ADDR, value: "https://127.0.0.1:8501" }
+  - { name: CONSUL_TLS_SERVER_NAME, value: "server.{{ .Values.datacenter }}.{{ .Values.domain }}" }
+  - { name: CONSUL_CACERT, value: "{{ $dir }}/{{ .Values.domain }}-agent-ca.pem" }
+  - { name: CONSUL_CLIENT_CERT, value: "{{ $cli }}.pem" }
+  - { name: CONSUL_CLIENT_KEY, value: "{{ $cli }}-key.pem" }
+  - { name: CONSUL_HTTP_TOKEN_FILE, value: "{{ $dir }}/token" }
+{{- end }}

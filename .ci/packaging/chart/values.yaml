@@ -1,0 +1,68 @@
+# docs/kubernetes.md explains these values.
+
+# The name of this datacenter. Required; it cannot be changed later.
+datacenter: ""
+# The domain of the federation.
+domain: consul
+# The image, built from target/packages/image. Required.
+image: ""
+imagePullSecrets: []
+
+join:
+  # A token from `causeway federation token create`. Only the first start needs it.
+  token: ""
+  # Alternatively, a Secret that has the token under the key "token".
+  existingSecret: ""
+# Creates a new federation with this datacenter as its primary, instead of joining one.
+create: false
+
+# The IPv4 networks of the pods. Required for imports, and for exports with "connect".
+podNetworks: []
+
+# Services of other datacenters that become Services here:
+# - name: db                   the name of the Service
+#   service: db.service.dc2    as in a `listeners` block
+#   port: 5432
+#   namespace: shop            default: that of the release
+#   listenerPort: 15432        the port on the servers' pods; default: port
+imports: []
+
+# The `exports` blocks of the servers. Blocks with "connect" get podNetworks as their default networks.
+exports: []
+
+sync:
+  # The namespaces whose marked Services appear in the catalog. Default: all.
+  namespaces: []
+  resources:
+    requests: { cpu: 20m, memory: 64Mi }
+
+gateway:
+  # The address (host:port) at which other datacenters reach this one. Without it, the gateways only dial out.
+  public: ""
+  # The Service behind that address.
+  serviceType: LoadBalancer
+  serviceAnnotations: {}
+  # An HTTP proxy for links: http://user:password@host:port.
+  proxy: ""
+
+dns:
+  # A fixed address for the DNS Service, for the configuration of CoreDNS.
+  clusterIP: ""
+clusterDomain: cluster.local
+
+# More configuration of the servers, with the keys of docs/reference/config.md.
+extraConfig: {}
+
+# The number of servers. It cannot be changed later.
+replicas: 3
+storage:
+  size: 10Gi
+  # Default: the cluster's default class.
+  class: ""
+resources:
+  requests: { cpu: 100m, memory: 256Mi }
+# Lets several servers run on one node. The loss of that node then stops the datacenter.
+shareNodes: false
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""

@@ -1,0 +1,69 @@
+# shellcheck shell=bash
+# The functions that the trials of containers and Kubernetes share.
+#   LOGS=DIR   keeps the logs there; an absolute path
+
+# isolate EXECUTABLE PROGRAM...
+# Runs the calling script again in namespaces without a route out, and in an empty directory. It fails if a program is missing.
+isolate() {
+  local self executable program missing=()
+  self=$(realpath "$0")
+  repository=${self%/.ci/packaging/*}
+  executable=$(realpath -m "${1:-$repository/target/release/causeway}")
+  if [[ -z ${ALONE:-} ]]; then
+    ((EUID == 0)) || missing+=(root)
+    for program in ip curl jq "${@:2}"; do command -v "$program" >/dev/null || missing+=("$program"); done
+    ((${#missing[@]} == 0)) || { echo "this trial needs ${missing[*]}; \`.ci/nightly kubernetes\` installs the programs"; exit 1; }
+    [[ -x $executable ]] || { echo "$executable is missing: run \`cargo build --release --features kubernetes\`, or name an executable"; exit 1; }
+    work=$(mktemp -d)
+    trap 'rmdir "$work"' EXIT
+    ALONE=$work unshare --mount --net --uts --ipc --pid --mount-proc --fork --kill-child "$self" "$executable"
+    exit
+  fi
+
+  work=$ALONE
+  for folder in "$work" /run /var/lib /var/log; do mount -t tmpfs tmpfs "$folder"; done
+  cd "$work" || exit
+  mkdir bin log
+  cp "$executable" bin/causeway
+  export PATH=$work/bin:$PATH HOME=$work
+  unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY "${!CONSUL_@}"
+  trap 'finish 2>/dev/null' EXIT
+  trap 'exit 1' TERM INT
+}
+
+finish() {
+  set +e
+  trap '' TERM INT
+  [[ -z ${LOGS:-} ]] || { mkdir -p "$LOGS" && cp -r log/. /var/log/pods "$LOGS"; }
+  # Processes and mounts end with the namespaces. The containers' cgroups would stay.
+  # shellcheck disable=SC2046  # several IDs
+  kill -KILL $(jobs -p)
+  local runc=(runc --root /run/containerd/runc/k8s.io)
+  for container in $("${runc[@]}" list --quiet); do "${runc[@]}" delete --force "$container"; done
+}
+
+pass() { read -rt "$1" <> <(:) || true; }
+fail() { echo "FAILED: $*"; exit 1; }
+# Retries a command for up to 90 s.
+soon() {
+  local end=$((SECONDS + 90))
+  until "$@" >said 2>&1; do
+    ((SECONDS < end)) || { echo "not within 90 s: $*"; cat said; exit 1; }
+    pass 0.5
+  done
+}
+# Whether a command succeeds and prints the text in the first argument.
+prints() {
+  local output
+  output=$("${@:2}") && [[ $output == "$1" ]] || { echo "expected \"$1\", got \"$output\""; return 1; }
+}
+# Starts a command in the background, with a log of that name.
+start() { "${@:2}" >>"log/$1" 2>&1 & }
+# Runs a command with the variables of a datacenter, in the network namespace of that name if there is one.
+at() (
+  # shellcheck disable=SC1091  # generated
+  . "$1/env"
+  if [[ -e /run/netns/$1 ]]; then exec ip netns exec "$1" "${@:2}"; else exec "${@:2}"; fi
+)
+# code_block PAGE HEADING LANGUAGE: the code blocks of one language in a section of the manual.
+code_block() { sed -n "/^## $2\$/,/^## /p" "$repository/docs/$1" | sed -n "/^ *\`\`\`$3\$/,/^ *\`\`\`\$/{/^ *\`\`\`/!p}"; }

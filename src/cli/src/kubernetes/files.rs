@@ -1,0 +1,39 @@
+//! The configuration, certificates and tokens of a datacenter, which its servers share through a
+//! Secret.
+
+use std::path::Path;
+
+use causeway_kubernetes::Files;
+use causeway_util::files;
+
+/// The servers' configuration. A directory or a Secret that has it is complete.
+pub(super) const SETTINGS: &str = "server.json";
+
+/// Reads the shared files of a datacenter's directory.
+pub(super) fn read(dir: &Path) -> Result<Files, String> {
+    let failed = |error: std::io::Error| format!("cannot read {}: {error}", dir.display());
+    let mut all = Files::new();
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name == SETTINGS || name == "token" || name.ends_with(".pem") {
+            all.insert(name, std::fs::read(entry.path()).map_err(failed)?);
+        }
+    }
+    if !all.contains_key(SETTINGS) {
+        return Err(format!("{} has no {SETTINGS}", dir.display()));
+    }
+    Ok(all)
+}
+
+/// Writes the files into a directory, the configuration last.
+pub(super) fn write(dir: &Path, all: &Files) -> Result<(), String> {
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|(name, _)| *name == SETTINGS);
+    for (name, bytes) in all {
+        let path = dir.join(name);
+        files::replace(&path, bytes, files::PRIVATE)
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    }
+    Ok(())
+}
