@@ -267,7 +267,7 @@ mod tests {
     fn words_that_may_follow() {
         for (line, words) in [
             ("causeway kv ge", &["get"][..]),
-            ("causeway k", &["keygen", "kv"]),
+            ("causeway k", &["keygen", "kubernetes", "kv"]),
             (
                 "causeway operator raft ",
                 &["list-peers", "remove-peer", "transfer-leader"],
