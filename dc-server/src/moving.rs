@@ -35,6 +35,8 @@ pub(crate) struct Progress {
     pub(crate) error: String,
     pub(crate) consul_members: Vec<Machine>,
     pub(crate) obstacles: Vec<String>,
+    /// Since when writes are held. A takeover is visible shortly before they resume.
+    pub(crate) holding_since: Option<Instant>,
     /// The time for which writes were held.
     pub(crate) held: Option<Duration>,
 }

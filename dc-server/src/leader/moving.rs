@@ -229,6 +229,7 @@ impl Duty<'_> {
         self.copy(&*consul, force).await?;
 
         let began = Instant::now();
+        self.mover.progress.lock().holding_since = Some(began);
         let hold = async {
             let _gate = self.mover.gate.write().await;
             self.enter(Phase::Copying, Phase::Holding, force, "")
@@ -236,15 +237,20 @@ impl Duty<'_> {
             let take_over = self.copy(&*consul, force).await?;
             self.propose(Change::TakeOver(take_over)).await
         };
-        timeout(MAX_HOLD, hold).await.map_err(|_| {
+        let result = timeout(MAX_HOLD, hold).await;
+        let held = began.elapsed();
+        {
+            let mut progress = self.mover.progress.lock();
+            progress.holding_since = None;
+            progress.held = matches!(result, Ok(Ok(()))).then_some(held);
+        }
+        result.map_err(|_| {
             let seconds = MAX_HOLD.as_secs();
             Reason::Deadline.status(format!(
                 "the last copy took more than {seconds} s, so writes were resumed; try again when the servers are less busy"
             ))
         })??;
 
-        let held = began.elapsed();
-        self.mover.progress.lock().held = Some(held);
         tracing::info!(?held, "took over the keys and sessions of Consul");
         Ok(())
     }

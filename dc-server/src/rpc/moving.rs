@@ -57,13 +57,16 @@ impl<L: Log> Handlers<L> {
             return MoveStatus::default();
         };
         let progress = self.mover.progress.lock().clone();
+        let held_so_far = (progress.holding_since)
+            .filter(|_| record.phase() == Phase::Finished)
+            .map(|since| since.elapsed());
         let mut status = MoveStatus {
             phase: record.phase,
             addresses: (record.source.iter())
                 .flat_map(|source| source.addresses.clone())
                 .collect(),
             failure: record.failure.clone(),
-            held_ms: progress.held.map(millis),
+            held_ms: progress.held.or(held_so_far).map(millis),
             ..MoveStatus::default()
         };
         if state.is_moving() {
