@@ -141,15 +141,17 @@ async fn the_first_call_waits_for_a_direct_dial_if_nobody_relays() {
     }
     let know_all = |at: &TestDatacenter| others(at).len() == DATACENTERS - 2;
     until("all know each other", || all.iter().all(know_all)).await;
-    // The last one never was in a full mesh, and dials only a few of the others at a time.
+    // The last one never was in a full mesh, and dials only a few of the others at a time. It
+    // does not listen, because all others would dial it at once when they find no path to it.
     let caller = plan(&names[DATACENTERS - 1])
         .dials(&[all[0].addr()])
+        .outbound_only()
         .start()
         .await;
     until("a standing link", || {
-        others(&caller)
-            .iter()
-            .any(|s| name(s) != "dc0" && s.state() == GatewayState::Linked)
+        let known = others(&caller);
+        let is_standing = |s: &GatewayStatus| name(s) != "dc0" && s.state() == GatewayState::Linked;
+        known.len() == DATACENTERS - 1 && known.iter().any(is_standing)
     })
     .await;
     let mut unlinked = others(&caller).into_iter().filter(|s| s.links.is_empty());
