@@ -57,7 +57,7 @@ impl Default for Limits {
             request_bytes: 16 << 20,
             receive_window: 16 << 20,
             stream_window: 2 << 20,
-            connections: 1024,
+            connections: 8192,
             relayed: 256,
             relayed_rate: 32 << 20,
             views: 8192,

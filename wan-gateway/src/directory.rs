@@ -48,6 +48,7 @@
 //! - The cached digest is that of the current records.
 
 pub(crate) mod catalog_summary;
+mod hashed_neighbours;
 mod inventory;
 mod merge;
 mod names;
@@ -71,6 +72,7 @@ use causeway_proto::federation::v1::{
 };
 pub use skew::SkewWarnings;
 
+pub use self::hashed_neighbours::lists_neighbour;
 use self::merge::{Entry, Origin, RecordChange, rank};
 pub use self::names::MAX_CLAIM_BYTES;
 pub use self::queries::{Anomalies, Dialable};
@@ -80,7 +82,7 @@ pub use self::siblings::SiblingReports;
 pub use self::status::{LinkView, Status, index};
 pub use self::validate::MAX_RECORD_BYTES;
 use self::validate::{
-    MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit, take_sources,
+    MAX_ADDRESS_BYTES, MAX_COLLEAGUES, MAX_LIST_ENTRIES, checked, fit_own, take_sources,
 };
 
 /// Time after which a record is dropped if it was neither updated nor linked.
@@ -101,6 +103,8 @@ pub const MAX_HEARSAY_EDGES: usize = 8192;
 /// Gateways without signatures (of older releases) that a signing gateway forwards from one other
 /// datacenter. Those of datacenters to which it was linked itself are not limited.
 pub const MAX_UNSIGNED: usize = 256;
+/// So many neighbours fit into a record by name.
+const FEW_NEIGHBOURS: usize = 16;
 /// Incarnations that start within so many milliseconds never raise themselves to the same number.
 const INCARNATION_SPREAD_MS: u64 = 1 << 16;
 
@@ -193,7 +197,7 @@ impl Directory {
 
     /// Rebuilds the truncated record from the complete one.
     fn rebuild_own(&mut self) {
-        self.own = fit(self.whole.clone()).unwrap_or_else(|| {
+        self.own = fit_own(self.whole.clone()).unwrap_or_else(|| {
             // The configured addresses alone are too long: keep the first ones.
             let mut gateways = self.whole.gateways.clone();
             gateways.truncate(1);
@@ -233,7 +237,7 @@ impl Directory {
 
     /// Updates servers and neighbours in our record; returns whether it changed.
     pub fn update(&mut self, servers: Vec<Server>, neighbours: BTreeSet<String>) -> bool {
-        let neighbours: Vec<String> = neighbours.into_iter().take(MAX_LIST_ENTRIES).collect();
+        let neighbours = self.in_announced_order(neighbours);
         let servers: Vec<Server> = servers.into_iter().take(MAX_LIST_ENTRIES).collect();
         let whole = &mut self.whole;
         if whole.left || whole.servers == servers && whole.neighbours == neighbours {
@@ -245,6 +249,25 @@ impl Directory {
         self.whole.neighbour_identities = self.identities_of(&self.whole.neighbours);
         self.raise_version();
         true
+    }
+
+    /// Orders neighbours for our record, in which the last ones may become hashes. A datacenter
+    /// comes first if its hash is ambiguous, or if it is a hub that may omit the round trip too.
+    fn in_announced_order(&self, neighbours: BTreeSet<String>) -> Vec<String> {
+        let mut neighbours: Vec<String> = neighbours.into_iter().collect();
+        if neighbours.len() > FEW_NEIGHBOURS {
+            let names = self.names_by_hash();
+            neighbours.sort_by_cached_key(|name| {
+                !names.is_ambiguous(name) && self.of(name).all(|r| r.hashed_neighbours.is_empty())
+            });
+        }
+        neighbours
+    }
+
+    /// Number of neighbours for which our record has no room, even as hashes.
+    pub fn unannounced_neighbours(&self) -> usize {
+        let announced = self.own.neighbours.len() + self.own.hashed_neighbours.len();
+        self.whole.neighbours.len().saturating_sub(announced)
     }
 
     /// Updates our advertised addresses; returns whether they changed.
@@ -424,6 +447,7 @@ impl Directory {
 
             // Limit the neighbours that the peer reports for gateways of other datacenters.
             if is_hearsay {
+                record.hashed_neighbours.clear();
                 let edges = edges
                     .get_or_insert_with(|| self.second_hand(source.datacenter).map(edges_of).sum());
                 let before = known
@@ -600,6 +624,7 @@ impl Directory {
                 contested,
                 claims,
                 question,
+                hashed_neighbours,
                 ..
             } = self.own.clone();
             let known = GatewayRecord {
@@ -611,6 +636,7 @@ impl Directory {
                 contested,
                 claims,
                 question,
+                hashed_neighbours,
                 ..record.clone()
             };
             known != self.own

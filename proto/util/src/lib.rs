@@ -21,6 +21,7 @@ pub mod clock;
 pub mod duration;
 pub mod files;
 pub mod filter;
+pub mod hash;
 pub mod hcl;
 pub mod network;
 pub mod percent;

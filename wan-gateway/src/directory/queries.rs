@@ -1,10 +1,12 @@
 //! Queries over the records: which gateways to dial, which are linked, and what is contradictory.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use causeway_proto::federation::v1::GatewayRecord;
 
+use super::hashed_neighbours::NamesByHash;
 use super::merge::Entry;
 use super::path::Graph;
 use super::{Directory, MAX_COLLEAGUES, MAX_SECOND_HAND, MAX_UNSIGNED, NameStatus};
@@ -213,7 +215,25 @@ impl Directory {
         forwarded.into_iter().flat_map(|dc| self.records_of(dc))
     }
 
-    /// Neighbours of each datacenter, according to its gateways.
+    pub(super) fn names_by_hash(&self) -> NamesByHash<'_> {
+        let others = self.records.keys().map(|(dc, _)| dc.as_str());
+        NamesByHash::new(others.chain([self.own.datacenter.as_str()]))
+    }
+
+    /// The neighbours that a record lists as hashes. Few records have any, so `names` is filled on
+    /// first use.
+    fn hashed_in<'a>(
+        &'a self,
+        record: &GatewayRecord,
+        names: &OnceCell<NamesByHash<'a>>,
+    ) -> Vec<&'a str> {
+        if record.hashed_neighbours.is_empty() {
+            return Vec::new();
+        }
+        names.get_or_init(|| self.names_by_hash()).resolve(record)
+    }
+
+    /// Neighbours that the gateways of each datacenter list by name.
     pub fn neighbours(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut map: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for record in std::iter::once(&self.own).chain(self.records.values().map(|r| &r.combined)) {
@@ -314,6 +334,7 @@ impl Directory {
     fn graph_of(&self, counts: impl Fn(&GatewayRecord) -> bool) -> Graph {
         let mut graph = Graph::default();
         let mut open = BTreeSet::new();
+        let names = OnceCell::new();
         let others = self.records.values().map(|r| &r.combined);
         for record in std::iter::once(&self.own).chain(others.filter(|record| counts(record))) {
             let edges = graph.edges.entry(record.datacenter.clone()).or_default();
@@ -326,6 +347,9 @@ impl Directory {
                     (Some(one), Some(other)) => Some(one.min(other)),
                     (one, other) => one.or(other),
                 };
+            }
+            for neighbour in self.hashed_in(record, &names) {
+                edges.entry(neighbour.to_owned()).or_default();
             }
             if !record.left && !record.no_relay {
                 open.insert(record.datacenter.clone());
@@ -344,6 +368,15 @@ impl Directory {
     /// Combines the records of a datacenter's gateways: all gateways and neighbours, and the newest
     /// servers.
     pub fn merged(&self, datacenter: &str) -> Option<GatewayRecord> {
+        self.merged_with(datacenter, &OnceCell::new())
+    }
+
+    /// As [`Directory::merged`], with a table of hashes that many calls can share.
+    pub(super) fn merged_with<'a>(
+        &'a self,
+        datacenter: &str,
+        names: &OnceCell<NamesByHash<'a>>,
+    ) -> Option<GatewayRecord> {
         let own = Some((true, &self.own)).filter(|(_, own)| own.datacenter == datacenter);
         let records = self
             .records_of(datacenter)
@@ -367,6 +400,7 @@ impl Directory {
         let mut gateways = BTreeMap::new();
         for record in all.iter().filter(|s| !s.left || newest.left) {
             neighbours.extend(record.neighbours.iter().cloned());
+            neighbours.extend(self.hashed_in(record, names).into_iter().map(str::to_owned));
             gateways.extend(record.gateways.iter().map(|g| (g.name.clone(), g.clone())));
         }
         Some(GatewayRecord {
@@ -382,6 +416,7 @@ impl Directory {
             // These lists belong to each gateway's own neighbours.
             neighbour_rtt_us: Vec::new(),
             neighbour_identities: Vec::new(),
+            hashed_neighbours: Vec::new(),
             claims: Vec::new(),
             identity: identity.cloned().unwrap_or_default(),
             ..newest

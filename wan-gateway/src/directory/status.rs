@@ -1,5 +1,6 @@
 //! Status of all datacenters for operators and servers.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
@@ -65,6 +66,7 @@ impl Status {
             all.entry(dc).or_insert(NameStatus::Yes);
         }
 
+        let names = OnceCell::new();
         let none = LinkView::default();
         let mut out: Vec<GatewayStatus> = Vec::with_capacity(all.len());
         for (dc, known) in all {
@@ -77,7 +79,7 @@ impl Status {
             };
 
             out.push(GatewayStatus {
-                record: directory.merged(dc).or_else(|| {
+                record: directory.merged_with(dc, &names).or_else(|| {
                     Some(GatewayRecord {
                         datacenter: dc.to_owned(),
                         ..GatewayRecord::default()

@@ -4,9 +4,10 @@ use causeway_proto::federation::v1::GatewayRecord;
 use causeway_proto::name;
 use prost::Message;
 
+use super::hashed_neighbours;
 use super::names::{MAX_CLAIM_BYTES, MAX_CLAIMS, MAX_CONTESTED};
 
-/// Largest encoded record in bytes; fifty neighbours with their round trips fit.
+/// Largest encoded record in bytes. At least 50 neighbours fit by name, or 1,400 as hashes.
 pub const MAX_RECORD_BYTES: usize = 4096;
 const MAX_ADDRESSES: usize = 16;
 /// Servers and neighbours read from a record.
@@ -46,6 +47,7 @@ pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
         && record.neighbours.iter().all(datacenter)
         && record.neighbour_rtt_us.len() <= record.neighbours.len()
         && record.neighbour_identities.len() <= record.neighbours.len()
+        && record.hashed_neighbours.len() <= MAX_RECORD_BYTES
         && record.contested.len() <= MAX_CONTESTED
         && record.contested.iter().all(datacenter)
         && record.claims.len() <= MAX_CLAIMS
@@ -59,7 +61,7 @@ pub(super) fn checked(mut record: GatewayRecord) -> Option<GatewayRecord> {
     record
         .servers
         .retain(|s| name::node(&s.name).is_ok() && (s.address.is_empty() || address(&s.address)));
-    fit(record)
+    fit(record, |_, _| {})
 }
 
 /// Takes the list of forwarding datacenters out of a record, and adds the peer's. Empty: received
@@ -76,20 +78,34 @@ pub(super) fn take_sources(record: &mut GatewayRecord, forwarder: &str) -> Vec<S
     sources
 }
 
+/// Shortens our own record. Hashes stand for the neighbours whose names do not fit.
+pub(super) fn fit_own(record: GatewayRecord) -> Option<GatewayRecord> {
+    fit(record, hashed_neighbours::add)
+}
+
 /// Truncates the lists of servers and neighbours until the record fits; `None`: it is too long
-/// without them.
-pub(super) fn fit(mut record: GatewayRecord) -> Option<GatewayRecord> {
-    while record.encoded_len() > MAX_RECORD_BYTES {
+/// without them. `on_cut` receives the names that are removed.
+fn fit(
+    mut record: GatewayRecord,
+    on_cut: fn(&mut GatewayRecord, &[String]),
+) -> Option<GatewayRecord> {
+    while record.encoded_len() > MAX_RECORD_BYTES || record.neighbours.len() > MAX_LIST_ENTRIES {
         // By an eighth at a time: few steps, little loss.
         let shorter = |len: usize| len - len.div_ceil(8);
-        if record.servers.len() > record.neighbours.len() {
+        let hashes = record.hashed_neighbours.len();
+        if record.servers.len() > record.neighbours.len() + hashes {
             record.servers.truncate(shorter(record.servers.len()));
         } else if !record.neighbours.is_empty() {
-            record.neighbours.truncate(shorter(record.neighbours.len()));
+            let cut = record
+                .neighbours
+                .split_off(shorter(record.neighbours.len()));
+            on_cut(&mut record, &cut);
             record.neighbour_rtt_us.truncate(record.neighbours.len());
             record
                 .neighbour_identities
                 .truncate(record.neighbours.len());
+        } else if hashes > 0 {
+            record.hashed_neighbours.truncate(shorter(hashes));
         } else {
             return None;
         }

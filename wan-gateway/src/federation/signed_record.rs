@@ -20,8 +20,8 @@ const PURPOSE: &str = "gateway record";
 pub(crate) const RECORD_LIFETIME: Duration = Duration::from_secs(72 * 3600);
 /// Tolerated clock skew, as for certificates.
 pub(crate) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(3600);
-/// Certificates remembered.
-const MAX_CERTIFICATES: usize = 4096;
+/// Certificates remembered: an old and a renewed one for each record of a full directory.
+const MAX_CERTIFICATES: usize = 8192;
 /// Certificates remembered for one datacenter, the latest ones. A gateway has two for a while after
 /// a renewal.
 const MAX_CERTIFICATES_PER_DATACENTER: usize = 128;

@@ -7,7 +7,7 @@ use causeway_proto::federation::v1::{GatewayRecord, GossipFrame};
 use prost::Message;
 
 use crate::directory::path::Table;
-use crate::directory::{Directory, NameStatus};
+use crate::directory::{Directory, NameStatus, lists_neighbour};
 use crate::link::{FederationSize, Reach, Reachable, Target, discovered_key};
 
 /// Approximate bytes of records in one frame; far below the limit of gateways of any release.
@@ -49,9 +49,8 @@ pub(crate) fn own(frame: &GossipFrame) -> Option<&GatewayRecord> {
 
 /// Records to forward to this datacenter: those that it does not receive from their author.
 pub fn records_to_forward(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
-    let needs_forwarding = |s: &&GatewayRecord| {
-        s.datacenter != datacenter && !s.neighbours.iter().any(|n| n == datacenter)
-    };
+    let needs_forwarding =
+        |s: &&GatewayRecord| s.datacenter != datacenter && !lists_neighbour(s, datacenter);
     updates.iter().filter(needs_forwarding).cloned().collect()
 }
 

@@ -126,6 +126,13 @@ impl OwnRecord {
         changed |= directory.set_colleagues(gateways);
         changed |= directory.set_takes_derived(takes_derived || !self.knows_tokens);
         changed |= directory.set_round_trips(now, links);
+        let unannounced = directory.unannounced_neighbours();
+        if unannounced > 0 && self.context.may_log(now, "unannounced") {
+            tracing::warn!(
+                unannounced,
+                "this gateway has links to more datacenters than it can announce, so it cannot relay to all of them; add gateways to this datacenter"
+            );
+        }
         if changed {
             records.invalidate_topology();
             records.own_record_changed(now);
