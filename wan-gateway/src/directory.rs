@@ -303,6 +303,16 @@ impl Directory {
         true
     }
 
+    /// Sets whether this gateway can use the links of its siblings; returns whether that changed.
+    pub fn set_shares_links(&mut self, shares: bool) -> bool {
+        let is_changed = !self.whole.left && self.whole.shares_links != shares;
+        if is_changed {
+            self.whole.shares_links = shares;
+            self.raise_version();
+        }
+        is_changed
+    }
+
     /// Updates the other gateways of our datacenter, so that peers of one gateway learn of all;
     /// returns whether they changed.
     pub fn set_colleagues(&mut self, mut others: Vec<Gateway>) -> bool {
@@ -625,6 +635,7 @@ impl Directory {
                 claims,
                 question,
                 hashed_neighbours,
+                shares_links,
                 ..
             } = self.own.clone();
             let known = GatewayRecord {
@@ -637,6 +648,7 @@ impl Directory {
                 claims,
                 question,
                 hashed_neighbours,
+                shares_links,
                 ..record.clone()
             };
             known != self.own

@@ -117,7 +117,7 @@
 //!
 //! `event` has the input and output, `lifecycle` opens, replaces and closes connections, and
 //! `liveness` probes them. `scheduler` starts dials, whose backoff is in `dial` and `standby`.
-//! `idle` applies the decisions of `demand`.
+//! `idle` applies the decisions of `demand`, and `sharing` chooses among the gateways of a hub.
 
 pub(crate) mod connection;
 mod demand;
@@ -129,6 +129,7 @@ mod liveness;
 pub(crate) mod peer_limits;
 mod queries;
 mod scheduler;
+mod sharing;
 mod size;
 mod standby;
 #[cfg(test)]
@@ -145,6 +146,7 @@ pub use self::demand::{ACTIVE_PERIOD, Distance, IDLE_TIMEOUT, Reach, Reachable, 
 use self::dial::Dialing;
 pub use self::event::{Effect, Event, State, Target, discovered_key};
 pub use self::scheduler::{MAX_DIALS, MAX_DIALS_PER_DATACENTER, MAX_UNPROVEN_DIALS};
+pub use self::sharing::GATEWAYS_PER_DATACENTER;
 pub use self::size::FederationSize;
 use self::standby::Standby;
 pub use self::timeouts::{

@@ -26,6 +26,8 @@ pub(crate) struct Route {
     /// Other gateways of our datacenter that have a link to it, the best one first. If we have no
     /// path to it, also those that would open one.
     pub(crate) siblings: Vec<Arc<Sibling>>,
+    /// In a federation that shares spokes among gateways: the siblings with a direct link to it.
+    carriers: Vec<Arc<Sibling>>,
     /// Whether a link may work again or come up shortly.
     pub(crate) may_recover: bool,
     /// Until when to wait for a link that is dialled again.
@@ -163,6 +165,26 @@ impl Routes {
         }
     }
 
+    /// Adds a sibling that has a direct link to a known datacenter, and that relays for us.
+    pub(crate) fn add_carrier(&mut self, datacenter: &str, sibling: Arc<Sibling>) {
+        if let Some(route) = self.by_datacenter.get_mut(datacenter) {
+            route.carriers.push(sibling);
+        }
+    }
+
+    /// The sibling for a relayed stream to a spoke that has dialled other gateways of our
+    /// datacenter. That way is shorter than any path through another datacenter.
+    pub(crate) fn carrier(&self, target: &str) -> Option<Arc<Sibling>> {
+        let carriers = self.by_datacenter.get(target)?.carriers.iter();
+        let best = carriers.min_by_key(|sibling| sibling.unanswered_streams())?;
+        self.neighbour(target).is_none().then(|| Arc::clone(best))
+    }
+
+    /// Number of other datacenters.
+    pub(crate) fn datacenters(&self) -> usize {
+        self.by_datacenter.len()
+    }
+
     /// The siblings to try for a datacenter; none while a link of our own is up.
     pub(crate) fn siblings(&self, datacenter: &str) -> &[Arc<Sibling>] {
         let route = self
@@ -223,12 +245,21 @@ impl Routes {
 
     /// Selects a direct link to a neighbour.
     pub(crate) fn neighbour(&self, datacenter: &str) -> Option<Arc<Link>> {
+        self.neighbour_among(datacenter, |_| true)
+    }
+
+    /// As [`Routes::neighbour`], among the links that meet a condition.
+    pub(crate) fn neighbour_among(
+        &self,
+        datacenter: &str,
+        is_eligible: impl Fn(&Link) -> bool,
+    ) -> Option<Arc<Link>> {
         pick(
             self.by_datacenter
                 .get(datacenter)?
                 .links
                 .iter()
-                .filter(|l| l.conn.kind() != TransportKind::Relay),
+                .filter(|l| l.conn.kind() != TransportKind::Relay && is_eligible(l)),
         )
     }
 
@@ -335,6 +366,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             known,
             links,
             siblings: Vec::new(),
+            carriers: Vec::new(),
             may_recover,
             redial_until,
             permits,

@@ -38,6 +38,7 @@ pub(crate) struct Sibling {
     calls: Channel,
     lanes: [Channel; BULK_CONNECTIONS],
     next_lane: AtomicUsize,
+    unanswered_streams: AtomicUsize,
 }
 
 impl Sibling {
@@ -50,6 +51,7 @@ impl Sibling {
             calls: connect(),
             lanes: std::array::from_fn(|_| connect()),
             next_lane: AtomicUsize::new(0),
+            unanswered_streams: AtomicUsize::new(0),
         })
     }
 
@@ -77,6 +79,15 @@ impl Sibling {
             .insert(SIBLING_HEADER, self.mark.clone());
 
         let lane = &self.lanes[self.next_lane.fetch_add(1, Ordering::Relaxed) % BULK_CONNECTIONS];
-        lane.call(request).await
+        self.unanswered_streams.fetch_add(1, Ordering::Relaxed);
+        let response = lane.call(request).await?;
+        self.unanswered_streams.store(0, Ordering::Relaxed);
+        Ok(response)
+    }
+
+    /// Number of streams that were opened since the sibling last answered one. It lets a retry
+    /// avoid a sibling that has died unnoticed.
+    pub(crate) fn unanswered_streams(&self) -> usize {
+        self.unanswered_streams.load(Ordering::Relaxed)
     }
 }

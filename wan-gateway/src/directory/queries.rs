@@ -68,6 +68,17 @@ impl Directory {
             .filter(|found| !found.addresses.is_empty())
     }
 
+    /// The record of another gateway.
+    pub fn record(&self, datacenter: &str, gateway: &str) -> Option<&GatewayRecord> {
+        self.of(datacenter).find(|record| record.gateway == gateway)
+    }
+
+    /// Whether another gateway announces that it uses the links of its siblings.
+    pub fn shares_links(&self, datacenter: &str, gateway: &str) -> bool {
+        self.record(datacenter, gateway)
+            .is_some_and(|record| record.shares_links)
+    }
+
     /// Whether this datacenter has a gateway with an address.
     pub fn can_dial(&self, datacenter: &str) -> bool {
         let others = self

@@ -192,6 +192,18 @@ impl SiblingReports {
         linked
     }
 
+    /// The siblings that have a direct link, each with the datacenter at its other end.
+    pub fn direct_links(&self) -> impl Iterator<Item = (&str, &str)> {
+        let answering = self.0.iter().filter(|(_, report)| report.failure.is_none());
+        answering.flat_map(|(gateway, report)| {
+            let linked = report.sites.iter().filter(|status| {
+                let mut links = status.links.iter();
+                links.any(|link| link.state == "up" && link.transport != "relay")
+            });
+            linked.map(|status| (gateway.as_str(), datacenter(status)))
+        })
+    }
+
     /// Adds the datacenters that siblings know to those that we know.
     pub fn complete_names<'a>(&'a self, known: &mut BTreeMap<&'a str, NameStatus>) {
         for (datacenter, entries) in self.entries() {
@@ -210,11 +222,13 @@ impl SiblingReports {
     /// Completes our own status of all datacenters: each is linked if any gateway of ours has a
     /// link, and known if any knows it.
     pub fn complete_status(&self, statuses: &mut Vec<GatewayStatus>) {
+        let names = statuses.iter().map(|status| datacenter(status).to_owned());
+        let positions: BTreeMap<String, usize> = names.zip(0..).collect();
         for (name, entries) in self.entries() {
             let Some(best) = entries.first() else {
                 continue;
             };
-            match statuses.iter_mut().find(|own| datacenter(own) == name) {
+            match positions.get(name).and_then(|at| statuses.get_mut(*at)) {
                 None if best.is_linked() => statuses.push(best.through(None)),
                 None => statuses.push(best.unreached()),
                 Some(own) if own.state() == GatewayState::Linked => {}

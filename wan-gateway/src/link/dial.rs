@@ -106,6 +106,8 @@ pub(super) struct Dialing {
     is_urgent: bool,
     /// Whether it was dormant, and its first attempt since then has no result yet.
     has_just_woken: bool,
+    /// Whether other gateways of its datacenter are dialled in its place.
+    pub(super) is_spare: bool,
 }
 
 fn jitter(rng: &mut StdRng, delay: Duration) -> Duration {
@@ -139,6 +141,7 @@ impl Dialing {
             spread: None,
             is_urgent: false,
             has_just_woken: false,
+            is_spare: false,
         }
     }
 
@@ -194,9 +197,14 @@ impl Dialing {
         self.state = DialState::Dormant;
     }
 
-    /// Whether it is dormant, or its first attempt since it woke has no result yet.
+    /// Whether a call would wake it, or its first attempt since it woke has no result yet.
     pub(super) fn is_untried(&self) -> bool {
-        self.is_dormant() || self.has_just_woken
+        !self.is_spare && (self.is_dormant() || self.has_just_woken)
+    }
+
+    /// Whether the last attempt did not reach this gateway.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0 || self.answered_by_others > 0
     }
 
     /// Stops dialling a target that is not wanted, once its attempt has ended, or starts again.

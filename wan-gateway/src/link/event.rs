@@ -50,6 +50,8 @@ pub struct Target {
     pub peer_dials_first: bool,
     /// Whether another gateway of its datacenter reports it alive.
     pub seen: bool,
+    /// Whether it uses the links of the other gateways of its datacenter.
+    pub shares_links: bool,
 }
 
 /// [`Target::key`] of a gateway known from gossip.

@@ -159,10 +159,17 @@ impl Links {
                 && reachable.get(&c.datacenter).is_some_and(|r| r.has_detour)
         };
         let unneeded = ours().map(|(_, c)| c).find(|c| is_unneeded(c));
+        let spares = self.spares();
+        let is_replaced = |c: &Conn| {
+            let of = spares.get(&c.datacenter).filter(|of| of.are_replaced);
+            of.zip(c.gateway.as_ref())
+                .is_some_and(|(of, gateway)| of.gateways.contains(gateway))
+        };
 
         let to_drain: Vec<ConnId> = ours()
             .filter(|(id, c)| {
                 unneeded.is_some_and(|first| first.datacenter == c.datacenter)
+                    || is_replaced(c) && !c.has_streams
                     || !self.demand.keeps_standby(&c.datacenter)
                         && !c.has_streams
                         && self.is_standby(**id)

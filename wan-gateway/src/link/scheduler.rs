@@ -80,8 +80,14 @@ impl Links {
             Duration::ZERO
         };
 
+        let spares = self.spares();
         let mut ready = Vec::new();
         for (key, dialing) in &mut self.dialings {
+            dialing.is_spare = dialing.identity().is_some_and(|(datacenter, gateway)| {
+                spares
+                    .get(datacenter)
+                    .is_some_and(|of| of.gateways.contains(gateway))
+            });
             let own = dialled.get(key.as_str()).map_or(&[][..], Vec::as_slice);
             // A connection to be replaced is dialled anew even while another one to the gateway is
             // up.
@@ -98,7 +104,7 @@ impl Links {
             dialing.advance(now, &mut self.rng);
             let discovered = dialing.target.discovered.as_ref();
             let is_wanted = discovered.is_none_or(|(datacenter, _)| self.demand.wants(datacenter));
-            dialing.set_wanted(now, is_wanted);
+            dialing.set_wanted(now, is_wanted && !dialing.is_spare);
             dialing.spread_over(spread, &mut self.rng);
             if let Some((answered, since)) = dialing.ready(now) {
                 ready.push((!answered, since, key.clone()));
@@ -181,7 +187,7 @@ impl Links {
 
         // Find the gateways that are linked over only one of QUIC and TCP.
         let mut missing: BTreeMap<(String, String), MissingLink> = BTreeMap::new();
-        for dialing in self.dialings.values() {
+        for dialing in self.dialings.values().filter(|d| !d.is_spare) {
             let Some((dc, gateway)) = dialing.identity() else {
                 continue;
             };

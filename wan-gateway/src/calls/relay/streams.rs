@@ -136,15 +136,17 @@ async fn forward(
     out: Outgoing,
     _permit: OwnedSemaphorePermit,
 ) {
-    let next = handler
-        .routes
-        .load()
-        .next(&relay_request.target, &relay_request.passed);
+    let (next, sibling) = {
+        let (routes, target) = (handler.routes.load(), &relay_request.target);
+        match routes.carrier(target) {
+            Some(carrier) => (None, Some(carrier)),
+            None => (
+                routes.next(target, &relay_request.passed),
+                routes.relaying_sibling(target),
+            ),
+        }
+    };
     let Some(link) = next else {
-        let sibling = handler
-            .routes
-            .load()
-            .relaying_sibling(&relay_request.target);
         if let Some(sibling) = sibling {
             return Box::pin(pass_to_sibling(
                 &handler,

@@ -166,7 +166,12 @@ pub(crate) enum Command {
     /// A sibling sent its report.
     SiblingReported(Arc<Sibling>, SiblingReport),
     /// A query for the report of a sibling failed.
-    SiblingFailed { name: String, error: String },
+    SiblingFailed {
+        name: String,
+        error: String,
+        /// Whether the failures have lasted so long that a firewall is the likely cause.
+        is_blocked: bool,
+    },
 }
 
 /// What the control loop starts with besides its [`Context`]. Each field goes to one part.
@@ -440,9 +445,16 @@ impl ControlLoop {
                     self.routes.invalidate();
                 }
             }
-            Command::SiblingFailed { name, error } => {
+            Command::SiblingFailed {
+                name,
+                error,
+                is_blocked,
+            } => {
                 if self.siblings.suspend(&name, &error) {
                     self.routes.invalidate();
+                }
+                if is_blocked {
+                    self.siblings.mark_blocked(name);
                 }
             }
         }
@@ -689,6 +701,13 @@ impl ControlLoop {
     }
 
     fn refresh_own_record(&mut self) {
+        if self
+            .records
+            .directory
+            .set_shares_links(self.siblings.are_usable())
+        {
+            self.records.own_record_changed(Instant::now());
+        }
         self.own_record
             .refresh(&mut self.connections, &mut self.records);
     }

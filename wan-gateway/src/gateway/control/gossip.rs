@@ -80,6 +80,7 @@ pub fn targets(
             peer_dials_first: own > (found.datacenter, found.gateway) && dialable,
             addresses: found.addresses,
             seen: found.seen,
+            shares_links: directory.shares_links(found.datacenter, found.gateway),
         });
     configured.chain(discovered).collect()
 }

@@ -5,6 +5,7 @@
 //! Serves the requests that only siblings make: our report, and relayed links.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -25,7 +26,13 @@ use crate::config::Config;
 use crate::diagnostics::history::History;
 use crate::gateway::control::event_loop::Command;
 use crate::gateway::control::sibling_report::{self, KNOWN_DIGEST};
+use crate::link::FederationSize;
 use crate::transport::happy_eyeballs::race::TcpContext;
+
+/// A report grows with the federation, so the shortest interval between two reports does too. The
+/// answering side waits, because an open query shows the death of its gateway at once.
+const INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct SiblingService {
     pub(super) config: Arc<Config>,
@@ -74,6 +81,8 @@ impl SiblingService {
         let meta = Meta::read(&headers);
         let mut history = self.history.clone();
         if meta.min_index > 0 {
+            let size = FederationSize(self.routes.load().datacenters());
+            tokio::time::sleep(size.times(INTERVAL_PER_DATACENTER, MAX_INTERVAL)).await;
             let changed = history.wait_for(|history| history.index() != meta.min_index);
             // On timeout the current report is sent, with current round trip times.
             let _ = tokio::time::timeout(meta.wait_time(rand::random()), changed).await;

@@ -135,6 +135,7 @@ impl SiblingWatcher {
                     Command::SiblingFailed {
                         name: name.clone(),
                         error,
+                        is_blocked: failures >= FAILURES_BEFORE_WARNING,
                     }
                 }
             };

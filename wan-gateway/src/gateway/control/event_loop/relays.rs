@@ -15,7 +15,8 @@ use super::paths::{PathCache, Paths};
 use super::records::Records;
 use crate::calls::relay;
 use crate::calls::relay::selection::{Relay, RelayAction, Relays};
-use crate::link::connection::handle::LinkEvent;
+use crate::directory::{Directory, lists_neighbour};
+use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::{ACTIVE_PERIOD, ConnId, Event, IDLE_TIMEOUT, Links, State, connection};
 use crate::transport::fault::{DialError, Fault};
 
@@ -81,7 +82,11 @@ impl RelayedLinks {
                     via,
                     attempt,
                     deadline,
-                } => self.dial(target, via, attempt, deadline),
+                } => {
+                    let link =
+                        self.first_hop(&target, &via, &connections.links, &records.directory);
+                    self.dial(link, target, via, attempt, deadline);
+                }
                 RelayAction::Retire(id) => {
                     let Some(active) = connections.active.get_mut(&id) else {
                         continue;
@@ -101,13 +106,43 @@ impl RelayedLinks {
         }
     }
 
-    fn dial(&self, target: String, via: String, attempt: u64, deadline: Duration) {
+    /// The link to a relay. If its gateways share their spokes, a gateway that has a link to the
+    /// target saves a hop.
+    fn first_hop(
+        &self,
+        target: &str,
+        via: &str,
+        links: &Links,
+        directory: &Directory,
+    ) -> Option<Arc<Link>> {
+        let has_target = |link: &Link| {
+            let record = links
+                .gateway(link.id)
+                .and_then(|gateway| directory.record(via, gateway));
+            !links.size().is_full_mesh()
+                && !links.silent(link.id)
+                && !link.is_doubted()
+                && record.is_some_and(|record| lists_neighbour(record, target))
+        };
+        let routes = self.context.routes.load();
+        routes
+            .neighbour_among(via, has_target)
+            .or_else(|| routes.neighbour(via))
+    }
+
+    fn dial(
+        &self,
+        link: Option<Arc<Link>>,
+        target: String,
+        via: String,
+        attempt: u64,
+        deadline: Duration,
+    ) {
         let dialler = self.context.dialler.clone();
         let events = self.context.events.clone();
         let stop = self.context.stop.clone();
         tracing::debug!(target, via, "dialling through another datacenter");
         let own = self.context.config.datacenter.clone();
-        let link = self.context.routes.load().neighbour(&via);
 
         self.context.tasks.spawn(async move {
             let result = match link {

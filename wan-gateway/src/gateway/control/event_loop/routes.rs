@@ -129,6 +129,15 @@ impl RoutePublisher {
                     .collect(),
             );
         }
+        if !connections.links.size().is_full_mesh() {
+            for (name, dc) in siblings.reports().direct_links() {
+                if let Some(sibling) = siblings.get(name)
+                    && directory.shares_links(&context.config.datacenter, name)
+                {
+                    routes.add_carrier(dc, Arc::clone(sibling));
+                }
+            }
+        }
         routes.mark_unlinked(&context.routes.load(), now);
         context.routes.swap(Arc::new(routes)).retire();
         self.next_at = next_due(started, BATCH_DELAY, MAX_ROUTES_INTERVAL);

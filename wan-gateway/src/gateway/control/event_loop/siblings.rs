@@ -24,6 +24,8 @@ pub(super) struct Siblings {
     /// The siblings that answer, by node name.
     reachable: BTreeMap<String, Arc<Sibling>>,
     reports: SiblingReports,
+    /// The siblings that are alive, but have not answered for a long time.
+    blocked: BTreeSet<String>,
 }
 
 impl Siblings {
@@ -32,6 +34,7 @@ impl Siblings {
             context,
             reachable: BTreeMap::new(),
             reports: SiblingReports::default(),
+            blocked: BTreeSet::new(),
         }
     }
 
@@ -42,6 +45,16 @@ impl Siblings {
 
     pub(super) fn reports(&self) -> &SiblingReports {
         &self.reports
+    }
+
+    /// Notes that a living sibling has not answered for a long time.
+    pub(super) fn mark_blocked(&mut self, name: String) {
+        self.blocked.insert(name);
+    }
+
+    /// Whether this gateway can use the links of all living siblings.
+    pub(super) fn are_usable(&self) -> bool {
+        self.blocked.is_empty()
     }
 
     /// Our report for a sibling that has the records of this digest.
@@ -107,6 +120,7 @@ impl Siblings {
             return false;
         }
 
+        self.blocked.remove(&sibling.name);
         self.reports.received(&sibling.name, report.statuses);
         self.reachable.insert(sibling.name.clone(), sibling);
 
@@ -175,6 +189,8 @@ impl Siblings {
         for name in &gone {
             self.suspend(name, "gossip reports that it failed or left");
         }
+        self.blocked
+            .retain(|name| find(name).is_some_and(|member| member.is_alive()));
         self.reports.retain(|name| find(name).is_some());
         !gone.is_empty()
     }
