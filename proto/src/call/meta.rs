@@ -19,6 +19,8 @@ pub const CONSISTENCY: HeaderName = HeaderName::from_static("causeway-consistenc
 pub const INDEX: HeaderName = HeaderName::from_static("causeway-index");
 /// Blocking query: see [`Meta::await_higher`].
 pub const AWAIT_HIGHER: HeaderName = HeaderName::from_static("causeway-await-higher");
+/// See [`Meta::is_background`].
+pub const BACKGROUND: HeaderName = HeaderName::from_static("causeway-background");
 /// Blocking query: maximum wait in milliseconds.
 pub const WAIT: HeaderName = HeaderName::from_static("causeway-wait-ms");
 /// Number of times the call was forwarded, between datacenters or from follower to leader; at most
@@ -162,6 +164,9 @@ pub struct Meta {
     pub await_higher: bool,
     /// Blocking query: maximum wait; `None`: [`DEFAULT_WAIT`].
     pub wait: Option<Duration>,
+    /// Whether the call belongs to replication. Gateways keep a link for it, but do not watch that
+    /// link as closely as one on which a user waits.
+    pub is_background: bool,
     /// Number of times the call was forwarded.
     pub hops: u32,
     /// Calling datacenters, comma-separated ([`FROM`]); `None`: this one.
@@ -205,6 +210,7 @@ impl Meta {
         );
         put(AWAIT_HIGHER, self.await_higher.then(|| "1".to_owned()));
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
+        put(BACKGROUND, self.is_background.then(|| "1".to_owned()));
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
         put(FROM, self.from.clone());
         put(TRACEPARENT, self.trace.map(|t| t.to_string()));
@@ -246,6 +252,7 @@ impl Meta {
             wait: text(&WAIT)
                 .and_then(|v| v.parse().ok())
                 .map(Duration::from_millis),
+            is_background: headers.contains_key(BACKGROUND),
             hops: text(&HOPS).and_then(|v| v.parse().ok()).unwrap_or(0),
             from: headers
                 .get(&FROM)
@@ -414,6 +421,7 @@ mod tests {
             consistency: Consistency::Stale,
             min_index: 7,
             await_higher: true,
+            is_background: true,
             wait: Some(Duration::from_millis(1500)),
             hops: 2,
             from: Some("dc3,dc1".into()),

@@ -38,7 +38,7 @@ use crate::calls::{admission, frame};
 use crate::directory::NameStatus;
 use crate::link::connection::handle::Link;
 use crate::link::{ConnId, State};
-use crate::transport::traffic::OpenCall;
+use crate::transport::traffic::{OpenCall, Urgency};
 
 /// Request bodies up to this size, in bytes, are buffered until the response begins, so that the
 /// call can be retried.
@@ -135,6 +135,7 @@ async fn attempt_all(
             .status("this call is for the gateway's own datacenter: send it to a server"));
     }
     admission::hops(&meta)?;
+    let urgency = Urgency::of(&parts.headers);
 
     let until =
         admission::time_limit(class.kind, &parts.headers).map(|limit| Instant::now() + limit);
@@ -165,7 +166,7 @@ async fn attempt_all(
         let now = std::time::Instant::now();
         if table.pick(target, &[]).is_none() && table.wait_for_link(now, target).is_none() {
             // Later calls may find a link: an idle datacenter is not dialled otherwise.
-            table.request_link(target);
+            table.request_link(target, urgency);
             return Err(table.unreachable(now, target));
         }
     }
@@ -198,6 +199,7 @@ async fn attempt_all(
         buffered_body,
         request_limit,
         class,
+        urgency,
         is_blocking_query,
         response_begun,
     };
@@ -240,6 +242,7 @@ struct OutboundCall<'a> {
     buffered_body: Vec<Bytes>,
     request_limit: usize,
     class: Class,
+    urgency: Urgency,
     /// Whether it is a blocking query, for which a late response is normal.
     is_blocking_query: bool,
     /// Whether a response has begun.
@@ -331,7 +334,7 @@ async fn first_response(
                     }
                     return Err(unreachable());
                 };
-                table.request_link(target);
+                table.request_link(target, call.urgency);
                 // If it times out, the next round finds no reason to wait.
                 let _ = tokio::time::timeout(wait, table.replaced()).await;
                 tried.clear();
@@ -562,7 +565,7 @@ async fn attempt(
         stage: Stage::Head,
         head: None,
         ready: VecDeque::new(),
-        _busy: InFlightCall::new(link),
+        _busy: InFlightCall::new(link, call.urgency),
     };
 
     let broken = |reason| match reason {
@@ -624,10 +627,10 @@ struct InFlightCall {
 }
 
 impl InFlightCall {
-    fn new(link: Arc<Link>) -> Self {
+    fn new(link: Arc<Link>, urgency: Urgency) -> Self {
         link.busy.fetch_add(1, Ordering::Relaxed);
-        let open = link.traffic.open_call();
-        link.count_call();
+        let open = link.traffic.open_call(urgency);
+        link.count_call(urgency);
         Self { link, _open: open }
     }
 }

@@ -16,6 +16,7 @@ use crate::directory::{NameStatus, path};
 use crate::link::connection::handle::{Link, LinkEvent};
 use crate::link::{ConnId, State};
 use crate::transport::TransportKind;
+use crate::transport::traffic::Urgency;
 
 /// Links to a datacenter, and its status.
 #[derive(Debug)]
@@ -36,8 +37,8 @@ pub(crate) struct Route {
     pub(crate) permits: Arc<Semaphore>,
     /// Since when there is no link to it; `None`: there is one.
     pub(crate) unlinked_since: Option<Instant>,
-    /// Whether a link was requested with this table.
-    is_requested: AtomicBool,
+    /// Whether a link was requested with this table, for each [`Urgency`].
+    is_requested: [AtomicBool; 2],
 }
 
 /// Routes by datacenter, and the data from which relay paths are computed.
@@ -100,13 +101,14 @@ impl Routes {
     }
 
     /// Requests a link to a datacenter that has none, once for each table.
-    pub(crate) fn request_link(&self, datacenter: &str) {
+    pub(crate) fn request_link(&self, datacenter: &str, urgency: Urgency) {
         if let Some(link_requests) = &self.link_requests
             && let Some(route) = self.by_datacenter.get(datacenter)
-            && !route.is_requested.swap(true, Ordering::Relaxed)
+            && !route.is_requested[urgency as usize].swap(true, Ordering::Relaxed)
         {
             // If the queue is full, callers ask again with the next table.
-            let _ = link_requests.try_send(LinkEvent::LinkRequested(datacenter.to_owned()));
+            let _ =
+                link_requests.try_send(LinkEvent::LinkRequested(datacenter.to_owned(), urgency));
         }
     }
 
@@ -371,7 +373,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
             redial_until,
             permits,
             unlinked_since: None,
-            is_requested: AtomicBool::new(false),
+            is_requested: Default::default(),
         };
         by_datacenter.insert(name.to_owned(), route);
     }

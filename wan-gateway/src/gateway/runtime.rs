@@ -57,6 +57,7 @@ use crate::federation::membership::{GatewayError, Readmission, RemoveError};
 use crate::federation::renewal::Renewal;
 use crate::transport::CloseCode;
 use crate::transport::happy_eyeballs::race::Dialler;
+use crate::transport::traffic::Urgency;
 
 /// Time for calls in flight to finish when the gateway stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(600);
@@ -515,12 +516,13 @@ fn remote_channel(
             }
 
             let limit = config.limits.request_bytes;
+            let urgency = Urgency::of(request.headers());
             let siblings_for = |datacenter: &str| {
                 let table = routes.load();
                 let siblings = table.siblings(datacenter).to_vec();
                 if !siblings.is_empty() {
                     // A link of our own saves a hop, and outlives the sibling.
-                    table.request_link(datacenter);
+                    table.request_link(datacenter, urgency);
                 }
                 siblings
             };

@@ -9,6 +9,7 @@
 //! | configured | those that answer at an address of `gateway.peers` |
 //! | standing | [`STANDING_LINKS`] others, chosen at random and kept until they fail. They keep the federation connected without its hub |
 //! | used | those that are in use, or had calls, views or flows within [`IDLE_TIMEOUT`] |
+//! | replicated | those that had a call of replication within [`IDLE_TIMEOUT`]. Such calls do not put a datacenter in use |
 //! | sought | up to [`MAX_SOUGHT`] to which no path leads |
 //!
 //! A datacenter that is dialled without success for [`DIAL_PATIENCE`] has *failed*, and gives up
@@ -142,6 +143,8 @@ pub(super) struct Demand {
     pub(super) size: FederationSize,
     /// When each datacenter was last in use, within [`IDLE_TIMEOUT`].
     used: BTreeMap<String, Instant>,
+    /// The same for calls of replication.
+    replicated: BTreeMap<String, Instant>,
     /// When a link to each last relayed something, within [`RELAYING_PERIOD`].
     relaying: BTreeMap<String, Instant>,
     /// The same for relayed links that are in use.
@@ -167,6 +170,10 @@ impl Demand {
         stamp(&mut self.used, datacenter, now);
     }
 
+    pub(super) fn note_background_use(&mut self, now: Instant, datacenter: &str) {
+        stamp(&mut self.replicated, datacenter, now);
+    }
+
     pub(super) fn note_relaying(&mut self, now: Instant, datacenter: &str) {
         stamp(&mut self.relaying, datacenter, now);
     }
@@ -183,9 +190,13 @@ impl Demand {
         }
     }
 
-    /// The datacenters that were in use within [`IDLE_TIMEOUT`], and when they last were.
+    /// The datacenters that had calls within [`IDLE_TIMEOUT`], each with the time of its last call
+    /// of either kind.
     pub(super) fn used(&self) -> impl Iterator<Item = (&str, Instant)> {
-        self.used.iter().map(|(name, at)| (name.as_str(), *at))
+        self.used
+            .iter()
+            .chain(&self.replicated)
+            .map(|(name, at)| (name.as_str(), *at))
     }
 
     /// Whether the federation is large, and this datacenter is not in use.
@@ -213,6 +224,7 @@ impl Demand {
     /// Whether this datacenter is to be dialled.
     pub(super) fn wants(&self, datacenter: &str) -> bool {
         self.size.is_full_mesh()
+            || self.replicated.contains_key(datacenter)
             || self.used.contains_key(datacenter)
             || self.relayed_use.contains_key(datacenter)
             || [&self.configured, &self.standing, &self.sought]
@@ -239,6 +251,7 @@ impl Demand {
         rng: &mut StdRng,
     ) -> Option<String> {
         self.used.retain(|_, at| now < *at + IDLE_TIMEOUT);
+        self.replicated.retain(|_, at| now < *at + IDLE_TIMEOUT);
         self.relaying.retain(|_, at| now < *at + RELAYING_PERIOD);
         self.relayed_use.retain(|_, at| now < *at + RELAYING_PERIOD);
         self.configured = situation.configured;

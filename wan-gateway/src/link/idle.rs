@@ -28,6 +28,15 @@ impl Links {
         }
     }
 
+    /// Notes that replication needs a link to this datacenter. It is dialled, but stays idle.
+    pub fn note_background_use(&mut self, now: Instant, datacenter: &str) {
+        let was_wanted = self.demand.wants(datacenter);
+        self.demand.note_background_use(now, datacenter);
+        if !was_wanted {
+            self.schedule_dials(now);
+        }
+    }
+
     /// Notes that a link to this datacenter carries a relayed link of others that is in use. For a
     /// short time, that has the effect of [`Links::note_use`].
     pub fn note_relayed_use(&mut self, now: Instant, datacenter: &str) {
@@ -61,7 +70,7 @@ impl Links {
         self.demand.is_idle(now, datacenter)
     }
 
-    /// The datacenters whose links stay open for their calls, and when each was last in use.
+    /// The datacenters whose links stay open for their calls, and when each had its last call.
     pub fn used(&self) -> impl Iterator<Item = (&str, Instant)> {
         self.demand.used()
     }

@@ -3,6 +3,28 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use causeway_proto::meta::BACKGROUND;
+use http::HeaderMap;
+
+/// The demands that a call makes on its link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// A user or a program waits, so the link is in use.
+    Foreground,
+    /// Replication needs the link to stay open, but lets it be idle.
+    Background,
+}
+
+impl Urgency {
+    pub(crate) fn of(headers: &HeaderMap) -> Self {
+        if headers.contains_key(BACKGROUND) {
+            Self::Background
+        } else {
+            Self::Foreground
+        }
+    }
+}
+
 /// Bytes of one class, in both directions: bodies and frames, without the overhead of QUIC, TLS and
 /// IP.
 #[derive(Debug, Default)]
@@ -38,10 +60,10 @@ pub(crate) struct Traffic {
     pub(crate) gossip: Meter,
     /// Relayed links of other datacenters.
     pub(crate) relay: Meter,
-    /// Open calls and flows of either end. Relayed links do not count.
-    open_calls: AtomicUsize,
+    /// Open calls and flows, by their [`Urgency`]. Relayed links do not count.
+    open_calls: [AtomicUsize; 2],
     /// Whether one has ended since [`Traffic::take_use`].
-    was_used: AtomicBool,
+    was_used: [AtomicBool; 2],
     /// Whether a relayed link was in use since [`Traffic::take_relayed_use`].
     was_relayed_link_used: AtomicBool,
     /// Shared with each open relayed stream that this end began.
@@ -73,24 +95,25 @@ impl Traffic {
     }
 
     /// Counts a call or a flow until the result is dropped.
-    pub(crate) fn open_call(self: &Arc<Self>) -> OpenCall {
-        self.open_calls.fetch_add(1, Ordering::Relaxed);
-        OpenCall(Arc::clone(self))
+    pub(crate) fn open_call(self: &Arc<Self>, urgency: Urgency) -> OpenCall {
+        self.open_calls[urgency as usize].fetch_add(1, Ordering::Relaxed);
+        OpenCall(Arc::clone(self), urgency)
     }
 
     /// Whether a call or a flow was open at any time since the last call of this function.
-    pub(crate) fn take_use(&self) -> bool {
-        (self.open_calls.load(Ordering::Acquire) > 0) | self.was_used.swap(false, Ordering::Relaxed)
+    pub(crate) fn take_use(&self, urgency: Urgency) -> bool {
+        (self.open_calls[urgency as usize].load(Ordering::Acquire) > 0)
+            | self.was_used[urgency as usize].swap(false, Ordering::Relaxed)
     }
 }
 
 /// A call or a flow that counts as open.
 #[derive(Debug)]
-pub(crate) struct OpenCall(Arc<Traffic>);
+pub(crate) struct OpenCall(Arc<Traffic>, Urgency);
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        self.0.was_used.store(true, Ordering::Relaxed);
-        self.0.open_calls.fetch_sub(1, Ordering::Release);
+        self.0.was_used[self.1 as usize].store(true, Ordering::Relaxed);
+        self.0.open_calls[self.1 as usize].fetch_sub(1, Ordering::Release);
     }
 }

@@ -80,6 +80,7 @@ pub(crate) async fn follow<F: Future<Output = ()>>(
             datacenter: Some(primary.to_owned()),
             min_index: index,
             wait: Some(BLOCKING_QUERY_WAIT),
+            is_background: true,
             hops: 1,
             ..Meta::default()
         };

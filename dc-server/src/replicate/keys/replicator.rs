@@ -303,6 +303,7 @@ impl Replicator {
             token: secret(job),
             min_index: after,
             wait: Some(BLOCKING_QUERY_WAIT),
+            is_background: true,
             ..Meta::default()
         };
 

@@ -35,7 +35,7 @@ use crate::link::connection::handle::{INITIAL_MAX_STREAMS, Link};
 use crate::link::peer_limits::PeerBudget;
 use crate::transport::DisconnectReason;
 use crate::transport::connection::{RecvHalf, SendHalf};
-use crate::transport::traffic::Traffic;
+use crate::transport::traffic::{Traffic, Urgency};
 
 /// Time added to the caller's deadline at this end.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
@@ -145,7 +145,10 @@ async fn serve(handler: CallHandler, send: SendHalf, recv: RecvHalf) {
     {
         return Box::pin(relay::streams::serve(relay, &headers, incoming, out)).await;
     }
-    let _open = handler.traffic.open_call();
+    // For replication, the caller alone keeps the link open. A primary would otherwise dial all
+    // datacenters back.
+    let urgency = Urgency::of(&headers);
+    let _open = (urgency == Urgency::Foreground).then(|| handler.traffic.open_call(urgency));
     if path == causeway_proto::tunnel::OPEN {
         return handler
             .flows

@@ -48,7 +48,7 @@ use crate::transport::quic::endpoint::KEEP_ALIVE_INTERVAL;
 use crate::transport::quic::socket::io::Socket;
 use crate::transport::quic::socket::{are_far, is_bulk};
 use crate::transport::tls::Tls;
-use crate::transport::traffic::Traffic;
+use crate::transport::traffic::{Traffic, Urgency};
 use crate::transport::{CloseCode, SendError, Settings, TransportKind, quic};
 
 /// Stream priority of flows on a link, below that of calls.
@@ -442,7 +442,10 @@ impl Inner {
             .filter(|_| !is_from_sibling(&parts.headers, own))
         {
             // A link of our own saves later flows a hop, and outlives the sibling.
-            self.parts.routes.load().request_link(&target);
+            self.parts
+                .routes
+                .load()
+                .request_link(&target, Urgency::Foreground);
             return sibling
                 .open_stream(tunnel::OPEN, headers, body)
                 .await
@@ -458,7 +461,7 @@ impl Inner {
             .map_err(|_| unreachable("the other gateway allows no more streams".to_owned()))?
             .map_err(|e| unreachable(e.to_string()))?;
 
-        let open = traffic.open_call();
+        let open = traffic.open_call(Urgency::Foreground);
         let mut out = Outgoing::new(send, PRIORITY, Arc::clone(&traffic));
         out.write(&mut [head])
             .await
@@ -585,7 +588,7 @@ impl Inner {
                 if let Some(link) = table.pick(datacenter, &[]) {
                     return Ok(link);
                 }
-                table.request_link(datacenter);
+                table.request_link(datacenter, Urgency::Foreground);
                 if !table.may_be_linked_soon(datacenter) {
                     return Err(table.unreachable(std::time::Instant::now(), datacenter));
                 }

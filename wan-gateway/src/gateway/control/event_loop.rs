@@ -108,6 +108,7 @@ use crate::link::connection::handle::LinkEvent;
 use crate::link::connection::message::Report;
 use crate::link::{ConnId, Event, State};
 use crate::transport::happy_eyeballs::race::DialledTransport;
+use crate::transport::traffic::Urgency;
 use crate::transport::{CloseCode, DisconnectReason, End, happy_eyeballs};
 
 /// Longest interval between two polls of the open connections.
@@ -386,7 +387,9 @@ impl ControlLoop {
                 self.examinations
                     .request(&datacenter, done, &self.connections)
             }
-            Command::RequestLink(datacenter) => self.request_link(now, &datacenter),
+            Command::RequestLink(datacenter) => {
+                self.request_link(now, &datacenter, Urgency::Foreground)
+            }
             Command::PeerAddresses { done } => {
                 let _ = done.send(self.connections.peer_addresses().clone());
             }
@@ -547,7 +550,7 @@ impl ControlLoop {
                 // New routes release the calls that wait for this link.
                 self.routes.invalidate();
             }
-            LinkEvent::LinkRequested(target) => self.request_link(now, &target),
+            LinkEvent::LinkRequested(target, urgency) => self.request_link(now, &target, urgency),
             LinkEvent::Inventory(id, inventory) => {
                 self.records
                     .answer_inventory(now, id, inventory, &mut self.connections);
@@ -621,8 +624,11 @@ impl ControlLoop {
     }
 
     /// Has a datacenter dialled, directly and through a relay. The first link takes the call.
-    fn request_link(&mut self, now: Instant, datacenter: &str) {
-        self.connections.links.note_use(now, datacenter);
+    fn request_link(&mut self, now: Instant, datacenter: &str, urgency: Urgency) {
+        match urgency {
+            Urgency::Foreground => self.connections.links.note_use(now, datacenter),
+            Urgency::Background => self.connections.links.note_background_use(now, datacenter),
+        }
         self.relays.selection.request(now, datacenter);
     }
 

@@ -20,7 +20,7 @@ use crate::link::{ConnId, State};
 use crate::transport::connection::Transport;
 use crate::transport::fault::DialError;
 use crate::transport::happy_eyeballs::race::DialledTransport;
-use crate::transport::traffic::Traffic;
+use crate::transport::traffic::{Traffic, Urgency};
 use crate::transport::{CloseCode, DisconnectReason};
 
 /// Initial limit of concurrent calls from the peer. quinn allocates a table entry of some 90 bytes
@@ -168,11 +168,11 @@ impl Link {
     }
 
     /// Counts a call on this link.
-    pub(crate) fn count_call(&self) {
+    pub(crate) fn count_call(&self, urgency: Urgency) {
         self.calls.fetch_add(1, Ordering::Relaxed);
-        if self.is_idle.swap(false, Ordering::Relaxed) {
+        if urgency == Urgency::Foreground && self.is_idle.swap(false, Ordering::Relaxed) {
             // If the queue is full, the loop is awake anyway.
-            let event = LinkEvent::LinkRequested(self.datacenter.clone());
+            let event = LinkEvent::LinkRequested(self.datacenter.clone(), urgency);
             let _ = self.events.try_send(event);
         }
         let _ = self
@@ -245,7 +245,7 @@ pub(crate) enum LinkEvent {
         result: Result<Transport, DialError>,
     },
     /// A call needs a link to this datacenter.
-    LinkRequested(String),
+    LinkRequested(String, Urgency),
     Frame(ConnId, GossipFrame),
     Answered {
         conn: ConnId,

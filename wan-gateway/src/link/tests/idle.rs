@@ -98,3 +98,15 @@ fn a_standby_is_not_drained_while_it_carries_a_relayed_link() {
         assert_eq!(links.state(1), expected);
     }
 }
+
+#[test]
+fn replication_keeps_a_datacenter_wanted_but_idle() {
+    let (mut links, t0) = large();
+    links.note_background_use(t0, "b");
+    assert!(dial(&mut links).is_some());
+    assert!(links.is_idle(t0, "b"));
+    for (time, expected) in [(IDLE_TIMEOUT / 2, 1), (IDLE_TIMEOUT, 0)] {
+        links.review(t0 + time, &Reachable::new());
+        assert_eq!(links.used().count(), expected);
+    }
+}

@@ -186,6 +186,7 @@ impl Acls {
             datacenter: Some(primary.to_owned()),
             min_index: last.index,
             wait: Some(BLOCKING_QUERY_WAIT),
+            is_background: true,
             hops: 1,
             ..Meta::default()
         };

@@ -35,6 +35,7 @@ use crate::link::peer_limits::{
 use crate::link::{ConnId, Effect, Event, Links, State, Target, connection, peer_limits};
 use crate::transport::connection::Transport;
 use crate::transport::happy_eyeballs::race::DialTarget;
+use crate::transport::traffic::Urgency;
 use crate::transport::{CloseCode, DisconnectReason, End, TransportKind};
 
 /// Bytes in a second from which a link counts as carrying a transfer. Probes take a tenth of that.
@@ -595,7 +596,10 @@ impl Connections {
             let has_streams =
                 link.traffic.has_relayed_streams() || link.serving.load(Ordering::Relaxed) > 0;
             self.links.set_has_streams(link.id, has_streams);
-            if link.traffic.take_use() {
+            if link.traffic.take_use(Urgency::Background) {
+                self.links.note_background_use(now, &link.datacenter);
+            }
+            if link.traffic.take_use(Urgency::Foreground) {
                 self.links.note_use(now, &link.datacenter);
                 // A relayed link is only as good as the link that carries it.
                 if let Some(via) = link.conn.via() {
