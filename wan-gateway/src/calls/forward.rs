@@ -302,6 +302,7 @@ async fn first_response(
     mut rest: Option<Body>,
 ) -> Result<ForwardedResponse, Status> {
     let repeatable = (call.class.repeatable || call.keyed.is_some()) && rest.is_none();
+    let is_read = repeatable && call.class.repeatable;
     let target = call.target;
     let unreachable = || routes.load().unreachable(std::time::Instant::now(), target);
     let mut attempts_in_flight = FuturesUnordered::new();
@@ -317,7 +318,8 @@ async fn first_response(
                 return Err(unreachable());
             }
             let table = routes.load_full();
-            let Some(link) = table.pick(target, &tried) else {
+            let opening = || table.pick_opening(target, &tried).filter(|_| is_read);
+            let Some(link) = table.pick(target, &tried).or_else(opening) else {
                 let Some(wait) = table.wait_for_link(std::time::Instant::now(), target) else {
                     // A link that broke just now may still be in this table: the next one says
                     // whether to wait for another.
@@ -512,6 +514,20 @@ async fn at_least(state: &mut watch::Receiver<State>, level: State) {
     let _ = state.wait_for(|s| *s >= level).await;
 }
 
+/// Waits for the greeting of a link on which a read was sent early. Its response counts only if the
+/// greeting shows that the peer is the rightful holder of its datacenter's name.
+async fn greeted(link: &Link) -> Result<(), ResponseError> {
+    // An error means that the link is closed.
+    let _ = link.watch().wait_for(|s| *s != State::Greeting).await;
+    if link.was_established() {
+        Ok(())
+    } else {
+        Err(ResponseError::Link(
+            "the link was not established".to_owned(),
+        ))
+    }
+}
+
 async fn attempt(
     link: Arc<Link>,
     call: &OutboundCall<'_>,
@@ -565,7 +581,7 @@ async fn attempt(
         stage: Stage::Head,
         head: None,
         ready: VecDeque::new(),
-        _busy: InFlightCall::new(link, call.urgency),
+        _busy: InFlightCall::new(Arc::clone(&link), call.urgency),
     };
 
     let broken = |reason| match reason {
@@ -573,6 +589,7 @@ async fn attempt(
         ResponseError::Frame(reason) => Failure::Status(Reason::Internal.status(reason)),
     };
     let head = answer.next_item().await.map_err(broken)?;
+    greeted(&link).await.map_err(broken)?;
     call.response_begun.store(true, Ordering::Relaxed);
 
     match head {

@@ -24,6 +24,8 @@ pub(crate) struct Route {
     pub(crate) known: NameStatus,
     /// Established links to it.
     pub(crate) links: Vec<Arc<Link>>,
+    /// Links that were dialled on demand, and await the greeting of their peer.
+    opening: Vec<Arc<Link>>,
     /// Other gateways of our datacenter that have a link to it, the best one first. If we have no
     /// path to it, also those that would open one.
     pub(crate) siblings: Vec<Arc<Sibling>>,
@@ -213,6 +215,21 @@ impl Routes {
         )
     }
 
+    /// Adds a link to a known datacenter that awaits the greeting of its peer.
+    pub(crate) fn add_opening(&mut self, link: Arc<Link>) {
+        if let Some(route) = self.by_datacenter.get_mut(&link.datacenter) {
+            route.opening.push(link);
+        }
+    }
+
+    /// Selects such a link, other than those tried. A read can be sent on it a round trip early.
+    pub(crate) fn pick_opening(&self, datacenter: &str, tried: &[ConnId]) -> Option<Arc<Link>> {
+        let mut opening = self.by_datacenter.get(datacenter)?.opening.iter();
+        opening
+            .find(|link| link.state() == State::Greeting && !tried.contains(&link.id))
+            .cloned()
+    }
+
     /// Whether links to a datacenter answer, but none over UDP.
     pub(crate) fn answer_without_udp(&self, datacenter: &str) -> bool {
         let links = self
@@ -367,6 +384,7 @@ pub(crate) fn build(from: Sources<'_>, permits: &mut BTreeMap<String, Arc<Semaph
         let route = Route {
             known,
             links,
+            opening: Vec::new(),
             siblings: Vec::new(),
             carriers: Vec::new(),
             may_recover,

@@ -83,6 +83,17 @@ impl Links {
             .is_some_and(|c| c.is_idle && c.state == State::Up && c.probe_sent_at.is_none())
     }
 
+    /// Whether this end dialled the connection for a datacenter in use, and awaits the greeting.
+    pub fn is_opening_on_demand(&self, now: Instant, conn: ConnId) -> bool {
+        self.conns.get(&conn).is_some_and(|c| {
+            c.state == State::Greeting
+                && c.dialled.is_some()
+                && !c.is_visit
+                && !self.demand.size.is_small()
+                && !self.demand.is_idle(now, &c.datacenter)
+        })
+    }
+
     /// Whether this connection only measures the round trip, and never becomes a link.
     pub fn is_visit(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.is_visit)

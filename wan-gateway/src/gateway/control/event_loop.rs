@@ -639,12 +639,15 @@ impl ControlLoop {
 
     /// Registers a new connection, and greets the peer if it is our turn to.
     fn connected(&mut self, now: Instant, connection: NewConnection) {
-        if let Some(id) = self
-            .connections
-            .admit(now, connection, &mut self.relays.selection)
-            && self.connections.links.greets_first(id)
-        {
+        let relays = &mut self.relays.selection;
+        let Some(id) = self.connections.admit(now, connection, relays) else {
+            return;
+        };
+        if self.connections.links.greets_first(id) {
             self.records.greet(id, &mut self.connections);
+        }
+        if self.connections.links.is_opening_on_demand(now, id) {
+            self.routes.expedite(now);
         }
     }
 
@@ -885,6 +888,7 @@ impl ControlLoop {
         let sources = RouteSources {
             connections: &mut self.connections,
             directory: &self.records.directory,
+            names: &self.names,
             paths: &paths,
             relays: &self.relays.selection,
             siblings: &self.siblings,

@@ -66,6 +66,7 @@ pub(crate) struct Link {
     /// Whether other gateways may answer at the peer's address.
     shares_address: AtomicBool,
     state: watch::Sender<State>,
+    was_established: AtomicBool,
     events: mpsc::Sender<LinkEvent>,
 }
 
@@ -96,6 +97,7 @@ impl Link {
             credit: AtomicU64::new(MAX_HEDGE_CREDIT),
             shares_address: AtomicBool::new(false),
             state: watch::Sender::new(State::Greeting),
+            was_established: AtomicBool::new(false),
         }
     }
 
@@ -108,7 +110,14 @@ impl Link {
     }
 
     pub(crate) fn set_state(&self, state: State) {
+        self.was_established
+            .fetch_or(state == State::Up, Ordering::Release);
         self.state.send_replace(state);
+    }
+
+    /// Whether the link has ever been up.
+    pub(crate) fn was_established(&self) -> bool {
+        self.was_established.load(Ordering::Acquire)
     }
 
     pub(crate) fn shares_address(&self) -> bool {

@@ -164,6 +164,11 @@ impl NameGuard {
             .map(|(name, conflict)| (name.as_str(), conflict.text.as_str()))
     }
 
+    /// Whether two datacenters may have this name.
+    pub(super) fn is_disputed(&self, name: &str) -> bool {
+        self.disputed.contains(name) || self.conflicts.contains_key(name)
+    }
+
     /// A number that grows whenever a conflict is recorded.
     pub(super) fn conflicts_version(&self) -> u64 {
         self.conflicts_version

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::connections::Connections;
 use super::context::{BATCH_DELAY, Context, MAX_ROUTES_INTERVAL, next_due};
+use super::names::NameGuard;
 use super::paths::Paths;
 use super::records::Records;
 use super::siblings::Siblings;
@@ -20,6 +21,7 @@ use crate::link::Links;
 pub(super) struct RouteSources<'a> {
     pub(super) connections: &'a mut Connections,
     pub(super) directory: &'a Directory,
+    pub(super) names: &'a NameGuard,
     pub(super) paths: &'a Paths,
     pub(super) relays: &'a Relays,
     pub(super) siblings: &'a Siblings,
@@ -54,6 +56,12 @@ impl RoutePublisher {
         self.version = None;
     }
 
+    /// Has the table rebuilt in the next turn, because a call waits for it.
+    pub(super) fn expedite(&mut self, now: Instant) {
+        self.invalidate();
+        self.next_at = now;
+    }
+
     /// Invalidates the table if calls wait for a dial that has ended, so that they are released.
     pub(super) fn follow_dials(&mut self, links: &Links) {
         let mut awaited = links.used().filter(|(dc, _)| self.untried.contains(*dc));
@@ -81,6 +89,7 @@ impl RoutePublisher {
         let RouteSources {
             connections,
             directory,
+            names,
             paths,
             relays,
             siblings,
@@ -136,6 +145,13 @@ impl RoutePublisher {
                 {
                     routes.add_carrier(dc, Arc::clone(sibling));
                 }
+            }
+        }
+        for (id, active) in &connections.active {
+            if connections.links.is_opening_on_demand(now, *id)
+                && !names.is_disputed(&active.link.datacenter)
+            {
+                routes.add_opening(Arc::clone(&active.link));
             }
         }
         routes.mark_unlinked(&context.routes.load(), now);
