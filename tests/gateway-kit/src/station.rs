@@ -9,6 +9,7 @@ use causeway_gateway::federation::membership::Membership;
 use causeway_gateway::gateway::control::gossip;
 use causeway_gateway::gateway::control::link_announcer::LinkAnnouncer;
 use causeway_gateway::gateway::control::peer_sync::{PeerProbe, PeerSync, Resync};
+use causeway_gateway::gateway::control::update_queue::UpdateQueue;
 use causeway_gateway::link::{ConnId, Effect, Event, Links, Reachable, State, Target};
 use causeway_gateway::transport::{CloseCode, End};
 use causeway_proto::federation::v1::{
@@ -97,6 +98,8 @@ pub struct SimGateway {
     /// What the link state machine needs of the table, unless it must be recomputed.
     reachable: Option<Reachable>,
     announcer: LinkAnnouncer,
+    /// The updates of a large federation. A small one sends them at once.
+    updates: UpdateQueue,
 }
 
 impl SimGateway {
@@ -144,6 +147,7 @@ impl SimGateway {
             table_stale: true,
             reachable: None,
             announcer: LinkAnnouncer::default(),
+            updates: UpdateQueue::default(),
         }
     }
 
@@ -163,21 +167,21 @@ impl SimGateway {
         self.reachable = None;
     }
 
-    /// Has the gateway sign its record, and take those of others as signed.
+    /// Has the gateway sign its record, take those of others as signed, and offer to share links.
     pub fn sign_records(&mut self) {
         self.signs = true;
         self.directory.renew(u64::MAX);
+        self.directory.set_shares_links(true);
         self.touched();
-    }
-
-    /// Whether updates are retransmitted.
-    fn sends_reliably(&self) -> bool {
-        !self.links.size().is_small()
     }
 
     /// When [`SimGateway::settle`] is due.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        let times = [self.links.next_wakeup(), self.announcer.due_at()];
+        let times = [
+            self.links.next_wakeup(),
+            self.announcer.due_at(),
+            self.updates.due_at(),
+        ];
         times.into_iter().flatten().min()
     }
 
@@ -255,19 +259,37 @@ impl SimGateway {
         }
     }
 
-    fn announce_own_record(&mut self) {
-        let reliable = self.sends_reliably();
-        let own = self.directory.own();
-        for id in self
-            .connections
-            .keys()
-            .filter(|id| self.links.state(**id) == State::Up)
-        {
-            self.out.push(OutgoingFrame {
-                conn: *id,
-                records: vec![own.clone()],
-                reliable,
-            });
+    fn announce_own_record(&mut self, now: Instant) {
+        self.announce(now, None, vec![self.directory.own().clone()]);
+    }
+
+    /// Sends or queues changed records. `source` is the link over which they arrived, if any.
+    fn announce(&mut self, now: Instant, source: Option<ConnId>, records: Vec<GatewayRecord>) {
+        if !self.links.size().is_small() {
+            return self.updates.push(now, source, records);
+        }
+        self.broadcast(false, |_, conn, datacenter| match source {
+            None => records.clone(),
+            Some(source) if source == conn => Vec::new(),
+            Some(_) => gossip::records_to_forward(&records, datacenter),
+        });
+    }
+
+    /// Sends each established link the records that `select` returns for it.
+    fn broadcast(
+        &mut self,
+        reliable: bool,
+        select: impl Fn(&Links, ConnId, &str) -> Vec<GatewayRecord>,
+    ) {
+        for (conn, datacenter, ..) in self.links.up() {
+            let records = select(&self.links, conn, datacenter);
+            if !records.is_empty() {
+                self.out.push(OutgoingFrame {
+                    conn,
+                    records,
+                    reliable,
+                });
+            }
         }
     }
 
@@ -375,27 +397,13 @@ impl SimGateway {
             self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         if !merged.updates.is_empty() {
-            let reliable = self.sends_reliably();
-            for (id, link) in self
-                .connections
-                .iter()
-                .filter(|(id, _)| **id != conn && self.links.state(**id) == State::Up)
-            {
-                let records = gossip::records_to_forward(&merged.updates, &link.datacenter);
-                if !records.is_empty() {
-                    self.out.push(OutgoingFrame {
-                        conn: *id,
-                        records,
-                        reliable,
-                    });
-                }
-            }
+            self.announce(now, Some(conn), merged.updates.clone());
         }
 
         if merged.own {
             self.touched();
             self.directory_changed = now;
-            self.announce_own_record();
+            self.announce_own_record(now);
         }
         merged.updates
     }
@@ -435,7 +443,6 @@ impl SimGateway {
     }
 
     /// Updates servers and gateways of its datacenter, as LAN gossip would.
-    #[allow(dead_code, reason = "for tests/federation")]
     pub fn set_members(&mut self, now: Instant, servers: Vec<Server>, gateways: Vec<Gateway>) {
         self.colleagues = gateways;
         self.set_servers(now, servers);
@@ -455,7 +462,7 @@ impl SimGateway {
         if updates {
             self.touched();
             self.directory_changed = now;
-            self.announce_own_record();
+            self.announce_own_record(now);
         }
     }
 
@@ -488,6 +495,12 @@ impl SimGateway {
             self.update_own_record(now);
         } else if self.announcer.due_at().is_some_and(|due| due <= now) {
             self.update_own_record(now);
+        }
+
+        if let Some(batch) = self.updates.take(now, self.links.size()) {
+            self.broadcast(true, |links, conn, datacenter| {
+                batch.for_peer(datacenter, |source| links.share_gossip(source, conn))
+            });
         }
 
         for effect in effects {

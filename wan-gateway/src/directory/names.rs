@@ -55,10 +55,13 @@ impl Directory {
     ) -> bool {
         contested.truncate(MAX_CONTESTED);
         claims.truncate(MAX_CLAIMS);
-        self.linked_with = linked
-            .iter()
-            .map(|(name, identity)| (name.clone(), short(identity)))
-            .collect();
+        // A gateway that has lost all its links announces the last ones for a while.
+        if !linked.is_empty() || self.whole.neighbours.is_empty() {
+            self.linked_with = linked
+                .iter()
+                .map(|(name, identity)| (name.clone(), short(identity)))
+                .collect();
+        }
         let identities = self.identities_of(&self.whole.neighbours);
         let whole = &mut self.whole;
         let same = whole.neighbour_identities == identities

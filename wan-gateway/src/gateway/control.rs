@@ -9,3 +9,4 @@ pub mod link_announcer;
 pub(crate) mod log_limiter;
 pub mod peer_sync;
 pub(crate) mod sibling_report;
+pub mod update_queue;

@@ -5,7 +5,11 @@ use std::time::{Duration, Instant};
 
 use super::demand::{Distance, Reachable, Situation};
 use super::size::FederationSize;
+use super::timeouts::MAX_PROBE_PAUSE;
 use super::{Conn, ConnId, Effect, Links, State};
+
+/// Longest usual time between two calls of [`Links::review`].
+const REVIEW_INTERVAL: Duration = Duration::from_millis(1200);
 
 impl Links {
     /// Sets the size of the federation. Call it before the targets of a larger one are passed.
@@ -83,6 +87,13 @@ impl Links {
             .is_some_and(|c| c.is_idle && c.state == State::Up && c.probe_sent_at.is_none())
     }
 
+    /// Whether this is an established link to an idle datacenter that has missed no probe.
+    pub fn is_idle_and_well(&self, conn: ConnId) -> bool {
+        self.conns
+            .get(&conn)
+            .is_some_and(|c| c.is_idle && c.state == State::Up && c.misses == 0)
+    }
+
     /// Whether this end dialled the connection for a datacenter in use, and awaits the greeting.
     pub fn is_opening_on_demand(&self, now: Instant, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| {
@@ -150,6 +161,7 @@ impl Links {
             || self.dialings.values().any(|d| d.is_dormant());
         if !self.demand.size.is_small() || was_large {
             self.mark_idle(now);
+            self.gather_probes(now);
             self.drain_unneeded(now, reachable);
             self.schedule_dials(now);
         }
@@ -162,6 +174,16 @@ impl Links {
             if std::mem::replace(&mut conn.is_idle, is_idle) && !is_idle {
                 conn.next_probe = conn.next_probe.min(now);
                 conn.patience = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Sends the rare probes of accepted idle links together. With a timer for each, a hub would
+    /// wake up more often the more spokes it has, and go through all of them each time.
+    fn gather_probes(&mut self, now: Instant) {
+        for conn in self.conns.values_mut() {
+            if conn.is_idle && conn.last_heard + MAX_PROBE_PAUSE <= now + REVIEW_INTERVAL {
+                conn.next_probe = conn.next_probe.min(now);
             }
         }
     }

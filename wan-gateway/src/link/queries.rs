@@ -57,6 +57,13 @@ impl Links {
         self.conns.get(&conn)?.gateway.as_deref()
     }
 
+    /// Whether gossip that arrived over one connection need not be sent over the other. Beyond a
+    /// full mesh, all spokes would otherwise repeat each record to their hub's other gateways.
+    pub fn share_gossip(&self, one: ConnId, other: ConnId) -> bool {
+        let datacenter = |id| self.conns.get(&id).map(|c| &c.datacenter);
+        one == other || !self.demand.size.is_full_mesh() && datacenter(one) == datacenter(other)
+    }
+
     /// Whether this end dialled the connection.
     pub fn dialled(&self, conn: ConnId) -> bool {
         self.conns.get(&conn).is_some_and(|c| c.dialled.is_some())

@@ -47,8 +47,8 @@
 //! 5. It ends a drain if no call is in flight.
 //!
 //! The loop then waits for a batch of [`LinkEvent`]s, a [`Command`], a timer, or a change of the
-//! members, removals, certificates or traces. The probe of an idle peer starts no turn: a hub gets
-//! one from each every second, and a turn goes through all links.
+//! members, removals, certificates or traces. The probes of idle links and their answers start no
+//! turn: a hub gets one from each spoke every second, and a turn goes through all links.
 //!
 //! Two orders matter to callers. The status is never ahead of the routes, so a datacenter that is
 //! shown as linked can be called. And calls learn that a link is draining only after it has left
@@ -634,7 +634,12 @@ impl ControlLoop {
 
     /// Whether an event can have an effect that the next turn has to carry out.
     fn needs_turn(&self, event: &LinkEvent) -> bool {
-        !matches!(event, LinkEvent::Probed { conn, .. } if self.connections.links.is_resting(*conn))
+        match event {
+            LinkEvent::Probed { conn, .. } | LinkEvent::Answered { conn, .. } => {
+                !self.connections.links.is_idle_and_well(*conn)
+            }
+            _ => true,
+        }
     }
 
     /// Registers a new connection, and greets the peer if it is our turn to.
@@ -710,13 +715,18 @@ impl ControlLoop {
     }
 
     fn refresh_own_record(&mut self) {
+        let now = Instant::now();
         if self
             .records
             .directory
             .set_shares_links(self.siblings.are_usable())
         {
-            self.records.own_record_changed(Instant::now());
+            self.records.own_record_changed(now);
         }
+        let is_sibling_linked = self.siblings.reports().direct_links().next().is_some();
+        self.own_record
+            .links
+            .set_sibling_linked(now, is_sibling_linked);
         self.own_record
             .refresh(&mut self.connections, &mut self.records);
     }

@@ -47,11 +47,15 @@ pub(crate) fn own(frame: &GossipFrame) -> Option<&GatewayRecord> {
         .find(|s| s.datacenter == frame.from_datacenter && s.gateway == frame.from_gateway)
 }
 
+/// Whether this datacenter does not receive a record from its author.
+pub(super) fn needs_forwarding(record: &GatewayRecord, datacenter: &str) -> bool {
+    record.datacenter != datacenter && !lists_neighbour(record, datacenter)
+}
+
 /// Records to forward to this datacenter: those that it does not receive from their author.
 pub fn records_to_forward(updates: &[GatewayRecord], datacenter: &str) -> Vec<GatewayRecord> {
-    let needs_forwarding =
-        |s: &&GatewayRecord| s.datacenter != datacenter && !lists_neighbour(s, datacenter);
-    updates.iter().filter(needs_forwarding).cloned().collect()
+    let needed = updates.iter().filter(|r| needs_forwarding(r, datacenter));
+    needed.cloned().collect()
 }
 
 /// Targets to dial: configured peers, and gateways discovered by gossip. `own`: datacenter and

@@ -13,6 +13,13 @@ const NEIGHBOURS_INTERVAL: Duration = Duration::from_secs(1);
 const WINDOW_PER_DATACENTER: Duration = Duration::from_secs(1);
 const MAX_WINDOW: Duration = Duration::from_secs(300);
 
+/// Time for which a gateway that has lost all its links keeps its record, while nobody can hear of
+/// a change anyway. Otherwise a restart of a hub would send the record of every spoke to every other
+/// spoke.
+const ISOLATION_GRACE: Duration = Duration::from_secs(600);
+/// The rest of that time once a sibling has a link. It outlasts a redial.
+const SIBLING_GRACE: Duration = Duration::from_secs(4);
+
 /// The round trip to each neighbour.
 pub type RoundTrips = BTreeMap<String, Duration>;
 
@@ -26,6 +33,10 @@ pub struct LinkAnnouncer {
     /// The lowest round trips of the current window, which queues do not raise, and its end.
     lowest: RoundTrips,
     window_end: Option<Instant>,
+    /// Since when there is no link.
+    isolated_since: Option<Instant>,
+    /// Since when a sibling has a link.
+    sibling_linked_since: Option<Instant>,
 }
 
 impl LinkAnnouncer {
@@ -42,6 +53,13 @@ impl LinkAnnouncer {
                 announced: measured,
                 ..Self::default()
             };
+            return &self.announced;
+        }
+
+        if !measured.is_empty() {
+            self.isolated_since = None;
+        } else if now < self.end_of_grace(now) {
+            self.is_change_pending = false;
             return &self.announced;
         }
 
@@ -71,6 +89,20 @@ impl LinkAnnouncer {
             }
         }
         &self.announced
+    }
+
+    /// Sets whether another gateway of our datacenter has a direct link.
+    pub fn set_sibling_linked(&mut self, now: Instant, is_linked: bool) {
+        self.sibling_linked_since = is_linked.then(|| self.sibling_linked_since.unwrap_or(now));
+    }
+
+    /// The time at which a gateway without links says so.
+    fn end_of_grace(&mut self, now: Instant) -> Instant {
+        let isolated = *self.isolated_since.get_or_insert(now);
+        match self.sibling_linked_since {
+            Some(linked) => linked.max(isolated) + SIBLING_GRACE,
+            None => isolated + ISOLATION_GRACE,
+        }
     }
 
     /// When a change of the neighbours that had to wait may be announced.
@@ -110,6 +142,20 @@ mod tests {
 
         let small = FederationSize(3);
         assert_eq!(announcer.update(start + ms(1001), small, one.clone()), &one);
+    }
+
+    #[test]
+    fn the_loss_of_all_links_is_announced_only_when_a_sibling_can_pass_it_on() {
+        let start = Instant::now();
+        let mut announcer = LinkAnnouncer::default();
+        let (hub, none) = (links(&[("hub", 10)]), links(&[]));
+        announcer.update(start, LARGE, hub.clone());
+        for (second, is_linked, expected) in [(2, false, &hub), (60, true, &hub), (64, true, &none)]
+        {
+            let now = start + ms(second * 1000);
+            announcer.set_sibling_linked(now, is_linked);
+            assert_eq!(announcer.update(now, LARGE, none.clone()), expected);
+        }
     }
 
     #[test]

@@ -29,8 +29,8 @@ use crate::link::peer_limits::{self, Bound, SlowedAddresses};
 use crate::transport::happy_eyeballs::race::Dialler;
 use crate::transport::tls::Tls;
 
-/// Delay before updates are forwarded and published, so that many datacenters that appear at once
-/// are announced together.
+/// Delay before updates are published, so that many datacenters that appear at once are published
+/// together.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Longest interval between rebuilds of routes and paths, however long they take, because calls
 /// need them.

@@ -86,18 +86,12 @@ pub(super) struct NameGuard {
     review_at: Instant,
 }
 
-/// Whether a datacenter is linked, so that its gossip is up to date.
-fn is_linked(statuses: &[GatewayStatus], datacenter: &str) -> bool {
-    let has_name = |status: &&GatewayStatus| {
-        status
-            .record
-            .as_ref()
-            .is_some_and(|record| record.datacenter == datacenter)
-    };
-    statuses
+/// The datacenters that are linked, so that their gossip is up to date.
+fn linked_datacenters(statuses: &[GatewayStatus]) -> impl Iterator<Item = &str> {
+    let linked = statuses
         .iter()
-        .find(has_name)
-        .is_some_and(|status| status.state() == GatewayState::Linked)
+        .filter(|status| status.state() == GatewayState::Linked);
+    linked.filter_map(|status| Some(status.record.as_ref()?.datacenter.as_str()))
 }
 
 /// Stores a peer's proof of identity. A linked peer is alive, whatever its clock says, so the proof
@@ -221,7 +215,7 @@ impl NameGuard {
             None => records
                 .directory
                 .linked_elsewhere(&datacenter)
-                .filter(|(_, by)| is_linked(&statuses, by))
+                .filter(|(_, by)| linked_datacenters(&statuses).any(|name| name == *by))
                 .collect(),
         };
         let is_hearsay = self.contests.first(&datacenter).is_none()
@@ -469,9 +463,10 @@ impl NameGuard {
                 .iter()
                 .any(|member| member.name == gateway && member.is_alive())
         };
+        let linked: BTreeSet<&str> = linked_datacenters(&statuses).collect();
         let is_current = |record: &GatewayRecord| {
             if record.datacenter != own {
-                return is_linked(&statuses, &record.datacenter);
+                return linked.contains(record.datacenter.as_str());
             }
             record.identity == identity && is_alive(&record.gateway)
         };

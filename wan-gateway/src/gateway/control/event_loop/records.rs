@@ -4,7 +4,7 @@
 )]
 //! The records of all gateways: signs ours, sends records to peers, and saves the directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,7 +13,7 @@ use causeway_proto::member::Member;
 use causeway_util::clock::unix_ms;
 
 use super::connections::{ActiveLink, Connections, GossipState};
-use super::context::{BATCH_DELAY, Context, certificate_time};
+use super::context::{Context, certificate_time};
 use super::name_proof::NameProof;
 use super::saving::SavedFile;
 use crate::directory::persistence::{self, SavedRecords};
@@ -22,6 +22,7 @@ use crate::federation::membership::GatewayError;
 use crate::federation::signed_record::{self, Fingerprint, RecordSigner};
 use crate::gateway::control::gossip;
 use crate::gateway::control::peer_sync::{PeerProbe, Resync};
+use crate::gateway::control::update_queue::UpdateQueue;
 use crate::link::connection::message::Inventory;
 use crate::link::peer_limits::Bound;
 use crate::link::{ConnId, State, connection};
@@ -30,23 +31,12 @@ use crate::link::{ConnId, State, connection};
 const SAVE_DELAY: Duration = Duration::from_secs(2);
 /// Age at which our record is signed anew.
 const RENEWAL_AGE: Duration = Duration::from_secs(6 * 3600);
-/// In a large federation, the shortest interval between two batches of updates for each datacenter,
-/// and its maximum. Each batch makes every peer compute its paths again.
-const BATCH_INTERVAL_PER_DATACENTER: Duration = Duration::from_millis(4);
-const MAX_BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The datacenter and the name of a gateway.
 type GatewayKey = (String, String);
 
 fn key_of(record: &GatewayRecord) -> GatewayKey {
     (record.datacenter.clone(), record.gateway.clone())
-}
-
-/// A changed record that waits to be sent.
-struct Update {
-    /// The link over which it arrived, or `None` if this gateway wrote it.
-    source: Option<ConnId>,
-    record: GatewayRecord,
 }
 
 /// The directory, and all that follows from a change of it: updates for peers, and a new file.
@@ -57,11 +47,7 @@ pub(super) struct Records {
     pub(super) name_proof: NameProof,
     /// When the directory last changed. It distinguishes updates in flight from lost ones.
     changed_at: Instant,
-    /// The updates to send, and when to send them.
-    updates: BTreeMap<GatewayKey, Update>,
-    updates_at: Option<Instant>,
-    /// The earliest time for the next batch of them.
-    next_batch: Instant,
+    updates: UpdateQueue,
     routes_version: u64,
     topology_version: u64,
     /// The file of the directory, and when to write it.
@@ -94,9 +80,7 @@ impl Records {
             signer: RecordSigner::new(context.tls.clone()),
             name_proof: NameProof::default(),
             changed_at: now,
-            updates: BTreeMap::new(),
-            updates_at: None,
-            next_batch: now,
+            updates: UpdateQueue::default(),
             routes_version: 0,
             topology_version: 0,
             file: SavedFile::new(false),
@@ -171,37 +155,22 @@ impl Records {
         records: Vec<GatewayRecord>,
     ) {
         self.routes_version += 1;
-        for record in records {
-            self.updates
-                .insert(key_of(&record), Update { source, record });
-        }
-        self.updates_at
-            .get_or_insert(self.next_batch.max(now + BATCH_DELAY));
+        self.updates.push(now, source, records);
     }
 
     pub(super) fn updates_due_at(&self) -> Option<Instant> {
-        self.updates_at
+        self.updates.due_at()
     }
 
     /// Sends the queued updates, once their delay is over.
     pub(super) fn send_updates_if_due(&mut self, now: Instant, connections: &mut Connections) {
-        if self.updates_at.take_if(|at| now >= *at).is_none() {
-            return;
-        }
-        let updates = std::mem::take(&mut self.updates);
         let size = connections.links.size();
-        if !size.is_small() {
-            self.next_batch = now + size.times(BATCH_INTERVAL_PER_DATACENTER, MAX_BATCH_INTERVAL);
-        }
-
-        let is_signed = |Update { source, record }: &Update| {
-            source.is_none()
-                || self
-                    .directory
-                    .proof(&record.datacenter, &record.gateway)
-                    .is_some()
+        let Some(batch) = self.updates.take(now, size) else {
+            return;
         };
-        let unsigned = if updates.values().all(is_signed) {
+        let is_signed =
+            |r: &GatewayRecord| self.directory.proof(&r.datacenter, &r.gateway).is_some();
+        let unsigned = if batch.received().all(is_signed) {
             BTreeSet::new()
         } else {
             self.directory.unsigned_to_forward()
@@ -212,15 +181,8 @@ impl Records {
             .iter_mut()
             .filter(|(id, _)| links.state(**id) == State::Up)
         {
-            let received = updates
-                .values()
-                .filter(|update| update.source.is_some_and(|source| source != *id));
-            let received: Vec<GatewayRecord> =
-                received.map(|update| update.record.clone()).collect();
-            let mut records = gossip::records_to_forward(&received, &active.link.datacenter);
-            let ours = updates.values().filter(|update| update.source.is_none());
-            records.extend(ours.map(|update| update.record.clone()));
-
+            let has_sent = |source| links.share_gossip(source, *id);
+            let records = batch.for_peer(&active.link.datacenter, has_sent);
             for chunk in gossip::chunks(records) {
                 tracing::trace!(link = *id, records = chunk.len(), "sending updates");
                 let frame = self.frame_for(&mut active.gossip, chunk, &unsigned);

@@ -18,7 +18,7 @@ use crate::calls::relay::outages::{Outages, Reached};
 use crate::calls::relay::selection::{Relays, cheaper};
 use crate::diagnostics::link_status::{LinkSnapshot, TransportHistory};
 use crate::directory::{Directory, LinkView, NameStatus, SiblingReports, Status, path};
-use crate::link::ConnId;
+use crate::link::{ConnId, FederationSize};
 use crate::transport::TransportKind;
 use crate::transport::fault::DialError;
 
@@ -139,6 +139,13 @@ impl StatusPublisher {
         };
         let mut statuses = Status::list(directory, &views);
         statuses.retain(is_member);
+        if neighbours.is_empty() && !sources.connections.links.size().is_small() {
+            // Our record still lists the links that were lost last.
+            let own = statuses.iter_mut().find(|status| status.local);
+            if let Some(record) = own.and_then(|status| status.record.as_mut()) {
+                record.neighbours.clear();
+            }
+        }
         self.without_siblings.clone_from(&statuses);
         sources.sibling_reports.complete_status(&mut statuses);
         statuses.retain(is_member);
@@ -403,8 +410,10 @@ impl StatusSources<'_> {
         explain::candidates(&KnownPaths {
             links,
             routes: relayed.map(|route| (route, error(&route.via))).collect(),
+            // A hub would list all its spokes as dead ends, for each of them.
             neighbours: neighbours
                 .iter()
+                .take_while(|_| FederationSize(neighbours.len()).is_full_mesh())
                 .map(String::as_str)
                 .filter(|name| *name != datacenter)
                 .collect(),
