@@ -4,7 +4,7 @@
 //!
 //! `cargo bench -p causeway-gateway --bench outages [-- ROW ...]`; rows: blocked nat address
 //! blackout udp satellite loss alone transfers relay gateway flapping restart crowd cut removal
-//! junk. `LINK_SECONDS=600` sets how long the satellite link is measured. The round trip is 80 ms
+//! junk large. `LINK_SECONDS=600` sets how long the satellite link is measured. The round trip is 80 ms
 //! unless noted.
 #![allow(
     clippy::disallowed_methods,
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use causeway_certs::authority::Authority;
 use causeway_gateway::{Dependencies, Extras, Gateway, Proxy, SharedState};
+use causeway_gateway_testkit::hub::{Hub, SPOKES, gateways_of};
 use causeway_gateway_testkit::load::{Figures, Load, RTT, both, ms, pair, standby, watch_time};
 use causeway_gateway_testkit::scenes::pass;
 use causeway_gateway_testkit::support::{
@@ -417,6 +418,78 @@ async fn junk() {
     );
 }
 
+/// First calls and outages in a federation of 22 datacenters, whose hub has four gateways.
+async fn large() {
+    let mut hub = Hub::start(4, RTT).await;
+    let mut extra = Vec::new();
+    for (spoke, callee) in hub.spokes.iter().zip(&SPOKES[10..15]) {
+        let first = answered(spoke, callee).await;
+        extra.push(first.saturating_sub(answered(spoke, callee).await));
+    }
+    extra.sort();
+    row(
+        "large: first read between spokes 160 ms apart, above a later one, median",
+        extra[2],
+        RTT * 2,
+    );
+
+    let (one, other) = hub.spokes_apart().unwrap();
+    let (channel, callee) = (hub.spokes[one].channel(), SPOKES[other]);
+    let load = || {
+        Load::start(
+            vec![(channel.clone(), "hub"), (channel.clone(), callee)],
+            ms(20),
+        )
+    };
+    let reads = load();
+    pass(ms(5000)).await;
+    let started = Instant::now();
+    hub.wans.iter().for_each(|wan| wan.blackout(true));
+    hub.spokes[one]
+        .state("hub", Some(GatewayState::Unreachable), TEST_TIMEOUT)
+        .await;
+    row("large: a cut is noticed", started.elapsed(), ms(1500));
+    pass(ms(7000)).await;
+    hub.wans.iter().for_each(|wan| wan.blackout(false));
+    let healed = answered(&hub.spokes[one], "hub").await;
+    row(
+        "large: the network is back after 8 s: a read succeeds",
+        healed,
+        ms(500),
+    );
+    reads.end().await;
+
+    for spoke in [one, other] {
+        until("two links", || {
+            [one, other]
+                .iter()
+                .all(|at| gateways_of(&hub.spokes[*at]).len() >= 2)
+        })
+        .await;
+        answered(&hub.spokes[one], callee).await;
+        let reads = load();
+        pass(ms(4000)).await;
+        let gateway = gateways_of(&hub.spokes[spoke]).pop_first().unwrap();
+        hub.kill(&gateway).await;
+        pass(ms(3000)).await;
+        row(
+            "large: a gateway of the hub is killed: worst",
+            worst(&reads.end().await),
+            ms(2000),
+        );
+    }
+
+    let reads = load();
+    pass(ms(3000)).await;
+    hub.wans.iter().for_each(|wan| wan.block_udp(true));
+    pass(ms(4000)).await;
+    row(
+        "large: UDP dies in mid-session: worst",
+        worst(&reads.end().await),
+        ms(2500),
+    );
+}
+
 async fn measure(on: impl Fn(&str) -> bool) {
     if on("blocked") {
         blocked().await;
@@ -517,6 +590,9 @@ async fn measure(on: impl Fn(&str) -> bool) {
     }
     if on("removal") {
         removal().await;
+    }
+    if on("large") {
+        large().await;
     }
     if on("junk") {
         junk().await;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use causeway_gateway::link::{IDLE_TIMEOUT, STANDING_LINKS};
 use causeway_gateway_testkit::station::Plan;
 use causeway_gateway_testkit::world::{Cost, MAX_CLOCK_ERROR_MS, World};
-use causeway_proto::federation::v1::Server;
+use causeway_proto::federation::v1::{Gateway, Server};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -655,5 +655,127 @@ fn idle_spokes_do_not_dial_a_restarting_hub_all_at_once() {
         "all are back",
         Duration::from_secs(5),
         is_connected,
+    );
+}
+
+/// The kilobytes that a hub sends for each spoke: in ten idle seconds, for a new datacenter, for a
+/// dead one, and after its own restart. The names are so long that 55 of them fill its record.
+fn costs_of_a_hub(datacenters: usize) -> [f64; 4] {
+    let mut plans = hub(datacenters, 1);
+    for plan in &mut plans[1..] {
+        plan.datacenter = format!("{:x>60}", plan.datacenter);
+    }
+    let last = datacenters - 1;
+    let mut world = World::new(1, plans, BTreeSet::new());
+    world.sign_records();
+    world.loss = 0.0;
+    world.kill(last, None);
+    wait(&mut world, 8);
+    assert!(is_connected(&mut world), "{}", world.at());
+
+    let mut cost_of = |what: &str,
+                       event: &dyn Fn(&mut World),
+                       is_known: &dyn Fn(&mut World) -> bool| {
+        world.costs.fill(Cost::default());
+        event(&mut world);
+        let (began, window) = (world.now, Duration::from_secs(10));
+        expect(&mut world, what, window, is_known);
+        let took = world.now - began;
+        world.run(window - took, |_| false);
+        let kilobytes = world.costs[0].bytes as f64 / 1000.0 / last as f64;
+        let records = world.costs[1].records;
+        println!(
+            "{datacenters} datacenters, {what}: known everywhere after {took:?}; {kilobytes:.1} kB and {records} records for each spoke"
+        );
+        assert!(records <= 10, "{what}: a spoke verified {records} records");
+        kilobytes
+    };
+    let restart = |world: &mut World| {
+        world.stop(0, false, None);
+        wait(world, 2);
+        world.revive(0);
+    };
+    [
+        cost_of("no change", &|_| {}, &|_| true),
+        cost_of("a new datacenter", &|w| w.revive(last), &is_connected),
+        cost_of("a dead datacenter", &|w| w.kill(last, None), &|w| {
+            w.gateways_reaching(last).is_empty()
+        }),
+        cost_of("a restart of the hub", &restart, &is_connected),
+    ]
+}
+
+/// `SITES=1000` sets the larger size.
+#[test]
+fn a_hub_spreads_news_quickly_and_at_a_linear_cost() {
+    let largest = usize::try_from(number("SITES").unwrap_or(120)).unwrap();
+    let [fewer, more] = [60, largest].map(costs_of_a_hub);
+    // A restart includes the inventories, which take eight bytes for each record.
+    for (fewer, more) in fewer.iter().zip(more).take(3) {
+        assert!(more <= fewer * 1.5, "{fewer} kB a spoke grew to {more}");
+    }
+}
+
+#[test]
+fn spokes_spread_over_the_gateways_of_a_hub_if_all_of_those_share_their_links() {
+    const GATEWAYS: usize = 4;
+    const SPOKES: usize = 24;
+    let mut plans = hub(GATEWAYS + SPOKES, GATEWAYS);
+    let mut members = Vec::new();
+    for (i, plan) in plans[..GATEWAYS].iter_mut().enumerate() {
+        (plan.datacenter, plan.gateway) = ("hub".into(), format!("g{i}"));
+        plan.peers.clear();
+        members.push(Gateway {
+            name: plan.gateway.clone(),
+            addresses: plan.addresses.clone(),
+        });
+    }
+    let mut world = World::new(1, plans, BTreeSet::new());
+    world.sign_records();
+    world.loss = 0.0;
+    let list_members = |world: &mut World, i: usize| {
+        world.gateways[i].set_members(world.now, Vec::new(), members.clone());
+    };
+    (0..GATEWAYS).for_each(|i| list_members(&mut world, i));
+    let links = |world: &World| -> Vec<Vec<usize>> {
+        let of = |spoke| {
+            (0..GATEWAYS)
+                .filter(|g| world.is_linked(spoke, *g))
+                .collect()
+        };
+        (GATEWAYS..GATEWAYS + SPOKES).map(of).collect()
+    };
+    let all_have = |count| move |w: &mut World| links(w).iter().all(|of| of.len() == count);
+    let seconds = Duration::from_secs;
+
+    wait(&mut world, 5);
+    expect(&mut world, "two links each", seconds(60), all_have(2));
+    let before = links(&world);
+    for gateway in 0..GATEWAYS {
+        let share = before.iter().filter(|of| of.contains(&gateway)).count();
+        assert!((6..=18).contains(&share), "g{gateway} has {share} spokes");
+    }
+
+    world.kill(0, None);
+    expect(&mut world, "others stand in", seconds(10), all_have(2));
+    for (before, after) in before.iter().zip(links(&world)) {
+        assert!(before.iter().all(|g| *g == 0 || after.contains(g)));
+    }
+    world.revive(0);
+    list_members(&mut world, 0);
+    expect(&mut world, "its spokes return", seconds(60), |w| {
+        links(w) == before
+    });
+
+    // It is rolled back to a release that does not use its siblings.
+    world.kill(0, None);
+    world.revive(0);
+    world.gateways[0].directory.set_shares_links(false);
+    list_members(&mut world, 0);
+    expect(
+        &mut world,
+        "all are dialled",
+        seconds(30),
+        all_have(GATEWAYS),
     );
 }

@@ -1,7 +1,7 @@
 //! Shared code of tests and benchmarks that run gateways in one process.
 //!
 //! * [`support`] starts real gateways in front of fake servers, and [`wan`] is the network between
-//!   them.
+//!   them. [`hub`] starts a large federation of them.
 //! * [`load`] and [`scenes`] send calls during network faults; [`usage`] measures the processor.
 //! * [`peer`], [`rogue`] and [`greedy`] play gateways that do not follow the rules.
 //! * [`station`] and [`world`] simulate gateways in virtual time, with their real state machines.
@@ -13,6 +13,7 @@
 )]
 
 pub mod greedy;
+pub mod hub;
 pub mod load;
 pub mod peer;
 pub mod rogue;

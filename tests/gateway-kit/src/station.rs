@@ -551,9 +551,9 @@ impl SimGateway {
     }
 
     /// Recomputes the table for changed round trips, and reviews which links are needed, as the
-    /// control loop does once a second.
+    /// control loop does once a second. A large federation keeps its table until a record changes.
     pub fn measure(&mut self, now: Instant) {
-        self.table_stale = true;
+        self.table_stale |= self.links.size().is_small();
         self.update_own_record(now);
         // A small federation needs no paths for that, and they take long to compute.
         let reachable = match self.reachable.take() {

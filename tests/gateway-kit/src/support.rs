@@ -307,6 +307,17 @@ impl TestDatacenter {
         self.gateway().channel()
     }
 
+    /// Runs a task that ends when the gateway is killed.
+    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
+        self.runtime.as_ref().unwrap().spawn(task);
+    }
+
+    /// Has the gateway use the links of the other gateways among its members.
+    pub fn use_siblings(&self) {
+        let _runtime = self.runtime.as_ref().unwrap().enter();
+        self.gateway().use_siblings(self.members.subscribe());
+    }
+
     /// Ends the gateway as `kill -9` does: it sends nothing more.
     pub async fn kill(mut self) -> Plan {
         let runtime = self.runtime.take().unwrap();

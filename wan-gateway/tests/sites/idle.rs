@@ -1,8 +1,12 @@
 //! A federation that is too large for links between all of its datacenters.
 
+use std::time::Duration;
+
+use causeway_gateway_testkit::hub::{Hub, SPOKES, gateways_of};
 use causeway_gateway_testkit::support::*;
 use causeway_proto::federation::v1::directory_client::DirectoryClient;
 use causeway_proto::federation::v1::{ExamineRequest, GatewayState, GatewayStatus};
+use causeway_proto::meta::BACKGROUND;
 use causeway_proto::rejection::Reason;
 
 const DATACENTERS: usize = 24;
@@ -82,6 +86,11 @@ async fn an_idle_spoke_has_one_link_and_reaches_all_others() {
         );
     }
 
+    let mut replication = request(GET, "dc0", "x");
+    replication.headers_mut().insert(BACKGROUND, 1.into());
+    let response = all[6].channel().call(replication).await.unwrap();
+    assert_eq!(read(response).await.unwrap().0, "dc0");
+
     let (by, _) = send_request(&all[1].channel(), GET, "dc2", "x")
         .await
         .unwrap();
@@ -98,6 +107,10 @@ async fn an_idle_spoke_has_one_link_and_reaches_all_others() {
     all[1]
         .state("dc5", Some(GatewayState::Unreachable), TEST_TIMEOUT)
         .await;
+    // On a busy machine TCP may win a dial. A standby would stay for five minutes.
+    let is_idle = until("one link", || links(&all[5]) == 1);
+    let outcome = tokio::time::timeout(TEST_TIMEOUT / 2, is_idle).await;
+    outcome.expect("replication opened a standby");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,4 +178,29 @@ async fn the_first_call_waits_for_a_direct_dial_if_nobody_relays() {
     let channel = caller.channel();
     let answer = tokio::time::timeout(TEST_TIMEOUT, send_request(&channel, GET, &dead, "x")).await;
     assert_eq!(answer.unwrap().unwrap_err().0, Reason::Unreachable);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gateways_of_a_hub_share_its_spokes_and_stand_in_for_each_other() {
+    let _machine = exclusive_machine();
+    let mut hub = Hub::start(4, Duration::ZERO).await;
+    let (one, other) = hub
+        .spokes_apart()
+        .expect("all spokes chose the same gateways");
+    answered(&hub.spokes[one], SPOKES[other]).await;
+    for gateway in &hub.gateways {
+        all_linked(gateway, SPOKES.len()).await;
+        answered(gateway, SPOKES[one]).await;
+    }
+
+    let lost = gateways_of(&hub.spokes[other]);
+    for gateway in &lost {
+        hub.kill(gateway).await;
+    }
+    until("every spoke has links to the two that are left", || {
+        let mut chosen = hub.spokes.iter().map(gateways_of);
+        chosen.all(|chosen| chosen.len() == 2 && chosen.is_disjoint(&lost))
+    })
+    .await;
+    answered(&hub.spokes[one], SPOKES[other]).await;
 }
