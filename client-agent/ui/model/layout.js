@@ -100,3 +100,19 @@ function hubsOf(all) {
   const hubs = all.filter((dc) => dc.neighbours.length > most);
   return hubs.length <= 6 ? hubs : [];
 }
+
+/** The largest number of datacenters on a map. */
+export const MOST_DRAWN = 60;
+
+/**
+ * The datacenters to draw, in their given order. The first one and the hubs always appear, followed by the most urgent ones.
+ * @template {Linked} T
+ * @param {T[]} all
+ * @param {(dc: T) => number} urgency
+ */
+export function drawn(all, urgency) {
+  if (all.length <= MOST_DRAWN) return all;
+  const ranked = [...all].sort((a, b) => urgency(b) - urgency(a) || byName(a.name, b.name));
+  const chosen = new Set([...new Set([all[0], ...hubsOf(all), ...ranked])].slice(0, MOST_DRAWN));
+  return all.filter((dc) => chosen.has(dc));
+}

@@ -3,7 +3,7 @@
 import { config } from '../config.js';
 import { drainLine } from '../model/drains.js';
 import { linkLine, linkTone, STATES, tone } from '../model/federation.js';
-import { heightFor, layout, NARROW } from '../model/layout.js';
+import { drawn, heightFor, layout, NARROW } from '../model/layout.js';
 import { to } from '../route.js';
 import { html, useEffect, useMemo, useRef, useState } from '../ui.js';
 import { SHAPES } from './words.js';
@@ -32,7 +32,8 @@ function shortened(name, room) {
 }
 
 /** @param {{all: Datacenter[], height: number}} props */
-export function FederationMap({ all, height: wanted }) {
+export function FederationMap({ all: known, height: wanted }) {
+  const all = drawn(known, (dc) => ['good', 'none', 'off', 'warn', 'bad'].indexOf(tone(dc)));
   const box = useRef(/** @type {HTMLElement | null} */ (null));
   const [width, setWidth] = useState(0);
   useEffect(() => {
@@ -50,7 +51,8 @@ export function FederationMap({ all, height: wanted }) {
       <g class="links" aria-hidden="true">${links(all).map(({ a, b, kind }) => line(places.get(a), places.get(b), `${a} ${b}`, kind))}</g>
       ${all.map((dc) => html`<${Spot} key=${dc.name} dc=${dc} place=${places.get(dc.name)} few=${few} brief=${width < (few ? NARROW : 900)} />`)}
     </svg>`}
-  </div>`;
+  </div>
+  ${all.length < known.length && html`<p class="note">The map shows ${all.length} of ${known.length} datacenters: this one, the hubs, and then those in the worst state.</p>`}`;
 }
 
 /**

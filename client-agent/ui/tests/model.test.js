@@ -12,7 +12,7 @@ import { byName } from '../model/order.js';
 import { causes } from '../model/health.js';
 import { batches, bytes, copying, exported, hex, imported, isUnreachable, textOf, tree } from '../model/keys.js';
 import { links } from '../model/history.js';
-import { heightFor, layout, LINE } from '../model/layout.js';
+import { drawn, heightFor, layout, LINE, MOST_DRAWN } from '../model/layout.js';
 import { admitsHere, remover } from '../model/nodes.js';
 import { before, criticalAt } from '../model/past.js';
 import { span, trip } from '../model/time.js';
@@ -306,4 +306,12 @@ test('a source that fails is never read as good news', () => {
   const copy = (LagMilliseconds) => ({ status: 200, data: { Running: true, SourceDatacenter: 'dc0', LastErrorMessage: 'refused', LagMilliseconds } });
   assert.equal(said(good, [], copy(500)).tone, 'good');
   assert.equal(said(good, [], copy(60_000)).text, 'ACLs are not replicated from dc0.');
+});
+
+test('a map of a thousand datacenters shows ours, the hub and the failing ones', () => {
+  const spokes = Array.from({ length: 1000 }, (_, n) => ({ name: `s${999 - n}`, neighbours: ['z'] }));
+  const all = [...spokes, { name: 'z', neighbours: spokes.map(({ name }) => name) }];
+  const names = drawn(all, ({ name }) => Number(name === 's700')).map(({ name }) => name);
+  assert.equal(names.length, MOST_DRAWN);
+  assert.deepEqual([names[0], names[1], names.at(-1)], ['s999', 's700', 'z']);
 });

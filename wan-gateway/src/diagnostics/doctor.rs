@@ -3,6 +3,7 @@
 
 mod idle;
 pub(crate) mod probes;
+pub(crate) mod scope;
 pub(crate) mod wire;
 
 use std::collections::BTreeSet;

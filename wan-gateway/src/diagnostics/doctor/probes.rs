@@ -61,7 +61,9 @@ impl Doctor {
         let statuses = self.statuses.borrow().clone();
         let mut found = vec![self.own_certificate()];
         found.push(proxy(self.config.proxy.as_ref()).await);
-        let is_selected = |dc: &str| requested.as_ref().is_none_or(|w| w == dc);
+        let omitted = super::scope::Omitted::of(&statuses, requested.as_deref());
+        let is_selected =
+            |dc: &str| requested.as_ref().is_none_or(|w| w == dc) && !omitted.contains(dc);
         let removed = self.removed.iter().filter(|dc| is_selected(dc));
         found.extend(removed.map(|dc| super::removed(dc, requested.is_some())));
         let mut known = found.len() > 2;
@@ -205,6 +207,7 @@ impl Doctor {
             super::uplink(&results, &linked).into_iter().chain(links),
         );
         found.extend(findings.into_iter().flatten());
+        found.extend(omitted.finding());
         for finding in &mut found {
             finding.at.clone_from(&self.config.datacenter);
         }

@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status};
 
 use crate::config::Config;
 use crate::diagnostics::doctor::probes::Doctor;
+use crate::diagnostics::doctor::scope::Omitted;
 use crate::diagnostics::doctor::{CheckResult, Finding, UnknownDatacenter, has_link};
 use crate::diagnostics::history::History;
 use crate::directory::{self, Anomalies};
@@ -64,7 +65,9 @@ impl Examiner {
         }
         let statuses = self.statuses.borrow().clone();
         let named = |s: &GatewayStatus| s.record.as_ref().map(|s| s.datacenter.clone());
-        let is_requested = |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc);
+        let omitted = Omitted::of(&statuses, datacenter.as_deref());
+        let is_requested =
+            |dc: &String| datacenter.as_ref().is_none_or(|d| d == dc) && !omitted.contains(dc);
         let others: Vec<String> = statuses
             .iter()
             .filter(|s| !s.local)
