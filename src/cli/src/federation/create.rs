@@ -66,6 +66,11 @@ pub static CREATE: Command = Command {
 /// Makes each datacenter dial the others, and the first one the primary. It also gets the
 /// authority's key, unless that is `offline`.
 fn federate(datacenters: &mut [Datacenter], offline: bool) {
+    // Links to configured peers never close, so a large federation names only its first datacenters
+    // with an address. Gossip announces the others.
+    const MAX_FULL_MESH: usize = 20;
+    const HUBS: usize = 2;
+
     let gateways: Vec<Vec<String>> = datacenters.iter().map(Datacenter::gateways).collect();
     let primary = datacenters
         .first()
@@ -75,7 +80,12 @@ fn federate(datacenters: &mut [Datacenter], offline: bool) {
         let others = gateways
             .iter()
             .enumerate()
-            .filter(|(other, _)| *other != at);
+            .filter(|(other, gateways)| *other != at && !gateways.is_empty())
+            .take(if gateways.len() > MAX_FULL_MESH {
+                HUBS
+            } else {
+                MAX_FULL_MESH
+            });
         datacenter.peers = others.flat_map(|(_, gateways)| gateways).cloned().collect();
         datacenter.access = Some(Access {
             primary: primary.clone(),
@@ -299,6 +309,16 @@ pub(crate) fn created(input: &Input) -> Result<String, FederationError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_federation_is_not_configured_as_a_full_mesh() {
+        for (count, expected) in [(20, 19), (21, 2)] {
+            let parse = |n| Datacenter::parse(&format!("dc{n}=10.{n}.0.1")).unwrap();
+            let mut datacenters: Vec<Datacenter> = (0..count).map(parse).collect();
+            federate(&mut datacenters, false);
+            assert!(datacenters.iter().all(|dc| dc.peers.len() == expected));
+        }
+    }
 
     #[test]
     fn sites_are_read() {
