@@ -10,5 +10,7 @@ pub mod relay;
 pub(crate) mod routes;
 pub(crate) mod siblings;
 pub(crate) mod stream;
+#[cfg(test)]
+mod testing;
 pub(crate) mod tunnel;
 pub mod views;

@@ -786,3 +786,54 @@ fn error_trailers(status: &Status) -> Frame<Bytes> {
     let _ = status.add_header(&mut trailers);
     Frame::trailers(trailers)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use causeway_proto::meta::DATACENTER;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::calls::testing::{link, table};
+    use crate::transport::TransportKind;
+    use crate::transport::connection::Transport;
+
+    /// In virtual time, this passes only when all tasks wait.
+    const MOMENT: Duration = Duration::from_millis(10);
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_read_precedes_the_greeting_and_its_response_waits_for_it() {
+        for (method, outcome) in [
+            ("Get", State::Up),
+            ("Get", State::Draining),
+            ("Apply", State::Up),
+        ] {
+            let (near, far) = link(1, TransportKind::Relay).await;
+            let far = Transport::Tcp(Box::new(far));
+            let mut routes = table(&[], &[("dc2".to_owned(), true)].into());
+            routes.add_opening(Arc::clone(&near));
+            let routes = arc_swap::ArcSwap::from_pointee(routes);
+            let request = http::Request::post(format!("/causeway.kv.v1.Kv/{method}"));
+            let request = request.header(DATACENTER, "dc2").body(Body::empty());
+            let mut response = pin!(call(&routes, "dc1", 1024, request.unwrap()));
+
+            assert!(timeout(MOMENT, &mut response).await.is_err());
+            let arrived = timeout(MOMENT, far.accept_bi()).await;
+            assert_eq!(arrived.is_ok(), method == "Get");
+            let Ok(Ok((send, _request))) = arrived else {
+                continue;
+            };
+            let answer = Status::not_found("").into_http::<()>();
+            let head = frame::answer_head(answer.status(), answer.headers()).unwrap();
+            let mut out = Outgoing::new(send, 0, Arc::default());
+            out.write(&mut [head]).await.unwrap();
+            out.finish();
+            assert!(timeout(MOMENT, &mut response).await.is_err());
+
+            near.set_state(outcome);
+            let is_answered = timeout(MOMENT, &mut response).await.is_ok();
+            assert_eq!(is_answered, outcome == State::Up);
+        }
+    }
+}

@@ -1,49 +1,9 @@
 use bytes::Bytes;
 use futures::FutureExt;
 use http_body_util::{BodyExt, StreamBody};
-use tokio::sync::mpsc;
 
 use super::*;
-use crate::calls::routes::{Sources, build};
-use crate::transport::Congestion;
-
-/// A connection over a pipe, and the other end of that. `kind`: what it passes for.
-async fn pipe(kind: TransportKind) -> (Transport, Tcp) {
-    let settings = Settings {
-        domain: String::new(),
-        proxy: None,
-        congestion: Congestion::default(),
-        stream_window: 2 << 20,
-        receive_window: 16 << 20,
-    };
-
-    let tasks = Tasks::new();
-    let stop = CancellationToken::new();
-    let (near, far) = tokio::io::duplex(1 << 10);
-    let peer = |dialler| TcpPeer {
-        remote: SocketAddr::from(([127, 0, 0, 1], 1)),
-        kind,
-        via: None,
-        dialler,
-        handshake_time: None,
-        chain: Vec::new(),
-    };
-    let near = Tcp::start(near, peer(true), &settings, &tasks, &stop)
-        .await
-        .unwrap();
-    let far = Tcp::start(far, peer(false), &settings, &tasks, &stop)
-        .await
-        .unwrap();
-    (Transport::Tcp(Box::new(near)), far)
-}
-
-async fn link(id: u64, kind: TransportKind) -> (Arc<Link>, Tcp) {
-    let (near, far) = pipe(kind).await;
-    (
-        Arc::new(Link::new(id, "dc2".into(), near, mpsc::channel(1).0)),
-        far,
-    )
-}
+use crate::calls::testing::{link, pipe, table};
 
 /// Adds a connection for flows, and returns its other end.
 async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
@@ -63,19 +23,7 @@ async fn add(peer: &mut Peer, kind: TransportKind) -> Tcp {
 }
 
 fn routes(up: &[Arc<Link>]) -> Arc<Routes> {
-    let from = Sources {
-        own: "dc1",
-        known: &BTreeMap::new(),
-        up,
-        suspected: &BTreeSet::new(),
-        redialled: &BTreeMap::new(),
-        promising: &BTreeMap::new(),
-        link_requests: &mpsc::channel(1).0,
-        direct: Vec::new(),
-        net: Arc::default(),
-        calls: 1,
-    };
-    Arc::new(build(from, &mut BTreeMap::new()))
+    Arc::new(table(up, &BTreeMap::new()))
 }
 
 #[tokio::test]
