@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, wait};
 use causeway_testkit::lab::{Space, cable};
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -56,6 +57,18 @@ fn await_address(container: &Space, name: &str, expected: &str) {
             Err(found)
         }
     });
+}
+
+/// The ports in the first response that is not an error.
+fn ports(container: &Space, name: &str) -> Vec<u16> {
+    wait(&format!("SRV records of {name}"), TEST_TIMEOUT, || {
+        let reply = dig(container, name, RecordType::SRV)?;
+        if reply.code == ResponseCode::NoError {
+            Ok(reply.ports())
+        } else {
+            Err(format!("{reply:?}"))
+        }
+    })
 }
 
 fn await_refusal(host: &Machine, container: &Space, token: &str, reason: &str) {
@@ -115,19 +128,11 @@ fn a_listener_serves_the_networks_that_both_datacenters_allow() {
     await_address(&stranger, NAME, "127.0.0.2");
     await_address(&allowed, NAME, "172.17.0.1");
     await_address(&stranger, NAME, "127.0.0.2");
-    assert_eq!(
-        dig(&allowed, NAME, RecordType::SRV).unwrap().ports(),
-        [15432]
-    );
+    assert_eq!(ports(&allowed, NAME), [15432]);
     // Each listener learns of the export by itself.
     let tagged_name = format!("primary.{NAME}");
     await_address(&allowed, &tagged_name, "172.17.0.1");
-    assert_eq!(
-        dig(&allowed, &tagged_name, RecordType::SRV)
-            .unwrap()
-            .ports(),
-        [25432]
-    );
+    assert_eq!(ports(&allowed, &tagged_name), [25432]);
     let local = host
         .within(|| dns::query_at(host.local(53), NAME, RecordType::A, TEST_TIMEOUT))
         .unwrap();
