@@ -15,6 +15,7 @@ pub mod fuzz;
 pub(crate) mod health;
 pub(crate) mod keyring;
 mod kv;
+mod locks;
 mod moving;
 mod operator;
 mod promotion;
@@ -199,6 +200,8 @@ pub struct Handlers<L> {
     pub primary: Option<Arc<Primary>>,
     /// The move from Consul.
     pub(crate) mover: Arc<Mover>,
+    /// The acquisitions of locks that wait for their turn.
+    pub(crate) acquisitions: locks::Queues,
     /// Held while a config entry is written, so that a checked condition still holds.
     pub(crate) config_write: tokio::sync::Mutex<()>,
     /// Keys replicated from other datacenters, which cannot be written here.
@@ -238,6 +241,7 @@ impl<L: Log> Handlers<L> {
             acls: None,
             primary: None,
             mover: Arc::default(),
+            acquisitions: locks::Queues::default(),
             config_write: tokio::sync::Mutex::default(),
             copies: ReplicatedPrefixes::new(Vec::new()),
             exports: Exports::new(Policy::default()),

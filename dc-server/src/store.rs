@@ -53,7 +53,7 @@ pub(crate) use state::fold;
 use state::{ChangeSet, Writer};
 pub use state::{Instance, NameConflict, NodeRow, Refusal, ServiceRow, State};
 pub use txn::MAX_TXN_OPS;
-pub(crate) use txn::has_writes;
+pub(crate) use txn::{has_writes, index_is_stale, lock_is_held};
 use watch::Watches;
 pub use watch::{Topic, Watch};
 

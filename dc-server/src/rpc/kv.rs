@@ -81,11 +81,8 @@ impl<L: Log> Handlers<L> {
                 return Ok(ApplyReply { done, index: 0 });
             }
         }
-        if verb == Verb::Lock && self.has_lock_delay(&request.key).await && !self.is_retry(call) {
-            return Ok(ApplyReply {
-                done: false,
-                index: self.store.state().index(),
-            });
+        if verb == Verb::Lock {
+            return Box::pin(self.acquire(call, request)).await;
         }
 
         let mut rewritten = None;

@@ -30,19 +30,26 @@ use causeway_proto::view::view_event::Change;
 use causeway_proto::view::views_client::ViewsClient;
 use causeway_proto::view::{SubscribeRequest, TopicKind, ViewEvent};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
 use super::*;
 
+mod locks;
 mod promotion;
 mod query;
 mod reserved;
 mod views;
 
+/// A command in the log, and the writer that waits for it.
+type Unapplied = (command::Command, oneshot::Sender<Outcome>);
+
 struct AtOnce {
     store: Arc<Store>,
     index: AtomicU64,
+    /// If present, commands stay here until one of their writers is polled again.
+    unapplied: Mutex<Option<Vec<Unapplied>>>,
     delayed: Mutex<BTreeSet<String>>,
     renewed: Mutex<Vec<String>>,
     /// Ends the next session to be renewed.
@@ -58,6 +65,7 @@ impl AtOnce {
         Arc::new(Self {
             store: Arc::clone(store),
             index: AtomicU64::new(0),
+            unapplied: Mutex::default(),
             delayed: Mutex::default(),
             renewed: Mutex::default(),
             ends: AtomicBool::new(false),
@@ -69,8 +77,27 @@ impl AtOnce {
 
 impl Log for AtOnce {
     async fn propose(&self, command: command::Command) -> Result<Outcome, Status> {
-        let index = self.index.fetch_add(1, Ordering::SeqCst) + 1;
-        Ok(self.store.apply(index, &command).outcome)
+        let apply = |command: &command::Command| {
+            let index = self.index.fetch_add(1, Ordering::SeqCst) + 1;
+            self.store.apply(index, command)
+        };
+        let (writer, outcome) = oneshot::channel();
+        match &mut *self.unapplied.lock() {
+            Some(unapplied) => unapplied.push((command, writer)),
+            None => return Ok(apply(&command).outcome),
+        }
+        tokio::task::yield_now().await;
+        let batch = self.unapplied.lock().replace(Vec::new());
+        for (command, writer) in batch.unwrap() {
+            let applied = apply(&command);
+            for event in applied.events {
+                if let store::Event::LockDelay { key, .. } = event {
+                    self.delayed.lock().insert(key);
+                }
+            }
+            let _ = writer.send(applied.outcome);
+        }
+        Ok(outcome.await.unwrap())
     }
 
     fn contact(&self) -> Contact {

@@ -1,12 +1,11 @@
 //! Service `Txn`.
 
-use causeway_proto::command::command::Command;
 use causeway_proto::meta::Meta;
 use causeway_proto::name::{ReservedKey, is_reserved_key};
 use causeway_proto::rejection::Reason;
 use causeway_proto::txn::op::Op;
 use causeway_proto::txn::txn_server::Txn;
-use causeway_proto::txn::{OpError, TxnReply, TxnRequest};
+use causeway_proto::txn::{TxnReply, TxnRequest};
 use tonic::{Request, Response, Status};
 
 use super::moving::Consul;
@@ -44,25 +43,6 @@ impl<L: Log> Service<L> {
         }
         Ok(())
     }
-
-    /// Errors for locks on keys with a lock delay.
-    async fn lock_delays(&self, request: &TxnRequest) -> Vec<OpError> {
-        let mut errors = Vec::new();
-        for (at, op) in request.ops.iter().enumerate() {
-            if let Some(Op::Kv(op)) = &op.op
-                && op.verb == "lock"
-                && let Some(entry) = &op.entry
-                && self.has_lock_delay(&entry.key).await
-            {
-                let what = format!("failed to lock key {:?} due to lock delay", entry.key);
-                errors.push(OpError {
-                    op_index: u32::try_from(at).unwrap_or(u32::MAX),
-                    what,
-                });
-            }
-        }
-        errors
-    }
 }
 
 #[tonic::async_trait]
@@ -82,27 +62,12 @@ impl<L: Log> Txn for Service<L> {
                 return Ok(Response::new(reply));
             }
         }
-        let errors = if self.is_retry(call) {
-            Vec::new()
-        } else {
-            self.lock_delays(&request).await
-        };
-        if !errors.is_empty() {
-            return Ok(Response::new(TxnReply {
-                errors,
-                ..TxnReply::default()
-            }));
-        }
 
         let (request, origins) = match self.spare_federation(&request).await? {
             Some(rewritten) => (rewritten.request, rewritten.origins),
             None => (request, Vec::new()),
         };
-        let mut reply = self
-            .write(call, Command::Txn(request))
-            .await?
-            .txn
-            .unwrap_or_default();
+        let mut reply = self.write_txn(call, request).await?;
         for error in &mut reply.errors {
             error.op_index = origins
                 .get(error.op_index as usize)

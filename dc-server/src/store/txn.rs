@@ -45,6 +45,11 @@ impl State {
                 ..TxnReply::default()
             };
         }
+        self.txn_dry_run(request)
+    }
+
+    /// The reply that a transaction would get now. Nothing changes.
+    pub(crate) fn txn_dry_run(&self, request: &TxnRequest) -> TxnReply {
         let mut state = self.clone();
         let index = state.index;
         Writer::new(&mut state, index, 0).txn(request)
@@ -55,6 +60,16 @@ impl State {
 pub(crate) fn has_writes(request: &TxnRequest) -> bool {
     let mut verbs = request.ops.iter().filter_map(verb);
     verbs.any(|(family, verb)| writes(family, verb))
+}
+
+/// The error of an operation on a key whose index has changed.
+pub(crate) fn index_is_stale(action: &str, key: &str) -> String {
+    format!("failed to {action} key {key:?}, index is stale")
+}
+
+/// The error of an acquisition that finds another holder.
+pub(crate) fn lock_is_held(key: &str) -> String {
+    format!("failed to lock key {key:?}, lock is already held")
 }
 
 fn position(at: usize) -> u32 {
@@ -139,8 +154,7 @@ impl Writer<'_> {
             modify_index: 0,
             ..provided
         };
-        let stale =
-            |what: &str| Refusal::Op(format!("failed to {what} key {key:?}, index is stale"));
+        let stale = |what: &str| Refusal::Op(index_is_stale(what, &key));
         let found = self.state.kv.get(key.as_str()).cloned();
 
         match op.verb.as_str() {
@@ -149,9 +163,7 @@ impl Writer<'_> {
             "cas" => return Err(stale("set")),
             "lock" => {
                 if !self.kv_lock(entry)? {
-                    return Err(Refusal::Op(format!(
-                        "failed to lock key {key:?}, lock is already held"
-                    )));
+                    return Err(Refusal::Op(lock_is_held(&key)));
                 }
             }
             "unlock" => {
