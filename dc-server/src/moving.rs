@@ -31,6 +31,8 @@ use crate::store::{SERF_CHECK, State};
 pub(crate) struct Progress {
     /// The start of the last comparison after which both catalogs agreed.
     pub(crate) mirrored_at: Option<Instant>,
+    /// The start of the first of the reads of Consul's catalog that have failed in a row.
+    pub(crate) cut_since: Option<Instant>,
     /// The error of the last comparison.
     pub(crate) error: String,
     pub(crate) consul_members: Vec<Machine>,
@@ -75,7 +77,8 @@ impl Mover {
     /// The client for the source in this state.
     pub(crate) fn consul(&self, state: &State) -> Result<Arc<dyn ConsulServers>, Status> {
         let source = state.moving().and_then(|it| it.source.as_ref());
-        let source = source.ok_or_else(|| Reason::Refused.status(NO_MOVE))?;
+        let missing = if state.is_moving() { RESTORED } else { NO_MOVE };
+        let source = source.ok_or_else(|| Reason::Refused.status(missing))?;
         let mut client = self.client.lock();
         if let Some((_, consul)) = client.as_ref().filter(|(of, _)| of == source) {
             return Ok(Arc::clone(consul));
@@ -108,6 +111,9 @@ impl Mover {
 
 /// The error for a call that needs a move.
 pub(crate) const NO_MOVE: &str = "no move from Consul is in progress; see `causeway move start`";
+
+/// The error for a move without a source.
+const RESTORED: &str = "the move from Consul was restored from a snapshot, which has no addresses or credentials for Consul; repeat `causeway move start`";
 
 /// Gives a session of Consul the check that its client asked for.
 pub(crate) fn unmirror_checks(session: &mut Session) {

@@ -41,6 +41,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// The time after which an attempt to finish is given up, so that writes go on. It is shorter than
 /// the timeout of a call.
 const MAX_HOLD: Duration = Duration::from_secs(5);
+/// The time without Consul's catalog after which the copies of its nodes get a warning. It is longer
+/// than an election among Consul's servers.
+const MAX_CUT: Duration = Duration::from_secs(30);
 /// The size at which a log entry with copies is full.
 const BATCH_BYTES: usize = 512 << 10;
 /// Nodes that are written to Consul at a time.
@@ -61,7 +64,8 @@ impl Duty<'_> {
         *self.mover.progress.lock() = Progress::default();
         loop {
             let record = self.store.state().moving().cloned();
-            let Some(record) = record.filter(|it| it.source.is_some()) else {
+            let is_over = |it: &Move| it.phase() == Phase::Finished && it.source.is_none();
+            let Some(record) = record.filter(|it| !is_over(it)) else {
                 watch.changed().await;
                 continue;
             };
@@ -164,8 +168,20 @@ impl Duty<'_> {
     /// Compares both catalogs once, and writes the differences.
     async fn mirror(&self) -> Result<(), Status> {
         let began = Instant::now();
-        let consul = self.mover.consul(&self.store.state())?;
-        let there = consul.catalog().await?;
+        let read = async {
+            let consul = self.mover.consul(&self.store.state())?;
+            Ok::<_, Status>((consul.catalog().await?, consul))
+        };
+        let (there, consul) = match read.await {
+            Ok(read) => read,
+            Err(status) => {
+                let since = *self.mover.progress.lock().cut_since.get_or_insert(began);
+                if since.elapsed() >= MAX_CUT {
+                    self.mark_outdated().await?;
+                }
+                return Err(status);
+            }
+        };
         let pushes = self.pull(&there).await?;
         // A deposed leader's catalog is outdated.
         let current = self.consensus.make_current(false).await;
@@ -175,10 +191,30 @@ impl Duty<'_> {
         Ok(())
     }
 
+    /// Adds a warning to the copies of Consul's nodes. The next comparison removes it.
+    async fn mark_outdated(&self) -> Result<(), Status> {
+        let rows = self.store.state().inventory("").0;
+        let copies = rows.iter().filter(|row| row.is_mirrored());
+        let marked = copies.filter_map(|row| mirror::outdated(row.to_inventory()));
+        for nodes in batches(marked.collect()) {
+            tracing::warn!(
+                nodes = nodes.len(),
+                "cannot read Consul's catalog; marking the health of its nodes as outdated"
+            );
+            self.propose(Change::Mirror(Mirror {
+                nodes,
+                ..Mirror::default()
+            }))
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Copies Consul's nodes, and returns the writes that Consul needs.
     async fn pull(&self, there: &ConsulCatalog) -> Result<Vec<Vec<Push>>, Status> {
         {
             let mut progress = self.mover.progress.lock();
+            progress.cut_since = None;
             progress.consul_members.clone_from(&there.members);
             progress.obstacles = mirror::obstacles(there, false);
         }
@@ -224,9 +260,13 @@ impl Duty<'_> {
     async fn finish(&self, force: bool) -> Result<(), Status> {
         let consul = self.mover.consul(&self.store.state())?;
         consul.verify().await?;
-        // Refuses early, before all keys are read.
-        refuse(mirror::obstacles(&consul.catalog().await?, force))?;
-        self.copy(&*consul, force).await?;
+        let meta = Meta::default();
+        let (sessions, _) = consul.sessions(&meta, Sessions::All).await?;
+        let there = consul.catalog().await?;
+        check_obstacles(&there, &sessions, force)?;
+        self.pull(&there).await?;
+        // Locks still change hands, so this copy need not agree with the sessions.
+        self.copy_keys(consul.list(&meta, "").await?.0).await?;
 
         let began = Instant::now();
         self.mover.progress.lock().holding_since = Some(began);
@@ -259,11 +299,18 @@ impl Duty<'_> {
     async fn copy(&self, consul: &dyn ConsulServers, force: bool) -> Result<TakeOver, Status> {
         let ((entries, mut sessions, index), there) =
             futures::future::try_join(keys_and_sessions(consul), consul.catalog()).await?;
-        let mut obstacles = mirror::obstacles(&there, force);
-        obstacles.extend(mirror::sessions_on_servers(&there, &sessions));
-        refuse(obstacles)?;
+        check_obstacles(&there, &sessions, force)?;
         self.pull(&there).await?;
+        sessions.iter_mut().for_each(unmirror_checks);
+        Ok(TakeOver {
+            sessions,
+            locks: self.copy_keys(entries).await?,
+            consul_index: index.max(there.index),
+        })
+    }
 
+    /// Makes the copies equal to these entries, and returns the session of each locked key.
+    async fn copy_keys(&self, entries: Vec<Entry>) -> Result<BTreeMap<String, String>, Status> {
         let state = self.store.state();
         let mut copies: BTreeMap<&str, &Entry> = state
             .user_entries()
@@ -291,16 +338,13 @@ impl Duty<'_> {
             self.propose(Change::Keys(Keys { entries, removed }))
                 .await?;
         }
-        sessions.iter_mut().for_each(unmirror_checks);
-        Ok(TakeOver {
-            sessions,
-            locks,
-            consul_index: index.max(there.index),
-        })
+        Ok(locks)
     }
 }
 
-fn refuse(obstacles: Vec<String>) -> Result<(), Status> {
+fn check_obstacles(there: &ConsulCatalog, sessions: &[Session], force: bool) -> Result<(), Status> {
+    let mut obstacles = mirror::obstacles(there, force);
+    obstacles.extend(mirror::sessions_on_servers(there, sessions));
     if obstacles.is_empty() {
         Ok(())
     } else {

@@ -17,7 +17,7 @@ impl<L: Log> Snapshots for Service<L> {
 
     async fn save(&self, _: Request<SaveRequest>) -> Result<Response<Self::SaveStream>, Status> {
         // An immutable state: later writes do not affect it.
-        let state = self.store.state();
+        let state = self.store.state().without_move_source();
         let index = state.index();
         let first = Piece {
             at: Some(SavedAt {

@@ -50,6 +50,15 @@ impl State {
         self.moving.as_ref()
     }
 
+    /// The state for a backup, which lacks the addresses and credentials for Consul. Servers that
+    /// restored them elsewhere would remove this datacenter's nodes from Consul.
+    pub(crate) fn without_move_source(mut self: Arc<Self>) -> Arc<Self> {
+        if let Some(record) = &mut Arc::make_mut(&mut self).moving {
+            Arc::make_mut(record).source = None;
+        }
+        self
+    }
+
     /// The phase of the move.
     pub fn move_phase(&self) -> Phase {
         self.moving.as_ref().map_or(Phase::None, |it| it.phase())

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use causeway_proto::moving::Phase;
 use causeway_proto::snapshot::RestoreRequest;
 
 use super::state::{PendingRestore, Refusal, State, Writer};
@@ -124,6 +125,12 @@ pub(super) fn add_chunk(
             new.feature_level(),
             state.feature_level()
         )));
+    }
+
+    if new.is_moving() && state.move_phase() == Phase::Finished {
+        return Err(Refusal::Restore(
+            "it was saved during the move from Consul, and so lacks the keys; use one that was saved after `causeway move finish`".to_owned(),
+        ));
     }
 
     new.feature_level = state.feature_level;

@@ -144,6 +144,12 @@ fn import(
         input.value("datacenter"),
     )?;
 
+    if options.is_for_move && other.datacenter != own.datacenter {
+        return Err(ImportError::OtherDatacenter {
+            consul: other.datacenter,
+            own: own.datacenter,
+        });
+    }
     if from_other {
         Import::run(&other, &own, options)
     } else {

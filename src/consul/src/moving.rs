@@ -1,8 +1,9 @@
 //! Consul's servers, as Causeway's servers use them during a move.
 
 mod json;
+mod locks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,12 +39,19 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn connect(datacenter: &str, source: &Source) -> Result<Arc<dyn ConsulServers>, Status> {
     let consul = Arc::new(Consul::of_servers(datacenter, source)?);
     Ok(Arc::new(Servers {
+        addresses: BTreeSet::from_iter(&source.addresses).len(),
         watches: Arc::new(Watches::new(Arc::clone(&consul))),
         consul,
     }))
 }
 
+fn is_server(member: &Member) -> bool {
+    member.tag(tag::ROLE) == "consul"
+}
+
 struct Servers {
+    /// The number of different addresses of the source.
+    addresses: usize,
     consul: Arc<Consul>,
     watches: Arc<Watches>,
 }
@@ -165,11 +173,27 @@ impl ConsulServers for Servers {
                 ));
             }
         }
+
+        let mut servers = self.members().await?;
+        servers.retain(|it| is_server(it) && it.status() == Some(MemberStatus::Alive));
+        if servers.len() > self.addresses {
+            let names: Vec<_> = servers.into_iter().map(|it| it.name).collect();
+            return refuse(format!(
+                "Consul has the servers {}, and the move knows only {} of them; repeat `causeway move start` with one -from for each, since every server must forget the switched machines",
+                names.join(", "),
+                self.addresses
+            ));
+        }
         Ok(())
     }
 
     async fn catalog(&self) -> Result<ConsulCatalog, Status> {
-        let meta = Meta::default();
+        // A server that has just become the leader may not have applied its log yet. The mirror
+        // would remove the nodes that it lacks, and the takeover would lose them.
+        let meta = Meta {
+            consistency: Consistency::Consistent,
+            ..Meta::default()
+        };
         let (nodes, answer): (Vec<json::NodeJson>, _) = self
             .read(&meta, Read::catalog("/v1/internal/ui/nodes"))
             .await?;
@@ -183,7 +207,7 @@ impl ConsulServers for Servers {
 
         let machine = |member: Member| Machine {
             runs_consul: true,
-            is_server: member.tag(tag::ROLE) == "consul",
+            is_server: is_server(&member),
             status: member.status().map_or("alive", |it| it.as_str()).to_owned(),
             name: member.name,
         };
@@ -246,6 +270,11 @@ impl ConsulServers for Servers {
     }
 
     async fn apply(&self, request: &ApplyRequest) -> Result<bool, Status> {
+        if request.verb() == Verb::Lock
+            && let Some(done) = self.acquire(request).await?
+        {
+            return Ok(done);
+        }
         let (flags, index) = (request.flags, request.index);
         let session = escape(&request.session, false);
         let (method, query) = match request.verb() {
@@ -264,6 +293,9 @@ impl ConsulServers for Servers {
     }
 
     async fn txn(&self, meta: &Meta, request: &TxnRequest) -> Indexed<TxnReply> {
+        if let Some(result) = self.transact_with_locks(request).await {
+            return result;
+        }
         let query = match meta.consistency {
             Consistency::Default => "",
             Consistency::Consistent => "?consistent",

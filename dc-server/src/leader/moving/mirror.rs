@@ -28,6 +28,8 @@ use crate::store::SERF_CHECK;
 
 /// The ID of the service under which servers are registered.
 const SERVERS: &str = "consul";
+/// The ID of the check that a copy has while its original cannot be read.
+const OUTDATED: &str = "mirrorOutdated";
 
 /// A write to Consul.
 #[derive(Debug, Clone, PartialEq)]
@@ -131,6 +133,22 @@ impl<'a> Nodes<'a> {
         }
         comparable(copy)
     }
+}
+
+/// Adds the warning that a copy's health is outdated; `None`: it has that warning. A critical check
+/// would empty DNS answers whenever Consul's servers are down, although the instances still run.
+pub(super) fn outdated(mut copy: NodeInventory) -> Option<NodeInventory> {
+    if check(&copy, OUTDATED).is_some() {
+        return None;
+    }
+    copy.checks.push(Check {
+        id: OUTDATED.to_owned(),
+        name: "Mirror of Consul's catalog".to_owned(),
+        status: "warning".to_owned(),
+        output: "The servers cannot read Consul's catalog, so the other checks of this node show their last known status. Run `causeway move status`.".to_owned(),
+        ..Check::default()
+    });
+    Some(copy)
 }
 
 /// Removes what each catalog generates itself.

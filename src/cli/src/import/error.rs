@@ -32,6 +32,10 @@ pub(crate) enum ImportError {
     )]
     RemoteSource(String),
     #[error(
+        "-from names a server of the datacenter {consul}, and these servers belong to {own}. A datacenter keeps its name when it moves, so check both addresses. Nothing was copied"
+    )]
+    OtherDatacenter { consul: String, own: String },
+    #[error(
         "the key {0} is not a record of an import. Delete it: import then reports what it wrote earlier as conflicts, where that differs from the source"
     )]
     DamagedRecord(String),
