@@ -1,12 +1,11 @@
 //! Programs that keep running during a move, and the record of what they saw.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, dns, pace_until, wait};
-use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
 
@@ -25,15 +24,13 @@ pub(crate) struct Load<'a> {
     pub(crate) written: Mutex<Vec<String>>,
     /// The values to which the counter was raised by check-and-set.
     pub(crate) counted: Mutex<BTreeSet<u64>>,
-    holders: AtomicUsize,
+    /// The agents and sessions whose programs rely on the lock.
+    holders: Mutex<Vec<(usize, String)>>,
+    /// The keys whose locks must not change hands, with their sessions. All agents try to take them.
+    kept: Mutex<BTreeMap<String, String>>,
     /// For each agent, the number of times that it held the lock.
     pub(crate) held: Vec<AtomicUsize>,
     pub(crate) queries: AtomicUsize,
-    /// Whether a server of Consul is dead. Consul's own agents then fail some DNS queries, with or
-    /// without a move: they do not retry when that server refuses their connection.
-    pub(crate) is_consul_server_dead: AtomicBool,
-    /// The number of those failures.
-    pub(crate) failures_of_consul: AtomicUsize,
     pub(crate) violations: Mutex<Vec<String>>,
     /// The step of the move, for the violations.
     pub(crate) step: Mutex<String>,
@@ -48,11 +45,10 @@ impl<'a> Load<'a> {
             switches: counters(),
             written: Mutex::default(),
             counted: Mutex::default(),
-            holders: AtomicUsize::new(0),
+            holders: Mutex::default(),
+            kept: Mutex::default(),
             held: counters(),
             queries: AtomicUsize::new(0),
-            is_consul_server_dead: AtomicBool::new(false),
-            failures_of_consul: AtomicUsize::new(0),
             violations: Mutex::default(),
             step: Mutex::default(),
         }
@@ -86,16 +82,9 @@ impl<'a> Load<'a> {
     fn resolve(&self, at: usize, of: usize) -> Result<(), String> {
         let name = format!("{}.web.service.consul", self.agents[of].name);
         let timeout = Duration::from_secs(20);
-        let is_excused =
-            || self.is_consul_server_dead.load(SeqCst) && self.agents[at].runs_consul();
-        let was_excused = is_excused();
         let reply = dns::query_at(self.agents[at].at(8600), &name, RecordType::A, timeout);
         match reply {
             Ok(reply) if !reply.answers.is_empty() => Ok(()),
-            Ok(reply) if reply.code == ResponseCode::ServFail && (was_excused || is_excused()) => {
-                self.failures_of_consul.fetch_add(1, SeqCst);
-                Ok(())
-            }
             other => Err(format!("{name} at {}: {other:?}", self.agents[at].name)),
         }
     }
@@ -143,6 +132,25 @@ impl<'a> Load<'a> {
         });
     }
 
+    /// Judges a grant of the lock while the program of another session still relies on it.
+    ///
+    /// That is a violation, except in one case in which Causeway takes no part: the earlier session
+    /// has ended with its agent, and Consul has skipped the lock delay for an agent of its own.
+    fn judge_overlap(&self, agent: &Machine, asked_consul: bool, earlier: &(usize, String)) {
+        let (at, session) = earlier;
+        let is_switched = self.switches[*at].load(SeqCst) % 2 == 1;
+        let found = agent.get(&format!("/v1/session/info/{session}?consistent"), APP);
+        let text = format!(
+            "{} got the lock while {} relied on it, with the session {found}",
+            agent.name, self.agents[*at].name
+        );
+        if asked_consul && is_switched && found == json!([]) {
+            println!("Consul skipped its lock delay: {text}");
+        } else {
+            self.violate(&text);
+        }
+    }
+
     /// Competes for one lock. A holder relies on it for much less than its lock delay.
     pub(crate) fn take_turns(&self, at: usize) {
         let agent = &self.agents[at];
@@ -153,20 +161,56 @@ impl<'a> Load<'a> {
                 return;
             };
             let session = created["ID"].as_str().unwrap();
-            let asked = Instant::now();
+            let (asked, asked_consul) = (Instant::now(), agent.runs_consul());
             let is_held = put(&format!("/v1/kv/lock?acquire={session}"), "") == Ok(true.into());
             if is_held && asked.elapsed() < Duration::from_secs(2) {
-                if self.holders.fetch_add(1, SeqCst) > 0 {
-                    self.violate(&format!("{} is a second holder of the lock", agent.name));
+                {
+                    // The earlier holders wait here, so that they cannot end their sessions yet.
+                    let mut holders = self.holders.lock().unwrap();
+                    for earlier in holders.iter() {
+                        self.judge_overlap(agent, asked_consul, earlier);
+                    }
+                    holders.push((at, session.to_owned()));
                 }
                 pace_until(Instant::now() + PACE);
-                self.holders.fetch_sub(1, SeqCst);
+                self.holders.lock().unwrap().retain(|it| it.0 != at);
                 self.held[at].fetch_add(1, SeqCst);
             }
             // If these fail, the session's TTL frees the lock.
             let _ = put(&format!("/v1/kv/lock?release={session}"), "");
+            let kept = self.kept.lock().unwrap().clone();
+            for (key, owner) in kept {
+                let is_granted =
+                    put(&format!("/v1/kv/{key}?acquire={session}"), "") == Ok(true.into());
+                if is_granted && self.kept.lock().unwrap().contains_key(&key) {
+                    self.violate(&format!(
+                        "{} took {key} from the session {owner}",
+                        agent.name
+                    ));
+                }
+            }
             let _ = put(&format!("/v1/session/destroy/{session}"), "");
         });
+    }
+
+    /// Acquires a lock that an agent must keep until [`Load::end_keeping`].
+    pub(crate) fn keep_lock(&self, agent: &Machine) {
+        let (key, session) = (
+            format!("kept/{}", agent.name),
+            agent.session(APP, &json!({})),
+        );
+        assert!(agent.acquire(&key, APP, &session));
+        self.kept.lock().unwrap().insert(key, session);
+    }
+
+    /// Checks that an agent has kept its lock.
+    pub(crate) fn end_keeping(&self, agent: &Machine) {
+        let key = format!("kept/{}", agent.name);
+        let found = agent.get(&format!("/v1/kv/{key}"), APP);
+        let session = self.kept.lock().unwrap().remove(&key).unwrap();
+        if found[0]["Session"] != session {
+            self.violate(&format!("{} has lost its lock: {found}", agent.name));
+        }
     }
 
     /// Waits until every agent has held the lock and written a key again.

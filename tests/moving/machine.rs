@@ -25,6 +25,7 @@ pub(crate) fn shell(directory: &Path, script: &str) -> Command {
     command.args(["-ec", script]).current_dir(directory);
     command.env("PATH", format!("{bin}:{}", std::env::var("PATH").unwrap()));
     command.env("CHECKPOINT_DISABLE", "1");
+    command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
     command
 }
 

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests touch the world")]
 
 mod load;
+mod locks;
 mod machine;
 mod mock;
 mod site;

@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
 use causeway_testkit::harness::{TEST_TIMEOUT, http};
+use serde_json::Value;
 
 /// A request that is to be delayed.
 struct Trap {
@@ -24,6 +25,10 @@ struct State {
     requests: Vec<String>,
     /// Whether lists of keys are empty, and say that they were filtered.
     hides_keys: bool,
+    /// Whether requests get no response.
+    is_cut: bool,
+    /// A member that only this server lists, until it is told to prune it.
+    member: Option<Value>,
 }
 
 pub(crate) struct Mock {
@@ -82,6 +87,14 @@ impl Mock {
         requests.iter().filter(|it| it.starts_with(start)).count()
     }
 
+    pub(crate) fn cut(&self, is_cut: bool) {
+        self.state.lock().unwrap().is_cut = is_cut;
+    }
+
+    pub(crate) fn list_member(&self, member: Value) {
+        self.state.lock().unwrap().member = Some(member);
+    }
+
     pub(crate) fn hide_keys(&self, hides: bool) {
         self.state.lock().unwrap().hides_keys = hides;
     }
@@ -109,7 +122,14 @@ fn respond(mut stream: &TcpStream, server: SocketAddr, state: &Mutex<State>) -> 
     let line = head.first()?;
     let (trap, hides_keys) = {
         let mut state = state.lock().unwrap();
+        if state.is_cut {
+            return None;
+        }
         state.requests.push(line.clone());
+        state.member.take_if(|member| {
+            let name = member["Name"].as_str().unwrap();
+            line.starts_with(&format!("PUT /v1/agent/force-leave/{name}?prune"))
+        });
         let at = state
             .traps
             .iter()
@@ -130,6 +150,12 @@ fn respond(mut stream: &TcpStream, server: SocketAddr, state: &Mutex<State>) -> 
         let mut agent = answer.json().ok()?;
         agent["Config"]["Revision"] = "79cb4d9a".into();
         answer.body = agent.to_string().into();
+    } else if target == "/v1/agent/members" {
+        let mut members = answer.json().ok()?;
+        members
+            .as_array_mut()?
+            .extend(state.lock().unwrap().member.clone());
+        answer.body = members.to_string().into();
     } else if hides_keys && target.starts_with("/v1/kv/?&recurse") {
         (answer.code, answer.body) = (404, Vec::new());
         let filtered = "X-Consul-Results-Filtered-By-ACLs";

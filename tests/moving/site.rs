@@ -26,7 +26,7 @@ const DNS_RULES: &str =
     r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
 
 /// The fenced block of the manual that contains this text.
-fn block(text: &str) -> String {
+pub(crate) fn block(text: &str) -> String {
     let page = include_str!("../../docs/from-consul.md");
     let mut blocks = page.split("```").skip(1).step_by(2);
     let found = blocks.find(|block| block.contains(text)).unwrap();
@@ -60,7 +60,7 @@ impl Site {
         Self::start(name, size, true, false)
     }
 
-    /// As [`Site::with_mock`], with new servers that belong to a federation.
+    /// As [`Site::with_mock`], with new servers that join a federation and only dial out.
     pub(crate) fn in_federation(name: &str, size: &Size) -> Self {
         Self::start(name, size, true, true)
     }
@@ -193,25 +193,63 @@ impl Site {
         });
     }
 
+    /// Follows step 1.
+    pub(crate) fn prepare_consul(&self) {
+        for machine in &self.agents {
+            machine.write("etc/consul.d/dns-cache.json", &block("use_cache"));
+            machine.put("/v1/agent/reload", ROOT, &"");
+        }
+        let (server, agent) = (&self.old[0], &self.agents[0]);
+        let check = block("move check").replace("127.0.0.1", &server.address.to_string());
+        run(&self.dir.0, &below(&agent.home, &check)).unwrap();
+    }
+
+    fn start_server(machine: &Machine, datacenter: &str, listens: bool) {
+        run(&machine.home, &format!("cp -r ../{datacenter} .")).unwrap();
+        let mut own = json!({
+            "node_name": machine.name, "bind_addr": machine.address, "client_addr": machine.address,
+            "ports": {"http": 8500}, "retry_interval": "1s", "data_dir": machine.home.join("data"),
+        });
+        if listens {
+            own["gateway"] = json!({"listen": machine.at(8443)});
+        }
+        machine.write(&format!("{datacenter}/this-machine.json"), &own);
+        machine.start(&format!("causeway agent -config-dir {datacenter}"));
+    }
+
+    /// Starts a federation of the datacenter dc0, and returns a join token for dc1.
+    fn start_federation(&self, primary: &Machine) -> String {
+        let create = format!("causeway federation create dc0={}", primary.at(8443));
+        run(&self.dir.0, &create).unwrap();
+        Self::start_server(primary, "dc0", true);
+        let script = format!(
+            ". dc0/env; CONSUL_HTTP_ADDR=https://{} causeway federation token create -datacenter dc1 -format=json >join-token",
+            primary.at(8501)
+        );
+        wait("a join token", TEST_TIMEOUT, || run(&self.dir.0, &script));
+        let printed = fs::read(self.dir.0.join("join-token")).unwrap();
+        let printed: Value = serde_json::from_slice(&printed).unwrap();
+        printed["Token"].as_str().unwrap().to_owned()
+    }
+
     /// Follows steps 2 and 4. The gateways get a port that needs no privileges.
     fn start_new_servers(&self) {
-        let gateways: Vec<_> = self.new.iter().map(|it| it.at(8443).to_string()).collect();
-        let mut create = block("federation create")
-            .replace("10.1.0.11,10.1.0.12,10.1.0.13", &gateways.join(","));
-        if let Some(primary) = &self.primary {
-            create = create.replace("dc1=", &format!("dc0={} dc1=", primary.at(8443)));
-        }
-        run(&self.dir.0, &create).unwrap();
-
-        let servers = self.new.iter().map(|it| (it, "dc1"));
-        for (machine, datacenter) in servers.chain(self.primary.iter().map(|it| (it, "dc0"))) {
-            run(&machine.home, &format!("cp -r ../{datacenter} .")).unwrap();
-            let own = json!({
-                "node_name": machine.name, "bind_addr": machine.address, "client_addr": machine.address,
-                "ports": {"http": 8500}, "gateway": {"listen": machine.at(8443)}, "retry_interval": "1s",
-            });
-            machine.write(&format!("{datacenter}/this-machine.json"), &own);
-            machine.start(&format!("causeway agent -config-dir {datacenter}"));
+        let (line, port) = match &self.primary {
+            Some(primary) => {
+                let token = self.start_federation(primary);
+                (block("federation join").replace("TOKEN", &token), "")
+            }
+            None => (block("federation create"), ":8443"),
+        };
+        let servers: Vec<_> = self
+            .new
+            .iter()
+            .map(|it| format!("{}{port}", it.address))
+            .collect();
+        let line = line.replace("10.1.0.11,10.1.0.12,10.1.0.13", &servers.join(","));
+        run(&self.dir.0, &line).unwrap();
+        for machine in &self.new {
+            Self::start_server(machine, "dc1", self.primary.is_none());
         }
 
         let read = fs::read(self.dir.0.join("dc1/agent/agent.json")).unwrap();

@@ -10,8 +10,9 @@ use causeway_testkit::harness::{StopOnDrop, TEST_TIMEOUT, poll_delay, wait};
 use serde_json::{Value, json};
 
 use crate::load::Load;
+use crate::locks;
 use crate::machine::{Machine, column, until};
-use crate::site::{APP, ROOT, Site, Size};
+use crate::site::{APP, ROOT, Site, Size, block};
 use crate::vault::Vault;
 
 fn write_many_keys(server: &Machine, count: usize) {
@@ -33,21 +34,15 @@ fn kill_leader(servers: &[Machine], meanwhile: impl FnOnce()) {
     });
 }
 
-fn kill_consuls_leader(site: &Site, load: &Load<'_>) {
-    load.is_consul_server_dead.store(true, SeqCst);
-    kill_leader(&site.old, || {});
-    load.is_consul_server_dead.store(false, SeqCst);
-}
-
 /// Kills a command once it has printed this text, together with both leaders.
-fn kill_all_during(site: &Site, load: &Load<'_>, verb: &str, text: &str) {
+fn kill_all_during(site: &Site, verb: &str, text: &str) {
     let mut command = site.begin(verb);
     let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
     let has_begun = lines.any(|line| line.unwrap().contains(text));
     command.kill().unwrap();
     let output = command.wait_with_output().unwrap();
     assert!(has_begun, "{output:?}");
-    kill_leader(&site.new, || kill_consuls_leader(site, load));
+    kill_leader(&site.new, || kill_leader(&site.old, || {}));
 }
 
 #[test]
@@ -63,6 +58,7 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
     site.old[0].put("/v1/kv/counter", ROOT, &"");
     write_many_keys(&site.old[0], 2000);
     let vault = Vault::start([&agents[0], &agents[4]]);
+    site.prepare_consul();
     let load = Load::new(agents);
     let began = Instant::now();
     let step = |name: &str| {
@@ -83,14 +79,16 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
             scope.spawn(move || load.take_turns(at));
         }
         scope.spawn(|| vault.work(&load));
+        load.keep_lock(&agents[4]);
         load.wait_for_progress();
 
         step("the start, with the command and both leaders killed");
-        kill_all_during(&site, &load, "start", "Starting the mirror");
+        kill_all_during(&site, "start", "Starting the mirror");
         site.step("start");
 
         step("the switch of two machines, one of them after a crash of Consul");
         load.switching(0, |it| site.switch(it, "TERM"));
+        load.keep_lock(&agents[0]);
         load.switching(1, |it| site.switch(it, "KILL"));
         load.wait_for_progress();
 
@@ -103,7 +101,7 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
         step("a switch with Consul's leader killed");
         load.switching(3, |it| {
             it.signal("TERM");
-            kill_consuls_leader(&site, &load);
+            kill_leader(&site.old, || {});
             site.switch(it, "KILL");
         });
         load.wait_for_progress();
@@ -119,14 +117,13 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
 
         step("the switch of the last machines");
         load.switching(1, |it| site.switch(it, "TERM"));
+        load.end_keeping(&agents[4]);
         load.switching(4, |it| site.switch(it, "TERM"));
         load.wait_for_progress();
         println!("{}", site.command("causeway move status").unwrap());
-        let session = agents[2].session(APP, &json!({}));
-        assert!(agents[2].acquire("kept", APP, &session));
 
         step("the finish, with the command and both leaders killed");
-        kill_all_during(&site, &load, "finish", "Taking over");
+        kill_all_during(&site, "finish", "Taking over");
         println!("{}", site.step("finish"));
         load.wait_for_progress();
 
@@ -139,7 +136,7 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
         });
         site.old.iter().for_each(|server| server.stop("KILL"));
         load.wait_for_progress();
-        assert_eq!(agents[0].get("/v1/kv/kept", APP)[0]["Session"], session);
+        load.end_keeping(&agents[0]);
     });
 
     let keys = agents[0].get("/v1/kv/?keys", APP);
@@ -156,10 +153,6 @@ fn a_datacenter_moves_under_load_while_leaders_are_killed() {
         counted.len(),
         vault.written.lock().unwrap().len(),
         load.queries.load(SeqCst),
-    );
-    println!(
-        "{} SERVFAILs of Consul's agents while their server was dead",
-        load.failures_of_consul.load(SeqCst)
     );
     assert!(lost.is_empty(), "{lost:?}");
     assert_eq!(
@@ -233,4 +226,124 @@ fn a_finish_with_10000_keys_keeps_vault_active_and_lock_delays_running() {
         "10s"
     );
     assert_eq!(vault.active_since(), active_since);
+}
+
+/// Registers 50 services with a check on each of 50 nodes, whose names have this prefix.
+fn register_many_services(server: &Machine, prefix: &str, token: &str) {
+    for node in (0..50).map(|n| format!("{prefix}{n}")) {
+        let mut ops =
+            vec![json!({"Node": {"Verb": "set", "Node": {"Node": node, "Address": "192.0.2.1"}}})];
+        for name in (0..50).map(|n| format!("{node}-{n}")) {
+            let service = json!({"ID": name, "Service": name, "Port": 80, "Weights": {"Passing": 1, "Warning": 1}});
+            let check = json!({"Node": node, "CheckID": name, "Name": name, "ServiceID": name, "Status": "passing"});
+            ops.push(json!({"Service": {"Verb": "set", "Node": node, "Service": service}}));
+            ops.push(json!({"Check": {"Verb": "set", "Check": check}}));
+        }
+        for batch in ops.chunks(64) {
+            server.put("/v1/txn", token, &json!(batch));
+        }
+    }
+}
+
+const SMALLEST: Size = Size {
+    old_servers: 1,
+    new_servers: 1,
+    agents: 1,
+};
+
+#[test]
+#[ignore = "needs Consul"]
+fn a_catalog_of_5000_services_is_mirrored_and_taken_over() {
+    let site = Site::with_consul("move-large", &SMALLEST);
+    let (old, new) = (&site.old[0], &site.new[0]);
+    register_many_services(old, "theirs", ROOT);
+    register_many_services(new, "ours", &site.token());
+    // The two others are `consul` and `web`.
+    let count = |at: &Machine| {
+        at.get("/v1/catalog/services", ROOT)
+            .as_object()
+            .unwrap()
+            .len()
+            - 2
+    };
+
+    let began = Instant::now();
+    site.step("start");
+    println!("5,000 services: `move start` took {:?}.", began.elapsed());
+    assert_eq!([count(old), count(new)], [5000; 2]);
+    site.switch(&site.agents[0], "TERM");
+
+    let mirror_check = |from: &Machine, to: &Machine, node: &str, output: &str| {
+        let check = json!({"Name": "probe", "Status": "passing", "Output": output});
+        let body = json!({"Node": node, "Address": "192.0.2.1", "Check": check});
+        from.put("/v1/catalog/register", ROOT, &body);
+        let began = Instant::now();
+        until(to, &format!("/v1/health/node/{node}"), ROOT, |checks| {
+            column(checks, "/Output").contains(&output)
+        });
+        println!("A change reached {} in {:?}.", to.name, began.elapsed());
+    };
+    mirror_check(new, old, "ours0", "changed");
+    // A whole comparison lies between two changes, and must not write what Consul has already.
+    wait("a comparison without writes", TEST_TIMEOUT, || {
+        let last_index = || -> u64 {
+            let raft = &old.get("/v1/agent/self", ROOT)["Stats"]["raft"];
+            raft["last_log_index"].as_str().unwrap().parse().unwrap()
+        };
+        let before = last_index();
+        mirror_check(old, new, "theirs0", "first");
+        mirror_check(old, new, "theirs0", "second");
+        match last_index() - before {
+            2 => Ok(()),
+            writes => Err(format!("Consul had {writes} writes")),
+        }
+    });
+
+    println!("{}", site.step("finish"));
+    assert_eq!(count(new), 5000);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn forwarded_acquisitions_never_skip_consuls_lock_delay() {
+    let site = Site::with_consul("move-locks", &SMALLEST);
+    let (old, agent) = (&site.old[0], &site.agents[0]);
+    let skipped = locks::count_skipped_delays(old, agent, "alone");
+    println!(
+        "Consul alone skipped {skipped} of {} lock delays.",
+        locks::TRIALS
+    );
+    site.step("start");
+    site.switch(agent, "TERM");
+    assert_eq!(locks::count_skipped_delays(old, agent, "forwarded"), 0);
+    locks::compare_responses(old, agent);
+}
+
+#[test]
+#[ignore = "needs Consul"]
+fn a_datacenter_goes_back_after_the_finish() {
+    let site = Site::with_consul("move-undo", &SMALLEST);
+    let (old, agent) = (&site.old[0], &site.agents[0]);
+    for key in ["changed", "deleted"] {
+        agent.put(&format!("/v1/kv/{key}"), APP, &"1");
+    }
+    site.step("start");
+    site.switch(agent, "TERM");
+    site.step("finish");
+    for key in ["changed", "new"] {
+        agent.put(&format!("/v1/kv/{key}"), APP, &"2");
+    }
+    assert_eq!(agent.http("DELETE", "/v1/kv/deleted", APP, "").code, 200);
+
+    let step = block("import -to").replace("10.1.0.1", &old.address.to_string());
+    site.command(step.lines().last().unwrap()).unwrap();
+    agent.stop("TERM");
+    site.new[0].stop("KILL");
+    site.start_consul_on(agent);
+    assert_eq!(agent.get("/v1/kv/?keys", APP), json!(["changed", "new"]));
+    assert_eq!(agent.get("/v1/kv/changed?raw", APP), 2);
+    until(old, "/v1/health/node/agent1", ROOT, |checks| {
+        column(checks, "/CheckID") == ["serfHealth", "service:web"]
+    });
+    site.wait_for_instances(agent);
 }

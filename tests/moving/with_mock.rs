@@ -2,10 +2,13 @@
 
 use std::thread;
 
-use causeway_testkit::harness::{TEST_TIMEOUT, printed, wait};
+use causeway_testkit::harness::{TEST_TIMEOUT, dns, printed, wait};
+use hickory_proto::rr::RecordType;
 use serde_json::json;
 
-use crate::machine::{column, until};
+use crate::locks;
+use crate::machine::{Machine, column, until};
+use crate::mock::Mock;
 use crate::site::{APP, ROOT, Site, Size};
 
 const MOVE: &str = "/v1/operator/move";
@@ -323,4 +326,194 @@ fn a_write_reaches_consul_once_although_its_leader_dies() {
     assert_eq!(site.mock().count("PUT /v1/kv/once"), 1);
     assert_eq!(answer.code, 500, "{}", answer.text());
     assert_eq!(follower.get("/v1/kv/once?raw", APP), 1);
+}
+
+/// Waits until a name has this many addresses.
+fn wait_for_addresses(at: &Machine, name: &str, count: usize) {
+    wait(name, TEST_TIMEOUT, || {
+        match dns::query_at(at.at(8600), name, RecordType::A, TEST_TIMEOUT) {
+            Ok(reply) if reply.answers.len() == count => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+#[test]
+fn a_datacenter_joins_a_federation_and_finishes_by_force() {
+    let site = Site::in_federation("move-join", &size(1, 1));
+    let (old, agent, primary) = (
+        &site.old[0],
+        &site.agents[0],
+        site.primary.as_ref().unwrap(),
+    );
+    let root = std::fs::read_to_string(site.dir.0.join("dc0/token")).unwrap();
+    let root = root.trim();
+
+    // A mistaken address must not get its tokens into the federation.
+    let line = format!(
+        "{} -http-addr http://{}",
+        Site::line("start"),
+        primary.at(8500)
+    );
+    let refused = site
+        .command(&format!("env -u CONSUL_HTTP_SSL {line}"))
+        .unwrap_err();
+    assert!(refused.contains("Nothing was copied"), "{refused}");
+    assert_eq!(primary.http("GET", "/v1/acl/token/self", APP, "").code, 403);
+
+    site.step("start");
+    let has_web = |found: &serde_json::Value| column(found, "/Node/Node") == ["agent1"];
+    until(
+        primary,
+        "/v1/health/service/web?passing&dc=dc1",
+        root,
+        has_web,
+    );
+    site.switch(agent, "TERM");
+    let session = agent.session(APP, &json!({}));
+    assert!(agent.acquire("leader", APP, &session));
+    primary.put("/v1/kv/remote?dc=dc1", root, &"1");
+    assert_eq!(old.get("/v1/kv/remote?raw", APP), 1);
+
+    // The flag gives up the services of Consul's servers, but never their sessions.
+    old.put(
+        "/v1/agent/service/register",
+        ROOT,
+        &json!({"Name": "backup"}),
+    );
+    wait_for_addresses(agent, "backup.service.consul", 1);
+    let refused = site.command(&Site::line("finish")).unwrap_err();
+    assert!(refused.contains("old1 have services"), "{refused}");
+    let forced = format!("{} -force", Site::line("finish"));
+    let on_server = old.session(ROOT, &json!({}));
+    let refused = site.command(&forced).unwrap_err();
+    assert!(
+        refused.contains("sessions on Consul's servers"),
+        "{refused}"
+    );
+    old.put(&format!("/v1/session/destroy/{on_server}"), ROOT, &"");
+    wait("the finish", TEST_TIMEOUT, || site.command(&forced));
+
+    old.stop("KILL");
+    wait_for_addresses(agent, "backup.service.consul", 0);
+    until(
+        primary,
+        "/v1/health/service/web?passing&dc=dc1",
+        root,
+        has_web,
+    );
+    assert_eq!(
+        primary.get("/v1/kv/leader?dc=dc1", root)[0]["Session"],
+        session
+    );
+    assert_eq!(agent.get("/v1/kv/remote?raw", APP), 1);
+    assert_eq!(primary.http("PUT", "/v1/kv/theirs", APP, "").code, 403);
+}
+
+#[test]
+fn mirrored_nodes_have_a_warning_while_the_mirror_is_cut() {
+    let site = Site::with_mock("move-cut", &size(1, 2));
+    let switched = &site.agents[0];
+    site.step("start");
+    site.switch(switched, "TERM");
+
+    site.mock().cut(true);
+    until(switched, "/v1/health/state/warning", ROOT, |checks| {
+        column(checks, "/Node") == ["agent2", "old1"]
+    });
+    wait_for_addresses(switched, "web.service.consul", 2);
+    let status = site.command("causeway move status").unwrap_err();
+    assert!(status.contains("NOT current"), "{status}");
+    assert!(switched.http("GET", "/v1/kv/any", APP, "").code >= 500);
+
+    site.mock().cut(false);
+    site.wait_for_instances(switched);
+    assert_eq!(switched.get("/v1/health/state/warning", ROOT), json!([]));
+}
+
+#[test]
+fn a_snapshot_has_no_way_to_consul() {
+    let site = Site::with_mock("move-snapshot", &size(1, 0));
+    let (old, new) = (&site.old[0], &site.new[0]);
+    old.put("/v1/kv/key", APP, &"1");
+    site.step("start");
+    site.command("causeway snapshot save during.snap").unwrap();
+    let archive = std::fs::File::open(site.dir.0.join("during.snap")).unwrap();
+    let mut saved = Vec::new();
+    std::io::copy(&mut flate2::read::MultiGzDecoder::new(archive), &mut saved).unwrap();
+    let saved = String::from_utf8_lossy(&saved);
+    assert!(saved.contains("old1") && !saved.contains(&site.mock().url));
+
+    until(old, "/v1/catalog/node/new1", ROOT, |it| !it.is_null());
+    site.mock().cut(true);
+    site.command("causeway move abort -force").unwrap();
+    let nodes = [new, old].map(|at| at.get("/v1/catalog/nodes", ROOT));
+    assert_eq!(column(&nodes[0], "/Node"), ["new1"]);
+    assert_eq!(column(&nodes[1], "/Node"), ["new1", "old1"]);
+    site.mock().cut(false);
+
+    // The restored servers neither use Consul nor open a second KV store.
+    let restore = "causeway snapshot restore during.snap";
+    site.command(restore).unwrap();
+    let remedy = "repeat `causeway move start`";
+    let refused = new.http("PUT", "/v1/kv/key", APP, "2").text();
+    assert!(refused.contains(remedy), "{refused}");
+    until(new, MOVE, ROOT, |it| {
+        it["Error"].to_string().contains(remedy)
+    });
+
+    site.step("start");
+    site.step("finish");
+    let refused = site.command(restore).unwrap_err();
+    assert!(refused.contains("lacks the keys"), "{refused}");
+    assert_eq!(new.get("/v1/kv/key?raw", APP), 1);
+}
+
+#[test]
+fn every_server_of_consul_forgets_a_switched_machine() {
+    let site = Site::with_mock("move-prune", &size(1, 1));
+    let second = Mock::start(site.old[0].at(8500));
+    site.mock()
+        .list_member(json!({"Name": "old2", "Status": 1, "Tags": {"role": "consul"}}));
+    let refused = site.command(&Site::line("start")).unwrap_err();
+    assert!(refused.contains("one -from for each"), "{refused}");
+
+    let start = format!("{} -from {}", Site::line("start"), second.url);
+    wait("the start", TEST_TIMEOUT, || site.command(&start));
+    site.switch(&site.agents[0], "TERM");
+
+    // One server has missed the gossip. As the leader, it would remove the node every minute.
+    for server in [&second, site.mock()] {
+        let prunings = || server.count("PUT /v1/agent/force-leave/agent1?prune");
+        let before = prunings();
+        server.list_member(json!({"Name": "agent1", "Status": 3}));
+        wait("the pruning", TEST_TIMEOUT, || {
+            (prunings() > before).then_some(()).ok_or_else(String::new)
+        });
+    }
+}
+
+#[test]
+fn no_acquisition_skips_a_lock_delay() {
+    let site = Site::with_mock("move-delay", &size(1, 0));
+    // The server behind the mock runs Causeway.
+    let (old, new) = (&site.old[0], &site.new[0]);
+    assert_eq!(locks::count_skipped_delays(old, old, "own"), 0);
+    site.step("start");
+    locks::compare_responses(old, new);
+
+    // A forwarded acquisition is repeated if its key changes after it was read.
+    let session = new.session(APP, &json!({}));
+    let (before, delay) = (
+        site.mock().count("PUT /v1/txn"),
+        site.mock().delay("PUT /v1/txn"),
+    );
+    thread::scope(|scope| {
+        let acquisition = scope.spawn(|| new.acquire("changing", APP, &session));
+        delay.wait_for_request();
+        old.put("/v1/kv/changing", APP, &"");
+        drop(delay);
+        assert!(acquisition.join().unwrap());
+    });
+    assert!(site.mock().count("PUT /v1/txn") >= before + 2);
 }
