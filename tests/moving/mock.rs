@@ -156,6 +156,9 @@ fn respond(mut stream: &TcpStream, server: SocketAddr, state: &Mutex<State>) -> 
             .as_array_mut()?
             .extend(state.lock().unwrap().member.clone());
         answer.body = members.to_string().into();
+    } else if target.starts_with("/v1/agent/force-leave/") && answer.code == 500 {
+        // An error for an unknown member would lead the client to the next server by accident.
+        (answer.code, answer.body) = (200, Vec::new());
     } else if hides_keys && target.starts_with("/v1/kv/?&recurse") {
         (answer.code, answer.body) = (404, Vec::new());
         let filtered = "X-Consul-Results-Filtered-By-ACLs";
