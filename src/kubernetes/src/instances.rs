@@ -1,6 +1,6 @@
 //! Derives the instances that the catalog should hold from Services and their EndpointSlices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use causeway_proto::name;
 
@@ -15,6 +15,8 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// The metadata that marks a node or an instance as written by the sync.
 pub(crate) const SOURCE: (&str, &str) = ("external-source", "kubernetes");
+/// The key of the metadata that names an instance's namespace.
+const NAMESPACE_KEY: &str = "external-k8s-ns";
 /// The service whose check reports the state of the sync itself.
 pub(crate) const OWN_SERVICE: &str = "causeway-sync";
 
@@ -45,6 +47,12 @@ impl Instance {
     fn is_passing(&self) -> bool {
         self.status == "passing"
     }
+
+    /// The name in lower case, and the namespace that uses it.
+    fn name_and_namespace(&self) -> (String, &str) {
+        let namespace = self.meta.get(NAMESPACE_KEY).map_or("", String::as_str);
+        (self.name.to_ascii_lowercase(), namespace)
+    }
 }
 
 /// The content that the catalog should have.
@@ -52,8 +60,37 @@ impl Instance {
 pub struct Desired {
     /// The instances, by ID.
     pub(crate) instances: BTreeMap<String, Instance>,
-    /// A sentence for each marked Service that is left out.
+    /// A sentence for each marked Service or annotation that is left out.
     pub(crate) problems: Vec<String>,
+    /// The marked Services with their names in the catalog in lower case, the oldest first.
+    claims: Vec<(Key, String)>,
+}
+
+impl Desired {
+    /// Gives each name to one namespace, so that another one cannot take its traffic. A namespace
+    /// keeps a name while it has registered instances and a marked Service. Otherwise the name goes
+    /// to the oldest Service.
+    pub(crate) fn assign_names(&mut self, registered: &BTreeMap<String, Instance>) {
+        let held = BTreeSet::from_iter(registered.values().map(Instance::name_and_namespace));
+        let mut claims = Vec::from_iter(&self.claims);
+        claims.sort_by_cached_key(|((namespace, _), name)| {
+            !held.contains(&(name.clone(), namespace.as_str()))
+        });
+
+        let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
+        for ((namespace, service), name) in claims {
+            let owner = *owners.entry(name.as_str()).or_insert(namespace.as_str());
+            if owner != namespace.as_str() {
+                self.problems.push(format!(
+                    "{namespace}/{service} is not synced: a Service in the namespace {owner} has the name {name:?}; choose another one with {PREFIX}name."
+                ));
+            }
+        }
+        self.instances.retain(|_, instance| {
+            let (name, namespace) = instance.name_and_namespace();
+            owners.get(name.as_str()).copied() == Some(namespace)
+        });
+    }
 }
 
 /// The port of a Service's instances.
@@ -70,6 +107,8 @@ struct Marked<'a> {
     port: PortChoice<'a>,
     /// The primary address family. A pod with two addresses is still one instance.
     family: Option<&'a str>,
+    /// The reasons why annotations have no effect.
+    ignored: Vec<String>,
 }
 
 /// Computes the instances of all marked Services. The order of the objects does not matter.
@@ -78,7 +117,7 @@ pub(crate) fn desired<'a>(
     slices: impl Iterator<Item = &'a Object<EndpointSlice>>,
 ) -> Desired {
     let mut desired = Desired::default();
-    let marked = marked_services(services, &mut desired.problems);
+    let marked = marked_services(services, &mut desired);
 
     let mut slices = Vec::from_iter(slices);
     slices.sort_by_key(|slice| &slice.metadata.name);
@@ -101,42 +140,42 @@ pub(crate) fn desired<'a>(
     desired
 }
 
-/// Reads the annotations of all Services. A name in the catalog belongs to the namespace with the
-/// oldest Service of that name, so that another namespace cannot take a share of its traffic.
+/// Reads the annotations of all Services, and records their claims and problems.
 fn marked_services<'a>(
     services: impl Iterator<Item = &'a Object<Service>>,
-    problems: &mut Vec<String>,
+    desired: &mut Desired,
 ) -> BTreeMap<Key, Marked<'a>> {
     let mut services = Vec::from_iter(services);
     services.sort_by_key(|Object { metadata: own, .. }| {
         (&own.creation_timestamp, &own.namespace, &own.name)
     });
 
-    let mut owners: BTreeMap<String, &str> = BTreeMap::new();
     let mut all = BTreeMap::new();
     for service in services {
         let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
-        let reason = match read_annotations(service) {
-            Ok(None) => continue,
+        match read_annotations(service) {
+            Ok(None) => {}
             Ok(Some(marked)) => {
-                let wanted = marked.template.name.to_ascii_lowercase();
-                let owner = *owners.entry(wanted.clone()).or_insert(namespace);
-                if owner == namespace {
-                    all.insert((namespace.clone(), name.clone()), marked);
-                    continue;
+                for reason in &marked.ignored {
+                    let text = format!("An annotation of {namespace}/{name} is ignored: {reason}.");
+                    desired.problems.push(text);
                 }
-                format!(
-                    "an older Service in the namespace {owner} has the name {wanted:?}; choose another one with {PREFIX}name"
-                )
+                let key = (namespace.clone(), name.clone());
+                let wanted = marked.template.name.to_ascii_lowercase();
+                desired.claims.push((key.clone(), wanted));
+                all.insert(key, marked);
             }
-            Err(reason) => reason,
-        };
-        problems.push(format!("{namespace}/{name} is not synced: {reason}."));
+            Err(reason) => {
+                let text = format!("{namespace}/{name} is not synced: {reason}.");
+                desired.problems.push(text);
+            }
+        }
     }
     all
 }
 
-/// Reads the annotations of one Service; `None`: it is not marked.
+/// Reads the annotations of one Service; `None`: it is not marked. A mistake that leaves the name
+/// and the port clear must not deregister a running service, so only that annotation is ignored.
 fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, String> {
     let (metadata, spec) = (&service.metadata, &service.body.spec);
     let Some(mark) = metadata.annotations.get(&format!("{PREFIX}sync")) else {
@@ -156,6 +195,7 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
 
     let mut template = Instance::of(&format!("{}-{}", metadata.name, metadata.namespace));
     template.tags.push("k8s".to_owned());
+    let mut ignored = Vec::new();
     let first = spec.ports.first();
     let mut port = first.map_or(PortChoice::Number(0), |port| PortChoice::Named(&port.name));
     for (annotation, value) in &metadata.annotations {
@@ -168,7 +208,7 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
             ("name", _) => template.name = value.trim().to_owned(),
             ("tags", _) => template.tags.extend(split_tags(value)),
             ("weight", Some(weight)) => template.weight = weight.into(),
-            ("weight", None) => return Err(format!("{annotation} must be from 1 to 65535")),
+            ("weight", None) => ignored.push(format!("{annotation} must be from 1 to 65535")),
             ("port", Some(number)) => port = PortChoice::Number(number.into()),
             ("port", None) if spec.ports.iter().any(|port| port.name == *value) => {
                 port = PortChoice::Named(value);
@@ -178,14 +218,13 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
                     "{annotation} must be a port number, or the name of one of its ports"
                 ));
             }
-            _ => {
-                let key = setting.strip_prefix("meta-");
-                let key = key.ok_or_else(|| format!("{annotation} is not supported"))?;
-                if key.starts_with("external-") {
-                    return Err(format!("{annotation} names a key that the sync sets"));
+            _ => match setting.strip_prefix("meta-") {
+                None => ignored.push(format!("{annotation} is not supported")),
+                Some(key) if key.starts_with("external-") => {
+                    ignored.push(format!("{annotation} names a key that the sync sets"));
                 }
-                template.meta.insert(key.to_owned(), value.clone());
-            }
+                Some(key) => drop(template.meta.insert(key.to_owned(), value.clone())),
+            },
         }
     }
 
@@ -196,14 +235,13 @@ fn read_annotations(service: &Object<Service>) -> Result<Option<Marked<'_>>, Str
         ));
     }
     let namespace = metadata.namespace.clone();
-    template
-        .meta
-        .insert("external-k8s-ns".to_owned(), namespace);
+    template.meta.insert(NAMESPACE_KEY.to_owned(), namespace);
     let family = spec.ip_families.first().map(String::as_str);
     Ok(Some(Marked {
         template,
         port,
         family,
+        ignored,
     }))
 }
 

@@ -77,11 +77,9 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    fn converge(&mut self, desired: Desired) -> Result<(), CatalogError> {
-        let Desired {
-            instances,
-            mut problems,
-        } = desired;
+    fn converge(&mut self, mut desired: Desired) -> Result<(), CatalogError> {
+        desired.assign_names(&self.registered.own);
+        let (instances, mut problems) = (desired.instances, desired.problems);
         if self.registered.is_stale.is_none() {
             // The node is incomplete until the end of this round.
             self.apply(&[Change::Node { is_stale: true }])?;
@@ -107,6 +105,7 @@ impl Round<'_> {
         for batch in changes.chunks(MAX_CHANGES) {
             self.apply_what_is_accepted(batch)?;
         }
+        self.update_health_of_refused(&changes)?;
 
         let refused = self.refused.iter();
         problems.extend(refused.map(|(name, reason)| format!("{name} is not synced: {reason}.")));
@@ -138,6 +137,29 @@ impl Round<'_> {
         }
     }
 
+    /// An instance whose new definition was refused keeps its old one, but must not go on passing
+    /// when its pod fails.
+    fn update_health_of_refused(&mut self, changes: &[Change]) -> Result<(), CatalogError> {
+        let updates = Vec::from_iter(changes.iter().filter_map(|change| {
+            let Change::Put(id, wanted) = change else {
+                return None;
+            };
+            let old = self.registered.own.get(id);
+            let mut instance = old.filter(|old| old.status != wanted.status)?.clone();
+            instance.status.clone_from(&wanted.status);
+            instance.output.clone_from(&wanted.output);
+            Some(Change::Put(id.clone(), instance))
+        }));
+        for batch in updates.chunks(MAX_CHANGES) {
+            match self.apply(batch) {
+                // The sync's check already names these services.
+                Ok(()) | Err(CatalogError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     /// Sets the node's mark and the sync's own check, and logs a change of them.
     fn report(
         &mut self,
@@ -149,7 +171,7 @@ impl Round<'_> {
         let mut shown = Vec::from_iter(lines.iter().take(MAX_PROBLEMS).map(shorten));
         if lines.len() > MAX_PROBLEMS {
             shown.push(format!(
-                "{} more are not synced.",
+                "There are {} more problems.",
                 lines.len() - MAX_PROBLEMS
             ));
         }

@@ -88,9 +88,6 @@ fn a_service_that_cannot_be_synced_is_named() {
         ("name", OWN_SERVICE),
         ("port", "grpc"),
         ("port", "70000"),
-        ("weight", "0"),
-        ("meta-external-source", "other"),
-        ("tag", "a"),
     ];
     let invalid = invalid.map(|setting| service("shop", "web", &[setting]));
     for bad in invalid.iter().chain([&import, &external]) {
@@ -100,6 +97,20 @@ fn a_service_that_cannot_be_synced_is_named() {
     }
     let unmarked = service("shop", "web", &[("sync", "false")]);
     assert_eq!(one_pod(&unmarked, json!({})), Desired::default());
+}
+
+#[test]
+fn a_mistake_in_an_optional_annotation_deregisters_nothing() {
+    let plain = one_pod(&service("shop", "web", &[]), json!({}));
+    for setting in [
+        ("weight", "0"),
+        ("meta-external-source", "other"),
+        ("tag", "a"),
+    ] {
+        let found = one_pod(&service("shop", "web", &[setting]), json!({}));
+        assert_eq!(found.instances, plain.instances);
+        assert!(found.problems[0].contains(setting.0), "{found:?}");
+    }
 }
 
 #[test]
@@ -125,7 +136,8 @@ fn a_name_belongs_to_the_namespace_that_had_it_first() {
     // The same pod in the Service's second address family.
     slices.push(slice(("c", "a-b"), 1, &[("fd00::1".to_owned(), json!({}))]));
     slices[2].body.address_type = "IPv6".to_owned();
-    let found = desired(services.iter(), slices.iter());
+    let mut found = desired(services.iter(), slices.iter());
+    found.assign_names(&BTreeMap::new());
     assert_eq!(Vec::from_iter(found.instances.keys()), ["a-b.c.10.0.0.1"]);
     assert!(found.problems[0].starts_with("b-c/a is not synced"));
 }
@@ -363,6 +375,52 @@ fn events_refusals_and_changes_by_others_are_followed() {
     run.list(&world);
     run.round(0.0);
     assert_eq!(run.health(), world.expected);
+}
+
+#[test]
+fn an_older_service_cannot_take_a_name_that_is_in_use() {
+    let pods = [("10.0.0.1".to_owned(), json!({}))];
+    let world = World {
+        services: vec![service("shop", "web", &[])],
+        slices: vec![
+            slice(("shop", "web"), 0, &pods),
+            slice(("lab", "old"), 0, &pods),
+        ],
+        expected: [("web.shop.10.0.0.1".to_owned(), true)].into(),
+    };
+    let mut run = Run::new(0);
+    run.list(&world);
+    run.round(0.0);
+
+    let mut older = service("lab", "old", &[("name", "Web-Shop")]);
+    older.metadata.creation_timestamp = "2020-01-01T00:00:00Z".to_owned();
+    run.scope().services.insert(older);
+    run.reconciler.forget();
+    run.round(0.0);
+    assert_eq!(run.health(), world.expected);
+
+    run.scope().services.remove(&world.services[0]);
+    run.round(0.0);
+    assert_eq!(
+        Vec::from_iter(run.health().into_keys()),
+        ["old.lab.10.0.0.1"]
+    );
+}
+
+#[test]
+fn readiness_is_followed_while_a_new_definition_is_refused() {
+    let mut run = Run::new(0);
+    for (name, is_ready) in [("web", true), ("bad-n0", false), ("bad-n0", true)] {
+        let pods = [("10.0.0.1".to_owned(), json!({ "ready": is_ready }))];
+        let world = World {
+            services: vec![service("n0", "web", &[("name", name)])],
+            slices: vec![slice(("n0", "web"), 0, &pods)],
+            expected: [("web.n0.10.0.0.1".to_owned(), is_ready)].into(),
+        };
+        run.list(&world);
+        run.round(0.0);
+        assert_eq!(run.health(), world.expected);
+    }
 }
 
 #[test]
