@@ -29,7 +29,9 @@ i-{{ printf "%s %v" .service (.listenerPort | default .port) | sha256sum | trunc
 {{- with .Values.gateway.proxy }}
   {{- $_ := set $gateway "proxy" . }}
 {{- end }}
-{{- $settings := dict "bootstrap_expect" .Values.replicas "retry_join" $peers "client_addr" "0.0.0.0" "auto_reload_config" true "gateway" $gateway }}
+{{- $settings := dict "bootstrap_expect" .Values.replicas "retry_join" $peers "retry_interval" "2s" "client_addr" "0.0.0.0" "auto_reload_config" true "gateway" $gateway }}
+{{- /* CoreDNS sends the queries of the whole cluster from a few addresses, which the rate limit would take for a flood. */}}
+{{- $_ := set $settings "dns_config" (dict "udp_trusted" (concat (list "127.0.0.0/8") .Values.podNetworks)) }}
 {{- mustMergeOverwrite $settings (deepCopy .Values.extraConfig) | toJson }}
 {{- end }}
 

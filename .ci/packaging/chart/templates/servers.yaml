@@ -90,11 +90,14 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 15
             failureThreshold: 43200
+          # Several successes give the links and listeners time to start. The probe cannot require them, or the outage of another
+          # datacenter would stop DNS here.
           readinessProbe:
             exec: { command: [/usr/bin/causeway, kubernetes, ready, -probe=readiness] }
-            periodSeconds: 5
+            periodSeconds: 3
             timeoutSeconds: 25
-            failureThreshold: 2
+            successThreshold: 3
+            failureThreshold: 3
           livenessProbe:
             exec: { command: [/usr/bin/causeway, kubernetes, ready, -probe=liveness] }
             periodSeconds: 20
@@ -151,6 +154,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "causeway.selector" . | nindent 4 }}
 spec:
-  maxUnavailable: 1
+  # Unlike maxUnavailable, this also protects the remaining servers of a StatefulSet that was scaled down.
+  minAvailable: {{ sub (int .Values.replicas) 1 }}
   selector:
     matchLabels: {{- include "causeway.selector" . | nindent 6 }}
