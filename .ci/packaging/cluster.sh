@@ -87,6 +87,12 @@ END
   start proxy kube-proxy --kubeconfig kubeconfig --cluster-cidr 10.244.0.0/24 --proxy-mode "${MODE:-iptables}" --conntrack-max-per-core 0 --oom-score-adj 0
   soon kubectl get serviceaccount default
   make_volumes
+  keep_pod_logs &
+}
+
+# The kubelet deletes a pod's logs with the pod. Hard links keep them.
+keep_pod_logs() {
+  while pass 2; do cp --recursive --link --no-clobber --no-target-directory /var/log/pods /var/log/kept 2>/dev/null || true; done
 }
 
 # Creates four volumes, as a storage provisioner would for the claims.

@@ -1,6 +1,8 @@
 # shellcheck shell=bash
 # The functions that the trials of containers and Kubernetes share.
-#   LOGS=DIR   keeps the logs there; an absolute path
+#   LOGS=DIR      keeps the logs there; an absolute path
+#   PATIENCE=30   the seconds after which a wait fails; default: 180
+PATIENCE=${PATIENCE:-180}
 
 # isolate EXECUTABLE PROGRAM...
 # Runs the calling script again in namespaces without a route out, and in an empty directory. It fails if a program is missing.
@@ -27,14 +29,30 @@ isolate() {
   cp "$executable" bin/causeway
   export PATH=$work/bin:$PATH HOME=$work
   unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY "${!CONSUL_@}"
-  trap 'finish 2>/dev/null' EXIT
+  # A failure may happen in a command whose output is redirected.
+  exec {console}>&1
+  trap 'finish $? "$BASH_COMMAND" >&$console 2>/dev/null' EXIT
   trap 'exit 1' TERM INT
 }
 
+# Prints the state of the cluster if there is one, and the ends of all logs.
+diagnose() {
+  if [[ -e kubeconfig ]]; then
+    kubectl get pods,services,endpointslices,persistentvolumeclaims --all-namespaces --output wide --request-timeout 5s | head -n 60
+    kubectl events --all-namespaces --types Warning --request-timeout 5s | tail -n 20
+  fi
+  tail -n 15 log/* /var/log/pods/*/*/*.log | cut -c 1-400
+}
+
+# finish STATUS LAST_COMMAND
 finish() {
   set +e
   trap '' TERM INT
-  [[ -z ${LOGS:-} ]] || { mkdir -p "$LOGS" && cp -r log/. /var/log/pods "$LOGS"; }
+  if (($1 != 0)); then
+    diagnose
+    echo "FAILED after $SECONDS s: ${failure:-$2}"
+  fi
+  [[ -z ${LOGS:-} ]] || { mkdir -p "$LOGS" && cp -r log/. /var/log/{pods,kept} "$LOGS"; }
   # Processes and mounts end with the namespaces. The containers' cgroups would stay.
   # shellcheck disable=SC2046  # several IDs
   kill -KILL $(jobs -p)
@@ -43,12 +61,12 @@ finish() {
 }
 
 pass() { read -rt "$1" <> <(:) || true; }
-fail() { echo "FAILED: $*"; exit 1; }
-# Retries a command for up to 90 s.
+fail() { failure=$*; echo "$failure" >&2; exit 1; }
+# Retries a command until it succeeds.
 soon() {
-  local end=$((SECONDS + 90))
+  local end=$((SECONDS + PATIENCE))
   until "$@" >said 2>&1; do
-    ((SECONDS < end)) || { echo "not within 90 s: $*"; cat said; exit 1; }
+    ((SECONDS < end)) || fail "not within $PATIENCE s: $*"$'\n'"$(<said)"
     pass 0.5
   done
 }
