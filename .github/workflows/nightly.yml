@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [upgrades, consul, clients, timeouts, seeds, mutations, advisories]
+        part: [upgrades, consul, clients, kubernetes, timeouts, seeds, mutations, advisories]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
@@ -28,4 +28,9 @@ jobs:
         with:
           # The earlier releases are built from the history.
           fetch-depth: 0
+      - if: matrix.part == 'clients' || matrix.part == 'kubernetes'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/nightly ${{ matrix.part }}
