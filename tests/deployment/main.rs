@@ -8,6 +8,7 @@ mod fixture;
 
 mod api;
 mod disasters;
+mod external_services;
 mod federation_state;
 mod gateways;
 mod health;

@@ -1,0 +1,73 @@
+//! consul-esm runs the checks of a machine without an agent, as `docs/containers.md` says.
+
+use std::fs;
+
+use causeway_testkit::harness::{TEST_TIMEOUT, wait};
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+use serde_json::{Value, json};
+
+use crate::fixture::{Deployment, code_blocks};
+use crate::programs::Daemon;
+
+#[test]
+#[ignore = "on request: as root, with the path of consul-esm in CONSUL_ESM_BIN"]
+fn consul_esm_checks_an_external_service() {
+    let esm = std::env::var_os("CONSUL_ESM_BIN").expect("CONSUL_ESM_BIN must name consul-esm");
+    let blocks = code_blocks("containers.md", "## Check a machine without an agent");
+    let deployment = Deployment::start("esm");
+    deployment.namespaces();
+    let token = deployment.create_token(&blocks[0]).secret;
+    let (agent, host) = (deployment.agent("dc2"), deployment.server("dc2"));
+
+    let address = host.listen("billing");
+    let registration = blocks[1]
+        .replace("8080", &address.port().to_string())
+        .replace("10.2.8.5", &address.ip().to_string());
+    let mut registration: Value = serde_json::from_str(&registration).unwrap();
+    registration["Checks"][0]["Definition"]["Interval"] = json!("1s");
+    let answer = agent.put("/v1/catalog/register", &token, &registration.to_string());
+    assert_eq!(answer.code, 200, "{}", answer.text());
+
+    let config = json!({ "ping_type": "socket", "node_probe_interval": "1s" });
+    fs::write(agent.home.join("esm.json"), config.to_string()).unwrap();
+    let start = |log: &str| {
+        let mut command = agent.command(&esm);
+        command.args(["-config-file", "esm.json"]);
+        command.env("CONSUL_HTTP_TOKEN", &token);
+        Daemon::start(agent, command, log)
+    };
+    let await_remote_dns = |expected: ResponseCode| {
+        wait(&format!("{expected} in dc3"), TEST_TIMEOUT, || {
+            let name = "billing.service.dc2.consul";
+            match deployment.agent("dc3").dig(name, RecordType::A)? {
+                reply if reply.code == expected => Ok(()),
+                reply => Err(format!("{reply:?}")),
+            }
+        });
+    };
+    let await_length = |path: &str, expected: usize| {
+        wait(path, TEST_TIMEOUT, || {
+            match agent.get(path, &token).json()? {
+                Value::Array(list) if list.len() == expected => Ok(()),
+                other => Err(other.to_string()),
+            }
+        });
+    };
+
+    await_remote_dns(ResponseCode::NXDomain);
+    let first = start("esm-1.log");
+    await_remote_dns(ResponseCode::NoError);
+    // The pings give the node a second check, and a coordinate.
+    await_length("/v1/health/node/billing-1", 2);
+    await_length("/v1/coordinate/node/billing-1", 1);
+    host.set_healthy("billing", false);
+    await_remote_dns(ResponseCode::NXDomain);
+
+    // Another instance takes the checks over.
+    let _second = start("esm-2.log");
+    await_length("/v1/catalog/service/consul-esm", 2);
+    drop(first);
+    host.set_healthy("billing", true);
+    await_remote_dns(ResponseCode::NoError);
+}
