@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".causeway.catalog.v1.Check.definition",
         ".causeway.catalog.v1.Node.locality",
         ".causeway.catalog.v1.Service.locality",
+        ".causeway.journal.v1.Change.author",
     ];
     // Log entries are forwarded and stored without a copy.
     let entry = ".causeway.raft.v1.Entry.command";

@@ -21,8 +21,9 @@
 //!    at an address that other machines reach.
 //! 2. Each accepted connection becomes a flow. The agent opens a channel to a gateway of its own
 //!    datacenter, and sends [`frame::Frame::Open`] on it.
-//! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]). It
-//!    forwards the bytes, undecoded, to a gateway of the other datacenter.
+//! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]), and
+//!    the name of its node ([`vouching`]). It forwards the bytes, undecoded, to a gateway of the
+//!    other datacenter.
 //! 4. There [`TunnelServer`] draws an instance that the flow's selector allows, by weight. It
 //!    passes the channel on to the agent beside that instance, if one has registered with it.
 //!    Otherwise the flow ends at the gateway itself. If the instance refuses, the caller asks for
@@ -63,5 +64,5 @@ pub mod window;
 pub use runtime::{
     Addressing, AdmissionParts, Counts, Demand, FileBudget, Gateways, GatewaysByName,
     ListenerStatus, LocalPorts, LocalServices, Offer, RegisteredService, Tunnel, TunnelParts,
-    TunnelServer, TunnelServerParts, admitting,
+    TunnelServer, TunnelServerParts, admitting, naming_caller, vouching,
 };

@@ -37,10 +37,10 @@ mod watch;
 
 use std::sync::Arc;
 
-pub(crate) use acl::{reference as acl_reference, same as same_acl};
+pub(crate) use acl::{change_of as acl_change_of, reference as acl_reference, same as same_acl};
 use arc_swap::ArcSwap;
 pub(crate) use catalog::SERF_CHECK;
-use causeway_proto::command::{self, Outcome};
+use causeway_proto::command::{self, Outcome, Stamp};
 use causeway_proto::kv::Verb;
 pub(crate) use config::same as same_config;
 pub use health::CheckStatus;
@@ -94,8 +94,8 @@ pub enum Event {
     reason = "nearly all are commands, and a box for each would cost more"
 )]
 pub enum Entry {
-    /// A command, with the leader's Unix time in milliseconds, or 0 if unknown.
-    Command(command::Command, u64),
+    /// A command, with its time and its author.
+    Command(command::Command, Stamp),
     /// The server with this name leads from here on.
     Leader(String),
 }
@@ -149,7 +149,7 @@ impl Store {
         let _writer = self.writer.lock();
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
-        let applied = apply(&mut state, index, command, 0, &mut touched);
+        let applied = apply(&mut state, index, command, &Stamp::default(), &mut touched);
         self.publish(state, &touched);
         applied
     }
@@ -157,7 +157,7 @@ impl Store {
     /// Applies commands in order, with one publication and one wake-up for each topic.
     pub fn apply_batch(&self, commands: &[(u64, command::Command)]) -> Vec<Applied> {
         let entry = |(index, command): &(u64, command::Command)| {
-            (*index, Entry::Command(command.clone(), 0))
+            (*index, Entry::Command(command.clone(), Stamp::default()))
         };
         self.apply_batch_after(&commands.iter().map(entry).collect::<Vec<_>>(), |_| ())
     }
@@ -175,8 +175,8 @@ impl Store {
         let mut state = State::clone(&self.state.load());
         let mut touched = ChangeSet::default();
         let one = |(index, entry): &(u64, Entry)| match entry {
-            Entry::Command(command, time_ms) => {
-                apply(&mut state, *index, command, *time_ms, &mut touched)
+            Entry::Command(command, stamp) => {
+                apply(&mut state, *index, command, stamp, &mut touched)
             }
             Entry::Leader(node) => {
                 let index = *index + state.shift;
@@ -254,7 +254,7 @@ fn apply(
     state: &mut State,
     index: u64,
     command: &command::Command,
-    time_ms: u64,
+    stamp: &Stamp,
     all: &mut ChangeSet,
 ) -> Applied {
     use command::command::Command as C;
@@ -262,7 +262,7 @@ fn apply(
     // After a restart a batch may repeat entries; the index never decreases.
     state.index = state.index.max(index);
     restore::drop_abandoned(state);
-    state.journal.date_leader(time_ms);
+    state.journal.date_leader(stamp.time_ms);
 
     let key = match state.calls.look_up(command.call.as_ref()) {
         Lookup::New(key) => Some(key),
@@ -332,7 +332,8 @@ fn apply(
     };
     let before = fallible.then(|| state.clone());
 
-    let mut writer = Writer::new(state, index, time_ms);
+    let mut writer = Writer::new(state, index, stamp.time_ms);
+    writer.author = stamp.author.as_ref();
     let mut outcome = Outcome {
         index,
         done: true,

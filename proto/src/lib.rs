@@ -20,8 +20,10 @@
 //!   and [`vivaldi`] the network coordinates.
 //! * **Consul.** [`consul`] is the interface through which servers use Consul during a move.
 //! * **Background jobs.** Every role reports the state of its jobs to the registry in [`jobs`].
+//! * **Audit log.** Every role reports writes, refusals and connections to [`audit`].
 
 pub mod access;
+pub mod audit;
 mod call;
 pub mod consul;
 pub mod drain;

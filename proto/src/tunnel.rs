@@ -25,3 +25,23 @@ pub const NODE: &str = "causeway-flow-node";
 pub const TICKET: &str = "causeway-flow-ticket";
 /// The operation of `exports` that allows flows.
 pub const CONNECT: &str = "connect";
+/// Replaces [`CONNECT`] in a reported rule that has `from_nodes`. Nodes of release 0.2.0 would
+/// ignore that field and admit every caller; with this operation they ignore the whole rule.
+pub const CONNECT_FROM_NODES: &str = "connect-from-nodes";
+/// Header of [`OPEN`]: the name of the calling node. Its gateway passes the header on only if it
+/// vouches for the name. Gateways of release 0.2.0 never pass it on.
+pub const CALLER: &str = "causeway-flow-caller";
+/// Header of [`OPEN`] from an agent to its gateway: the agent token, which proves [`CALLER`].
+pub const CALLER_TOKEN: &str = "causeway-flow-caller-token";
+
+/// Copies the header [`CALLER`] to the request for the next hop.
+pub fn copy_caller(from: &http::HeaderMap, to: &mut http::HeaderMap) {
+    if let Some(name) = from.get(CALLER) {
+        to.insert(CALLER, name.clone());
+    }
+}
+
+/// The name in the header [`CALLER`].
+pub fn caller(headers: &http::HeaderMap) -> Option<&str> {
+    std::str::from_utf8(headers.get(CALLER)?.as_bytes()).ok()
+}

@@ -123,6 +123,27 @@ fn forget_public_address(machine: &Machine) {
 
 #[test]
 #[ignore = "needs root"]
+fn a_gateway_without_a_link_vouches_for_its_callers() {
+    let deployment = one_forwarded_port("vouching-sibling");
+    let prepare = |machine: &Machine| {
+        forget_public_address(machine);
+        if machine.is_server() {
+            machine.edit_config("exports.json", |config| {
+                config["exports"]["from_nodes"] = json!(["dc1-server-2"])
+            });
+        }
+    };
+    let options = Options {
+        prepare: &prepare,
+        ..Options::default()
+    };
+    deployment.create(FORWARDED_TO_FIRST, &options);
+    deployment.start_agents(&options);
+    reaches(deployment.machine("dc1-server-2"), "dc2");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn gateways_without_links_use_the_one_that_has_them() {
     let mut deployment = one_forwarded_port("one-link");
     deployment.add_datacenter("dc3", &private(2, 1), &Uplink::DialsOut);

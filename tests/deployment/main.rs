@@ -7,6 +7,7 @@
 mod fixture;
 
 mod api;
+mod auditing;
 mod disasters;
 mod federation_state;
 mod gateways;

@@ -15,7 +15,7 @@ use causeway_api::filter_fields::Shape;
 use causeway_api::render::{Rendering, Seq};
 use causeway_proto::access::{self, Access, Authorizer, Permission, TokenKind};
 use causeway_proto::channel::Channel;
-use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta};
+use causeway_proto::meta::{Consistency, MAX_WAIT, Meta, ResponseMeta, Source};
 use causeway_proto::rejection::Reason;
 use causeway_proto::trace::Trace;
 use causeway_proto::{member, registration};
@@ -100,8 +100,15 @@ impl Call<'_> {
     /// Metadata of a call that is not a read: datacenter, token and trace.
     pub(crate) fn meta(&self) -> Result<Meta, Failure> {
         let meta = params::meta(&self.params, self.headers, &self.ctx.info.datacenter)?;
+        let source = || {
+            Box::new(Source {
+                address: self.from.map(|ip| ip.to_canonical()),
+                node: self.ctx.info.node_name.clone(),
+            })
+        };
         Ok(Meta {
             trace: Some(self.trace),
+            source: (self.method != Method::GET).then(source),
             token: self.or_default(meta.token),
             timeout: self.timeout(),
             ..meta

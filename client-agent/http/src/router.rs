@@ -2,6 +2,7 @@
 //! Never opens a socket.
 
 pub(super) mod api;
+mod audit;
 pub(super) mod coalesce;
 mod dispatch;
 pub(super) mod endpoints;

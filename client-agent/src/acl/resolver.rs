@@ -105,6 +105,17 @@ impl Acls {
             .map(|known| known.identity)
     }
 
+    /// The identity that a token has while no server answers, as `acl.down_policy` allows.
+    pub(crate) fn last_known(&self, secret: Option<&str>) -> Option<Arc<TokenIdentity>> {
+        let settings = &self.0.settings;
+        let cache = self.cache();
+        let entry = cache.get(&key(secret))?;
+        let holds = (settings.down == DownPolicy::Extend || entry.at.elapsed() < settings.ttl)
+            && entry.until.is_none_or(|until| until > Instant::now());
+        let known = entry.identity.as_ref().ok().filter(|_| holds)?;
+        Some(known.identity.clone())
+    }
+
     /// The permissions with which a token reads this and other datacenters. The servers are asked
     /// if the cache is older than `max_age`, or than its TTL.
     pub async fn permissions(

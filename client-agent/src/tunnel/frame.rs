@@ -75,6 +75,17 @@ pub struct Target {
     /// Nodes whose instances have refused this flow already.
     #[prost(string, repeated, tag = "8")]
     pub avoided_nodes: Vec<String>,
+    /// Whether the calling gateway vouches for `from_node`. The receiving gateway sets this,
+    /// whatever the caller has sent; one of release 0.2.0 drops it.
+    #[prost(bool, tag = "9")]
+    pub is_vouched: bool,
+}
+
+impl Target {
+    /// The program's node, if its gateway vouches for the name.
+    pub fn vouched_node(&self) -> Option<&str> {
+        self.is_vouched.then_some(&self.from_node)
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -441,6 +452,7 @@ mod tests {
                 ..Selector::default()
             })),
             avoided_nodes: vec!["db-2".into()],
+            is_vouched: true,
         };
         let frames = vec![
             Frame::Open(

@@ -1,10 +1,11 @@
 //! Services that another datacenter may connect to, from the `exports` that its servers report.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use causeway_proto::imports::matches_any;
 use causeway_proto::status::{ExportRule, ExportsReply};
-use causeway_proto::tunnel::CONNECT;
+use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
 use causeway_util::network;
 use causeway_util::network::Network;
 
@@ -33,8 +34,11 @@ impl Grants {
     /// Reads the response of `Status.Exports`, which contains only the rules for the calling
     /// datacenter. Releases without `connect` grant nothing.
     pub fn of(reply: &ExportsReply) -> Self {
-        let connects =
-            |rule: &&ExportRule| rule.operations.iter().any(|operation| operation == CONNECT);
+        let connects = |rule: &&ExportRule| {
+            rule.operations
+                .iter()
+                .any(|operation| operation == CONNECT || operation == CONNECT_FROM_NODES)
+        };
         Self {
             rules: reply.rules.iter().filter(connects).cloned().collect(),
             honours_selectors: reply.honours_selectors,
@@ -48,6 +52,20 @@ impl Grants {
             honours_selectors: self.honours_selectors,
             ..ExportsReply::default()
         }
+    }
+
+    /// The grants of one calling node; `None`: its gateway does not vouch for its name.
+    pub fn of_node(self: &Arc<Self>, node: Option<&str>) -> Arc<Self> {
+        let applies = |rule: &ExportRule| {
+            rule.from_nodes.is_empty()
+                || node.is_some_and(|node| matches_any(&rule.from_nodes, node))
+        };
+        if self.rules.iter().all(applies) {
+            return self.clone();
+        }
+        let mut grants = Self::clone(self);
+        grants.rules.retain(applies);
+        Arc::new(grants)
     }
 
     fn rules_for<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a ExportRule> {
@@ -160,6 +178,25 @@ mod tests {
             Grants::of(&open).is_empty(),
             "what may be read may not be connected to"
         );
+    }
+
+    #[test]
+    fn a_rule_for_some_nodes_grants_nothing_to_others() {
+        let named = ExportRule {
+            from_nodes: vec!["app-*".into()],
+            ports: vec![22],
+            ..rule(&[CONNECT_FROM_NODES], &["db", "web"])
+        };
+        let grants = Arc::new(Grants::of(&ExportsReply {
+            rules: vec![named, rule(&[CONNECT], &["web"])],
+            ..ExportsReply::default()
+        }));
+        for (node, is_named) in [(Some("APP-1"), true), (Some("ci"), false), (None, false)] {
+            let grants = grants.of_node(node);
+            assert!(grants.allow("web"));
+            assert_eq!(grants.allow("db"), is_named, "{node:?}");
+            assert_eq!(grants.ports("web").contains(&22), is_named, "{node:?}");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@
 
 mod accept_loop;
 mod admission;
+mod audit;
 mod connector;
 mod datagrams;
 mod dial;
@@ -45,6 +46,7 @@ mod sockets;
 mod tests;
 mod tickets;
 mod tunnel_stream;
+mod vouching;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -84,6 +86,7 @@ use selected::{Selected, SelectionError};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, interval, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+pub use vouching::{naming_caller, vouching};
 
 use self::exports_file::{Exports, ExportsFile};
 pub use self::metrics::Counts;

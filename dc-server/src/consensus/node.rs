@@ -32,7 +32,6 @@ use tonic::Status;
 
 use self::files::{Files, open_files};
 pub use self::transfer::TransferError;
-use super::OpenError;
 use super::election_timeout::{ElectionTimeout, LATENESS_PROBE_INTERVAL};
 use super::log::Options;
 use super::log_time::LogTime;
@@ -45,6 +44,7 @@ use super::service::RaftService;
 use super::staleness::tracker::LeaderContact;
 use super::suspension::Suspension;
 use super::types::{Command, Instant, Peer, StoredMembership, Types};
+use super::{OpenError, audit};
 use crate::feature::{self, Levels};
 use crate::store::Store;
 
@@ -794,14 +794,21 @@ impl Consensus {
         let unix = std::time::SystemTime::now()
             .duration_since(std::time::UNIX_EPOCH)
             .unwrap_or_default();
-        let written = self
-            .raft
-            .client_write(Command::new(command, as_ms(unix)))
-            .await;
+        let author = audit::current_author();
+        let pending = audit::begin(command, &author, &self.store);
+        let stamp = command::Stamp {
+            time_ms: as_ms(unix),
+            author: Some(author),
+        };
+        let written = self.raft.client_write(Command::new(command, &stamp)).await;
         record_write(command, began.elapsed(), written.is_ok());
         match written {
-            Ok(written) => Ok(written.data.0),
+            Ok(written) => {
+                audit::finish(pending, &written.data.0);
+                Ok(written.data.0)
+            }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                pending.discard();
                 Err(Reason::NoLeader.status(NO_LEADER))
             }
             Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {

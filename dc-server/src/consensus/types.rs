@@ -55,19 +55,19 @@ pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 pub struct Command(pub Bytes);
 
 impl Command {
-    /// Encodes a command with its Unix time.
-    pub fn new(command: &command::Command, time_ms: u64) -> Self {
+    /// Encodes a command with its time and its author.
+    pub fn new(command: &command::Command, stamp: &Stamp) -> Self {
         let mut bytes = feature::encode(command);
         // Protobuf merges two concatenated messages into one. Encoding into a vector cannot run out
         // of space.
-        let _ = Stamp { time_ms }.encode(&mut bytes);
+        let _ = stamp.encode(&mut bytes);
         Self(bytes.into())
     }
 
-    /// Decodes the command and its time, which is 0 in entries of earlier releases.
-    pub fn decode(&self) -> Result<(command::Command, u64), feature::EntryError> {
+    /// Decodes the command and its stamp. Release 0.1.0 writes no time, and 0.2.0 no author.
+    pub fn decode(&self) -> Result<(command::Command, Stamp), feature::EntryError> {
         let stamp = Stamp::decode(self.0.clone())?;
-        Ok((feature::decode(self.0.clone())?, stamp.time_ms))
+        Ok((feature::decode(self.0.clone())?, stamp))
     }
 }
 
@@ -341,13 +341,21 @@ mod tests {
             call: None,
             command: Some(command::command::Command::Kv(set)),
         };
-        let entry = Command::new(&command, 7);
-        assert_eq!(entry.decode(), Ok((command.clone(), 7)));
+        let author = causeway_proto::journal::Author {
+            accessor_id: "a".into(),
+            ..Default::default()
+        };
+        let stamp = Stamp {
+            time_ms: 7,
+            author: Some(author),
+        };
+        let entry = Command::new(&command, &stamp);
+        assert_eq!(entry.decode(), Ok((command.clone(), stamp)));
         // As release 0.1.0 reads it, and an entry that it writes.
         assert_eq!(command::Command::decode(entry.0), Ok(command.clone()));
         assert_eq!(
             Command(command.encode_to_vec().into()).decode(),
-            Ok((command, 0))
+            Ok((command, Stamp::default()))
         );
     }
 

@@ -6,6 +6,7 @@
 //! * `admission` takes slots, and limits the bytes of requests and of unread responses.
 //! * `reserved` keeps agents and other datacenters away from the keys of the federation's state.
 //! * `authorize` applies `exports` and ACLs, proves leadership and calls the local services.
+//! * `audit` names the author of a call, and records refusals.
 //! * `forward` sends a call to the leader or through a gateway.
 //! * `call` has the data of a call, and classifies the result of an attempt.
 //!
@@ -19,6 +20,7 @@
 )]
 
 mod admission;
+mod audit;
 mod authorize;
 mod body;
 mod call;
@@ -31,7 +33,7 @@ use std::time::Duration;
 
 use causeway_proto::access::{DerivedToken, NOT_FOUND};
 use causeway_proto::channel::{Channel, Request, Response, TransportError};
-use causeway_proto::meta::{IdempotencyKey, Meta, direct_caller, grpc_timeout};
+use causeway_proto::meta::{IdempotencyKey, Meta, Source, direct_caller, grpc_timeout};
 use causeway_proto::method::{Kind, Method, find};
 use causeway_proto::peer::Peer;
 use causeway_proto::rejection::{NO_LEADER, Reason};
@@ -57,6 +59,7 @@ use crate::access::exports::enforcer::Exports;
 use crate::access::frame;
 use crate::access::neighbour::Neighbour;
 use crate::consensus::Consensus;
+use crate::consensus::audit::with_author;
 use crate::consensus::node::leadership;
 use crate::gateways::Gateways;
 use crate::store::{KeyedWrite, RequestDigest, Store};
@@ -202,6 +205,10 @@ impl Router {
         if !matches!(self.decide(method, meta, Caller::Inside), Route::Here(_)) {
             return None;
         }
+        // Only the channel records the writes that Consul applies during a move.
+        if causeway_proto::audit::is_enabled() && self.store.state().is_moving() {
+            return None;
+        }
 
         let _slot = self.calls.try_acquire().ok()?;
         let start = Instant::now();
@@ -209,7 +216,8 @@ impl Router {
         // The digest of the encoded request, since a retry with this key may come through the
         // channel.
         let digest = RequestDigest::of(method.path, &frame::body(request));
-        match write(KeyedWrite::new(call, digest)).await {
+        let author = self.author(meta, None);
+        match with_author(author, write(KeyedWrite::new(call, digest))).await {
             Err(status) if is_retryable(&status) => None,
             Err(status) if is_in_doubt(&status, true) => {
                 Some(WriteOutcome::Lost(call.aged(start.elapsed()), status))
@@ -286,10 +294,24 @@ impl Router {
         }
 
         let caller = Caller::of(request.extensions().get::<Peer>(), &self.datacenter);
+        let from = client_address(request.extensions().get::<Peer>(), caller);
+        let from = from.filter(|from| self.tls || !self.is_server_address(*from));
+        let is_recorded = method.kind == Kind::Write || causeway_proto::audit::is_enabled();
+        if is_recorded && from.is_some() && meta.source.is_none() && meta.from.is_none() {
+            meta.source = Some(Box::new(Source {
+                address: from,
+                node: String::new(),
+            }));
+        }
+        let audited = |status: Status| {
+            self.audit_error(method, &meta, &status);
+            status
+        };
+
         if method.kind == Kind::Servers {
             return match self.decide(method, &meta, caller) {
                 Route::Here(_) => self.call_services(request).await,
-                Route::Refuse(reason, text) => Err(reason.status(text)),
+                Route::Refuse(reason, text) => Err(audited(reason.status(text))),
                 _ => {
                     Err(Reason::Invalid
                         .status("only the addressed server itself answers this call"))
@@ -308,18 +330,16 @@ impl Router {
                 .and_then(DerivedToken::parse)
                 .is_some()
         {
-            return Err(Reason::Denied.status(NOT_FOUND));
+            return Err(audited(Reason::Denied.status(NOT_FOUND)));
         }
 
-        let from = client_address(request.extensions().get::<Peer>(), caller);
-        let from = from.filter(|from| self.tls || !self.is_server_address(*from));
         let mut sender = from.map_or(Sender::Own, |from| Sender::Address(from, None));
         // A call that another server forwarded was counted there.
         if let Some(from) = &meta.from
             && (matches!(caller, Caller::Gateway | Caller::Inside) || !self.tls)
         {
             self.exports.count(from)?;
-            self.precheck_exports(method, from)?;
+            self.precheck_exports(method, from).map_err(audited)?;
             sender = Sender::Datacenter(direct_caller(from).to_ascii_lowercase(), None);
         }
 
@@ -352,9 +372,11 @@ impl Router {
             deadline: end,
             hold_until,
         };
-        self.check_reserved(&call)?;
+        // The refusal of another server arrives as a response, and is recorded there.
+        let audit = |status: &Status| self.audit_error(method, &call.meta, status);
+        self.check_reserved(&call).inspect_err(audit)?;
 
-        let mut response = self.route(&call, doubt).await?;
+        let mut response = self.route(&call, doubt).await.inspect_err(audit)?;
         if !matches!(sender, Sender::Own) && matches!(method.kind, Kind::Read | Kind::Local) {
             response = timeout_at(end, self.reserve_response(&sender, response))
                 .await

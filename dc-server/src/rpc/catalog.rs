@@ -9,7 +9,7 @@ use causeway_proto::catalog::{
 };
 use causeway_proto::command::command::Command;
 use causeway_proto::consul::MIRROR_META;
-use causeway_proto::journal::{ChangesReply, ChangesRequest};
+use causeway_proto::journal::{Authors, ChangesReply, ChangesRequest};
 use causeway_proto::rejection::Reason;
 use tonic::{Request, Response, Status};
 
@@ -259,6 +259,7 @@ impl<L: Log> Catalog for Service<L> {
                 ChangesReply {
                     changes,
                     complete_after,
+                    authors: Authors::Shown.into(),
                 },
                 index,
             )

@@ -13,8 +13,11 @@ use causeway_proto::acl::{
     AuthMethod, BindingRule, Bootstrap, Change, Item, Kind, Link, Policy, PrimaryRecord, Ref, Role,
     Token,
 };
+use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::{Action, ItemChange};
 use imbl::OrdMap;
 
+use super::journal::shorten;
 use super::state::{Acls, Name, Refusal, State, Writer, fold};
 
 /// Whether two items have the same content, regardless of their indexes.
@@ -56,6 +59,24 @@ pub(crate) fn reference(item: &Item) -> Ref {
     Ref {
         kind: kind.into(),
         id: id.to_owned(),
+    }
+}
+
+/// Names an item for the journal and the audit log.
+pub(crate) fn change_of(action: Action, item: &Item) -> ItemChange {
+    let (kind, id, name): (&str, &str, &str) = match &item.item {
+        Some(Of::Token(token)) => ("token", &token.accessor_id, &token.name),
+        Some(Of::Policy(policy)) => ("policy", &policy.id, &policy.name),
+        Some(Of::Role(role)) => ("role", &role.id, &role.name),
+        Some(Of::AuthMethod(method)) => ("auth-method", "", &method.name),
+        Some(Of::BindingRule(rule)) => ("binding-rule", &rule.id, ""),
+        None => ("", "", ""),
+    };
+    ItemChange {
+        action: action.into(),
+        r#type: kind.to_owned(),
+        id: id.to_owned(),
+        name: shorten(name),
     }
 }
 
@@ -427,9 +448,11 @@ impl Writer<'_> {
             self.state.indexes,
             self.touched.acls,
         );
+        let journal = self.state.journal.clone();
         let done = self.acl_change(change);
         if done.is_err() {
             (self.state.acls, self.state.indexes, self.touched.acls) = before;
+            self.state.journal = journal;
         }
         done
     }
@@ -449,9 +472,7 @@ impl Writer<'_> {
 
     fn acl_change(&mut self, change: &Change) -> Result<(), Refusal> {
         for of in &change.delete {
-            if self.state.unlink_acl(of) {
-                self.acl_touch(of.kind());
-            }
+            self.acl_delete(of);
             if of.kind() == Kind::AuthMethod {
                 self.acl_delete_of_method(&of.id);
             }
@@ -486,6 +507,15 @@ impl Writer<'_> {
         Ok(())
     }
 
+    fn acl_delete(&mut self, of: &Ref) {
+        if let (Some(item), _) = self.state.acl(of.kind(), &of.id, "") {
+            self.record_change(What::Acl(change_of(Action::Removed, &item)));
+        }
+        if self.state.unlink_acl(of) {
+            self.acl_touch(of.kind());
+        }
+    }
+
     /// Deletes what depends on an auth method: its binding rules, and the tokens of logins in this
     /// datacenter.
     fn acl_delete_of_method(&mut self, name: &str) {
@@ -509,11 +539,10 @@ impl Writer<'_> {
             .chain(tokens.map(|token| (Kind::Token, token.accessor_id.clone())))
             .collect();
         for (kind, id) in all {
-            self.state.unlink_acl(&Ref {
+            self.acl_delete(&Ref {
                 kind: kind.into(),
                 id,
             });
-            self.acl_touch(kind);
         }
     }
 
@@ -614,6 +643,11 @@ impl Writer<'_> {
             None => return refused("an item is missing"),
         }
 
+        let action = match self.state.acl(kind, &of.id, "").0 {
+            Some(_) => Action::Changed,
+            None => Action::Added,
+        };
+        self.record_change(What::Acl(change_of(action, &item)));
         self.state.link_acl(item);
         self.acl_touch(kind);
         Ok(())

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use causeway_proto::config::{ApplyRequest, Entry, Verb};
+use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::{Action, ItemChange};
 
 use super::state::{Name, Refusal, State, Writer, fold};
 
@@ -62,6 +64,11 @@ impl Writer<'_> {
         } else if request.verb() != Verb::Delete || is_copy {
             self.may_write_original()?;
         }
+        let action = match (request.verb(), &existing) {
+            (Verb::Delete, _) => Action::Removed,
+            (_, Some(_)) => Action::Changed,
+            (_, None) => Action::Added,
+        };
         match request.verb() {
             Verb::Unspecified | Verb::DeleteCas => return Err(Refusal::ConfigVerb),
             Verb::Cas
@@ -90,6 +97,12 @@ impl Writer<'_> {
             }
         }
 
+        self.record_change(What::Config(ItemChange {
+            action: action.into(),
+            r#type: entry.kind.clone(),
+            id: String::new(),
+            name: entry.name.clone(),
+        }));
         self.state.indexes.configs = self.index;
         self.touched.configs = true;
         Ok(true)

@@ -2,6 +2,8 @@
 
 use causeway_proto::config::Drain;
 use causeway_proto::drain::MAX_DRAINS;
+use causeway_proto::journal::change::Change as What;
+use causeway_proto::journal::{Action, DrainChange};
 use causeway_proto::operator::SetDrainRequest;
 
 use super::state::{Refusal, State, Writer};
@@ -39,8 +41,22 @@ impl Writer<'_> {
             kept.push(Drain {
                 until_ms,
                 remaining_ms: 0,
-                ..new
+                ..new.clone()
             });
+        }
+
+        let action = match (replaced.is_empty(), new.remaining_ms) {
+            (true, 0) => None,
+            (true, _) => Some(Action::Added),
+            (false, 0) => Some(Action::Removed),
+            (false, _) => Some(Action::Changed),
+        };
+        if let Some(action) = action {
+            self.record_change(What::Drain(DrainChange {
+                action: action.into(),
+                datacenter: new.datacenter,
+                service_name: new.service,
+            }));
         }
 
         self.state.drains = kept.into();

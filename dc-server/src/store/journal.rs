@@ -1,8 +1,10 @@
-//! Bounded journal of recent changes: health, registrations, names of keys, leaders.
+//! Bounded journal of recent changes: health, registrations, names of keys, leaders, ACL objects,
+//! config entries and drains, each with its author.
 //!
 //! Each kind has its own limit, so that keys written every second do not evict an outage. Only the
 //! last change of a key is kept. The journal is part of snapshots, so it is the same on every
-//! server.
+//! server of one release. No command reads it, so what it records needs no feature level: release
+//! 0.2.0 skips the authors and the last three kinds, in the log and in snapshots.
 
 use std::sync::Arc;
 
@@ -13,16 +15,30 @@ use causeway_proto::name::is_reserved_key;
 use imbl::OrdMap;
 use prost::Message as _;
 
-/// Upper bound on the changes of each kind: health, registrations, keys, leaders.
-const MAX_CHANGES: [usize; 4] = [4096, 4096, 2048, 256];
+/// The kinds, in the order of snapshots.
+const KINDS: [Kind; 7] = [
+    Kind::Health,
+    Kind::Registration,
+    Kind::Key,
+    Kind::Leader,
+    Kind::Acl,
+    Kind::Config,
+    Kind::Drain,
+];
+/// The place of leaders in [`KINDS`], the last kind that release 0.2.0 has.
+const LEADERS: usize = 3;
+/// Upper bound on the changes of each of [`KINDS`].
+const MAX_CHANGES: [usize; KINDS.len()] = [4096, 4096, 2048, 256, 1024, 1024, 256];
 /// Longest recorded part of a check's name and output, bytes.
 const MAX_TEXT_BYTES: usize = 256;
 /// Longest change, bytes.
 const MAX_CHANGE_BYTES: usize = 5 << 10;
 
 /// Upper bound on the encoded journal, bytes.
-pub(super) const MAX_JOURNAL_BYTES: usize =
-    (MAX_CHANGES[0] + MAX_CHANGES[1] + MAX_CHANGES[2] + MAX_CHANGES[3]) * (MAX_CHANGE_BYTES + 16);
+pub(super) const MAX_JOURNAL_BYTES: usize = {
+    let [health, registrations, keys, leaders, acls, configs, drains] = MAX_CHANGES;
+    (health + registrations + keys + leaders + acls + configs + drains) * (MAX_CHANGE_BYTES + 16)
+};
 
 /// Log index, and number of the change within that entry.
 type Position = (u64, u32);
@@ -38,7 +54,7 @@ struct Changes {
 /// The changes, by kind in the order of [`MAX_CHANGES`].
 #[derive(Debug, Clone, Default)]
 pub(super) struct Journal {
-    kinds: [Changes; 4],
+    kinds: [Changes; KINDS.len()],
     /// Position of each key's last change.
     keys: OrdMap<Arc<str>, Position>,
 }
@@ -48,7 +64,10 @@ fn kind_index(change: &Change) -> Option<usize> {
         Some(What::Health(_)) => Some(0),
         Some(What::Registration(_)) => Some(1),
         Some(What::Key(_)) => Some(2),
-        Some(What::Leader(_)) => Some(3),
+        Some(What::Leader(_)) => Some(LEADERS),
+        Some(What::Acl(_)) => Some(4),
+        Some(What::Config(_)) => Some(5),
+        Some(What::Drain(_)) => Some(6),
         None => None,
     }
 }
@@ -60,10 +79,13 @@ fn is_hidden(change: &Change) -> bool {
 }
 
 fn includes(kinds: &[i32], place: usize) -> bool {
-    let kind = [Kind::Health, Kind::Registration, Kind::Key, Kind::Leader]
+    // Only agents of release 0.2.0 name no kind. They would show the later kinds as empty rows.
+    if kinds.is_empty() {
+        return place <= LEADERS;
+    }
+    KINDS
         .get(place)
-        .map(|kind| i32::from(*kind));
-    kinds.is_empty() || kind.is_some_and(|kind| kinds.contains(&kind))
+        .is_some_and(|kind| kinds.contains(&i32::from(*kind)))
 }
 
 impl Journal {
@@ -108,6 +130,7 @@ impl Journal {
             Change {
                 index,
                 time_ms: 0,
+                author: None,
                 change,
             },
         );
@@ -115,7 +138,7 @@ impl Journal {
 
     /// Dates the last leader by its first command, which it writes at once.
     pub(super) fn date_leader(&mut self, time_ms: u64) {
-        let Some(leaders) = self.kinds.last_mut() else {
+        let Some(leaders) = self.kinds.get_mut(LEADERS) else {
             return;
         };
         let undated = leaders
@@ -154,13 +177,7 @@ impl Journal {
     /// without a journal.
     pub(super) fn restore(record: Option<command::Journal>, index: u64) -> Self {
         let mut journal = Self::default();
-        let Some(record) = record else {
-            journal
-                .kinds
-                .iter_mut()
-                .for_each(|kind| kind.lost_through = index);
-            return journal;
-        };
+        let record = record.unwrap_or_default();
         let mut before = (0, 0);
         for change in record.changes {
             // Changes of one entry are adjacent.
@@ -172,13 +189,18 @@ impl Journal {
             before = (change.index, nth);
             journal.record_change(nth, change);
         }
-        for (kind, lost) in journal.kinds.iter_mut().zip(record.lost_through) {
+        // A kind that the snapshot's release does not record is missing up to its index.
+        let lost_through = record
+            .lost_through
+            .into_iter()
+            .chain(std::iter::repeat(index));
+        for (kind, lost) in journal.kinds.iter_mut().zip(lost_through) {
             kind.lost_through = kind.lost_through.max(lost);
         }
         journal
     }
 
-    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest
+    /// The newest `limit` changes (0: all) of these kinds (see [`includes`]) after an index, oldest
     /// first. Also returns the index up to which changes may be missing, and the index for the next
     /// blocking query.
     pub(super) fn changes(

@@ -8,7 +8,7 @@ use causeway_proto::acl::{AuthMethod, BindingRule, Policy, PrimaryRecord, Role, 
 use causeway_proto::catalog::{Check, Node, NodeInventory, Service, ServiceCount, ServiceHealth};
 use causeway_proto::config::Entry as ConfigEntry;
 use causeway_proto::coordinate::NodeCoordinate;
-use causeway_proto::journal::{Change, change};
+use causeway_proto::journal::{Author, Change, change};
 use causeway_proto::kv::Entry;
 use causeway_proto::name::FEDERATION_PREFIX;
 use causeway_proto::operator::Autopilot;
@@ -491,7 +491,7 @@ impl State {
         self.authority.as_ref()
     }
 
-    /// The newest `limit` changes (0: all) of these kinds (empty: all) after an index, oldest
+    /// The newest `limit` changes (0: all) of these kinds (empty: the first four) after an index, oldest
     /// first. Also returns the index up to which changes may be missing, and the index for the next
     /// blocking query.
     pub fn changes(&self, kinds: &[i32], after: u64, limit: usize) -> (Vec<Change>, u64, u64) {
@@ -563,6 +563,8 @@ pub(super) struct Writer<'a> {
     pub(super) index: u64,
     /// The leader's Unix time when it wrote the command, milliseconds; 0: unknown.
     pub(super) time_ms: u64,
+    /// The author of the command; `None`: unknown.
+    pub(super) author: Option<&'a Author>,
     pub(super) touched: ChangeSet,
     pub(super) events: Vec<Event>,
     /// Instances to rebuild at the end, by node and service ID: a registration with ten checks
@@ -581,6 +583,7 @@ impl<'a> Writer<'a> {
             state,
             index,
             time_ms,
+            author: None,
             touched,
             events,
             dirty,
@@ -594,6 +597,7 @@ impl<'a> Writer<'a> {
             index: self.index,
             time_ms: self.time_ms,
             change: Some(change),
+            author: self.author.cloned().map(Box::new),
         };
         self.state.journal.record_change(self.noted, change);
         self.noted = self.noted.saturating_add(1);

@@ -1,5 +1,6 @@
 //! Metadata of a call, in headers only, so that calls are routed and forwarded undecoded.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -28,6 +29,8 @@ pub const HOPS: HeaderName = HeaderName::from_static("causeway-hops");
 /// call appends the peer from its certificate. All of them must be permitted, so that a forged
 /// entry can only lose rights.
 pub const FROM: HeaderName = HeaderName::from_static("causeway-from");
+/// The [`Source`] of a call, as `address/node`.
+pub const SOURCE: HeaderName = HeaderName::from_static("causeway-source");
 /// Idempotency key of a write: see [`IdempotencyKey`].
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("causeway-call-id");
 /// For views of another datacenter. In a subscription: maximum staleness in milliseconds while that
@@ -145,6 +148,38 @@ impl IdempotencyKey {
     }
 }
 
+/// The origin of a call, as the first node on its way reports it. It is recorded, and grants nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Source {
+    /// The address of the HTTP client, or else of the agent that called a server.
+    pub address: Option<IpAddr>,
+    /// The node whose HTTP API received the request; empty: none, or not known.
+    pub node: String,
+}
+
+impl Source {
+    /// Limits what a caller can add to each entry of the Raft log.
+    const MAX_HEADER_BYTES: usize = 320;
+
+    fn header_text(&self) -> String {
+        let address = self.address.map(|address| address.to_string());
+        format!("{}/{}", address.unwrap_or_default(), self.node)
+    }
+
+    fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let value = headers
+            .get(SOURCE)
+            .filter(|value| value.len() <= Self::MAX_HEADER_BYTES)?;
+        let (address, node) = std::str::from_utf8(value.as_bytes())
+            .ok()?
+            .split_once('/')?;
+        Some(Self {
+            address: address.parse().ok(),
+            node: node.to_owned(),
+        })
+    }
+}
+
 /// Metadata of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Meta {
@@ -166,6 +201,8 @@ pub struct Meta {
     pub hops: u32,
     /// Calling datacenters, comma-separated ([`FROM`]); `None`: this one.
     pub from: Option<String>,
+    /// Origin of the call. Boxed, since most reads have none.
+    pub source: Option<Box<Source>>,
     /// Trace context.
     pub trace: Option<Trace>,
     /// Idempotency key of a write; `None`: it is not retried.
@@ -207,6 +244,7 @@ impl Meta {
         put(WAIT, self.wait.map(|w| w.as_millis().to_string()));
         put(HOPS, (self.hops > 0).then(|| self.hops.to_string()));
         put(FROM, self.from.clone());
+        put(SOURCE, self.source.as_deref().map(Source::header_text));
         put(TRACEPARENT, self.trace.map(|t| t.to_string()));
         put(
             IDEMPOTENCY_KEY,
@@ -250,6 +288,7 @@ impl Meta {
             from: headers
                 .get(&FROM)
                 .map(|v| v.to_str().unwrap_or("?").to_owned()),
+            source: Source::from_headers(headers).map(Box::new),
             trace: Trace::from_headers(headers),
             idempotency_key: IdempotencyKey::from_headers(headers),
             last_known: last_known(headers),
@@ -417,6 +456,10 @@ mod tests {
             wait: Some(Duration::from_millis(1500)),
             hops: 2,
             from: Some("dc3,dc1".into()),
+            source: Some(Box::new(Source {
+                address: "fd00::1".parse().ok(),
+                node: "büro/1".into(),
+            })),
             trace: Trace::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
             idempotency_key: Some(IdempotencyKey::new(7).aged(Duration::from_millis(1500))),
             last_known: Some(Duration::from_secs(72 * 3600)),

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use causeway_api::documents::changes::{Change, Journal};
+use causeway_api::documents::changes::{Author, Authors, Change, Journal};
 use causeway_util::backoff;
 
 use super::args::{Command, Input, Rest, columns, flag, print_out};
@@ -17,14 +17,20 @@ pub static COMMAND: Command = Command {
     rest: Rest::Flags,
     about: "Show what changed lately in a datacenter",
     more: "Shows checks whose status changed, nodes and services that were registered or deregistered, keys that were written (without\n\
-           values), new leaders, and links to other datacenters that went up, down or to another transport, with the reason. The servers\n\
-           keep the last few thousand changes; each gateway keeps those of its links for a day.",
+           values), changes of ACLs, config entries and drains, new leaders, and links to other datacenters that went up, down or to\n\
+           another transport, with the reason. The servers keep the last few thousand changes; each gateway keeps those of its links\n\
+           for a day.",
     flags: &[
+        flag(
+            "authors",
+            "",
+            "Add the accessor ID of the token that made each change, and its source. Needs acl:read.",
+        ),
         flag("follow", "", "Go on with new changes. Stop with Ctrl-C."),
         flag(
             "kind",
             "kind",
-            "Only changes of this kind: health, registration, key, leader or link; repeatable.",
+            "Only changes of this kind: health, registration, key, leader, acl, config, drain or link; repeatable.",
         ),
         flag(
             "limit",
@@ -36,6 +42,8 @@ pub static COMMAND: Command = Command {
     run,
 };
 
+/// The query for the history of links.
+const LINKS: &str = "&kind=link";
 /// Maximum wait of a blocking query.
 const MAX_QUERY_WAIT: &str = "45s";
 /// Backoff after failures: first and longest delay.
@@ -57,6 +65,7 @@ fn run(input: &Input) -> ExitCode {
         }
     };
 
+    let with_authors = input.bool("authors");
     let kinds = input.values("kind");
     let (links, others): (Vec<_>, Vec<_>) = kinds.iter().partition(|kind| **kind == "link");
     let mut queries = Vec::new();
@@ -70,7 +79,7 @@ fn run(input: &Input) -> ExitCode {
     }
     // Gateways keep the history of links, with its own index.
     if kinds.is_empty() || !links.is_empty() {
-        queries.push("&kind=link".to_owned());
+        queries.push(LINKS.to_owned());
     }
 
     client::run(input, "Error reading changes", |api| {
@@ -79,7 +88,10 @@ fn run(input: &Input) -> ExitCode {
             let mut changes = Vec::new();
             for query in queries {
                 match read(api, &format!("limit={limit}{query}"), 0).await {
-                    Ok((index, found)) => {
+                    Ok((index, found, authors)) => {
+                        if with_authors && query != LINKS {
+                            explain_missing(authors);
+                        }
                         followed.push((query, index));
                         changes.extend(found);
                     }
@@ -104,16 +116,14 @@ fn run(input: &Input) -> ExitCode {
                 .filter(|max_changes| *max_changes > 0)
                 .unwrap_or(usize::MAX);
             let older = changes.len().saturating_sub(max_changes);
-            print_out(&columns(
-                &changes.iter().skip(older).map(row).collect::<Vec<_>>(),
-            ));
+            print_out(&table(changes.iter().skip(older), with_authors));
 
             if !input.bool("follow") {
                 return Ok(ExitCode::SUCCESS);
             }
             let follows = followed
                 .iter()
-                .map(|(query, index)| Box::pin(follow(api, query, *index, limit)));
+                .map(|(query, index)| Box::pin(follow(api, query, *index, limit, with_authors)));
             Err(futures::future::select_all(follows).await.0)
         })
     })
@@ -149,7 +159,13 @@ fn poll_delay(index: u64, next: u64, none: u32, took: Duration) -> Duration {
 
 /// Prints new changes until a request is refused. Retries during outages. `limit`: number of
 /// changes to start with, as long as there is no index.
-async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError {
+async fn follow(
+    api: &Api,
+    kinds: &str,
+    mut index: u64,
+    limit: i64,
+    with_authors: bool,
+) -> ApiError {
     let mut failures = 0_u32;
     let mut none = 0_u32;
     loop {
@@ -161,8 +177,8 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
 
         let started = Instant::now();
         match read(api, &format!("{from}{kinds}"), index).await {
-            Ok((next, changes)) => {
-                print_out(&columns(&changes.iter().map(row).collect::<Vec<_>>()));
+            Ok((next, changes, _)) => {
+                print_out(&table(changes.iter(), with_authors));
                 none = if next == 0 { none.saturating_add(1) } else { 0 };
                 tokio::time::sleep(poll_delay(index, next, none, started.elapsed())).await;
                 (index, failures) = (next, 0);
@@ -179,8 +195,12 @@ async fn follow(api: &Api, kinds: &str, mut index: u64, limit: i64) -> ApiError 
 }
 
 /// Sends one query. `after`: last known index; 0: none. Returns the next index (0: no history is
-/// kept yet), and the changes since.
-async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), ApiError> {
+/// kept yet), the changes since, and whether they have their authors.
+async fn read(
+    api: &Api,
+    query: &str,
+    after: u64,
+) -> Result<(u64, Vec<Change>, Option<Authors>), ApiError> {
     let answer = api
         .request_async("GET", &format!("/v1/changes?{query}"), "")
         .await?;
@@ -188,6 +208,7 @@ async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), 
     let Journal {
         complete_after,
         mut changes,
+        authors,
     }: Journal = answer.document()?;
     if after > 0 && complete_after > after {
         eprintln!("Some changes are missing: there were more than are kept");
@@ -201,7 +222,52 @@ async fn read(api: &Api, query: &str, after: u64) -> Result<(u64, Vec<Change>), 
             index
         },
         changes,
+        authors,
     ))
+}
+
+/// Says why a response has no authors, if it has none.
+fn explain_missing(authors: Option<Authors>) {
+    let reason = match authors {
+        Some(Authors::Shown) => return,
+        Some(Authors::Hidden) => {
+            "the token needs acl:read, and another datacenter with exports must grant the method \"acl\""
+        }
+        None => "the agent or the server runs an earlier release; upgrade it",
+    };
+    eprintln!("Authors are not shown: {reason}");
+}
+
+fn table<'a>(changes: impl Iterator<Item = &'a Change>, with_authors: bool) -> String {
+    let rows = changes.map(|change| {
+        let mut cells = row(change);
+        if with_authors {
+            cells.push(change.author.as_ref().map_or("-".to_owned(), author));
+        }
+        cells
+    });
+    columns(&rows.collect::<Vec<_>>())
+}
+
+fn author(author: &Author) -> String {
+    if author.internal {
+        return "by the leader".to_owned();
+    }
+    phrase(&[
+        ("by ", &author.accessor_id),
+        ("from ", &author.address),
+        ("via ", &author.node),
+        ("in ", &author.datacenter),
+    ])
+}
+
+/// Joins the values that are not empty, each after its prefix.
+fn phrase(parts: &[(&str, &str)]) -> String {
+    let known = parts.iter().filter(|(_, value)| !value.is_empty());
+    let words: Vec<_> = known
+        .map(|(prefix, value)| format!("{prefix}{value}"))
+        .collect();
+    words.join(" ")
 }
 
 /// Formats a change as cells: time, action, object. The first two have a fixed width, so that later
@@ -244,6 +310,17 @@ fn row(change: &Change) -> Vec<String> {
         }
         "registration" => (action.clone(), place),
         "key" => (action.clone(), format!("key {}", change.key)),
+        "acl" | "config" => (
+            action.clone(),
+            phrase(&[("", &change.r#type), ("", &change.name), ("", &change.id)]),
+        ),
+        "drain" => (
+            action.clone(),
+            phrase(&[
+                ("drain of ", &change.datacenter),
+                ("for service ", &change.service_name),
+            ]),
+        ),
         "leader" => ("leader".to_owned(), format!("server {node}")),
         "link" => {
             let path_or_state = |path: &str, state: &str| match path {

@@ -14,6 +14,7 @@ use causeway_agent::sync::{self, AntiEntropy, NodeInfo, PauseGuard, VERSION_META
 use causeway_agent::tunnel::callers::CallerRules;
 use causeway_agent::tunnel::{
     AdmissionParts, FileBudget, Tunnel, TunnelParts, TunnelServer, TunnelServerParts, admitting,
+    vouching,
 };
 use causeway_agent::views::{self, Views};
 use causeway_config::options::{ConfigError, table as t};
@@ -223,7 +224,17 @@ pub(super) async fn start(
                 address: plan.advertise,
                 members: gossip.members(),
             };
-            admitting(parts, shared.tasks.clone(), stop.clone())
+            let admission = admitting(parts, shared.tasks.clone(), stop.clone());
+            match acls.clone() {
+                Some(acls) => vouching(
+                    admission,
+                    acls,
+                    plan.datacenter.clone(),
+                    shared.tasks.clone(),
+                    stop.clone(),
+                ),
+                None => admission,
+            }
         });
 
     let gateways = tunnel::gateways(
@@ -237,7 +248,7 @@ pub(super) async fn start(
         files,
         views: views.clone(),
         channel: channel.clone(),
-        gateways: tunnel::with_token(gateways, acl.clone()),
+        gateways: tunnel::with_token(gateways, acl.clone(), plan.node_name.clone()),
         node: plan.node_name.clone(),
         routed: plan
             .settings

@@ -102,6 +102,7 @@ pub fn main(plan: Plan, sources: Sources) -> ExitCode {
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     large_reads.shutdown_background();
+    log::audit::flush();
 
     match outcome {
         Ok(code) => code,

@@ -1,6 +1,7 @@
 //! Logging to standard output (text or JSON), a file and syslog. The level can be changed at run
 //! time.
 
+pub(crate) mod audit;
 mod rotate;
 mod tap;
 
@@ -100,6 +101,7 @@ fn rotation(settings: &Settings) -> Result<Rotation, ConfigError> {
 /// Validates the settings of the log.
 pub fn check(settings: &Settings) -> Result<(), ConfigError> {
     filter(settings)?;
+    audit::path(settings)?;
     rotation(settings).map(|_| ())
 }
 

@@ -76,6 +76,7 @@ pub(super) async fn start(
 
     let member = ConsulMember::of(&plan)?;
     let metrics = telemetry::install();
+    crate::log::audit::start(&plan.settings)?;
     let shared = Arc::new(Shared {
         node_id: data_dir.node_id.clone(),
         dialer: Dialer::new(materials.rpc.clone(), &plan.datacenter, &plan.domain),

@@ -10,7 +10,7 @@ use causeway_agent::registry::Registry;
 use causeway_agent::resolver::Matcher;
 use causeway_agent::tunnel::host::Host;
 use causeway_agent::tunnel::{
-    Gateways, GatewaysByName, LocalPorts, LocalServices, Offer, RegisteredService,
+    Gateways, GatewaysByName, LocalPorts, LocalServices, Offer, RegisteredService, naming_caller,
 };
 use causeway_config::plan::offers;
 use causeway_proto::access::Tokens;
@@ -64,12 +64,13 @@ pub(super) fn gateways(
 }
 
 /// Adds the token with which the agent resolves names to its flows: whoever may look a service up
-/// may connect to it.
-pub(super) fn with_token(gateways: Gateways, acl: Acl) -> Gateways {
+/// may connect to it. Also adds the proof of the node's name.
+pub(super) fn with_token(gateways: Gateways, acl: Acl, node: String) -> Gateways {
     Arc::new(move || {
         gateways()
             .into_iter()
             .map(|channel| acl.with_token(channel, Tokens::dns))
+            .map(|channel| naming_caller(channel, &node, acl.tokens.clone()))
             .collect()
     })
 }

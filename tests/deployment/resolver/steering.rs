@@ -311,7 +311,10 @@ fn shares_divide_the_answers_of_dns() {
         let body = json!({"Datacenter": "dc2", "Duration": "1h"}).to_string();
         let answer = operator.put("/v1/operator/drain?dc=dc2", "", &body);
         assert_ne!(answer.code, 200);
-        if answer.text().contains("drains (methods") {
+        if answer
+            .text()
+            .contains(r#"drains (methods = ["operator"], operations = ["read", "write"])"#)
+        {
             Ok(())
         } else {
             Err(answer.text())

@@ -1,5 +1,6 @@
 //! Documents of `/v1/changes`, which Consul does not have.
 
+use causeway_proto::journal;
 use serde::{Deserialize, Serialize};
 
 use super::nullable;
@@ -14,6 +15,50 @@ pub struct Journal<T = Change> {
     /// The changes, the newest last.
     #[serde(default = "Vec::new", deserialize_with = "nullable")]
     pub changes: Vec<T>,
+    /// Whether the changes have their authors. Absent for links, and if the agent or the server runs
+    /// an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authors: Option<Authors>,
+}
+
+/// Whether the reader may see authors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Authors {
+    /// Each change has its author, if that was recorded.
+    Shown,
+    /// The reader may not read access control.
+    Hidden,
+}
+
+/// The author of a change, or of a line in the audit log. Fields that are not known are empty.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Author {
+    /// The accessor ID of the token.
+    #[serde(rename = "AccessorID")]
+    pub accessor_id: String,
+    /// The datacenter that the request came from.
+    pub datacenter: String,
+    /// The node whose HTTP API received the request.
+    pub node: String,
+    /// The address of the HTTP client, or else of the agent that called a server.
+    pub address: String,
+    /// Whether the leader made the change on its own initiative.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub internal: bool,
+}
+
+impl From<journal::Author> for Author {
+    fn from(author: journal::Author) -> Self {
+        Self {
+            accessor_id: author.accessor_id,
+            datacenter: author.datacenter,
+            node: author.node,
+            address: author.address,
+            internal: author.is_internal,
+        }
+    }
 }
 
 /// A change of any kind. The fields that its kind does not have are empty.
@@ -24,9 +69,10 @@ pub struct Change {
     pub index: u64,
     /// The time in RFC 3339; empty if it is unknown.
     pub time: String,
-    /// `health`, `registration`, `key`, `leader` or `link`. Later releases may add others.
+    /// `health`, `registration`, `key`, `leader`, `acl`, `config`, `drain` or `link`. Later releases
+    /// may add others.
     pub kind: String,
-    /// What happened to a registration or key: `added`, `changed` or `removed`.
+    /// What happened to the object: `added`, `changed` or `removed`.
     pub action: String,
     /// The name of the node.
     pub node: String,
@@ -50,7 +96,7 @@ pub struct Change {
     pub key: String,
     /// The gateway that recorded the change of a link.
     pub gateway: String,
-    /// The datacenter at the other end of the link.
+    /// The datacenter at the other end of the link, or the one that is drained.
     pub datacenter: String,
     /// The previous path of the link.
     pub was_path: String,
@@ -60,4 +106,13 @@ pub struct Change {
     pub path: String,
     /// Why the link changed.
     pub reason: String,
+    /// The type of the ACL object, or the kind of the config entry.
+    pub r#type: String,
+    /// The ID of the ACL object. That of a token is its accessor ID.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The name of the ACL object or config entry.
+    pub name: String,
+    /// The author, unless it is hidden or was not recorded.
+    pub author: Option<Author>,
 }

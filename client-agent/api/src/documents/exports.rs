@@ -2,6 +2,7 @@
 //! of them.
 
 use causeway_proto::status::{ExportRule, Replication};
+use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
 use serde::{Deserialize, Serialize};
 
 use super::nullable;
@@ -59,6 +60,9 @@ pub struct Export {
     /// Whether agents may offer the services to whole networks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub listeners: bool,
+    /// Names or patterns of the nodes that may connect; empty: all.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
+    pub from_nodes: Vec<String>,
 }
 
 /// A replicated key prefix: an entry of `/v1/internal/replication`.
@@ -144,7 +148,11 @@ impl From<&ExportRule> for Export {
                 })
                 .collect(),
             sessions: rule.sessions,
-            operations: rule.operations.clone(),
+            operations: rule
+                .operations
+                .iter()
+                .map(|name| name.replace(CONNECT_FROM_NODES, CONNECT))
+                .collect(),
             methods: rule.methods.clone(),
             rate: rule.rate,
             ports: rule.ports.clone(),
@@ -154,6 +162,7 @@ impl From<&ExportRule> for Export {
             flows_per_client: rule.flows_per_client,
             proxy_protocol: rule.proxy_protocol,
             listeners: rule.listeners,
+            from_nodes: rule.from_nodes.clone(),
         }
     }
 }

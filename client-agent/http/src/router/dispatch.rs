@@ -16,6 +16,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 
+use super::audit;
 use super::coalesce::QueryKey;
 use super::coalesce::in_flight::{Coalescer, Next};
 use super::endpoints::{BodyLimit, Endpoint, EndpointMatch, Right};
@@ -74,8 +75,13 @@ pub(super) async fn answer<B: RequestBody>(
     let headers = &parts.headers;
     let path = parts.uri.path();
 
-    ctx.access.admit(method, path, from)?;
-    ctx.access.browsers.admit(method, headers)?;
+    let blocked =
+        |failure: &Failure| audit::blocked(ctx, method, found.map(|it| it.endpoint), from, failure);
+    ctx.access.admit(method, path, from).inspect_err(blocked)?;
+    ctx.access
+        .browsers
+        .admit(method, headers)
+        .inspect_err(blocked)?;
     if let Some(ui) = &ctx.web_ui
         && let Some(reply) = ui.answer(method, path, headers).await
     {
@@ -109,6 +115,7 @@ pub(super) async fn answer<B: RequestBody>(
         left: None,
     };
     if let Err(refused) = admit(&mut call, found).await {
+        audit::not_admitted(&call, endpoint, &refused);
         // A client that is still sending does not read the response before it has sent the whole
         // body.
         request_body::discard(parts, body).await;
@@ -139,11 +146,14 @@ pub(super) async fn answer<B: RequestBody>(
         .await?;
     }
 
-    if endpoint.coalesces(method) {
+    let pending = audit::begin(&call, endpoint);
+    let result = if endpoint.coalesces(method) {
         coalesced(shared, &mut call, endpoint, path).await
     } else {
         respond(&call, endpoint).await
-    }
+    };
+    audit::finish(pending, &call, endpoint, &result);
+    result
 }
 
 fn no_endpoint(path: &str) -> Failure {

@@ -1,13 +1,13 @@
 //! `/v1/changes`: the journal of a datacenter, kept by its servers, and the history of its links,
 //! which each gateway keeps for itself.
 
-use causeway_api::documents::changes::Journal;
+use causeway_api::documents::changes::{Author, Authors, Journal};
 use causeway_api::render::time;
 use causeway_proto::access::{Access, Permission};
 use causeway_proto::catalog::catalog_client::CatalogClient;
 use causeway_proto::federation::PathChange;
 use causeway_proto::journal::change::Change as What;
-use causeway_proto::journal::{Action, Change, ChangesRequest, Kind};
+use causeway_proto::journal::{self, Action, Change, ChangesRequest, Kind};
 use causeway_proto::rejection::Reason;
 use serde::Serialize;
 use serde::ser::{SerializeStruct, Serializer};
@@ -23,18 +23,21 @@ const LINK: &str = "link";
 const MAX_LINKS: u32 = 1000;
 
 /// Names of the kinds, in requests and answers.
-const KINDS: [(&str, Kind); 4] = [
+const KINDS: [(&str, Kind); 7] = [
     ("health", Kind::Health),
     ("registration", Kind::Registration),
     ("key", Kind::Key),
     ("leader", Kind::Leader),
+    ("acl", Kind::Acl),
+    ("config", Kind::Config),
+    ("drain", Kind::Drain),
 ];
 
 fn kind(name: &str) -> Result<i32, Failure> {
     let known = KINDS.iter().find(|(known, _)| *known == name);
     known.map(|(_, kind)| i32::from(*kind)).ok_or_else(|| {
         Failure::bad(format!(
-            "unknown kind {name:?}: health, registration, key and leader are known, separated by commas, and link alone"
+            "unknown kind {name:?}: health, registration, key, leader, acl, config and drain are known, separated by commas, and link alone"
         ))
     })
 }
@@ -112,7 +115,35 @@ impl Serialize for ChangeJson<'_> {
                 fields("key", &[("Action", action(of.action)), ("Key", &of.key)])?
             }
             Some(What::Leader(of)) => fields("leader", &[("Node", &of.node)])?,
+            Some(What::Acl(of)) => fields(
+                "acl",
+                &[
+                    ("Action", action(of.action)),
+                    ("Type", &of.r#type),
+                    ("ID", &of.id),
+                    ("Name", &of.name),
+                ],
+            )?,
+            Some(What::Config(of)) => fields(
+                "config",
+                &[
+                    ("Action", action(of.action)),
+                    ("Type", &of.r#type),
+                    ("Name", &of.name),
+                ],
+            )?,
+            Some(What::Drain(of)) => fields(
+                "drain",
+                &[
+                    ("Action", action(of.action)),
+                    ("Datacenter", &of.datacenter),
+                    ("ServiceName", &of.service_name),
+                ],
+            )?,
             None => {}
+        }
+        if let Some(author) = change.author.as_deref() {
+            out.serialize_field("Author", &Author::from(author.clone()))?;
         }
         out.end()
     }
@@ -189,6 +220,7 @@ async fn links(call: &Call<'_>, after: u64, limit: u32) -> Result<Reply, Failure
     let newer = reply.changes.iter().filter(|change| index(change) > after);
     let journal = Journal {
         complete_after: reply.changes_since_ms.saturating_sub(1),
+        authors: None,
         changes: newer
             .map(|change| LinkJson(change, &reply.gateway))
             .collect(),
@@ -212,14 +244,30 @@ pub(crate) async fn list(call: &Call<'_>) -> Result<Reply, Failure> {
         return links(call, after, limit).await;
     }
     let mut options = call.options()?;
+    let mut kinds: Vec<i32> = kinds.into_iter().map(kind).collect::<Result<_, _>>()?;
+    let names_later_kind = kinds.iter().any(|kind| *kind > i32::from(Kind::Leader));
+    if kinds.is_empty() {
+        kinds.extend(KINDS.map(|(_, kind)| i32::from(kind)));
+    }
     let request = ChangesRequest {
-        kinds: kinds.into_iter().map(kind).collect::<Result<_, _>>()?,
+        kinds,
         limit,
         after,
     };
     let (reply, answer) = read!(call, &mut options, CatalogClient<_>, changes, request)?;
+    let authors = match reply.authors() {
+        journal::Authors::Shown => Some(Authors::Shown),
+        journal::Authors::Hidden => Some(Authors::Hidden),
+        journal::Authors::Unsupported if names_later_kind => {
+            return Err(Failure::internal(
+                "the server runs release 0.2.0, which does not record the kinds acl, config and drain: upgrade it",
+            ));
+        }
+        journal::Authors::Unsupported => None,
+    };
     let journal = Journal {
         complete_after: reply.complete_after,
+        authors,
         changes: reply.changes.iter().map(ChangeJson).collect(),
     };
     Ok(headed(call.json(&journal)?, &answer, &options))
@@ -237,6 +285,7 @@ mod tests {
     fn read_back(rendered: impl Serialize) -> document::Change {
         let journal = serde_json::to_value(Journal {
             complete_after: 0,
+            authors: None,
             changes: vec![rendered],
         })
         .unwrap();
@@ -262,6 +311,7 @@ mod tests {
             index: 7,
             time_ms: 1000,
             change: Some(What::Health(health)),
+            author: None,
         }));
         assert_eq!(
             (read.index, read.time.as_str(), read.kind.as_str()),
@@ -291,6 +341,7 @@ mod tests {
             index: 8,
             time_ms: 0,
             change: Some(What::Key(key)),
+            author: None,
         }));
         assert_eq!([read.time, read.action, read.key], ["", "removed", "k"]);
 
@@ -328,6 +379,7 @@ mod tests {
             index: 7,
             time_ms: 1_000,
             change: Some(What::Health(health)),
+            author: None,
         };
         let expected = json!({
             "Index": 7, "Time": "1970-01-01T00:00:01Z", "Kind": "health", "Node": "a", "CheckID": "", "CheckName": "",
@@ -342,6 +394,7 @@ mod tests {
             index: 8,
             time_ms: 0,
             change: Some(What::Key(key)),
+            author: None,
         };
         let expected = json!({ "Index": 8, "Kind": "key", "Action": "removed", "Key": "k" });
         assert_eq!(

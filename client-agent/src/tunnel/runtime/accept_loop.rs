@@ -130,6 +130,7 @@ impl AcceptLoop {
             udp,
             selector: selector.map(Box::new),
             avoided_nodes: Vec::new(),
+            is_vouched: false,
         };
         Some((channel, target))
     }

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::audit;
 use super::permits::{Permit, Permits, Question, Verdict};
 use super::tunnel_stream::{Incoming, TunnelStream};
 use crate::tunnel::callers::CallerRules;
@@ -136,6 +137,11 @@ impl Admission {
             Err(AdmissionError::Denied(reason)) => {
                 metrics::counter!("causeway_flows_denied_total").increment(1);
                 tracing::debug!(why = reason, "refused a flow to another datacenter");
+                if let Frame::Open(_, target, _) = &first {
+                    let address = self.address_of(&head.extensions);
+                    let to = Meta::read(&head.headers).datacenter.unwrap_or_default();
+                    audit::not_admitted(&self.parts.datacenter, address, &to, target, &reason);
+                }
                 if let (Frame::Resume(..), Some(datacenter)) =
                     (&first, Meta::read(&head.headers).datacenter)
                 {

@@ -75,6 +75,21 @@ impl ConnectError {
         }
     }
 
+    fn unlisted_node(from: &str, target: &Target) -> Self {
+        let Target {
+            service, from_node, ..
+        } = target;
+        let obstacle = if target.is_vouched {
+            "is not one of them"
+        } else {
+            "has not proven its name: its agent token needs node:write, and the agent and the gateways a release later than 0.2.0"
+        };
+        let text = format!(
+            "{service} is exported only to the nodes in \"from_nodes\", and {from_node} of {from} {obstacle}"
+        );
+        Self::new(Refusal::NotExported, text)
+    }
+
     fn unanswered(error: &impl ToString, is_transient: bool) -> Self {
         Self {
             refusal: Refusal::Other,
@@ -259,6 +274,11 @@ impl Connector {
         let name = target.service.to_lowercase();
         let grants = self.exports.grants(from, EXPORTS_MAX_AGE).await;
         let grants = grants.map_err(|error| ConnectError::unanswered(&error, true))?;
+        let is_exported = grants.allow(&name);
+        let grants = grants.of_node(target.vouched_node());
+        if is_exported && !grants.allow(&name) {
+            return Err(ConnectError::unlisted_node(from, target));
+        }
         let port = PortRule::of(&grants, &name, target)
             .filter(|_| grants.allow(&name))
             .ok_or_else(|| {

@@ -23,7 +23,6 @@ use super::super::destination::{Basis, in_networks};
 use super::super::flow::Flow;
 use super::super::frame::{FlowId, Frame, Position, Refusal, Target};
 use super::super::host::{Host, Kind};
-use super::INITIAL_RECEIVE_WINDOW;
 use super::connector::{
     Attempts, ConnectError, Connector, Instance, InstanceConnection, PortRule, RegisteredService,
 };
@@ -37,6 +36,7 @@ use super::metrics::{Metrics, Side};
 use super::outcome::Outcome;
 use super::registered_agents::FlowAgents;
 use super::tunnel_stream::{Incoming, TunnelStream, outgoing};
+use super::{INITIAL_RECEIVE_WINDOW, audit};
 use crate::views::Views;
 
 /// Timeout for the first frame of a channel.
@@ -59,6 +59,8 @@ pub(super) enum Origin {
 
 /// A flow from another datacenter that ends here.
 struct ServedFlow {
+    /// The calling node, if its gateway vouches for the name.
+    caller: Option<String>,
     service: String,
     /// The rule that allows its port.
     port: PortRule,
@@ -203,6 +205,7 @@ impl FlowServer {
             return Response::default();
         }
 
+        let caller = tunnel::caller(request.headers()).map(str::to_owned);
         let (out, body) = outgoing();
         let tunnel_stream = TunnelStream {
             out,
@@ -211,8 +214,13 @@ impl FlowServer {
         let inner = self.clone();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(Box::pin(inner.serve(from, tunnel_stream, Origin::Link)))
-                .await
+            stop.run_until_cancelled(Box::pin(inner.serve(
+                from,
+                tunnel_stream,
+                Origin::Link,
+                caller,
+            )))
+            .await
         });
         Response::new(body)
     }
@@ -234,17 +242,22 @@ impl FlowServer {
         }
     }
 
-    /// Serves a stream that another datacenter opened.
+    /// Serves a stream that another datacenter opened. `caller`: the node for which the gateway at
+    /// the other end of the link vouches.
     pub(super) async fn serve(
         self: Arc<Self>,
         from: String,
         mut tunnel_stream: TunnelStream,
         origin: Origin,
+        caller: Option<String>,
     ) {
-        let Ok(Ok(first)) = timeout(FIRST_FRAME_TIMEOUT, tunnel_stream.incoming.next()).await
+        let Ok(Ok(mut first)) = timeout(FIRST_FRAME_TIMEOUT, tunnel_stream.incoming.next()).await
         else {
             return tracing::debug!(from, "closed a stream that carries no flow");
         };
+        if let (Frame::Open(_, target, _), Origin::Link) = (&mut first, origin) {
+            target.is_vouched = caller.is_some_and(|name| name == target.from_node);
+        }
         let (Frame::Open(id, _, at) | Frame::Resume(id, at, _)) = &first else {
             return;
         };
@@ -273,6 +286,9 @@ impl FlowServer {
                 self.views.datacenter(),
                 tunnel::CONNECT
             );
+            if let Frame::Open(_, target, _) = &first {
+                audit::refused(&from, target, Refusal::NotExported, &text);
+            }
             self.metrics_of_refused(&from, "")
                 .refuse(Refusal::NotExported.as_str(), text.clone());
             return refuse(tunnel_stream, Refusal::NotExported, text).await;
@@ -453,6 +469,7 @@ impl FlowServer {
                 let withdrawn = withdrawn.clone();
                 let is_connected = is_connected.clone();
                 let served = ServedFlow {
+                    caller: target.vouched_node().map(str::to_owned),
                     service,
                     port: PortRule::Registered,
                     basis: None,
@@ -500,6 +517,7 @@ impl FlowServer {
                 let node = &target.from_node;
                 let service = &target.service;
                 tracing::debug!(from, node, service, instance, seen_as, "flow started");
+                audit::connected(&from, &target, &instance);
                 let metrics = self.metrics_of(&from, service);
                 if let Some(served) = self
                     .flows
@@ -554,6 +572,7 @@ impl FlowServer {
                     text,
                     "refused a flow"
                 );
+                audit::refused(&from, &target, refusal, &text);
                 if !is_at_limit {
                     self.remove_flow(&from, id);
                 }
@@ -655,6 +674,7 @@ impl FlowServer {
                     .into_iter()
                     .flat_map(HashMap::values)
                 {
+                    let grants = grants.of_node(served.caller.as_deref());
                     let has_lost_network = matches!(served.basis, Some(Basis::Network(ip)) if !in_networks(&grants.networks(&served.service), ip));
                     if has_lost_network || !served.port.is_allowed(&grants, &served.service) {
                         served.withdrawn.cancel();

@@ -143,9 +143,12 @@ impl Inner {
             );
         };
         let service = &*meaning.service;
-        let reason = if !grants.allow_listeners(service) {
+        let reason = if !grants
+            .of_node(Some(&self.parts.node))
+            .allow_listeners(service)
+        {
             format!(
-                "{} does not export {service} with \"connect\" and \"listeners = true\"",
+                "{} does not export {service} with \"connect\" and \"listeners = true\" to this node",
                 host.datacenter
             )
         } else if let Some((_, obstacle)) = obstacle {

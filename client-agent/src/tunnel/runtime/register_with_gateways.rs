@@ -153,6 +153,7 @@ impl FlowServer {
                     incoming: Incoming::from_body(response.into_body()),
                 },
                 Origin::Gateway,
+                None,
             )
             .await;
         }

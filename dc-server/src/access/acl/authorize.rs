@@ -38,6 +38,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::access::frame::{body, message};
+use crate::access::journal::hide_authors;
 use crate::store::State;
 use crate::store::query::is_template;
 
@@ -1029,6 +1030,9 @@ pub fn filter_reply(
             })
         })?,
         ReplyFilter::Changes => edit(answer, |reply: &mut ChangesReply| {
+            if !authorizer.acl(Read) {
+                hide_authors(reply);
+            }
             retain(&mut reply.changes, |change| match &change.change {
                 Some(What::Health(of)) => {
                     node(&of.node) && (of.service_name.is_empty() || service(&of.service_name))
@@ -1038,6 +1042,9 @@ pub fn filter_reply(
                 }
                 Some(What::Key(of)) => authorizer.key(&of.key, Read),
                 Some(What::Leader(of)) => node(&of.node),
+                Some(What::Acl(_)) => authorizer.acl(Read),
+                Some(What::Config(of)) => may_config(authorizer, &of.r#type, &of.name, Read),
+                Some(What::Drain(_)) => authorizer.operator(Read),
                 None => false,
             })
         })?,

@@ -34,6 +34,7 @@ use tonic::Status;
 
 use super::policy::{Family, Op, Rights};
 use crate::access::frame::{body, message};
+use crate::access::journal::hide_authors;
 use crate::store::State;
 
 /// A name that no service and no node has. It replaces a requested name that is not exported.
@@ -43,7 +44,6 @@ const EXEC: &str = "_rexec";
 /// Subject of the refusals for [`Rule::Status`].
 const SERVERS: &str = "what servers say of themselves";
 const CONFIGS: &str = "config entries";
-const DRAINS: &str = "drains (methods = [\"operator\"])";
 const PROMOTIONS: &str = "moving the primary datacenter (methods = [\"acl\"], with write)";
 /// How a method is authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -413,14 +413,14 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
         return Err(denied("this method"));
     };
     let (may, what) = match rule {
-        Rule::Ruling(op) => (rights.named(family, op), control_of(family)),
+        Rule::Ruling(op) => (rights.named(family, op), control_of(family, op)),
         Rule::Keyring | Rule::Rotation => {
             let named = rights.named(family, Op::Read) || rights.named(family, Op::Write);
             (rights.are_behind_tokens() || named, "the keyring of gossip")
         }
         Rule::Drain(op) => (
             rights.are_behind_tokens() || rights.named(family, op),
-            DRAINS,
+            drains(op),
         ),
         Rule::Promotion => (
             (rights.are_behind_tokens() && rights.is_open()) || rights.named(family, Op::Write),
@@ -453,10 +453,23 @@ pub fn precheck(path: &str, rights: &Rights) -> Result<(), Status> {
 
 /// Describes a request for control over the datacenter in its refusal, with the setting that allows
 /// it.
-fn control_of(family: Family) -> &'static str {
-    match family {
-        Family::Operator => "changing the servers (methods = [\"operator\"])",
-        _ => "the whole state (methods = [\"snapshot\"])",
+fn control_of(family: Family, op: Op) -> &'static str {
+    match (family, op) {
+        (Family::Operator, _) => {
+            "changing the servers (methods = [\"operator\"], operations = [\"write\"])"
+        }
+        (_, Op::Read) => "the whole state (methods = [\"snapshot\"])",
+        (_, Op::Write) => "the whole state (methods = [\"snapshot\"], operations = [\"write\"])",
+    }
+}
+
+/// Describes a request about drains in its refusal, with the settings that allow it.
+fn drains(op: Op) -> &'static str {
+    match op {
+        Op::Read => "listing drains (methods = [\"operator\"], operations = [\"read\"])",
+        Op::Write => {
+            "changing drains (methods = [\"operator\"], operations = [\"read\", \"write\"])"
+        }
     }
 }
 
@@ -464,7 +477,7 @@ fn control_of(family: Family) -> &'static str {
 /// gateway key stolen in another datacenter must not suffice to take over this one.
 fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Result<(), Status> {
     let (op, what) = match rule {
-        Rule::Ruling(op) => (op, control_of(family)),
+        Rule::Ruling(op) => (op, control_of(family, op)),
         // Without tokens any gateway could trigger it repeatedly.
         Rule::Rotation if rights.are_behind_tokens() => return Ok(()),
         Rule::Rotation => (Op::Write, "the keyring of gossip"),
@@ -474,7 +487,7 @@ fn may_rule(rule: Rule, rights: &Rights, family: Family, request: &Bytes) -> Res
             _ => (Op::Write, "the keyring of gossip"),
         },
         Rule::Drain(_) if rights.are_behind_tokens() => return Ok(()),
-        Rule::Drain(op) => (op, DRAINS),
+        Rule::Drain(op) => (op, drains(op)),
         Rule::Promotion if rights.are_behind_tokens() && rights.is_open() => return Ok(()),
         Rule::Promotion => (Op::Write, PROMOTIONS),
         // Nodes that allow `exec` run the command in such an event.
@@ -547,6 +560,13 @@ fn query_is_seen(query: &PreparedQuery, rights: &Rights) -> bool {
 /// Whether config entries of this kind are named after services.
 fn is_about_service(kind: &str) -> bool {
     !matches!(kind, "proxy-defaults" | "mesh" | "exported-services")
+}
+
+/// Whether a config entry is exported with the services to which it applies.
+fn sees_config(rights: &Rights, kind: &str, name: &str) -> bool {
+    // Entries for all services are named "*" or "global", and need `*`.
+    rights.services(Family::Config, Op::Read)
+        || (is_about_service(kind) && name != "*" && rights.service(Family::Config, Op::Read, name))
 }
 
 /// Filters one message of a response (without prefix).
@@ -654,10 +674,9 @@ pub fn filter_reply(
         }
         Filter::Configs => {
             let mut reply = EntriesReply::decode(answer).map_err(unreadable)?;
-            // Entries for all services are named "*" or "global", and need `*`.
-            reply.entries.retain(|entry| {
-                all || (is_about_service(&entry.kind) && entry.name != "*" && sees(&entry.name))
-            });
+            reply
+                .entries
+                .retain(|entry| sees_config(rights, &entry.kind, &entry.name));
             reply.encode_to_vec().into()
         }
         Filter::Copies => {
@@ -669,6 +688,10 @@ pub fn filter_reply(
         }
         Filter::Journal => {
             let mut reply = ChangesReply::decode(answer).map_err(unreadable)?;
+            let sees_acls = rights.named(Family::Acl, Op::Read);
+            if !sees_acls {
+                hide_authors(&mut reply);
+            }
             reply.changes.retain_mut(|change| match &mut change.change {
                 Some(What::Health(of)) if of.service_name.is_empty() => {
                     if !all {
@@ -681,6 +704,12 @@ pub fn filter_reply(
                 Some(What::Registration(of)) => sees(&of.service_name),
                 Some(What::Key(of)) => rights.key(Family::Kv, Op::Read, &of.key),
                 Some(What::Leader(_)) => rights.named(Family::Status, Op::Read),
+                Some(What::Acl(_)) => sees_acls,
+                Some(What::Config(of)) => {
+                    rights.named(Family::Config, Op::Read)
+                        || sees_config(rights, &of.r#type, &of.name)
+                }
+                Some(What::Drain(_)) => rights.named(Family::Operator, Op::Read),
                 None => false,
             });
             reply.encode_to_vec().into()

@@ -1,7 +1,7 @@
 //! Export policy for other datacenters' calls. Pure.
 
 use causeway_proto::status::{ExportRule, ExportsReply};
-use causeway_proto::tunnel::CONNECT;
+use causeway_proto::tunnel::{CONNECT, CONNECT_FROM_NODES};
 use causeway_util::network::Network;
 
 use crate::store::fold;
@@ -192,6 +192,8 @@ pub struct Connect {
     pub proxy_protocol: bool,
     /// Whether agents of such a datacenter may offer the services to whole networks.
     pub listeners: bool,
+    /// Names of the nodes that may connect, or prefixes that end in `*`; empty: all.
+    pub from_nodes: Vec<String>,
 }
 
 impl Connect {
@@ -209,10 +211,16 @@ impl Connect {
     }
 
     fn shown(&self) -> ExportRule {
+        let operation = if self.from_nodes.is_empty() {
+            CONNECT
+        } else {
+            CONNECT_FROM_NODES
+        };
         ExportRule {
             datacenter: self.datacenter.clone(),
             services: self.services.clone(),
-            operations: vec![CONNECT.to_owned()],
+            operations: vec![operation.to_owned()],
+            from_nodes: self.from_nodes.clone(),
             ports: self.ports.iter().map(|port| u32::from(*port)).collect(),
             udp_ports: self.udp_ports.iter().map(|port| u32::from(*port)).collect(),
             networks: self.networks.iter().map(Network::to_string).collect(),

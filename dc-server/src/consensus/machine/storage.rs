@@ -258,14 +258,14 @@ impl RaftStateMachine<Types> for Machine {
                         self.bytes += command.0.len() as u64;
                         // All servers must apply the same, so one that does not understand an entry
                         // must stop.
-                        let (command, time_ms) = command.decode().map_err(|e| {
+                        let (command, stamp) = command.decode().map_err(|e| {
                             io::Error::other(format!(
                                 "entry {} is of a newer version of Causeway ({e}); upgrade this server",
                                 id.index
                             ))
                         })?;
                         waiting.push((responder, Some(entries.len())));
-                        entries.push((id.index, Entry::Command(command, time_ms)));
+                        entries.push((id.index, Entry::Command(command, stamp)));
                     }
                 }
             }

@@ -136,7 +136,7 @@ impl Router {
     /// Answers a call as far as `exports` and the token allow.
     pub(super) async fn answer(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         match &call.meta.from {
-            None if self.acls.is_none() => Box::pin(self.execute(call, proof)).await,
+            None if self.acls.is_none() => Box::pin(self.execute(call, proof, None)).await,
             None => Box::pin(self.with_token(call, proof)).await,
             Some(from) => Box::pin(self.with_exports(call, from, proof)).await,
         }
@@ -196,13 +196,13 @@ impl Router {
     /// Answers a call as far as its token allows.
     pub(super) async fn with_token(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
         let Some(acls) = &self.acls else {
-            return self.execute(call, proof).await;
+            return self.execute(call, proof, None).await;
         };
         let path = call.method.path;
         let need = acl::authorize::need_of(path, &call.body)
             .ok_or_else(|| Reason::Denied.status(DENIED))?;
         if need == Need::Open {
-            return self.execute(call, proof).await;
+            return self.execute(call, proof, None).await;
         }
         loop {
             let (token, foreign) = self.token_of(call);
@@ -238,6 +238,7 @@ impl Router {
                 )
             };
             if let AccessDecision::Answer(message) = entry {
+                self.audit_denied_txn(call, &message);
                 return Ok(Attempt::Answer(acl::resolver::filter::answer(message)));
             }
 
@@ -255,12 +256,12 @@ impl Router {
 
             let attempt = if call.method.kind == Kind::Read && is_long(call.method, &call.meta) {
                 tokio::select! {
-                    attempt = self.execute(call, proof) => attempt?,
+                    attempt = self.execute(call, proof, Some(&identity)) => attempt?,
                     // The token's rights changed: authorise the blocking query again.
                     () = acls.until_changed(credential, &identity) => continue,
                 }
             } else {
-                self.execute(call, proof).await?
+                self.execute(call, proof, Some(&identity)).await?
             };
 
             let reply_filter = if let AccessDecision::Part(reply_filter) = entry {
@@ -290,7 +291,12 @@ impl Router {
         }
     }
 
-    pub(super) async fn execute(&self, call: &Call, proof: Proof) -> Result<Attempt, Status> {
+    pub(super) async fn execute(
+        &self,
+        call: &Call,
+        proof: Proof,
+        identity: Option<&Identity>,
+    ) -> Result<Attempt, Status> {
         if proof != Proof::None {
             match timeout_at(
                 call.deadline,
@@ -305,9 +311,8 @@ impl Router {
         }
 
         let long = proof != Proof::None && is_long(call.method, &call.meta);
-        let request = call.request(&call.meta);
         let response = tokio::select! {
-            response = timeout_at(call.deadline, self.call_services(request)) => response.map_err(|_| timed_out())??,
+            response = timeout_at(call.deadline, self.call_as_author(call, identity)) => response.map_err(|_| timed_out())??,
             // A deposed leader learns of no changes: retry the blocking query with the new one.
             () = self.consensus.deposed(), if long => return Ok(Attempt::Retry),
         };

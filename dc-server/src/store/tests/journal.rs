@@ -1,5 +1,7 @@
+use causeway_proto::acl;
+use causeway_proto::command::Stamp;
 use causeway_proto::journal::change::Change as What;
-use causeway_proto::journal::{Action, Change, Kind};
+use causeway_proto::journal::{Action, Author, Change, Kind};
 
 use super::*;
 use crate::store::Entry;
@@ -13,7 +15,13 @@ fn at(log: &mut Log, time_ms: u64, command: command::Command) {
             call: None,
             command: Some(command),
         },
-        time_ms,
+        Stamp {
+            time_ms,
+            author: Some(Author {
+                accessor_id: format!("token-{time_ms}"),
+                ..Author::default()
+            }),
+        },
     );
     let applied = log.store.apply_batch_after(&[(log.index, entry)], |_| ());
     assert_eq!(applied[0].outcome.error, "");
@@ -43,6 +51,10 @@ fn shown(changes: &[Change]) -> Vec<String> {
         What::Registration(of) => format!("{} {}/{}", action(of.action), of.node, of.service_name),
         What::Key(of) => format!("{} {}", action(of.action), of.key),
         What::Leader(of) => format!("{} leads", of.node),
+        What::Acl(of) | What::Config(of) => {
+            format!("{} {} {}", action(of.action), of.r#type, of.name)
+        }
+        What::Drain(of) => format!("{} drain {}", action(of.action), of.datacenter),
     };
     changes
         .iter()
@@ -226,4 +238,56 @@ async fn changes_wake_who_waits_for_them() {
     tokio::time::timeout(crate::TEST_TIMEOUT, watch.changed())
         .await
         .unwrap();
+}
+
+/// A command that writes policies with these IDs, all with the same name.
+fn policies(ids: &[&str]) -> command::Command {
+    let policy = |id: &&str| acl::Item {
+        item: Some(acl::item::Item::Policy(acl::Policy {
+            id: (*id).to_owned(),
+            name: "p".into(),
+            ..acl::Policy::default()
+        })),
+    };
+    command::Command::Acl(acl::Change {
+        set: ids.iter().map(policy).collect(),
+        ..acl::Change::default()
+    })
+}
+
+#[test]
+fn an_acl_write_that_fails_halfway_is_not_in_the_journal() {
+    let store = Store::new();
+    let command = Command {
+        call: None,
+        command: Some(policies(&["1", "2"])),
+    };
+    assert!(!store.apply(1, &command).outcome.done);
+    assert_eq!(store.state().changes(&[Kind::Acl.into()], 0, 0).0, []);
+}
+
+#[test]
+fn snapshots_keep_authors_and_say_what_an_earlier_release_did_not_record() {
+    let mut log = Log::new();
+    at(&mut log, 10, policies(&["1"]));
+    at(&mut log, 20, policies(&["1"]));
+    let store = Store::new();
+    store.restore(&mut bytes(&log.state()).as_slice()).unwrap();
+    let acls = [Kind::Acl.into()];
+    let (changes, complete_after, _) = store.state().changes(&acls, 0, 0);
+    assert_eq!(
+        shown(&changes),
+        ["10 added policy p", "20 changed policy p"]
+    );
+    assert_eq!(changes[1].author.as_ref().unwrap().accessor_id, "token-20");
+    assert_eq!(complete_after, 0);
+    assert_eq!(
+        store.state().changes(&[], 0, 0).0,
+        [],
+        "an agent of release 0.2.0 cannot show them"
+    );
+
+    let earlier = include_bytes!("data/0.2.0.state");
+    store.restore(&mut earlier.as_slice()).unwrap();
+    assert_eq!(store.state().changes(&acls, 0, 0).1, store.state().index());
 }

@@ -88,6 +88,9 @@ fn describe(export: &Export) -> String {
     if !networks.is_empty() {
         text.push_str(&format!(", also in {}", networks.join(" ")));
     }
+    if !export.from_nodes.is_empty() {
+        text.push_str(&format!(", only from {}", export.from_nodes.join(" ")));
+    }
     if export.listeners {
         text.push_str(", also through listeners");
     }

@@ -242,7 +242,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Keys are case-insensitive, and underscores are optional, as in Consul.
-    fn get(&self, key: &str) -> Option<&'a Value> {
+    pub(crate) fn get(&self, key: &str) -> Option<&'a Value> {
         self.object
             .get(key)
             .or_else(|| {

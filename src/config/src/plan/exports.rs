@@ -28,6 +28,7 @@ const EXPORT_KEYS: &[&str] = &[
     "flows_per_client",
     "proxy_protocol",
     "listeners",
+    "from_nodes",
 ];
 /// Keys of a block in `imports`.
 const IMPORT_KEYS: &[&str] = &["from", "services"];
@@ -80,7 +81,15 @@ fn block(
     }
 
     let services = reader.list("services")?;
-    check_services(reader, &services)?;
+    check_patterns(reader, "services", &services)?;
+    let from_nodes = reader.list("from_nodes")?;
+    check_patterns(reader, "from_nodes", &from_nodes)?;
+    if from_nodes.is_empty() && reader.get("from_nodes").is_some() {
+        return Err(reader.error(
+            "from_nodes",
+            "is empty: name the nodes that may connect, or remove the key to allow all",
+        ));
+    }
 
     let mut kv = reader.list("kv")?;
     for text in &mut kv {
@@ -172,6 +181,7 @@ fn block(
         rate,
         proxy_protocol: reader.bool("proxy_protocol")?,
         listeners: reader.bool("listeners")?,
+        from_nodes,
     };
 
     let limits = [
@@ -182,6 +192,7 @@ fn block(
         ("flows_per_client", connections.flows_per_client > 0),
         ("proxy_protocol", connections.proxy_protocol),
         ("listeners", connections.listeners),
+        ("from_nodes", !connections.from_nodes.is_empty()),
     ];
     if let Some((key, _)) = limits.iter().find(|(_, set)| *set && !connect) {
         return Err(reader.error(key, "has no effect without \"connect\" in \"operations\""));
@@ -217,13 +228,13 @@ fn block(
     ))
 }
 
-fn check_services(reader: &Reader<'_>, services: &[String]) -> Result<(), ConfigError> {
+fn check_patterns(reader: &Reader<'_>, key: &str, patterns: &[String]) -> Result<(), ConfigError> {
     let bad = |text: &&String| {
         text.is_empty() || text.trim_end_matches('*').contains('*') || text.ends_with("**")
     };
-    match services.iter().find(bad) {
+    match patterns.iter().find(bad) {
         Some(text) => Err(reader.error(
-            "services",
+            key,
             format!("holds {text:?}; write a name, or its beginning and one *"),
         )),
         None => Ok(()),
@@ -253,7 +264,7 @@ pub fn imports(s: &Settings, datacenter: &str) -> Result<Option<Imports>, Config
                 return Err(reader.error("from", format!("is {from:?}, this datacenter itself")));
             }
             let services = reader.list("services")?;
-            check_services(&reader, &services)?;
+            check_patterns(&reader, "services", &services)?;
             rules.push(Import { from, services });
             Ok(())
         })?;
@@ -459,6 +470,36 @@ mod tests {
         );
         let none = read(&alone.replace('}', " ports = [0]\n}"));
         assert!(none.is_err_and(|e| e.contains("it must be from 1 to 65535")));
+    }
+
+    #[test]
+    fn from_nodes_never_allows_all_by_accident() {
+        let read = |text: &str| exports(&settings(text), "dc1").map_err(|e| e.to_string());
+        let with = |operation: &str, nodes: &str| {
+            read(&format!(
+                r#"{{"exports":{{"to":"dc2","services":["db"],"operations":["{operation}"],"from_nodes":{nodes}}}}}"#
+            ))
+        };
+        let reply = with("connect", r#"["app-*"]"#)
+            .unwrap()
+            .to_reply("dc1", Some("dc2"));
+        assert_eq!(reply.rules[0].from_nodes, ["app-*"]);
+        assert_ne!(
+            reply.rules[0].operations,
+            [CONNECT],
+            "release 0.2.0 would admit every node"
+        );
+        for (operation, nodes, expected) in [
+            ("connect", "[]", "is empty"),
+            ("connect", r#"["*-1"]"#, "one *"),
+            ("read", r#"["app"]"#, "has no effect"),
+        ] {
+            let error = with(operation, nodes).unwrap_err();
+            assert!(
+                error.contains("exports.from_nodes") && error.contains(expected),
+                "{error}"
+            );
+        }
     }
 
     #[test]

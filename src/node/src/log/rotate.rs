@@ -8,6 +8,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -80,6 +81,11 @@ impl Names {
     }
 }
 
+/// Whether two settings name the same files.
+pub fn is_same(first: &str, second: &str) -> bool {
+    Names::of(first) == Names::of(second)
+}
+
 /// The log file. Each write must be one line.
 #[derive(Debug)]
 pub struct LogFile {
@@ -122,6 +128,25 @@ impl LogFile {
         };
         this.prune();
         Ok(this)
+    }
+
+    /// Whether the current file was deleted, so that nobody could read further lines.
+    pub fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|file| file.nlink() == 0)
+    }
+
+    /// Writes a line completely or not at all, even if the disk fills up in the middle of it.
+    pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
+        let now = SystemTime::now();
+        if self.is_due(now) {
+            self.rotate(now);
+        }
+        let length = self.file.metadata()?.len();
+        self.file.write_all(line).inspect_err(|_| {
+            let _ = self.file.set_len(length);
+        })?;
+        self.written += line.len() as u64;
+        Ok(())
     }
 
     fn is_due(&self, now: SystemTime) -> bool {

@@ -437,6 +437,7 @@ impl Inner {
             ..Meta::default()
         }
         .write(&mut headers);
+        tunnel::copy_caller(&parts.headers, &mut headers);
         if let Some(sibling) = self
             .sibling_for(&target)
             .filter(|_| !is_from_sibling(&parts.headers, own))
@@ -951,6 +952,7 @@ impl Inner {
                     ..Meta::default()
                 }
                 .write(request.headers_mut());
+                tunnel::copy_caller(headers, request.headers_mut());
                 match services.call(request).await {
                     Ok(response) => return self.answer(response, out).await,
                     Err(broken) => Reason::Unreachable.status(broken.text),

@@ -752,6 +752,7 @@ fn journal_tells_of_what_may_be_read() {
         ChangesReply {
             changes: changes.collect(),
             complete_after: 0,
+            authors: journal::Authors::Hidden.into(),
         }
     };
     let seen = vec![

@@ -192,6 +192,7 @@ fn journal_tells_of_what_is_exported() {
         ChangesReply {
             changes: changes.collect(),
             complete_after: 0,
+            authors: journal::Authors::Hidden.into(),
         }
     };
     let all = vec![
@@ -207,6 +208,12 @@ fn journal_tells_of_what_is_exported() {
             ..KeyChange::default()
         }),
         What::Leader(LeaderChange { node: "n1".into() }),
+        What::Acl(journal::ItemChange::default()),
+        What::Config(journal::ItemChange {
+            name: "db".into(),
+            ..Default::default()
+        }),
+        What::Drain(journal::DrainChange::default()),
     ];
     let seen: ChangesReply = left(Filter::Journal, Family::Catalog, &reply(all)).unwrap();
     assert_eq!(

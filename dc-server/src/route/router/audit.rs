@@ -1,0 +1,145 @@
+//! Names the author of a call, and reports to the audit log what the Raft log does not show:
+//! refusals, and the writes that propose no command.
+
+use bytes::Bytes;
+use causeway_proto::audit::{self, Event, Outcome, Pending, Record};
+use causeway_proto::channel::Response;
+use causeway_proto::command::command::Command;
+use causeway_proto::event::FireRequest;
+use causeway_proto::journal::Author;
+use causeway_proto::keyring::{OperateRequest, Verb};
+use causeway_proto::meta::{Meta, direct_caller};
+use causeway_proto::method::{Kind, Method};
+use causeway_proto::rejection::Reason;
+use causeway_proto::txn::TxnReply;
+use tonic::Status;
+
+use super::Router;
+use super::call::{Call, refusal};
+use crate::access::acl::{Credential, Identity};
+use crate::access::frame::message;
+use crate::consensus::audit::{describe, with_author};
+
+/// Longest recorded name of a calling datacenter. Valid names are no longer.
+const MAX_DATACENTER_CHARS: usize = 64;
+
+/// The name of a method without its package, such as `Kv/Apply`.
+fn short_name(method: &Method) -> &'static str {
+    method.path.rsplit('.').next().unwrap_or_default()
+}
+
+impl Router {
+    /// The author of a call. Without `identity`, its token is looked up in this server's store.
+    pub(super) fn author(&self, meta: &Meta, identity: Option<&Identity>) -> Author {
+        let accessor = identity
+            .map(|identity| identity.accessor.clone())
+            .or_else(|| {
+                let stored = self.acls.as_ref()?.local_identity(Credential::of(meta))?;
+                Some(stored.accessor.clone())
+            });
+        let datacenter = meta
+            .from
+            .as_deref()
+            .map_or(&*self.datacenter, direct_caller);
+        let source = meta.source.as_deref().cloned().unwrap_or_default();
+        Author {
+            accessor_id: accessor.unwrap_or_default(),
+            datacenter: datacenter.chars().take(MAX_DATACENTER_CHARS).collect(),
+            node: source.node,
+            address: source.address.map(|ip| ip.to_string()).unwrap_or_default(),
+            is_internal: false,
+        }
+    }
+
+    /// Records an error of this server if it denies a permission.
+    pub(super) fn audit_error(&self, method: &Method, meta: &Meta, status: &Status) {
+        if Reason::from_status(status) == Reason::Denied {
+            self.audit_denial(method, meta, status.message());
+        }
+    }
+
+    /// Records a denied transaction, whose errors are in its response.
+    pub(super) fn audit_denied_txn(&self, call: &Call, response: &Bytes) {
+        let errors = message::<TxnReply>(response).unwrap_or_default().errors;
+        if let Some(first) = errors.first() {
+            self.audit_denial(call.method, &call.meta, &first.what);
+        }
+    }
+
+    fn audit_denial(&self, method: &Method, meta: &Meta, reason: &str) {
+        let name = short_name(method);
+        let is_write =
+            method.kind == Kind::Write || name == "Events/Fire" || name.starts_with("Keyrings/");
+        let event = if is_write { Event::Write } else { Event::Read };
+        audit::record(|| Record {
+            outcome: Outcome::Denied(reason.to_owned()),
+            ..Record::new(event, name, Vec::new(), self.author(meta, None))
+        });
+    }
+
+    /// Passes an authorised call to the services, in the name of its author.
+    pub(super) async fn call_as_author(
+        &self,
+        call: &Call,
+        identity: Option<&Identity>,
+    ) -> Result<Response, Status> {
+        let name = short_name(call.method);
+        let author = || self.author(&call.meta, identity);
+        let pending = Pending::begin(|| {
+            let objects = self.written_without_command(name, &call.body)?;
+            Some(Record::new(Event::Write, name, objects, author()))
+        });
+        let serve = || self.call_services(call.request(&call.meta));
+        let response = match call.method.kind {
+            Kind::Write => Box::pin(with_author(author(), serve())).await?,
+            _ => serve().await?,
+        };
+        if !audit::is_enabled() {
+            return Ok(response);
+        }
+
+        match refusal(&response) {
+            None => pending.finish(|record| record.outcome = Outcome::Ok),
+            // The call is retried.
+            Some(Reason::NoLeader | Reason::Draining) => pending.discard(),
+            Some(Reason::OutcomeUnknown | Reason::Deadline) => drop(pending),
+            // The error of a login may quote the claims of its JWT.
+            Some(_) if name == "Acl/Login" => {
+                self.audit_denial(call.method, &call.meta, "the login was not accepted")
+            }
+            Some(Reason::Denied) => {
+                pending.discard();
+                if let Some(status) = Status::from_header_map(response.headers()) {
+                    self.audit_error(call.method, &call.meta, &status);
+                }
+            }
+            Some(_) => pending.finish(|record| record.outcome = Outcome::Failed),
+        }
+        Ok(response)
+    }
+
+    /// The objects of a call that changes something outside the store; `None`: any other call.
+    fn written_without_command(&self, method: &str, body: &Bytes) -> Option<Vec<String>> {
+        let state = self.store.state();
+        let objects = |command| describe(&command, &state).map(|(_, objects)| objects);
+        match method {
+            "Operator/RemovePeer"
+            | "Operator/TransferLeader"
+            | "Keyrings/Replace"
+            | "Keyrings/Rotate" => Some(Vec::new()),
+            "Keyrings/Operate" => {
+                (message::<OperateRequest>(body).ok()?.verb() != Verb::List).then(Vec::new)
+            }
+            "Events/Fire" => {
+                let event = message::<FireRequest>(body).ok()?.event?;
+                Some(vec![format!("event {}", event.name)])
+            }
+            // During a move, Consul applies the following writes.
+            _ if !state.is_moving() => None,
+            "Kv/Apply" => objects(Command::Kv(message(body).ok()?)),
+            "Txn/Apply" => objects(Command::Txn(message(body).ok()?)),
+            "Sessions/Create" | "Sessions/Destroy" => Some(Vec::new()),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,428 @@
+//! An operator finds who changed what, and limits who connects, as `docs/auditing.md` says.
+
+use std::fs;
+use std::io::{ErrorKind, Read};
+use std::net::TcpStream;
+
+use causeway_testkit::harness::{TEST_TIMEOUT, earlier_release, wait, wait_for_log};
+use serde_json::{Value, json};
+
+use crate::fixture::{Deployment, Machine, Options, code_blocks, printed, succeeded};
+
+const PAGE: &str = "auditing.md";
+const VALUE: &str = "a-confidential-value";
+const WEB: &str = "web.service.dc3.consul";
+
+/// A code block about the audit log, with the machine's own directory.
+fn log_block(machine: &Machine, number: usize) -> String {
+    let directory = machine.home.join("audit");
+    code_blocks(PAGE, "## Enable the audit log")[number]
+        .replace("/var/log/causeway", directory.to_str().unwrap())
+}
+
+fn start(name: &str) -> Deployment {
+    let prepare = |machine: &Machine| {
+        fs::write(machine.config_dir.join("audit.hcl"), log_block(machine, 0)).unwrap();
+    };
+    Deployment::start_with(
+        name,
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    )
+}
+
+/// The complete lines of the audit logs of all machines in a datacenter.
+fn audit_log(deployment: &Deployment, datacenter: &str) -> String {
+    let machines = deployment
+        .machines
+        .iter()
+        .filter(|it| it.datacenter == datacenter);
+    let files = machines
+        .filter_map(|it| fs::read_dir(it.home.join("audit")).ok())
+        .flatten();
+    files
+        .map(|file| {
+            let mut text = fs::read_to_string(file.unwrap().path()).unwrap();
+            text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
+            text
+        })
+        .collect()
+}
+
+/// Waits for a line that has all of these texts.
+fn await_line(deployment: &Deployment, datacenter: &str, texts: &[&str]) -> Value {
+    wait(&format!("{texts:?} in the audit log"), TEST_TIMEOUT, || {
+        let log = audit_log(deployment, datacenter);
+        let line = log
+            .lines()
+            .find(|line| texts.iter().all(|text| line.contains(text)));
+        line.map(|line| line.parse().unwrap())
+            .ok_or_else(|| log.clone())
+    })
+}
+
+fn put(machine: &Machine, path: &str, token: &str, body: &str) -> String {
+    wait(path, TEST_TIMEOUT, || machine.put(path, token, body).ok()).text()
+}
+
+fn get(machine: &Machine, path: &str, token: &str) -> Value {
+    wait(path, TEST_TIMEOUT, || machine.get(path, token).json())
+}
+
+fn run(machine: &Machine, script: &str) -> String {
+    wait(script, TEST_TIMEOUT, || machine.shell(script))
+}
+
+#[test]
+fn the_journal_and_the_audit_log_name_the_author_of_each_change() {
+    let deployment = start("auditing");
+    find_who_changed_a_key(&deployment);
+    find_administrative_changes(&deployment);
+    find_refusals(&deployment);
+    hide_authors_from_other_datacenters(&deployment);
+    lose_lines_and_recover(&deployment);
+
+    let tokens = get(
+        deployment.server("dc1"),
+        "/v1/acl/tokens",
+        &deployment.token("dc1"),
+    );
+    let secrets = tokens
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|token| token["SecretID"].as_str().unwrap());
+    let logs = ["dc1", "dc2", "dc3"]
+        .map(|name| audit_log(&deployment, name))
+        .concat();
+    for secret in secrets
+        .filter(|it| *it != "anonymous")
+        .chain([VALUE, "derived:", "key_prefix"])
+    {
+        assert!(!logs.contains(secret), "{secret} is in:\n{logs}");
+    }
+}
+
+fn find_who_changed_a_key(deployment: &Deployment) {
+    let token = deployment.create_token(r#"key_prefix "shop/" { policy = "write" }"#);
+    let operator = deployment.server("dc1");
+    let steps = code_blocks(PAGE, "## Find who changed a key");
+    // The leader, its followers, an agent and other datacenters each have their own path to Raft.
+    for writer in &deployment.machines {
+        put(
+            writer,
+            "/v1/kv/shop/price?dc=dc1",
+            &token.secret,
+            &format!("{VALUE} {}", writer.name),
+        );
+        let found = run(operator, &steps[0]);
+        let source = format!(" via {} in {}\n", writer.name, writer.datacenter);
+        assert!(
+            found.contains(&format!("by {} from 127.", token.accessor)) && found.ends_with(&source),
+            "{found}"
+        );
+        await_line(
+            deployment,
+            "dc1",
+            &["\"ok\"", "kv.set", &token.accessor, &writer.name],
+        );
+    }
+    let described = run(
+        operator,
+        &format!("ACCESSOR_ID={}\n{}", token.accessor, steps[2]),
+    );
+    assert!(described.contains(&token.policy_id), "{described}");
+    let servers = deployment.servers("dc1");
+    assert!(
+        servers
+            .iter()
+            .any(|server| server.shell(&log_block(server, 1)).is_ok())
+    );
+    assert!(run(operator, "causeway changes -kind=key").ends_with("changed   key shop/price\n"));
+
+    put(operator, "/v1/kv/shop/price?cas=1", &token.secret, VALUE);
+    await_line(deployment, "dc1", &["kv.cas", "\"failed\""]);
+
+    let before = run(operator, &steps[0]);
+    let leader = deployment.leader("dc1");
+    leader.kill();
+    leader.start();
+    assert_eq!(run(operator, &steps[0]), before);
+}
+
+fn find_administrative_changes(deployment: &Deployment) {
+    let (operator, root) = (deployment.server("dc1"), &deployment.token("dc1"));
+    let own = get(operator, "/v1/acl/token/self", root);
+    let accessor = own["AccessorID"].as_str().unwrap();
+    let deleted = deployment.create_token("").accessor;
+    run(
+        operator,
+        &format!("causeway acl token delete -id {deleted}"),
+    );
+    // dc2 forwards this write to the primary.
+    let entry = json!({ "Kind": "service-defaults", "Name": "shop", "Meta": { "a": VALUE } });
+    put(
+        deployment.agent("dc2"),
+        "/v1/config",
+        root,
+        &entry.to_string(),
+    );
+    run(operator, "causeway federation drain -for 1h dc3");
+    run(operator, "causeway federation drain -undo dc3");
+
+    let changes = run(operator, "causeway changes -authors -limit=0");
+    for (change, node, logged) in [
+        (
+            &*format!("removed   token {deleted}"),
+            "dc1-server-1",
+            "delete token",
+        ),
+        ("added     service-defaults shop", "dc2-agent", "config.set"),
+        ("added     drain of dc3", "dc1-server-1", "drain.set"),
+        ("removed   drain of dc3", "dc1-server-1", "drain.end"),
+    ] {
+        let is_it = |line: &str| {
+            [change, accessor, node]
+                .iter()
+                .all(|text| line.contains(text))
+        };
+        assert!(changes.lines().any(is_it), "{change} is not in:\n{changes}");
+        await_line(deployment, "dc1", &[logged, accessor, node, "\"ok\""]);
+    }
+    await_line(deployment, "dc3", &["config.set", "\"Internal\":true"]);
+
+    put(
+        deployment.agent("dc2"),
+        "/v1/agent/maintenance?enable=false",
+        root,
+        "",
+    );
+    await_line(
+        deployment,
+        "dc2",
+        &["PUT /v1/agent/maintenance", accessor, "\"ok\""],
+    );
+    put(operator, "/v1/event/fire/deploy?dc=dc2", root, VALUE);
+    await_line(deployment, "dc2", &["event deploy", accessor, "\"ok\""]);
+}
+
+fn find_refusals(deployment: &Deployment) {
+    let reader = deployment.create_token(r#"key_prefix "shop/" { policy = "read" }"#);
+    let agent = deployment.agent("dc1");
+    let txn = r#"[{"KV": {"Verb": "delete", "Key": "shop/price"}}]"#;
+    for (method, path, body, operation) in [
+        ("PUT", "/v1/kv/shop/price", VALUE, "Kv/Apply"),
+        ("GET", "/v1/kv/other", "", "Kv/Get"),
+        ("PUT", "/v1/txn", txn, "Txn/Apply"),
+        ("PUT", "/v1/agent/reload", "", "/v1/agent/reload"),
+        (
+            "PUT",
+            "/v1/agent/service/register",
+            r#"{"Name": "a"}"#,
+            "/v1/agent/service/register",
+        ),
+    ] {
+        wait(path, TEST_TIMEOUT, || {
+            match agent.http(method, path, &reader.secret, body) {
+                answer if matches!(answer.code, 403 | 409) => Ok(()),
+                answer => Err(answer.text()),
+            }
+        });
+        await_line(
+            deployment,
+            "dc1",
+            &["\"denied\"", operation, &reader.accessor],
+        );
+    }
+
+    let journal = get(agent, "/v1/changes", &reader.secret);
+    let changes = journal["Changes"].as_array().unwrap();
+    assert!(
+        changes.len() == 1 && changes[0].get("Author").is_none(),
+        "{journal}"
+    );
+    let output = printed(&agent.cli_as(&reader.secret, &["changes", "-authors"]));
+    assert!(output.contains("the token needs acl:read"), "{output}");
+}
+
+fn hide_authors_from_other_datacenters(deployment: &Deployment) {
+    let (caller, owner, root) = (
+        deployment.agent("dc2"),
+        deployment.server("dc3"),
+        &deployment.token("dc1"),
+    );
+    put(caller, "/v1/kv/relayed?dc=dc3", root, VALUE);
+    for (methods, authors, node) in [
+        (["status"], "hidden", Value::Null),
+        (["acl"], "shown", json!("dc2-agent")),
+    ] {
+        let exports = json!([{ "to": "*", "kv": ["*"] }, { "to": "*", "methods": methods }]);
+        owner.write_config("exports.json", &json!({ "exports": exports }));
+        owner.run(&["reload"]);
+        let journal = get(caller, "/v1/changes?kind=key&dc=dc3", root);
+        assert_eq!(journal["Authors"], authors);
+        assert_eq!(journal["Changes"][0]["Key"], "relayed");
+        assert_eq!(journal["Changes"][0]["Author"]["Node"], node);
+    }
+    assert_eq!(caller.put("/v1/kv/relayed?dc=dc3", root, "").code, 403);
+    await_line(
+        deployment,
+        "dc3",
+        &["\"denied\"", "writing keys", "dc2-agent"],
+    );
+}
+
+/// A file in place of the directory makes every write of the log fail, also for root.
+fn lose_lines_and_recover(deployment: &Deployment) {
+    let (server, token) = (deployment.server("dc2"), &deployment.token("dc2"));
+    let (directory, moved) = (server.home.join("audit"), server.home.join("moved"));
+    fs::rename(&directory, &moved).unwrap();
+    fs::write(&directory, "").unwrap();
+    fs::remove_dir_all(moved).unwrap();
+    put(server, "/v1/kv/unlogged", token, "");
+    wait_for_log("the audit log is losing lines", || server.log());
+    let metrics = server
+        .get("/v1/agent/metrics?format=prometheus", token)
+        .text();
+    let lost = metrics
+        .lines()
+        .find(|line| line.starts_with("causeway_audit_lost_lines_total"));
+    assert!(lost.is_some_and(|line| !line.ends_with(" 0")), "{metrics}");
+
+    fs::remove_file(directory).unwrap();
+    put(server, "/v1/kv/logged", token, "");
+    await_line(deployment, "dc2", &["key logged"]);
+    assert!(await_line(deployment, "dc2", &["\"lost\""])["Lines"].as_u64() > Some(0));
+}
+
+/// Exports `web` of dc3, which dc2 reaches through a relay, only to these nodes.
+fn export_to(deployment: &Deployment, nodes: &str) {
+    let server = deployment.server("dc3");
+    let block = code_blocks(PAGE, "## Limit connections to named nodes")[0].replace("app-*", nodes);
+    server.write_config("exports.json", &json!({}));
+    fs::write(server.config_dir.join("exports.hcl"), block).unwrap();
+    server.run(&["reload"]);
+}
+
+fn await_connection(caller: &Machine) {
+    assert_eq!(
+        wait("a connection", TEST_TIMEOUT, || caller.connect(WEB)),
+        "dc3-agent"
+    );
+}
+
+fn await_refusal(deployment: &Deployment, caller: &Machine, reason: &str) {
+    wait(reason, TEST_TIMEOUT, || {
+        let is_refused = caller.connect(WEB).is_err();
+        let listed = succeeded(&caller.cli_as(&deployment.token("dc1"), &["reach", "list"]))?;
+        (is_refused && listed.contains(reason))
+            .then_some(())
+            .ok_or(listed)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_listed_nodes_that_prove_their_name_connect() {
+    let deployment = start("from-nodes");
+    let (listed, other) = (deployment.agent("dc2"), deployment.server("dc2"));
+    await_connection(other);
+    let address = other.resolve(WEB).unwrap();
+    let mut open = other.within(|| TcpStream::connect(address)).unwrap();
+    wait("both connections in the log", TEST_TIMEOUT, || {
+        let log = audit_log(&deployment, "dc3");
+        (log.matches("\"instance ").count() >= 2)
+            .then_some(())
+            .ok_or(log)
+    });
+
+    export_to(&deployment, "dc2-a*");
+    open.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    assert_eq!(
+        open.read(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
+    await_refusal(&deployment, other, "is not one of them");
+    await_connection(listed);
+    for (outcome, caller) in [("\"ok\"", listed), ("\"denied\"", other)] {
+        let line = await_line(
+            &deployment,
+            "dc3",
+            &["\"connection\"", outcome, &caller.name],
+        );
+        assert_eq!(line["Author"]["Node"], caller.name);
+    }
+
+    let token = deployment.create_token(r#"node "another" { policy = "write" }"#);
+    let body = json!({ "Token": token.secret }).to_string();
+    put(
+        listed,
+        "/v1/agent/token/agent",
+        &deployment.token("dc1"),
+        &body,
+    );
+    await_refusal(&deployment, listed, "has not proven its name");
+}
+
+/// Restarts a machine with release 0.2.0, without the generated key that it does not know.
+fn roll_back(machine: &Machine) {
+    machine.kill();
+    if machine.is_server() {
+        machine.edit_config("server.json", |config| {
+            config["gateway"]
+                .as_object_mut()
+                .unwrap()
+                .remove("connect_without_token");
+        });
+    }
+    machine.install(earlier_release());
+    machine.start();
+}
+
+#[test]
+#[ignore = "needs root and release 0.2.0"]
+fn the_earlier_release_reads_what_has_authors_and_vouches_for_no_node() {
+    let deployment = start("auditing-mixed");
+    let (agent, server, root) = (
+        deployment.agent("dc2"),
+        deployment.server("dc2"),
+        &deployment.token("dc1"),
+    );
+    export_to(&deployment, "dc2-agent");
+    await_refusal(&deployment, server, "is not one of them");
+    await_connection(agent);
+    put(agent, "/v1/kv/kept", root, "saved");
+    server.run(&["snapshot", "save", "authors.snap"]);
+    put(agent, "/v1/kv/kept", root, "logged");
+
+    roll_back(server);
+    let value = || run(server, "causeway kv get kept");
+    assert_eq!(value(), "logged\n");
+    await_refusal(&deployment, agent, "has not proven its name");
+    run(server, "causeway snapshot restore authors.snap");
+    assert_eq!(value(), "saved\n");
+    let journal = get(agent, "/v1/changes?kind=key", root);
+    assert!(
+        journal.get("Authors").is_none() && journal.to_string().contains("kept"),
+        "{journal}"
+    );
+    let refusal = agent.get("/v1/changes?kind=acl", root).text();
+    assert!(refusal.contains("release 0.2.0"), "{refusal}");
+
+    let earlier = deployment.agent("dc1");
+    roll_back(earlier);
+    put(earlier, "/v1/kv/earlier", root, "");
+    let line = await_line(&deployment, "dc1", &["key earlier"]);
+    assert_eq!(line["Author"]["Address"], earlier.address.to_string());
+    let journal = get(earlier, "/v1/changes", root);
+    assert!(
+        journal["Changes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["Kind"].is_string()),
+        "{journal}"
+    );
+}
