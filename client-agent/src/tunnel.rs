@@ -22,7 +22,7 @@
 //! 2. Each accepted connection becomes a flow. The agent opens a channel to a gateway of its own
 //!    datacenter, and sends [`frame::Frame::Open`] on it.
 //! 3. That gateway checks the calling machine ([`callers`]) and its token ([`admitting`]), and
-//!    the name of its node ([`vouching`]). It forwards the bytes, undecoded, to a gateway of the
+//!    the name of its node ([`vouching()`]). It forwards the bytes, undecoded, to a gateway of the
 //!    other datacenter.
 //! 4. There [`TunnelServer`] draws an instance that the flow's selector allows, by weight. It
 //!    passes the channel on to the agent beside that instance, if one has registered with it.
