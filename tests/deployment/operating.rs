@@ -71,6 +71,70 @@ fn a_restart_by_the_unit_keeps_services_and_sessions() {
     );
 }
 
+/// Runs the commands that the generated unit of dc2 runs before each start, with `state` in the
+/// machine's home as its state directory.
+fn prepare_as_the_unit(server: &Machine) {
+    let unit = fs::read_to_string(server.config_dir.join("causeway.service")).unwrap();
+    assert_eq!(setting(&unit, "StateDirectory"), "causeway");
+    for command in unit
+        .lines()
+        .filter_map(|line| line.strip_prefix("ExecStartPre="))
+    {
+        let command = command.replace("/etc/causeway/", "");
+        server
+            .shell(&format!("STATE_DIRECTORY=$PWD/state {command}"))
+            .unwrap();
+    }
+}
+
+#[test]
+fn the_unit_keeps_new_data_in_the_state_directory_and_never_hides_existing_data() {
+    let prepare = |machine: &Machine| {
+        if machine.name == "dc2-server-1" {
+            prepare_as_the_unit(machine);
+        }
+    };
+    let deployment = Deployment::start_with(
+        "state",
+        &Options {
+            prepare: &prepare,
+            ..Options::default()
+        },
+    );
+    let (server, token) = (deployment.server("dc2"), &deployment.token("dc2"));
+    wait("a write", TEST_TIMEOUT, || {
+        server.put("/v1/kv/order", token, "1").ok()
+    });
+    assert!(server.home.join("state/dc2/raft").is_dir());
+
+    let manual = code_blocks("install.md", "### Where the data is")[0]
+        .replace("sudo ", "")
+        .replace("/etc/causeway/dc1", "dc2")
+        .replace("/var/lib/causeway/dc1", "state/dc2");
+    for (change, is_in_state_directory) in [
+        ("", true),
+        // The configuration directory is deployed again.
+        ("rm dc2/data", true),
+        // The server was first started by hand, or by the unit of release 0.2.0.
+        ("rm dc2/data; mv state/dc2 dc2/data", false),
+        (manual.as_str(), true),
+    ] {
+        server.kill();
+        server.shell(change).unwrap();
+        prepare_as_the_unit(server);
+        server.start();
+        let value = wait("the key", TEST_TIMEOUT, || {
+            server.get("/v1/kv/order?raw", token).ok()
+        });
+        assert_eq!(value.text(), "1", "{change}");
+        assert_eq!(
+            server.home.join("state/dc2").exists(),
+            is_in_state_directory,
+            "{change}"
+        );
+    }
+}
+
 #[test]
 fn a_datacenter_is_restored_from_nothing_but_its_backups() {
     let deployment = Deployment::start("backup");

@@ -352,6 +352,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_unit_leaves_data_where_the_operator_put_it() {
+        for (dir, has_custom_data_dir, is_linked) in [
+            ("", false, true),
+            ("/etc/causeway/", false, true),
+            ("/etc/causeway/", true, false),
+            ("/srv/causeway/", false, false),
+        ] {
+            let datacenter = Datacenter {
+                dir: dir.to_owned(),
+                has_custom_data_dir,
+                ..Datacenter::standalone("dc1")
+            };
+            let unit = datacenter.unit().unwrap();
+            assert_eq!(unit.contains("ln -s"), is_linked, "{unit}");
+        }
+    }
+
     /// Agents start with the written settings, for one machine or several.
     #[test]
     fn settings_are_good_ones() {

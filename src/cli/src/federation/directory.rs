@@ -53,6 +53,8 @@ pub(super) struct Datacenter {
     pub(super) access: Option<Access>,
     /// Whether its gateways have the authority's key.
     pub(super) authority: bool,
+    /// Whether the operator chose a data directory, instead of `data` beside the configuration.
+    pub(super) has_custom_data_dir: bool,
 }
 
 impl Datacenter {
@@ -269,9 +271,14 @@ impl Datacenter {
             self.dir.as_str()
         };
         let place = format!("{dir}{}", self.name);
+        let mut start = "ExecStart=causeway".to_owned();
+        // A directory elsewhere may have been chosen for its disk, so its data stays in it.
+        if dir.starts_with("/etc/") && !self.has_custom_data_dir {
+            start.insert_str(0, &data_link_commands(&place, &self.name));
+        }
         is_plain(dir).then(|| {
-            unit.replace("/usr/bin/causeway agent", "causeway agent")
-                .replace("/etc/causeway", &place)
+            unit.replace("/etc/causeway", &place)
+                .replace("ExecStart=/usr/bin/causeway", &start)
         })
     }
 
@@ -305,6 +312,19 @@ impl Datacenter {
         )?;
         write(&dir.join("server.json"), &format!("{settings:#}\n"))
     }
+}
+
+/// The lines of a unit that make `data` in the configuration directory a link into
+/// `/var/lib/causeway`. With a flag in the unit instead, a server that is started by hand would find
+/// no data. With the path in the configuration, only root could start it.
+fn data_link_commands(config_dir: &str, name: &str) -> String {
+    let link = format!("{config_dir}/data");
+    let target = format!("$STATE_DIRECTORY/{name}");
+    format!(
+        "# Keeps the data in /var/lib/causeway/{name}, unless {link} exists already.\n\
+         ExecStartPre=/bin/sh -c 'test -e {link} || mkdir -p {target}'\n\
+         ExecStartPre=/bin/sh -c 'test -e {link} || ln -s {target} {link}'\n"
+    )
 }
 
 /// Whether this is an absolute path that never needs quoting.

@@ -212,6 +212,7 @@ impl<'a> Machine<'a> {
             proxy: self.proxy.map(str::to_owned),
             access: granted.access.clone(),
             authority: false,
+            has_custom_data_dir: self.data_dir.is_some(),
         }
     }
 }
