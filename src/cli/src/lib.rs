@@ -18,6 +18,7 @@ mod dev;
 mod event;
 mod exec;
 mod federation;
+mod health;
 mod import;
 mod info;
 mod keygen;
@@ -120,6 +121,7 @@ pub static COMMANDS: &[&Command] = &[
     &federation::what_if::WHAT_IF,
     &federation::WHY,
     &membership::FORCE_LEAVE,
+    &health::COMMAND,
     &import::COMMAND,
     &info::COMMAND,
     &unsupported::INTENTION,

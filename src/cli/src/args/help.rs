@@ -25,13 +25,14 @@ fn list<'a>(rows: impl Iterator<Item = (&'a str, &'a str)> + Clone) -> String {
 }
 
 /// The commands that the overview describes, in its order. It only names the others.
-const MAIN_COMMANDS: [(&str, &str); 11] = [
+const MAIN_COMMANDS: [(&str, &str); 12] = [
     ("dev", "Try it: run two datacenters on this machine"),
     (
         "federation",
         "Create, inspect, drain and repair a federation",
     ),
     ("agent", "Run an agent, a server or a gateway"),
+    ("health", "Show what is failing in all datacenters"),
     ("members", "List the nodes of this datacenter"),
     ("catalog", "List datacenters, nodes and services"),
     ("resolve", "Explain which instances stand behind a name"),
