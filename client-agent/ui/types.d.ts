@@ -250,3 +250,64 @@ type Entry = {Key: string, Value: string | null, Flags: number, ModifyIndex: num
 
 /** Of a transaction. */
 type Operation = {KV: {Verb: string, Key: string, Value?: string | null, Flags?: number, Index?: number}};
+
+/** A row of the Nodes page. */
+interface NodeRow {
+  name: string;
+  address: string;
+  /** Its release of Causeway; empty if it is not known. */
+  release: string;
+  meta: string[];
+  tone: Tone;
+  failing: Check[];
+  said: string;
+  since?: number;
+  /** The text that is searched. */
+  text: string;
+}
+
+/** A row of the Services page. */
+interface Service {
+  name: string;
+  tone: Tone;
+  tags: string[];
+  instances: number;
+  checks: { bad: number; warn: number; off: number; good: number };
+  nodes: string[];
+  places: { dc: string; tone: Tone }[];
+  /** The text that is searched. */
+  text: string;
+  /** The key by which names are sorted. */
+  key: string;
+}
+
+/** An instance of a `Target`. */
+interface Considered {
+  Node: string;
+  ID: string;
+  Address: string;
+  Weight: number;
+  LeftOut: string;
+}
+
+/** A target of a `Decision`. */
+interface Target {
+  Datacenter: string;
+  Service: string;
+  Subset: string;
+  Chosen: boolean;
+  Reason: string;
+  AgeMs: number | null;
+  Instances: Considered[];
+  Hidden: number;
+}
+
+/** The response of `/v1/internal/resolve`. */
+interface Decision {
+  Rules: string[];
+  Targets: Target[];
+  Skipped: string[];
+  Addresses: string[];
+  IsVirtual: boolean;
+  Error: string;
+}

@@ -114,7 +114,7 @@ fn commands_say(real: Option<PathBuf>) {
         (
             vec!["members", "-release"],
             0,
-            concat!("<default>  ", env!("CARGO_PKG_VERSION")),
+            concat!("<default>  ", env!("CARGO_PKG_VERSION"), "+dev"),
         ),
         (vec!["members", "-wan", "-release"], 1, "in each datacenter"),
         (

@@ -95,6 +95,12 @@ fn pages_show_a_federation_and_change_it() {
         the_frame_is_in_place_before_the_modules_are(&browser, agent);
         everything_can_be_read(&browser, agent);
         no_labels_touch(&browser);
+        browser.go(&address(agent, "dc1/nodes"));
+        browser.see(concat!(
+            "document.querySelector('main tbody')?.innerText.includes('",
+            env!("CARGO_PKG_VERSION"),
+            "+dev')"
+        ));
         a_change_is_seen_in_every_tab(&browser, agent);
         keyboard::tab_reaches_everything(&browser, agent);
         keyboard::names_and_roles_are_kept(&browser, agent);

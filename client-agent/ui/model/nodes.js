@@ -27,3 +27,6 @@ export function remover(node, checks, here) {
  * @param {string | undefined} gateway that answers for the links @param {{node: string, acls: boolean}} agent of this page
  */
 export const admitsHere = (gateway, { node, acls }) => gateway === node && !acls;
+
+/** The release of Causeway that each member runs, by node name. @param {{Name: string, Tags?: Record<string, string>}[]} members */
+export const releases = (members) => new Map(members.map(({ Name, Tags }) => [Name, Tags?.build?.split(':causeway-')[1] ?? '']));

@@ -16,19 +16,6 @@ import { standing } from '../model/services.js';
 import { to } from '../route.js';
 import { html, useMemo } from '../ui.js';
 
-/**
- * @typedef {object} Service
- * @property {string} name
- * @property {Tone} tone
- * @property {string[]} tags
- * @property {number} instances
- * @property {{bad: number, warn: number, off: number, good: number}} checks
- * @property {string[]} nodes
- * @property {{dc: string, tone: Tone}[]} places
- * @property {string} text that is searched
- * @property {string} key by which names are sorted
- */
-
 /** Filters by the worst check of a service, with the names that Consul's addresses have. @type {{[status: string]: Tone}} */
 const STATUS = { critical: 'bad', warning: 'warn', maintenance: 'off', passing: 'good' };
 /** @param {Service} service @returns {Tone} */

@@ -36,7 +36,7 @@ export function Folder({ dc, name, keys, writes }) {
     ${doing === 'move' && html`<${Move} dc=${dc} name=${name} whole=${whole} close=${close} />`}
     ${doing === 'import' && html`<${Import} dc=${dc} name=${name} keys=${keys} close=${close} />`}
     ${doing === 'delete' &&
-    html`<${Confirm} title="Delete a folder" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> will be deleted from ${dc} with its ${whole}.`}
+    html`<${Confirm} title="Delete a prefix" button="Delete" type=${name} close=${close} text=${html`<code>${name}</code> will be deleted from ${dc} with its ${whole}.`}
       act=${async () => {
         await request('DELETE', `/v1/kv/${escape(name)}?recurse&dc=${encodeURIComponent(dc)}`);
         go(to.keys(dc, name.slice(0, name.lastIndexOf('/', name.length - 2) + 1)));
@@ -113,7 +113,7 @@ function Move({ dc, name, whole, close }) {
     go(to.keys(dc, next));
     close();
   };
-  return html`<${Dialog} title="Copy or rename a folder" close=${close}>
+  return html`<${Dialog} title="Copy or rename a prefix" close=${close}>
     <${Field} label="New name" value=${given} set=${setName} />
     <label class="choice"><input type="checkbox" checked=${keep} onChange=${(/** @type {any} */ event) => setKeep(event.target.checked)} />Keep <code>${name}</code> as well</label>
     <p class="dim">${whole}. Existing keys are never replaced. If the operation is interrupted, repeat it to continue.</p>

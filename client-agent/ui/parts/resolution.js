@@ -5,12 +5,6 @@ import { span } from '../model/time.js';
 import { html } from '../ui.js';
 import { useFirst } from './words.js';
 
-/**
- * @typedef {{Node: string, ID: string, Address: string, Weight: number, LeftOut: string}} Considered
- * @typedef {{Datacenter: string, Service: string, Subset: string, Chosen: boolean, Reason: string, AgeMs: number | null, Instances: Considered[], Hidden: number}} Target
- * @typedef {{Rules: string[], Targets: Target[], Skipped: string[], Addresses: string[], IsVirtual: boolean, Error: string}} Decision
- */
-
 /** The agent is asked only while the section is open, since it follows every target for the answer. Without `dc`, the name may fail over. @param {{name: string, dc?: string}} props */
 export function Resolution({ name, dc }) {
   const query = dc ? `?dc=${encodeURIComponent(dc)}` : '';

@@ -2,8 +2,12 @@
 
 use causeway_util::time;
 
-/// The version of Causeway.
-pub const CAUSEWAY: &str = env!("CARGO_PKG_VERSION");
+/// The version of Causeway. It ends in `+dev` unless `.ci/release` built it from a tag, so that
+/// operators can tell a build of a later commit from the release.
+pub const CAUSEWAY: &str = match option_env!("CAUSEWAY_RELEASE") {
+    Some(_) => env!("CARGO_PKG_VERSION"),
+    None => concat!(env!("CARGO_PKG_VERSION"), "+dev"),
+};
 /// The version of Consul whose interfaces Causeway implements.
 pub const CONSUL: &str = "1.8.7";
 
