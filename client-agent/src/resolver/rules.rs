@@ -496,6 +496,22 @@ impl Plan {
             .unwrap_or(0)
     }
 
+    /// The datacenters in `Shares`, each with its number.
+    pub fn shares(&self) -> &BTreeMap<String, u32> {
+        &self.shares
+    }
+
+    /// Whether `Shares` is the only rule that names other targets.
+    pub fn has_only_shares(&self) -> bool {
+        let names_nothing = |rule: &FailoverRule| {
+            !rule.nearest
+                && rule.datacenters.is_empty()
+                && rule.targets.is_empty()
+                && rule.default == Reference::default()
+        };
+        !self.shares.is_empty() && self.failover.as_ref().is_none_or(names_nothing)
+    }
+
     /// The sum of `Shares`.
     pub(super) fn total_shares(&self) -> f64 {
         self.shares.values().copied().map(f64::from).sum()

@@ -140,6 +140,18 @@ fn describe_rules(
         ));
     }
 
+    if !plan.shares().is_empty() {
+        let shares: Vec<String> = plan
+            .shares()
+            .iter()
+            .map(|(datacenter, share)| format!("{datacenter} = {share}"))
+            .collect();
+        rules.push(format!(
+            "Shares divide the lookups: {}. The share of a drained, unhealthy or unreachable datacenter goes to the others.",
+            shares.join(", ")
+        ));
+    }
+
     let order = if plan.is_by_distance() {
         "by round-trip time"
     } else {
@@ -150,6 +162,12 @@ fn describe_rules(
             "The lookup names its datacenter, so it never fails over.".to_owned()
         }
         Place::Any => "The nearest datacenter with a healthy instance answers.".to_owned(),
+        Place::Default if plan.has_only_shares() => {
+            "No failover rule names further targets.".to_owned()
+        }
+        Place::Default if !plan.shares().is_empty() => {
+            format!("If no datacenter with a share is healthy, the lookup fails over {order}.")
+        }
         Place::Default if plan.can_fail_over() => {
             format!(
                 "It fails over {order}, and returns after {:?} of health.",
