@@ -80,7 +80,7 @@ pub(super) fn encryption(
         let def = s.first_set([&t::CERT_FILE, &t::TLS_DEFAULTS_CERT_FILE]);
         return Err(s.error(
             def,
-            "needs \"ca_file\" (or \"ca_path\"): the authority that others are verified with",
+            "needs \"ca_file\" (or \"ca_path\"): the CA that others are verified with",
         ));
     }
 
