@@ -2,6 +2,7 @@
 //! result and advice. Changes nothing.
 
 mod idle;
+mod outage;
 pub(crate) mod probes;
 pub(crate) mod wire;
 
@@ -163,7 +164,7 @@ fn certificate(
             CheckResult::Fail,
             "it has expired".to_owned(),
             format!(
-                "issue a new one with `causeway tls cert create -gateway -dc {subject}`, and put it in its place; the running gateway takes it up by itself"
+                "issue a new one with `causeway tls cert create -gateway -dc {subject}`, and put it in its place; the running gateway loads it automatically"
             ),
         ),
         Some(days) => {
@@ -191,14 +192,14 @@ fn firewall_advice(protocol: &str, from: &str, to: &str) -> String {
     };
     let (host, port) = to.rsplit_once(':').unwrap_or((to, "443"));
     format!(
-        "ask those who run the firewall: let {protocol} out from {from} to {host} port {port}, and the answers back in; nothing need be let in from outside"
+        "ask the firewall's administrators: let {protocol} out from {from} to {host} port {port}, and the answers back in; no inbound rule is needed"
     )
 }
 
 /// Advice to renew the certificates of a datacenter, if others reject them.
 pub(crate) fn needs_certificate(datacenter: &str) -> String {
     format!(
-        "{datacenter} needs new certificates: in a datacenter whose gateway has the authority's key, run `causeway federation token create -renew -datacenter {datacenter}`; in {datacenter}, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/{datacenter}, and copy them to the other machines there"
+        "{datacenter} needs new certificates: in a datacenter whose gateway has the CA key, run `causeway federation token create -renew -datacenter {datacenter}`; in {datacenter}, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/{datacenter}, and copy them to the other machines there"
     )
 }
 
@@ -246,6 +247,8 @@ pub(crate) struct Address {
     pub(crate) is_proven: bool,
     /// Whether its datacenter is linked, perhaps at another address.
     pub(crate) is_linked: bool,
+    /// Whether its datacenter is unreachable, and was last reached by a relay or at a known address.
+    pub(crate) has_known_path: bool,
     /// Whether any datacenter is linked, so that advertised addresses are known.
     pub(crate) has_links: bool,
     /// Whether its gateway has a UDP link that it dialled itself.
@@ -260,9 +263,12 @@ pub(crate) struct Address {
 
 impl Address {
     /// Whether a dial may fail in a healthy federation: a private address is for its own network,
-    /// and its datacenter is linked at another address.
+    /// and its datacenter is or was linked by another path.
     fn is_optional(&self) -> bool {
-        self.private && self.is_linked && !self.is_proven && !self.is_requested
+        self.private
+            && (self.is_linked || self.has_known_path)
+            && !self.is_proven
+            && !self.is_requested
     }
 
     /// Whether this failure is the one of an optional address: it leads nowhere, or to another
@@ -287,6 +293,10 @@ impl Address {
             format!(
                 "{error}; not needed while a relay reaches {datacenter}. Not checked: whether its gateway can dial this one"
             )
+        } else if self.has_known_path {
+            format!(
+                "{error}; a private address that the last working path to {datacenter} did not use"
+            )
         } else {
             format!("{error}; a private address, not needed while {datacenter} is linked")
         };
@@ -299,7 +309,7 @@ impl Address {
         let renewed = || needs_certificate(self.datacenter.as_deref().unwrap_or("NAME"));
         match fault {
             Fault::Removed => format!(
-                "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose gateway has the authority's key; then {0} needs new certificates",
+                "to readmit {0}, run `causeway federation remove -undo {0}` in a datacenter whose gateway has the CA key; then {0} needs new certificates",
                 self.own
             ),
             Fault::NameTaken => NAME_TAKEN_ADVICE.to_owned(),
@@ -307,10 +317,10 @@ impl Address {
             Fault::Untimely => rejected_certificate(&self.own, self.valid_until.as_deref()),
             Fault::Readmitted => renewed(),
             Fault::TwoAuthorities if self.is_behind => {
-                format!("the authority was rotated while {datacenter} was removed or cut off: {}", renewed())
+                format!("the CA was rotated while {datacenter} was removed or cut off: {}", renewed())
             }
             Fault::TwoAuthorities => format!(
-                "{} and {datacenter} have different authorities: one of them was removed or cut off while the authority was rotated. That one needs new certificates: in the other one, run `causeway federation token create -renew -datacenter NAME`; there, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/NAME",
+                "{} and {datacenter} have different CAs: one of them was removed or cut off while the CA was rotated. That one needs new certificates: in the other one, run `causeway federation token create -renew -datacenter NAME`; there, `causeway federation join -out DIR TOKEN`, which replaces those in DIR/NAME",
                 self.own
             ),
             Fault::Mute => format!(
@@ -319,13 +329,13 @@ impl Address {
             Fault::BrokenOff => format!(
                 "a connection is made and closed at once: the log of the gateway in {datacenter} says why, or something on the way closes it"
             ),
-            Fault::Authority => "something on the way opens TLS (inspection), or the two gateways have different authorities: ask those who run it to let this address through unopened. Where nothing opens it, one of the two datacenters missed a rotation of the authority, and needs new certificates (`causeway federation token create -renew`)".to_owned(),
+            Fault::Authority => "something on the way opens TLS (inspection), or the two gateways have different CAs: exempt this address from inspection. If nothing inspects TLS, one of the two datacenters missed a rotation of the CA, and needs new certificates (`causeway federation token create -renew`)".to_owned(),
             Fault::Time => format!(
                 "a certificate has expired, or a clock is wrong. Where both machines show the same time, {}", renewed()
             ),
             Fault::Certificate if self.is_behind => renewed(),
-            Fault::Certificate => "packets pass, but one end does not believe the other's certificate: both need a gateway certificate of the same authority that has neither expired nor been revoked".to_owned(),
-            Fault::Protocol => format!("something else than a gateway answers there: correct gateway.advertise at {datacenter}, or what forwards the port"),
+            Fault::Certificate => "packets pass, but one end does not trust the other's certificate: both need a gateway certificate of the same CA that has neither expired nor been revoked".to_owned(),
+            Fault::Protocol => format!("something other than a gateway answers there: correct gateway.advertise at {datacenter}, or what forwards the port"),
             Fault::Name => format!("correct the name, or use an address in its place (gateway.advertise at {datacenter}, gateway.peers here)"),
             _ if self.retired => format!(
                 "the other gateways of {datacenter} do not know {0} any more: it was retired, or is down; nothing is in the way. Remove its record there: `causeway federation gateway remove {0}`",
@@ -411,10 +421,10 @@ fn link(
             return finding(CheckResult::Pass, format!("up, by {}", status.path), "");
         }
         GatewayState::Left => {
-            let advice = "start a gateway there, where it is to be back";
+            let advice = "to bring the datacenter back, start one of its gateways";
             return finding(
                 CheckResult::Skip,
-                "its gateways left the federation in good order".to_owned(),
+                "its gateways left the federation gracefully".to_owned(),
                 advice,
             );
         }
@@ -433,7 +443,9 @@ fn link(
             .iter()
             .all(|gateway| gateway.addresses.is_empty())
     {
-        let found = format!("none for {since}; it tells no address, so that only it can dial");
+        let found = format!(
+            "none for {since}; it advertises no address, so only its own gateways can open a link"
+        );
         let advice = format!(
             "look in {dc}: does its gateway run, and what does `causeway federation doctor {own}` say there?"
         );
@@ -451,11 +463,11 @@ fn link(
         );
         let advice = if results.contains(&Err(Fault::Mute)) {
             format!(
-                "this machine's line works. Look in {dc} whether its gateway hangs, and restart it"
+                "this machine's network works. Look in {dc} whether its gateway hangs, and restart it"
             )
         } else {
             format!(
-                "this machine's line works. Look in {dc} first: does its gateway run, and is its line up? If so, what is in between is named below"
+                "this machine's network works. Look in {dc} first: does its gateway run, and is its network up? If so, see the failed checks below"
             )
         };
         return finding(CheckResult::Fail, found, &advice);
@@ -465,8 +477,12 @@ fn link(
         format!(
             "its gateway answers now: ask again in a minute; if there is none then, `causeway federation why {dc}`"
         )
+    } else if results.is_empty() {
+        format!(
+            "see the failed checks below. If there are none, check that a gateway runs in {dc}, and run `causeway federation doctor {own}` there"
+        )
     } else {
-        "the other checks say what is in the way".to_owned()
+        "see the failed checks below".to_owned()
     };
     finding(CheckResult::Fail, format!("none for {since}"), &advice)
 }
@@ -482,8 +498,11 @@ fn uplink(dialled: &[DialResult], linked: &BTreeSet<String>) -> Option<Finding> 
     {
         return None;
     }
-    let found = format!("none of {} ways to other gateways answers", dialled.len());
-    let advice = "look at this machine's own line first: cable, interface, default route (`ip route`); then at its firewall";
+    let found = format!(
+        "none of {} connection attempts to other gateways got an answer",
+        dialled.len()
+    );
+    let advice = "check this machine's own network first: cable, interface, default route (`ip route`); then check its firewall";
     Some(Finding::new(CheckResult::Fail, "line", "-", found, advice))
 }
 
@@ -653,7 +672,7 @@ fn proxy(
                     "correct user and password in gateway.proxy or HTTPS_PROXY".to_owned()
                 }
                 Fault::ProxyScheme => format!(
-                    "gateways log in by Basic only: ask those who run the proxy {proxy} to let this gateway through without a login or by Basic, or run a local proxy that speaks NTLM (cntlm, px) and name that in gateway.proxy"
+                    "gateways log in by Basic only: ask the administrators of the proxy {proxy} to let this gateway through without a login or by Basic, or run a local proxy that speaks NTLM (cntlm, px) and name that in gateway.proxy"
                 ),
                 fault
                     if fault.is_refusal()
@@ -663,7 +682,7 @@ fn proxy(
                     address.advice("TCP", fault)
                 }
                 _ => format!(
-                    "ask those who run the proxy {proxy}: allow CONNECT to {} from this gateway, without opening TLS, and let the tunnel stand when idle",
+                    "ask the administrators of the proxy {proxy}: allow CONNECT to {} from this gateway, without opening TLS, and let the tunnel stand when idle",
                     address.text
                 ),
             };
@@ -795,7 +814,7 @@ mod tests {
         assert_eq!(tcp(&at("a:1"), &Ok(day), false).verdict, Pass);
         let opened = tcp(&at("a:1"), &failed(Fault::Authority), true);
         assert!(
-            opened.verdict == Fail && opened.advice.contains("unopened"),
+            opened.verdict == Fail && opened.advice.contains("exempt this address"),
             "{opened:?}"
         );
         assert!(
@@ -874,8 +893,7 @@ mod tests {
         assert!(advice(&here, Fault::Authority).contains("(inspection)"));
         let unknown = advice(&here, Fault::TwoAuthorities);
         assert!(
-            unknown.contains("dc1 and dc3 have different authorities")
-                && !unknown.contains("inspection")
+            unknown.contains("dc1 and dc3 have different CAs") && !unknown.contains("inspection")
         );
         let behind = Address {
             is_behind: true,
@@ -910,7 +928,7 @@ mod tests {
             ..Address::default()
         };
         let advice = |address: &Address| udp(address, &silent).advice;
-        assert!(advice(&address).starts_with("ask those who run the firewall"));
+        assert!(advice(&address).starts_with("ask the firewall's administrators"));
         let private = Address {
             private: is_private([10, 1, 0, 2].into()),
             ..address.clone()
@@ -970,7 +988,7 @@ mod tests {
             ..private.clone()
         };
         assert!(
-            advice(&proven).starts_with("ask those who run the firewall"),
+            advice(&proven).starts_with("ask the firewall's administrators"),
             "{}",
             advice(&proven)
         );
@@ -1119,7 +1137,7 @@ mod tests {
                 .starts_with("FAIL none for 31s: its gateway does not answer, while links to dc3"),
             "{silent}"
         );
-        assert!(silent.contains("is its line up?"), "{silent}");
+        assert!(silent.contains("is its network up?"), "{silent}");
         assert!(
             judge(&cut, &[Err(Fault::Silent), Err(Fault::Mute)], &linked)
                 .contains("whether its gateway hangs")
@@ -1127,10 +1145,10 @@ mod tests {
         for (results, words) in [
             (
                 &[Err(Fault::Silent), Err(Fault::Refused)][..],
-                "the other checks say",
+                "see the failed checks",
             ),
             (&[Err(Fault::Silent), Ok(())][..], "answers now"),
-            (&[][..], "the other checks say"),
+            (&[][..], "see the failed checks"),
         ] {
             let found = judge(&cut, results, &linked);
             assert!(

@@ -296,7 +296,7 @@ impl Gateway {
             return;
         };
         if authority.load().der() != new.der() {
-            tracing::info!("the gateway has another certificate authority");
+            tracing::info!("the gateway has another CA");
         }
         authority.store(new);
 
@@ -397,6 +397,7 @@ impl Gateway {
             dialler: self.dialler.clone(),
             material: Arc::clone(&self.material),
             statuses: self.statuses.clone(),
+            history: self.history.clone(),
             anomalies: Arc::clone(&self.anomalies),
             removals: Arc::clone(&self.removals),
             commands: self.commands.clone(),

@@ -122,7 +122,7 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
     says(
         &advice(&b, "a").await,
         "udp",
-        "ask those who run the firewall: let UDP out",
+        "ask the firewall's administrators: let UDP out",
     );
     wan.block_udp(false);
     let (nowhere, _full) = nowhere().await;
@@ -142,7 +142,7 @@ async fn a_pulled_cable_and_a_retired_gateway_are_no_firewall() {
         &b,
         "a",
         "line",
-        "look at this machine's own line first: cable",
+        "check this machine's own network first: cable",
     )
     .await;
     wan.blackout(false);
@@ -440,7 +440,7 @@ async fn a_rotated_authority_is_not_taken_for_inspection() {
         .dials(&[a.addr()])
         .start()
         .await;
-    let found = advised_until(&b, None, "certificate", "have different authorities").await;
+    let found = advised_until(&b, None, "certificate", "have different CAs").await;
     assert!(
         !found.iter().any(|text| text.contains("inspection")),
         "{found:#?}"

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use causeway_certs::material::Material;
-use causeway_proto::federation::v1::{GatewayState, GatewayStatus};
+use causeway_proto::federation::v1::{GatewayState, GatewayStatus, PathChange};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
+use super::outage::Outage;
 use super::{Address, CheckResult, DialResult, Finding, UnknownDatacenter, idle};
 use crate::config::Config;
 use crate::directory::Anomalies;
@@ -53,10 +54,11 @@ pub(crate) struct Doctor {
 }
 
 impl Doctor {
-    /// Checks one datacenter, or all of them.
+    /// Checks one datacenter, or all of them. `history` returns the changes of the links so far.
     pub(crate) async fn examine(
         self,
         requested: Option<String>,
+        history: impl Fn() -> Vec<PathChange>,
     ) -> Result<Vec<Finding>, UnknownDatacenter> {
         let statuses = self.statuses.borrow().clone();
         let mut found = vec![self.own_certificate()];
@@ -77,6 +79,7 @@ impl Doctor {
             }
         }
 
+        let changes = history();
         for status in statuses.iter().filter(|s| !s.local) {
             let Some(record) = status
                 .record
@@ -100,6 +103,9 @@ impl Doctor {
             found.extend(idle::not_compared(status));
 
             let is_on_demand = idle::is_on_demand(status, &statuses);
+            let has_known_path = Outage::find(&changes, dc).is_some_and(|outage| {
+                outage.relay().is_some() || self.peer_addresses.contains_key(dc)
+            });
             let before = addresses.len();
             for gateway in &record.gateways {
                 let identity = (dc.clone(), gateway.name.clone());
@@ -110,12 +116,13 @@ impl Doctor {
                     retired: self.anomalies.retired.contains(&identity),
                     dials_us: super::dials_us(status, &gateway.name),
                     is_on_demand,
+                    has_known_path,
                     is_requested: requested.is_some(),
                     ..Address::default()
                 }));
             }
             if addresses.len() == before {
-                let text = "it tells no address: it dials out, and we cannot dial it".to_owned();
+                let text = "no advertised address (outbound only)".to_owned();
                 found.push(Finding::new(CheckResult::Skip, "udp", dc, text, ""));
             }
         }
@@ -200,15 +207,36 @@ impl Doctor {
         let links = others
             .iter()
             .filter_map(|status| super::link(&self.config.datacenter, status, &results, &linked));
-        found.splice(
-            0..0,
-            super::uplink(&results, &linked).into_iter().chain(links),
-        );
+        let summary = links.chain(super::uplink(&results, &linked));
+        found.splice(0..0, self.lead_with_outages(summary, &history(), &linked));
         found.extend(findings.into_iter().flatten());
         for finding in &mut found {
             finding.at.clone_from(&self.config.datacenter);
         }
         Ok(found)
+    }
+
+    /// Adds the last working path to each failed link. Failures come first, and among them the
+    /// direct links, because relayed links depend on those.
+    fn lead_with_outages(
+        &self,
+        findings: impl Iterator<Item = Finding>,
+        history: &[PathChange],
+        linked: &BTreeSet<String>,
+    ) -> Vec<Finding> {
+        let mut ranked = Vec::new();
+        for mut finding in findings {
+            let has_failed = finding.verdict == CheckResult::Fail;
+            let outage = Outage::find(history, &finding.subject).filter(|_| has_failed);
+            if let Some(outage) = &outage {
+                let addresses = self.peer_addresses.get(&finding.subject);
+                outage.explain(&mut finding, addresses, linked);
+            }
+            let was_direct = outage.is_some_and(|outage| outage.relay().is_none());
+            ranked.push(((!has_failed, !was_direct), finding));
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, finding)| finding).collect()
     }
 
     /// Other datacenters that are linked now.
@@ -440,7 +468,11 @@ impl Doctor {
             .datacenter
             .as_ref()
             .is_some_and(|datacenter| self.linked().contains(datacenter));
-        if address.private && is_linked {
+        let is_unused = address.is_optional()
+            && tcp
+                .as_ref()
+                .is_err_and(|error| address.is_out_of_reach(error.fault));
+        if address.private && is_linked || is_unused && !passes {
             // An address in another private network says nothing about our own connection.
             return (found, Vec::new());
         }

@@ -46,6 +46,7 @@ pub(super) struct Examiner {
     pub(super) dialler: Dialler,
     pub(super) material: Arc<Material>,
     pub(super) statuses: watch::Receiver<Arc<Vec<GatewayStatus>>>,
+    pub(super) history: watch::Receiver<History>,
     pub(super) anomalies: Arc<ArcSwap<Anomalies>>,
     pub(super) removals: Arc<RemovedDatacenters>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -83,7 +84,9 @@ impl Examiner {
         };
 
         let far = futures::future::join_all(others.iter().map(|dc| self.remote_findings(dc)));
-        let (here, there) = tokio::join!(Box::pin(doctor.examine(datacenter.clone())), far);
+        let history = || self.history.borrow().changes(usize::MAX).0;
+        let (here, there) =
+            tokio::join!(Box::pin(doctor.examine(datacenter.clone(), history)), far);
         let mut found = here?;
         found.extend(there.into_iter().flatten());
         Ok(found)

@@ -249,7 +249,7 @@ impl Gateway {
                 peer_addresses: BTreeMap::new(),
             };
             // It fails only for a datacenter that is asked for by name.
-            Ok(doctor.examine(None).await.unwrap_or_default())
+            Ok(doctor.examine(None, Vec::new).await.unwrap_or_default())
         })
     }
 }
